@@ -1,5 +1,5 @@
 // The whole page.
-import { useEffect, useMemo, useRef, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { Details } from "./details";
 import { Feed, type Span } from "./feed/feed";
 import { Head, Live } from "./head/head";
@@ -23,7 +23,8 @@ export function App() {
   const { overview, silentFor } = seen;
   const now = says(seen);
   const title = tabTitle(now, overview);
-  useEffect(() => {
+  // In one step with the page: a plain effect waits for the next frame, and until then the tab would say something else.
+  useLayoutEffect(() => {
     document.title = title;
   }, [title]);
   const choose = (span: Span) => feed.current?.choose(span);

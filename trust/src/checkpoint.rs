@@ -1,0 +1,52 @@
+//! Checkpoints: the size and root of a tree as a text that nodes sign (C2SP tlog-checkpoint).
+
+use crate::hash::Hash;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
+
+/// The first line of the checkpoints of a group's chain. `cluster`: the cluster's id.
+pub fn chain_origin(cluster: &str, group: u32) -> String {
+    format!("maree-db/{cluster}/{group}")
+}
+
+/// The first line of the checkpoints of a group's seals. Their root is that of the state when the chain had their size.
+pub fn seal_origin(cluster: &str, group: u32) -> String {
+    chain_origin(cluster, group) + "/seal"
+}
+
+/// The head of a tree.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// Which tree: [`chain_origin`] or [`seal_origin`]. So a signature for one purpose serves no other.
+    pub origin: String,
+    /// The number of leaves.
+    pub size: u64,
+    /// The root.
+    pub root: Hash,
+}
+
+impl Checkpoint {
+    /// The text that is signed: three lines.
+    pub fn text(&self) -> String {
+        let root = STANDARD.encode(self.root);
+        format!("{}\n{}\n{root}\n", self.origin, self.size)
+    }
+
+    /// Its Ed25519 signature.
+    pub fn sign(&self, key: &SigningKey) -> [u8; 64] {
+        key.sign(self.text().as_bytes()).to_bytes()
+    }
+
+    /// Whether this is its signature by that key.
+    pub fn is_signed_by(&self, public_key: &[u8], signature: &[u8]) -> bool {
+        let (Ok(key), Ok(signature)) = (
+            VerifyingKey::try_from(public_key),
+            Signature::from_slice(signature),
+        ) else {
+            return false;
+        };
+        let text = self.text();
+        key.verify_strict(text.as_bytes(), &signature).is_ok()
+    }
+}

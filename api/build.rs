@@ -1,14 +1,34 @@
 //! Compiles the protos without `protoc`, and keeps their descriptors for gRPC reflection.
 
 use prost::Message;
+use prost_types::FieldDescriptorProto;
+use prost_types::field_descriptor_proto::{Label, Type};
 use std::path::PathBuf;
 
 /// Files whose messages are JSON documents of the REST API as they are.
-const DOCUMENTS: [&str; 2] = ["mareedb/v1/reason.proto", "mareedb/v1/console.proto"];
+const DOCUMENTS: [&str; 3] = [
+    "mareedb/v1/reason.proto",
+    "mareedb/v1/console.proto",
+    "mareedb/v1/trust.proto",
+];
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
 
+/// The module of `rest::fields` that gives a field its form in JSON; `None`: serde's own will do.
+fn json_form(field: &FieldDescriptorProto) -> Option<&'static str> {
+    let is_large = field.name().ends_with("revision") || field.name() == "log_index";
+    match field.r#type() {
+        Type::Bytes if field.label() == Label::Repeated => Some("base64_list"),
+        Type::Bytes => Some("base64"),
+        Type::Uint64 if is_large && field.proto3_optional() => Some("optional_decimal"),
+        Type::Uint64 if is_large => Some("decimal"),
+        _ => None,
+    }
+}
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let names = ["kv", "cluster", "node", "reason", "console", "vitals"];
+    let names = [
+        "kv", "cluster", "node", "reason", "console", "vitals", "trust",
+    ];
     let files = names.map(|name| format!("mareedb/v1/{name}.proto"));
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(files, ["proto"])?;
@@ -22,6 +42,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
         for message in &file.message_type {
             let path = format!(".mareedb.v1.{}", message.name());
+            for field in &message.field {
+                if let Some(form) = json_form(field) {
+                    let with = format!(r#"#[serde(with = "crate::rest::fields::{form}")]"#);
+                    builder = builder.field_attribute(format!("{path}.{}", field.name()), with);
+                }
+            }
             builder = builder.type_attribute(path, SERDE);
         }
     }

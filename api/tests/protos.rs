@@ -75,6 +75,15 @@ fn services_are_those_of_the_contract() {
             "Kv.Range stream",
             "Kv.Txn",
             "Node.Status",
+            "Trust.Checkpoint",
+            "Trust.Consistency",
+            "Trust.Proof",
+            "Trust.Rebuild",
+            "Trust.Receipt",
+            "Trust.Release",
+            "Trust.Seal",
+            "Trust.Status",
+            "Trust.Tile",
             "Vitals.Read",
         ]
     );

@@ -8,6 +8,7 @@
 
 mod cluster;
 mod error;
+pub(crate) mod fields;
 mod kv;
 mod node;
 mod number;

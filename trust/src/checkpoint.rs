@@ -27,6 +27,13 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
+    /// The group whose chain it is about. `None`: its origin is no [`chain_origin`].
+    pub fn group(&self) -> Option<u32> {
+        let (cluster, group) = self.origin.strip_prefix("maree-db/")?.split_once('/')?;
+        let group = group.parse().ok()?;
+        (self.origin == chain_origin(cluster, group)).then_some(group)
+    }
+
     /// The text that is signed: three lines.
     pub fn text(&self) -> String {
         let root = STANDARD.encode(self.root);

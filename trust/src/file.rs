@@ -1,0 +1,204 @@
+//! [`Evidence`] as a file (docs/receipts.md): the JSON of the REST API, with a version and what the client adds.
+
+use crate::evidence::{Evidence, Prefix};
+use crate::hash::Hash;
+use crate::keys::Keys;
+use crate::leaf::Leaf;
+use crate::note::Malformed;
+use crate::receipt::{Receipt, Written};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::de::{Error, IgnoredAny};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// The largest file that is read. The largest transaction fits, in base64.
+pub const FILE_BYTES_MAX: usize = 32 << 20;
+/// The version that is written, and the only one that is read. Answers of the REST API have none, and are read as this one.
+const VERSION: u64 = 1;
+
+/// What is looked at first, since it says whether the rest can be understood.
+#[derive(Deserialize)]
+struct Header {
+    version: Option<Decimal>,
+    error: Option<IgnoredAny>,
+}
+
+/// Unknown fields are ignored: answers of the REST API may gain some.
+#[derive(Serialize, Deserialize)]
+struct Document {
+    #[serde(skip_deserializing)]
+    version: u64,
+    checkpoint: String,
+    keys: Vec<String>,
+    voters: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    anchor: Option<Anchor>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<Decimal>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    writes: Option<Vec<Write>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    leaf: Option<Decimal>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data: Option<Base64<Vec<u8>>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path: Option<Vec<Base64<Hash>>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Anchor {
+    size: Decimal,
+    root: Base64<Hash>,
+    path: Vec<Base64<Hash>>,
+}
+
+/// People write these by hand. A misspelt `value` is no deletion.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Write {
+    key: Base64<Vec<u8>>,
+    value: Option<Base64<Vec<u8>>>,
+}
+
+impl Evidence {
+    /// Reads a file of [`Evidence::to_file`], a checkpoint or receipt of the REST API, or a bare note. It verifies nothing.
+    ///
+    /// A byte-order mark and CRLF are accepted.
+    ///
+    /// # Errors
+    /// It is none of these, or of a later version.
+    pub fn from_file(bytes: &[u8]) -> Result<Evidence, Malformed> {
+        if bytes.len() > FILE_BYTES_MAX {
+            let why = format!("it has more than {} MiB", FILE_BYTES_MAX >> 20);
+            return Err(Malformed::new(why));
+        }
+        let text = str::from_utf8(bytes).map_err(|_| Malformed::new("it is no text in UTF-8"))?;
+        let text = text.trim_start_matches('\u{feff}').trim_ascii();
+        if text.is_empty() {
+            return Err(Malformed::new("it is empty"));
+        }
+        if text.starts_with('{') {
+            return from_json(text);
+        }
+        let note = format!("{}\n", text.replace("\r\n", "\n")).parse();
+        Ok(Evidence {
+            note: note.map_err(|why: Malformed| why.within("it is no JSON, and no note"))?,
+            keys: None,
+            anchor: None,
+            receipt: None,
+        })
+    }
+
+    /// The text of its file: JSON, or without keys the bare note.
+    pub fn to_file(&self) -> String {
+        let Some(keys) = &self.keys else {
+            return self.note.to_string();
+        };
+        let hashes = |path: &[Hash]| path.iter().copied().map(Base64).collect();
+        let write = |written: &Written| Write {
+            key: Base64(written.key.clone()),
+            value: written.value.clone().map(Base64),
+        };
+        let receipt = self.receipt.as_ref();
+        let writes = receipt.and_then(|receipt| receipt.writes.as_ref());
+        let document = Document {
+            version: VERSION,
+            checkpoint: self.note.to_string(),
+            keys: keys.all().iter().map(ToString::to_string).collect(),
+            voters: u32::try_from(keys.voters()).unwrap_or(u32::MAX),
+            anchor: self.anchor.as_ref().map(|anchor| Anchor {
+                size: Decimal(anchor.size),
+                root: Base64(anchor.root),
+                path: hashes(&anchor.path),
+            }),
+            revision: receipt.map(|receipt| Decimal(receipt.revision)),
+            writes: writes.map(|writes| writes.iter().map(write).collect()),
+            leaf: receipt.map(|receipt| Decimal(receipt.leaf)),
+            data: receipt.map(|receipt| Base64(receipt.data.encode().into())),
+            path: receipt.map(|receipt| hashes(&receipt.path)),
+        };
+        serde_json::to_string_pretty(&document).expect("all of it is JSON") + "\n"
+    }
+}
+
+fn from_json(text: &str) -> Result<Evidence, Malformed> {
+    let json_error = |error: serde_json::Error| Malformed::new(error.to_string());
+    let header: Header = serde_json::from_str(text).map_err(json_error)?;
+    if header.error.is_some() {
+        return Err(Malformed::new("it is a node's error message"));
+    }
+    if let Some(Decimal(version)) = header.version.filter(|version| version.0 != VERSION) {
+        let why = format!("it has version {version}, and this program reads version {VERSION}");
+        return Err(Malformed::new(why));
+    }
+    let document: Document = serde_json::from_str(text).map_err(json_error)?;
+    let note = document.checkpoint.parse();
+    let keys = Keys::parse(&document.keys, document.voters.into());
+    let hashes = |path: Vec<Base64<Hash>>| path.into_iter().map(|hash| hash.0).collect();
+    let written = |write: Write| Written {
+        key: write.key.0,
+        value: write.value.map(|value| value.0),
+    };
+    let (revision, writes) = (document.revision, document.writes);
+    let receipt = match (document.leaf, document.data, document.path) {
+        (Some(leaf), Some(data), Some(path)) => {
+            let unknown = || Malformed::new("data: it is no leaf that this program knows");
+            let data = Leaf::decode(&data.0).ok_or_else(unknown)?;
+            Some(Receipt {
+                revision: revision.map_or(data.revision, |revision| revision.0),
+                writes: writes.map(|writes| writes.into_iter().map(written).collect()),
+                leaf: leaf.0,
+                data,
+                path: hashes(path),
+            })
+        }
+        (None, None, None) if revision.is_none() && writes.is_none() => None,
+        _ => return Err(Malformed::new("a receipt needs leaf, data and path")),
+    };
+    Ok(Evidence {
+        note: note.map_err(|why: Malformed| why.within("checkpoint"))?,
+        keys: Some(keys.map_err(|why| why.within("keys"))?),
+        anchor: document.anchor.map(|anchor| Prefix {
+            size: anchor.size.0,
+            root: anchor.root.0,
+            path: hashes(anchor.path),
+        }),
+        receipt,
+    })
+}
+
+/// Written as a decimal string, and read from a string or a number, as in the REST API.
+struct Decimal(u64);
+
+impl Serialize for Decimal {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Decimal {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Decimal, D::Error> {
+        let value = serde_json::Value::deserialize(deserializer)?;
+        let number = value.as_u64().or_else(|| value.as_str()?.parse().ok());
+        let wrong = || D::Error::custom("expected an integer below 2^64");
+        number.map(Decimal).ok_or_else(wrong)
+    }
+}
+
+/// Bytes in standard base64.
+struct Base64<T>(T);
+
+impl<T: AsRef<[u8]>> Serialize for Base64<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de, T: TryFrom<Vec<u8>>> Deserialize<'de> for Base64<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Base64<T>, D::Error> {
+        let bytes = STANDARD.decode(String::deserialize(deserializer)?);
+        let bytes = bytes.map_err(|_| D::Error::custom("expected standard base64"))?;
+        let wrong_length = |_| D::Error::custom("expected a hash of 32 bytes");
+        T::try_from(bytes).map(Base64).map_err(wrong_length)
+    }
+}

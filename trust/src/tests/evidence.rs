@@ -1,0 +1,156 @@
+//! The files of clients, and their verification.
+
+use super::{checkpoint, leaf, prefix, receipt, root, signed, written};
+use crate::checkpoint::Checkpoint;
+use crate::evidence::{Evidence, anchor_size};
+use crate::hash::EMPTY;
+use crate::leaf::Kind;
+use crate::receipt::Receipt;
+use crate::{Broken, FILE_BYTES_MAX};
+use serde_json::{Value, json};
+
+fn read(text: &str) -> Evidence {
+    Evidence::from_file(text.as_bytes()).unwrap()
+}
+
+/// A receipt's file with another value in one field.
+fn edited(pointer: &str, value: Value) -> String {
+    let mut file: Value = serde_json::from_str(&receipt(290, 300).to_file()).unwrap();
+    *file.pointer_mut(pointer).unwrap() = value;
+    file.to_string()
+}
+
+#[test]
+fn a_file_is_read_as_editors_save_it() {
+    let receipt = receipt(290, 300);
+    let checkpoint = Evidence {
+        receipt: None,
+        ..receipt.clone()
+    };
+    let bare = Evidence {
+        keys: None,
+        anchor: None,
+        ..checkpoint.clone()
+    };
+    for (evidence, signers) in [(receipt, 2), (checkpoint, 2), (bare, 0)] {
+        let text = evidence.to_file();
+        assert_eq!(read(&text), evidence);
+        let of_windows = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));
+        assert_eq!(read(&of_windows), evidence);
+        assert_eq!(evidence.verify().unwrap().len(), signers);
+    }
+}
+
+#[test]
+fn an_answer_of_the_rest_api_is_a_file() {
+    let mut expected = receipt(290, 300);
+    let mut answer: Value = serde_json::from_str(&expected.to_file()).unwrap();
+    let fields = answer.as_object_mut().unwrap();
+    fields.retain(|name, _| !["version", "anchor", "revision", "writes"].contains(&&name[..]));
+    fields.insert("added_later".into(), json!(true));
+    fields.insert("leaf".into(), json!(290));
+    expected.anchor = None;
+    expected.receipt.as_mut().unwrap().writes = None;
+    assert_eq!(read(&answer.to_string()), expected);
+}
+
+#[test]
+fn a_malformed_file_says_what_is_wrong() {
+    let whole = receipt(290, 300).to_file();
+    for (text, expected) in [
+        (" \n".to_owned(), "empty"),
+        ("<html>".to_owned(), "no JSON, and no note"),
+        (whole[..whole.len() / 2].to_owned(), "EOF"),
+        (" ".repeat(FILE_BYTES_MAX + 1), "more than 32 MiB"),
+        (json!({"error": {}}).to_string(), "error message"),
+        (json!({"version": 2}).to_string(), "version 2"),
+        ("{}".to_owned(), "missing field `checkpoint`"),
+        (edited("/checkpoint", json!("text")), "checkpoint: "),
+        (edited("/keys", json!([])), "keys: there must be 1 to"),
+        (edited("/voters", json!(129)), "keys: there must be 1 to"),
+        (edited("/leaf", json!("-1")), "an integer"),
+        (edited("/leaf", Value::Null), "needs leaf, data and path"),
+        (edited("/data", json!("AAAA")), "no leaf"),
+        (edited("/path/0", json!("AAAA")), "32 bytes"),
+        (edited("/writes/0/key", json!("a key")), "base64"),
+        (whole.replace("\"value\"", "\"vaule\""), "unknown field"),
+    ] {
+        let why = Evidence::from_file(text.as_bytes()).unwrap_err();
+        assert!(why.to_string().contains(expected), "{expected}: {why}");
+    }
+    let utf16 = Evidence::from_file(b"\xff\xfe{\0}\0").unwrap_err();
+    assert!(utf16.to_string().contains("UTF-8"));
+}
+
+#[test]
+fn an_edited_receipt_says_what_does_not_hold() {
+    let hash = || json!("A".repeat(43) + "=");
+    let note = |size, nodes| json!(signed(checkpoint(size), nodes).to_string());
+    let resized = receipt(290, 300).note.to_string().replace("\n300", "\n301");
+    for (pointer, value, expected) in [
+        ("/checkpoint", json!(resized), "signature of node1"),
+        ("/checkpoint", note(300, &[1, 4]), "1 of 3 voters"),
+        ("/checkpoint", note(301, &[1, 2]), "fails"),
+        ("/voters", json!(4), "2 of 4 voters"),
+        ("/anchor/root", hash(), "the 256 earlier ones fails"),
+        ("/anchor/size", json!(301), "more leaves"),
+        ("/leaf", json!(291), "entry 291 is in the checkpoint fails"),
+        ("/path/1", hash(), "another root"),
+        ("/path", json!([]), "has 0 hashes"),
+        ("/revision", json!(1291), "revision 1290, not 1291"),
+        ("/writes/0/key", json!("AAAA"), "not written exactly"),
+        ("/writes/0/value", json!(""), "not written exactly"),
+        ("/writes/0/value", Value::Null, "not written exactly"),
+        ("/writes", json!([]), "not written exactly"),
+    ] {
+        let why = read(&edited(pointer, value)).verify().unwrap_err();
+        assert!(why.to_string().contains(expected), "{pointer}: {why}");
+    }
+}
+
+#[test]
+fn only_a_write_has_a_receipt() {
+    let mut data = leaf(0);
+    data.kind = Kind::Other;
+    let tree = Checkpoint {
+        root: data.hash(),
+        ..checkpoint(1)
+    };
+    let receipt = Receipt {
+        revision: data.revision,
+        writes: Some(vec![written(0)]),
+        leaf: 0,
+        data,
+        path: Vec::new(),
+    };
+    assert_eq!(receipt.verify(&tree), Err(Broken::NoWrite));
+}
+
+#[test]
+fn a_later_checkpoint_must_extend_the_kept_one() {
+    let kept = receipt(3, 10);
+    let rewritten = Err(Broken::Rewritten { size: 10 });
+    assert_eq!(kept.admits(&checkpoint(10)), Ok(()));
+    assert_eq!(kept.admits(&checkpoint(11)), Ok(()));
+    let (before, now) = (10, 9);
+    let rolled_back = Err(Broken::RolledBack { before, now });
+    assert_eq!(kept.admits(&checkpoint(9)), rolled_back);
+    let mut other = checkpoint(10);
+    other.root = EMPTY;
+    assert_eq!(kept.admits(&other), rewritten);
+    other.origin.push('1');
+    let found = kept.admits(&other);
+    assert!(matches!(found, Err(Broken::OtherOrigin { .. })));
+
+    let (proof, later) = (prefix(10, 20), checkpoint(20));
+    assert_eq!(proof.verify_root(&root(0..10), &later), Ok(()));
+    assert_eq!(proof.verify_root(&root(1..11), &later), rewritten);
+    let found = proof.verify_root(&root(0..10), &checkpoint(21));
+    assert!(matches!(found, Err(Broken::Inconsistent { .. })));
+}
+
+#[test]
+fn an_anchor_is_the_last_whole_tile_before_the_end() {
+    let sizes = [0, 255, 256, 257, 600].map(anchor_size);
+    assert_eq!(sizes, [None, None, None, Some(256), Some(512)]);
+}

@@ -93,6 +93,8 @@ text_values! {
         Draining = "draining",
         /// Receives its first copy of the data.
         Syncing = "syncing",
+        /// Reachable, and one of its copies is in quarantine.
+        Quarantined = "quarantined",
     }
 }
 text_values! {
@@ -123,6 +125,65 @@ text_values! {
         Refused = "refused",
         /// Stops.
         Stopping = "stopping",
+        /// Forwards requests, and answers none from its own copy until that is replaced.
+        Quarantined = "quarantined",
+    }
+}
+text_values! {
+    /// The state of TamperLock.
+    TrustState {
+        /// There is no chain yet.
+        Off = "off",
+        /// No copy is known to differ.
+        On = "on",
+        /// Copies differ, or one is in quarantine.
+        Alarm = "alarm",
+    }
+}
+text_values! {
+    /// How a copy's chain compares with the others.
+    Agreement {
+        /// Equal, as far as both have come.
+        Equal = "equal",
+        /// Equal, but it lacks entries that are some seconds old.
+        Behind = "behind",
+        /// It differs from the majority, or there is none.
+        Differs = "differs",
+        /// It is in quarantine.
+        Quarantined = "quarantined",
+        /// It could not be compared lately.
+        Unknown = "unknown",
+    }
+}
+text_values! {
+    /// Where copies differ.
+    DifferenceKind {
+        /// In what a write did.
+        Chain = "chain",
+        /// In their data at a seal.
+        Seal = "seal",
+    }
+}
+text_values! {
+    /// Why a copy is in quarantine.
+    QuarantineCause {
+        /// Its files are not what it wrote.
+        Damaged = "damaged",
+        /// A majority agrees on something else.
+        Outvoted = "outvoted",
+        /// An operator has asked for a rebuild.
+        Ordered = "ordered",
+    }
+}
+text_values! {
+    /// What a copy in quarantine does about it.
+    Healing {
+        /// It gets a new copy.
+        Copying = "copying",
+        /// It waits, and goes on by itself.
+        Waiting = "waiting",
+        /// It waits for an operator.
+        NeedsOperator = "needs_operator",
     }
 }
 text_values! {

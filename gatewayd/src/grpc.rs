@@ -1,5 +1,7 @@
 //! The gRPC services.
 
+mod trust;
+
 use crate::answers;
 use crate::console::Console;
 use crate::core::Core;
@@ -13,6 +15,7 @@ use http::HeaderMap;
 use mareedb_api::v1::cluster_server::{Cluster, ClusterServer};
 use mareedb_api::v1::kv_server::{Kv, KvServer};
 use mareedb_api::v1::node_server::{Node, NodeServer};
+use mareedb_api::v1::trust_server::TrustServer;
 use mareedb_api::v1::vitals_server::{Vitals, VitalsServer};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::lasting::members::MembersAction;
@@ -25,11 +28,15 @@ use tonic::{Code, Request, Response, Status};
 pub const PATHS: &str = "/mareedb.v1.";
 /// Calls of the service `Cluster` that change nothing.
 const READS: [&str; 5] = ["Status", "Overview", "History", "Elections", "Jobs"];
+/// Calls of the service `Trust` that change something.
+const ORDERS: [&str; 3] = ["Seal", "Rebuild", "Release"];
 
 /// Whether the call of this path changes the cluster.
 pub(crate) fn changes_cluster(path: &str) -> bool {
     let call = path.strip_prefix("/mareedb.v1.Cluster/");
+    let order = path.strip_prefix("/mareedb.v1.Trust/");
     call.is_some_and(|call| !READS.contains(&call))
+        || order.is_some_and(|call| ORDERS.contains(&call))
 }
 
 /// Part of a client's deadline that is kept to send the answer; at most a tenth.
@@ -56,6 +63,7 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
         .add_service(KvServer::new(services.clone()).max_decoding_message_size(limit))
         .add_service(ClusterServer::new(services.clone()))
         .add_service(NodeServer::new(services.clone()))
+        .add_service(TrustServer::new(services.clone()))
         .add_service(VitalsServer::new(services))
         .add_service(health::service(core.clone()));
     // Older clients know only the older version.

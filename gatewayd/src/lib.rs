@@ -29,6 +29,7 @@ pub mod shutdown;
 pub mod slow;
 pub mod status;
 pub mod stream;
+mod tamperlock;
 pub mod unary;
 pub mod vitals;
 

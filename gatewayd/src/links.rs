@@ -11,6 +11,7 @@ use mareedb_ipc::wire::lasting::members::{
 };
 use mareedb_ipc::wire::peer::{PeerIn, PeerOut, Way};
 use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
+use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode};
 use mareedb_ipc::{Counted, Outbox, Receiver, Refusal, RingError, Sender};
@@ -38,6 +39,8 @@ pub struct Calls {
     view: watch::Sender<Option<Arc<ClusterView>>>,
     /// The last [`FromConsensus::Appends`].
     appends: Mutex<Vec<(NodeId, Counted)>>,
+    /// The last [`FromConsensus::Chains`].
+    chains: Mutex<Arc<[ChainView]>>,
 }
 
 /// What came of a proposal.
@@ -154,6 +157,7 @@ enum ConsensusReply {
     Index(Result<u64, ConsensusError>),
     Admin(Result<String, ConsensusError>),
     Members(MembersReply),
+    Chain(Result<Box<ChainReply>, ChainError>),
 }
 
 impl ConsensusReply {
@@ -192,6 +196,7 @@ impl Calls {
                 .collect(),
             view: watch::Sender::new(None),
             appends: Mutex::default(),
+            chains: Mutex::default(),
         })
     }
 
@@ -324,6 +329,32 @@ impl Calls {
         }
     }
 
+    /// The groups that have a chain, as consensusd has reported them last.
+    pub fn chains(&self) -> Arc<[ChainView]> {
+        self.chains.lock().clone()
+    }
+
+    /// Asks consensusd about a group's chain, or gives it an order. Sent again when consensusd restarts.
+    ///
+    /// # Errors
+    /// See [`ChainError`].
+    pub async fn chain(
+        &self,
+        group: GroupId,
+        request: ChainCall,
+    ) -> Result<ChainReply, ChainError> {
+        let answer = self.call_consensus(|call| ToConsensus::Chain {
+            call,
+            group,
+            request,
+        });
+        match answer.await {
+            Ok((ConsensusReply::Chain(result), _)) => result.map(|reply| *reply),
+            Err(ConsensusError::Overloaded) => Err(ChainError::Overloaded),
+            Ok(_) | Err(_) => Err(ChainError::NotReady("consensusd does not answer".into())),
+        }
+    }
+
     /// Calls one of this node's readers, which skips the call after `until`. The caller limits its own wait.
     ///
     /// # Errors
@@ -405,6 +436,10 @@ impl Calls {
             FromConsensus::Members { call, reply } => {
                 self.complete(call, ConsensusReply::Members(reply));
             }
+            FromConsensus::Chain { call, result } => {
+                self.complete(call, ConsensusReply::Chain(result));
+            }
+            FromConsensus::Chains(chains) => *self.chains.lock() = chains.into(),
             FromConsensus::Appends(appends) => *self.appends.lock() = appends,
             FromConsensus::View(view) => {
                 self.view.send_replace(Some(Arc::new(*view)));

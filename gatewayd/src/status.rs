@@ -4,7 +4,9 @@ use crate::core::Core;
 use crate::judge::words::sentence;
 use crate::judge::{Explain, Judgement, finding, level, member_status, votes};
 use mareedb_api::v1;
-use mareedb_api::values::{DaemonState, GroupKind, MemberRole, NodeState, ReplicaKind, Verdict};
+use mareedb_api::values::{
+    DaemonState, GroupKind, MemberRole, MemberStatus, NodeState, ReplicaKind, Verdict,
+};
 use mareedb_api::{ApiError, ErrorCode, SCHEMA_VERSION};
 use mareedb_config::StorageIo;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
@@ -64,7 +66,7 @@ pub(crate) fn cluster(view: &ClusterView, judgement: Judgement) -> v1::ClusterSt
         members: view
             .members
             .iter()
-            .map(|one| member(view, one, leader))
+            .map(|one| member(view, one, leader, &judgement.quarantined))
             .collect(),
         groups: view
             .groups
@@ -77,7 +79,12 @@ pub(crate) fn cluster(view: &ClusterView, judgement: Judgement) -> v1::ClusterSt
     }
 }
 
-fn member(view: &ClusterView, member: &MemberView, leader: Option<NodeId>) -> v1::Member {
+fn member(
+    view: &ClusterView,
+    member: &MemberView,
+    leader: Option<NodeId>,
+    quarantined: &[String],
+) -> v1::Member {
     let role = if leader == Some(member.id) {
         MemberRole::Leader
     } else if votes(view, member) {
@@ -85,13 +92,18 @@ fn member(view: &ClusterView, member: &MemberView, leader: Option<NodeId>) -> v1
     } else {
         MemberRole::Learner
     };
+    let status = if quarantined.contains(&member.name) {
+        MemberStatus::Quarantined
+    } else {
+        member_status(member)
+    };
     v1::Member {
         name: member.name.clone(),
         id: member.id.0,
         addr: member.addr.clone(),
         rest_addr: member.rest_addr.clone(),
         role: role.into(),
-        status: member_status(member).into(),
+        status: status.into(),
         lag_ms: member.lag_ms,
         last_contact_ms: member.last_contact_ms,
         version: member.version.clone(),
@@ -207,6 +219,7 @@ fn node_state(view: Option<&ClusterView>, daemons: &[DaemonStatus]) -> NodeState
     match view {
         None => NodeState::Starting,
         Some(view) if view.refused.is_some() => NodeState::Refused,
+        Some(view) if view.quarantine.is_some() => NodeState::Quarantined,
         Some(view) if view.forming.is_some() => NodeState::Forming,
         Some(view) if !view.ready => NodeState::Starting,
         Some(_) if !all_run => NodeState::Degraded,

@@ -15,6 +15,7 @@ use crate::discovery::Discovery;
 use crate::elections;
 use crate::judge::{self, Judgement, Scene, disk_full};
 use crate::status::{self, Boards};
+use crate::tamperlock;
 use crate::vitals::{Told, Vitals};
 use history::{HOUR, Window};
 use mareedb_api::values::Verdict;
@@ -106,7 +107,7 @@ impl Console {
         let Some(view) = self.core.view() else { return };
         let now_ms = wall_ms();
         let told = self.vitals.told();
-        let scene = self.scene(&told, now_ms);
+        let scene = self.scene(&view, &told, now_ms);
         self.keep(judge::by_vitals(&scene, &view), &scene);
         let judgement = self.judge(&scene, &view);
         self.since.forget_others(&judgement);
@@ -140,12 +141,18 @@ impl Console {
         by_vitals.extend(held);
     }
 
-    fn scene<'a>(&self, told: &'a BTreeMap<String, Told>, now_ms: u64) -> Scene<'a> {
+    fn scene<'a>(
+        &self,
+        view: &ClusterView,
+        told: &'a BTreeMap<String, Told>,
+        now_ms: u64,
+    ) -> Scene<'a> {
         Scene {
             now_ms,
             unreachable: self.core.peers().unreachable(),
             told,
             restarts: self.vitals.restarts(now_ms),
+            chains: tamperlock::chains(&self.core, view),
         }
     }
 
@@ -179,7 +186,7 @@ impl Console {
             return status::before_view(&self.core);
         };
         let told = self.told.lock().clone();
-        let scene = self.scene(&told, wall_ms());
+        let scene = self.scene(&view, &told, wall_ms());
         status::cluster(&view, self.judge(&scene, &view))
     }
 
@@ -210,7 +217,7 @@ impl Console {
             };
         };
         let told = self.vitals.told();
-        let scene = self.scene(&told, now_ms);
+        let scene = self.scene(&view, &told, now_ms);
         let judgement = self.judge(&scene, &view);
         let headline = judge::headline(&scene, &view, &judgement);
         let mut overview = overview::overview(&scene, &view, &judgement, headline);

@@ -1,7 +1,9 @@
 //! The cluster as it is now: one document of what the judge says and of what the nodes tell.
 
 use crate::judge::words::{bytes, duration, list, micros};
-use crate::judge::{Headline, Judgement, SILENT_MS, Scene, member_status, spare};
+use crate::judge::{
+    CHAIN_MISMATCH, Headline, Judgement, SILENT_MS, Scene, member_status, spare, tamperlock,
+};
 use crate::vitals::{DISK, STEPS, load};
 use mareedb_api::values::MemberStatus;
 use mareedb_api::{SCHEMA_VERSION, v1};
@@ -62,12 +64,23 @@ pub(super) fn overview(
         partitions: Some(partitions(scene, view)),
         links: links(scene, view),
         nodes,
-        tamperlock: Some(off("Off: this version does not compare histories yet.")),
+        tamperlock: Some(tamperlock(view, &scene.chains)),
+        chains: scene.chains.iter().cloned().map(without_notes).collect(),
         bft: Some(off(
             "Off: this version does not protect against hostile nodes yet. Crashes are covered without it.",
         )),
         licence: crate::licence::shown(view).map_or_else(String::new, |licence| licence.summary),
     }
+}
+
+/// A chain without what only verifiers need: the document is sent every second.
+fn without_notes(mut chain: v1::Chain) -> v1::Chain {
+    for copy in &mut chain.nodes {
+        copy.key.clear();
+        copy.signed_head.clear();
+        copy.signed_seal.clear();
+    }
+    chain
 }
 
 fn off(text: &str) -> v1::Feature {
@@ -193,6 +206,9 @@ fn state(
     if member.leaving {
         return ("draining", text("leaving"));
     }
+    if judgement.quarantined.contains(&member.name) {
+        return ("unsteady", text("in quarantine"));
+    }
     if member.disk_stalled {
         return ("unsteady", text("disk stands still"));
     }
@@ -207,6 +223,7 @@ fn state(
             "CRASH_LOOP" => "a daemon keeps dying",
             "CLOCK_AHEAD" => "clock is ahead",
             "SLOW_LINK" => "slow link",
+            CHAIN_MISMATCH => "copy differs",
             "MEMBER_BEHIND" => "behind",
             _ => "look above",
         };
@@ -404,6 +421,7 @@ fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Pa
         let size = data.map_or_else(String::new, |disk| format!(", {}", bytes(disk.data_bytes)));
         let (state, word) = match member_status(member) {
             MemberStatus::Down => ("down", "down"),
+            _ if is_quarantined(scene, group, &member.name) => ("behind", "is in quarantine"),
             MemberStatus::Syncing => ("joining", "gets its copy"),
             MemberStatus::Lagging => ("behind", "is behind"),
             _ if group.leader == Some(*node) => ("leads", "leads it"),
@@ -429,6 +447,13 @@ fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Pa
         writes_per_s: None,
         copies: copies.collect(),
     }
+}
+
+fn is_quarantined(scene: &Scene<'_>, group: &GroupView, node: &str) -> bool {
+    let chains = scene.chains.iter();
+    let chains = chains.filter(|chain| chain.group == u64::from(group.id.0));
+    let mut copies = chains.flat_map(|chain| &chain.nodes);
+    copies.any(|copy| copy.node == node && copy.quarantine.is_some())
 }
 
 /// The beginning of a key, for people.
@@ -534,6 +559,7 @@ mod tests {
             unreachable: BTreeMap::new(),
             told: &told,
             restarts: BTreeMap::new(),
+            chains: Vec::new(),
         };
         let view = crate::core::tests::view(1, 1);
         let judgement = judge(&scene, &view, Vec::new());

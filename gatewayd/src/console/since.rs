@@ -33,6 +33,11 @@ impl Since {
         let mut known = self.known.lock();
         let (reasons, notices) = (&mut judgement.reasons, &mut judgement.notices);
         for reason in reasons.iter_mut().chain(notices) {
+            // Its node has told since when, by its own clock.
+            if let Some(since) = &mut reason.since_unix_ms {
+                *since = (*since).min(now_ms);
+                continue;
+            }
             let node = reason.node.as_deref();
             let member = node.and_then(|node| view.member_named(node));
             // It went down when it fell silent, not when that was noticed.

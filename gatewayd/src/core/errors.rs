@@ -1,10 +1,12 @@
 //! What errors of consensusd, readers and the state machine mean for a request: a retry, or an error for its client.
 
 use super::AttemptError;
+use crate::judge::words::bounded;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::Outcome;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
+use mareedb_ipc::wire::tamperlock::ChainError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 
 /// Names the members that are down.
@@ -66,6 +68,46 @@ pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
             AttemptError::Final(ApiError::new(ErrorCode::KeyTooLarge, message))
         }
     }
+}
+
+/// The error of a node whose copy is in quarantine, for this cause.
+pub(super) fn quarantined(cause: &str) -> ApiError {
+    let why = format!("this node's copy is in quarantine: {}", bounded(cause));
+    ApiError::new(ErrorCode::NotReady, why).with_remedy(
+        "Ask another node; writes and linearizable reads are forwarded by this one, too. maree-db-cli tamperlock status shows how it heals.",
+    )
+}
+
+pub(super) fn chain_error(error: ChainError) -> AttemptError {
+    let message = bounded(&error.to_string());
+    let (code, remedy) = match error {
+        ChainError::NoQuorum(_) => return AttemptError::NotProposed(ErrorCode::NoQuorum, message),
+        ChainError::NotReady(_) => return AttemptError::NotProposed(ErrorCode::NotReady, message),
+        ChainError::Quarantined(cause) => return AttemptError::Final(quarantined(&cause)),
+        ChainError::Off => (
+            ErrorCode::PreconditionFailed,
+            "Finish the upgrade when all nodes run this release: maree-db-cli cluster finalize.",
+        ),
+        ChainError::NotReached { .. } => (
+            ErrorCode::NotFound,
+            "Ask for no more than a checkpoint of this cluster covers. If one has covered it, history is lost: see docs/tamperlock.md.",
+        ),
+        ChainError::NoSuchWrite => (
+            ErrorCode::NotFound,
+            "Give the revision that the write was answered with, and the group of its key.",
+        ),
+        ChainError::Pruned { .. } => (
+            ErrorCode::RevisionCompacted,
+            "Use the receipt or checkpoint that was kept then. storage.proofs_bytes says how many leaves a node keeps; sizes that are multiples of 256 can be compared for ever.",
+        ),
+        ChainError::BeforeChain { .. } => (
+            ErrorCode::RevisionCompacted,
+            "A write from before the chain has no receipt. Write the key again to get one.",
+        ),
+        ChainError::Invalid(_) => (ErrorCode::BadRequest, ErrorCode::BadRequest.remedy()),
+        ChainError::Overloaded => (ErrorCode::Overloaded, ErrorCode::Overloaded.remedy()),
+    };
+    AttemptError::Final(ApiError::new(code, message).with_remedy(remedy))
 }
 
 pub(super) fn refusal(outcome: Outcome) -> ApiError {

@@ -31,7 +31,7 @@ fn api_error(error: MembersError) -> ApiError {
 }
 
 /// The error for a name that no member has.
-pub(super) fn no_member(name: &str) -> ApiError {
+pub(crate) fn no_member(name: &str) -> ApiError {
     ApiError::new(ErrorCode::NotFound, format!("no member is called '{name}'"))
         .with_remedy("maree-db-cli cluster status names the members.")
 }

@@ -1,6 +1,7 @@
 //! Routing and retries: a request goes to its group's leader, and again with the same id whenever the answer is lost, until its deadline.
 //! The state machine applies each id once.
 
+mod chain;
 mod errors;
 mod members;
 mod read;
@@ -25,6 +26,7 @@ use mareedb_config::Config;
 use mareedb_ipc::wire::gateway::Until;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, Revision};
+pub(crate) use members::no_member;
 use read_index::ReadIndexes;
 pub use staleness::Freshness;
 use std::pin::Pin;
@@ -70,6 +72,8 @@ pub struct Core {
     pub admission: Admission,
     /// Slots for reads that wait for a future revision.
     revision_waits: Semaphore,
+    /// Slots for requests about chains.
+    chain_requests: Semaphore,
     /// Byte budget of request bodies.
     pub request_bytes: Arc<ByteBudget>,
     /// Byte budget of answers that clients have not read.
@@ -156,6 +160,7 @@ impl Core {
             sessions,
             admission: Admission::new(slots_max, target),
             revision_waits: Semaphore::new(slots_max.min(Semaphore::MAX_PERMITS)),
+            chain_requests: Semaphore::new(chain::CHAIN_REQUESTS_MAX),
             shutdown: Shutdown::default(),
             request_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_BODIES)),
             answer_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_ANSWERS)),
@@ -235,14 +240,18 @@ impl Core {
         }
     }
 
-    /// The error while this node does not serve: no report of consensusd yet, a cluster that is forming, or groups that are not up.
+    /// The error while this node does not serve: no report of consensusd yet, a cluster that is forming, a quarantine, or groups that are not up.
     pub fn not_ready(&self) -> ApiError {
-        let why = match self.view() {
+        let view = self.view();
+        if let Some(cause) = view.as_ref().and_then(|view| view.quarantine.as_ref()) {
+            return errors::quarantined(cause);
+        }
+        let why = match view {
             None => "consensusd has not reported the cluster's state yet".to_owned(),
             Some(view) => match (&view.refused, &view.forming) {
                 (Some(refused), _) => refused.message.clone(),
                 (None, Some(forming)) => format!("the cluster is forming: {}", forming.message),
-                (None, None) if self.lacks_data() => {
+                (None, None) if view.lacks_data => {
                     "this node still gets its copy of the data".to_owned()
                 }
                 (None, None) if view.groups.iter().any(|group| group.leader.is_none()) => {
@@ -260,9 +269,10 @@ impl Core {
         error
     }
 
-    /// Whether this node was added, and does not have all of the data yet.
+    /// Whether this node has no copy to read from: it was added and does not have all of the data yet, or its copy is in quarantine.
     fn lacks_data(&self) -> bool {
-        self.view().is_some_and(|view| view.lacks_data)
+        let view = self.view();
+        view.is_some_and(|view| view.lacks_data || view.quarantine.is_some())
     }
 
     /// Whether this node takes no part in a cluster until somebody acts.

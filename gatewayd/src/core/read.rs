@@ -176,8 +176,7 @@ impl Core {
     ) -> Result<ReadResponse, AttemptError> {
         let stale = freshness == Freshness::Stale;
         if stale && self.lacks_data() {
-            let remedy = "Ask another node, or read linearizably. maree-db-cli cluster jobs shows how far it is.";
-            return Err(AttemptError::Final(self.not_ready().with_remedy(remedy)));
+            return Err(AttemptError::Final(self.no_copy()));
         }
         let (group, epoch) = self.group_of(key)?;
         trace.routed(group, None);
@@ -232,6 +231,17 @@ impl Core {
 }
 
 impl Core {
+    /// The error for a stale read while this node has no copy to read from.
+    fn no_copy(&self) -> ApiError {
+        let error = self.not_ready();
+        if self.view().is_some_and(|view| view.quarantine.is_some()) {
+            return error;
+        }
+        error.with_remedy(
+            "Ask another node, or read linearizably. maree-db-cli cluster jobs shows how far it is.",
+        )
+    }
+
     /// Reads by a read index on this node, or has the leader read. `asks`: for an index, also if few reads come and if this node leads. Its
     /// answer is worth more than this read, then.
     async fn read_linearizably(

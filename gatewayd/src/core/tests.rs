@@ -169,6 +169,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         ready: true,
         forming: None,
         refused: None,
+        quarantine: None,
         members: vec![member(1), member(2), member(3)],
         groups: vec![group(META_GROUP, meta), group(FIRST_DATA_GROUP, data)],
         waiting: Vec::new(),

@@ -4,6 +4,7 @@ use super::errors::{consensus_error, no_leader};
 use super::members::no_member;
 use super::{AttemptError, Core, RETRY_DELAY};
 use crate::peer::frame::{Call, Reply};
+use crate::tamperlock::is_quarantined;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::gateway::AdminRequest;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
@@ -29,7 +30,7 @@ impl Core {
             let to = view.member_named(name).ok_or_else(|| no_member(name))?;
             let all: Vec<GroupId> = view.groups.iter().map(|group| group.id).collect();
             if !led_elsewhere(&view, &all, to.id).is_empty()
-                && let Some((why, remedy)) = why_never(&view, to)
+                && let Some((why, remedy)) = why_never(&view, to).or_else(|| self.in_quarantine(to))
             {
                 return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy));
             }
@@ -52,6 +53,24 @@ impl Core {
         })?;
         self.hand_over_to(to.id, led, BTreeSet::from([leader]), deadline)
             .await
+    }
+
+    /// As [`why_never`], for a member that has a copy in quarantine.
+    fn in_quarantine(&self, member: &MemberView) -> Option<(String, String)> {
+        let chains = self.calls.chains();
+        let mut chains = chains.iter();
+        chains
+            .any(|chain| is_quarantined(chain, member.id))
+            .then(|| {
+                let why = format!(
+                    "the copy on {} is in quarantine, and leads nothing",
+                    member.name
+                );
+                (
+                    why,
+                    "maree-db-cli tamperlock status shows how it heals.".to_owned(),
+                )
+            })
     }
 
     /// Asks the meta group's leader to hand over to a member that it chooses; returns the view, that leader and the member's name. Between

@@ -177,7 +177,7 @@ impl Core {
     }
 
     /// Has a command applied by the leader of its group, in one attempt.
-    async fn propose(
+    pub(super) async fn propose(
         &self,
         trace: Option<&Trace<'_>>,
         group: GroupId,

@@ -421,7 +421,7 @@ pub(crate) fn disk_full(name: &str, dir: Option<&str>) -> v1::Reason {
 }
 
 /// Whether a name or an address may stand in a command that somebody copies to a shell. Anybody who reaches this node can make up one.
-fn is_plain(text: &str) -> bool {
+pub(super) fn is_plain(text: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:[]%".contains(c);
     (1..=255).contains(&text.len()) && !text.starts_with('-') && text.chars().all(is_plain)
 }

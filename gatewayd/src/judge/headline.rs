@@ -3,7 +3,7 @@
 use super::explain::level;
 use super::findings::{Voters, votes};
 use super::words::{count, duration, list};
-use super::{Judgement, Scene};
+use super::{CHAIN_MISMATCH, Judgement, Scene};
 use mareedb_api::v1;
 use mareedb_api::values::Verdict;
 use mareedb_ipc::wire::peer::DownReason;
@@ -72,6 +72,11 @@ pub(crate) fn headline(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgem
             "Reads and writes wait for an election",
             "It takes less than a second while most nodes hear each other.",
         ),
+        Verdict::NoQuorum if first.is_some_and(|why| why.code == CHAIN_MISMATCH) => {
+            let title = first.map_or("", |reason| &reason.headline);
+            let text = "Reads and writes wait until a copy serves again.";
+            Headline::new(level::BAD, title, text)
+        }
         Verdict::NoQuorum => {
             let level = if has("STARTING") { UNKNOWN } else { level::BAD };
             let title = first.map_or("", |reason| &reason.headline);
@@ -163,6 +168,10 @@ fn works(view: &ClusterView, judgement: &Judgement) -> Headline {
     };
     let text = match judgement.to_spare {
         _ if view.members.len() < 2 => "Reads and writes work.".to_owned(),
+        // A node in quarantine still votes: writes may outlast the next failure, though its rebuild does not.
+        0 if !judgement.quarantined.is_empty() => {
+            "Reads and writes work. No copy is to spare.".to_owned()
+        }
         0 => "Reads and writes work. They stop with the next node that fails.".to_owned(),
         spare => format!(
             "Reads and writes work. {} more may fail.",

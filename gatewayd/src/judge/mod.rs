@@ -3,12 +3,14 @@
 //!
 //! A pure function of what this node knows. Non-goals: asking anybody, and remembering.
 
+mod chains;
 mod explain;
 mod findings;
 mod headline;
 mod told;
 pub(crate) mod words;
 
+pub(crate) use chains::{CHAIN_MISMATCH, tamperlock};
 pub(crate) use explain::{Explain, finding, level};
 pub(crate) use findings::{LAGGING_MS, disk_full, member_status, votes};
 pub(crate) use headline::{Headline, headline, spare, starting};
@@ -32,6 +34,8 @@ pub(crate) struct Scene<'a> {
     pub(crate) told: &'a BTreeMap<String, Told>,
     /// How often the daemons of members were started again in the last ten minutes, in the order of [`mareedb_ipc::Role::DAEMONS`].
     pub(crate) restarts: BTreeMap<String, [u32; 3]>,
+    /// The groups that have a chain.
+    pub(crate) chains: Vec<v1::Chain>,
 }
 
 /// Who was not heard for so long is silent.
@@ -119,8 +123,10 @@ pub(crate) struct Judgement {
     pub(crate) quorum: usize,
     /// How many more members may fail before the quorum is lost.
     pub(crate) to_spare: usize,
-    /// Members that serve, and may be gone at the next moment.
+    /// Members that are online and no spare: they may be gone at the next moment, or their copy is wrong.
     pub(crate) unsteady: Vec<String>,
+    /// Members that have a copy in quarantine.
+    pub(crate) quarantined: Vec<String>,
 }
 
 impl Judgement {
@@ -154,13 +160,24 @@ pub(crate) fn judge(
     let (full, by_vitals): (Vec<_>, Vec<_>) = by_vitals
         .into_iter()
         .partition(|found| found.code == "DISK_FULL");
-    if verdict == Verdict::Healthy && !full.is_empty() {
+    let of_chains = chains::findings(view, &scene.chains);
+    if verdict == Verdict::Healthy && !(full.is_empty() && of_chains.is_empty()) {
         verdict = Verdict::Degraded;
+    }
+    // Where a quarantine is the cause, neither an election nor patience helps.
+    if of_chains.iter().any(|found| found.level == level::BAD) {
+        verdict = Verdict::NoQuorum;
+        reasons.retain(|found| found.code != "NO_LEADER");
+    }
+    if view.quarantine.is_some() {
+        reasons.retain(|found| found.code != "STARTING");
     }
     let voters = Voters::of(view);
     let dying = by_vitals.iter().filter(|found| found.code == "CRASH_LOOP");
     let mut unsteady: Vec<String> = dying.filter_map(|found| found.node.clone()).collect();
-    unsteady.extend(full.iter().filter_map(|found| found.node.clone()));
+    let failed = of_chains.iter().chain(&full);
+    unsteady.extend(failed.filter_map(|found| found.node.clone()));
+    reasons.extend(of_chains);
     reasons.extend(full);
     unsteady.dedup();
     let to_spare = if verdict == Verdict::NoQuorum {
@@ -175,6 +192,7 @@ pub(crate) fn judge(
     };
     let mut notices = findings::notices(view, verdict != Verdict::NoQuorum);
     notices.extend(by_vitals);
+    notices.extend(chains::notices(&scene.chains, scene.now_ms));
     Judgement {
         verdict,
         reasons,
@@ -182,6 +200,7 @@ pub(crate) fn judge(
         quorum: voters.quorum(),
         to_spare,
         unsteady,
+        quarantined: chains::quarantined_nodes(view, &scene.chains),
     }
 }
 

@@ -1,6 +1,9 @@
+mod chains;
+
 use super::findings::slow_link;
 use super::*;
 use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::wire::tamperlock::ChainView;
 use mareedb_ipc::wire::view::Forming;
 
 struct World {
@@ -8,6 +11,7 @@ struct World {
     unreachable: BTreeMap<String, DownReason>,
     told: BTreeMap<String, Told>,
     restarts: BTreeMap<String, [u32; 3]>,
+    chains: Vec<ChainView>,
 }
 
 impl World {
@@ -18,6 +22,7 @@ impl World {
             unreachable: BTreeMap::new(),
             told: BTreeMap::new(),
             restarts: BTreeMap::new(),
+            chains: Vec::new(),
         }
     }
 
@@ -30,11 +35,13 @@ impl World {
     }
 
     fn judge(&self) -> (Judgement, Headline) {
+        let document = |chain| crate::tamperlock::tests::document(&self.view, chain);
         let scene = Scene {
             now_ms: 1_700_000_000_000,
             unreachable: self.unreachable.clone(),
             told: &self.told,
             restarts: self.restarts.clone(),
+            chains: self.chains.iter().map(document).collect(),
         };
         let by_vitals = by_vitals(&scene, &self.view);
         let judgement = judge(&scene, &self.view, by_vitals);

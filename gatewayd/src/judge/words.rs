@@ -82,6 +82,14 @@ pub(crate) fn sentence(message: &str) -> String {
     first.map_or_else(String::new, |first| first + chars.as_str() + end)
 }
 
+/// A text that another node has told, fit for a terminal: on one line, without control characters, and not too long.
+pub(crate) fn bounded(text: &str) -> String {
+    const CHARS_MAX: usize = 400;
+    let chars = text.chars().map(|c| if c.is_control() { ' ' } else { c });
+    let end = text.chars().nth(CHARS_MAX).map(|_| '…');
+    chars.take(CHARS_MAX).chain(end).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -185,7 +185,7 @@ async fn serve_calls(
                     let answer = move |result| {
                         slot.send(backlog.add(number, Reply::Proposed(result)));
                     };
-                    match check(group, &command) {
+                    match check(&core, group, &command) {
                         Ok(write) => {
                             let calls = core.clone();
                             let then = move |written: Written| {
@@ -313,12 +313,15 @@ fn note_steps(
 }
 
 /// Checks a command that another gateway has sent. Returns which write it is.
-fn check(group: GroupId, command: &Bytes) -> Result<Option<WriteId>, ConsensusError> {
-    if group.is_meta() {
-        let why = "only its leader writes to the meta group";
-        return Err(ConsensusError::Refused(why.into()));
-    }
+fn check(core: &Core, group: GroupId, command: &Bytes) -> Result<Option<WriteId>, ConsensusError> {
     match decode_record(command) {
+        // Without a chain a node of an older release may be a replica, and would end on it. This node may learn of one in a moment.
+        Ok(Command::Seal) if !core.has_chain(group) => Err(ConsensusError::NotReady),
+        Ok(Command::Seal) => Ok(None),
+        _ if group.is_meta() => {
+            let why = "only its leader writes to the meta group";
+            Err(ConsensusError::Refused(why.into()))
+        }
         // All replicas apply what is in the log: only commands that decode, and that gateways send, get there.
         Ok(Command::Write { origin, .. }) => Ok(Some(origin.into())),
         Ok(Command::OpenSession { .. }) => Ok(None),
@@ -332,12 +335,13 @@ mod tests {
     use super::*;
     use crate::core::tests::TestNode;
     use crate::links::tests::later;
+    use crate::tamperlock::tests::sound;
     use futures::poll;
     use mareedb_config::Config;
-    use mareedb_ipc::wire::gateway::ToConsensus;
-    use mareedb_ipc::wire::lasting::command::Item;
+    use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
+    use mareedb_ipc::wire::lasting::command::{Item, encode_command};
     use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest, ReadResponse};
-    use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
+    use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, Revision};
     use std::pin::pin;
     use std::task::Poll;
 
@@ -407,6 +411,16 @@ mod tests {
         let call = complete(soon(Bytes::new()), &mut held);
         assert_eq!(call, Some(soon(large)));
         assert_eq!(held, Bytes::new());
+    }
+
+    #[test]
+    fn a_seal_of_another_node_is_taken_only_where_there_is_a_chain() {
+        let mut node = TestNode::new(Config::default());
+        node.consensus_sends(&FromConsensus::Chains(vec![sound(META_GROUP)]));
+        let taken = |group, command| check(&node.core, group, &encode_command(&command)).is_ok();
+        assert!(taken(META_GROUP, Command::Seal));
+        assert!(!taken(FIRST_DATA_GROUP, Command::Seal));
+        assert!(!taken(META_GROUP, Command::Tick));
     }
 
     #[tokio::test]

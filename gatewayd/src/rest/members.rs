@@ -15,7 +15,7 @@ use mareedb_licence::BYTES_MAX;
 use tokio::time::timeout_at;
 
 /// The parameters of a request that has no body. One that has any is refused: it would be ignored, and `{"dry_run": true}` would drain a node.
-pub(super) struct NoBody(Params);
+pub(super) struct NoBody(pub(super) Params);
 
 impl FromRequest<App> for NoBody {
     type Rejection = Failure;

@@ -1,5 +1,6 @@
 //! `GET /metrics`, for Prometheus.
 
+mod chains;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -7,10 +8,12 @@ mod text;
 use crate::core::Core;
 use crate::metrics::Metrics;
 use crate::status::{self, Boards};
+use crate::tamperlock;
 use mareedb_api::v1;
 use mareedb_api::values::{DaemonState, MemberRole};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::view::ClusterView;
+use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{Cell, Counted, Gauge, NodeStatus};
 use std::collections::BTreeMap;
 use text::Text;
@@ -37,6 +40,9 @@ pub(super) fn text(core: &Core, boards: &Boards) -> String {
     );
     appends(&mut out, &core.calls().appends(), view);
     storage(&mut out, boards);
+    let known = view.map_or_else(Vec::new, |view| tamperlock::chains(core, view));
+    let me = view.map_or("", |view| &view.me.name);
+    chains::chains(&mut out, &known, me, wall_ms());
     if let Ok(node) = status::node(core, boards) {
         daemons(&mut out, &node);
         rings(&mut out, &node);

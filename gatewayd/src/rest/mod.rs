@@ -11,6 +11,7 @@ mod origin;
 pub(crate) mod pages;
 pub mod query;
 mod reply;
+mod tamperlock;
 pub mod token;
 
 use crate::console::Console;
@@ -49,7 +50,7 @@ const READS: [&str; 5] = ["overview", "history", "events", "elections", "jobs"];
 /// Whether requests to this path change the cluster.
 pub(crate) fn changes_cluster(path: &str) -> bool {
     let what = path.strip_prefix("/v1/cluster/");
-    what.is_some_and(|what| !READS.contains(&what))
+    what.is_some_and(|what| !READS.contains(&what)) || tamperlock::ORDERS.contains(&path)
 }
 
 /// All routes.
@@ -76,6 +77,7 @@ pub fn router(app: App) -> Router {
         .route("/v1/cluster/nodes/{name}/undrain", post(members::undrain))
         .route("/v1/cluster/finalize", post(members::finalize))
         .route("/v1/cluster/licence", put(members::install_licence))
+        .merge(tamperlock::routes())
         .route("/v1/node", get(node))
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(ready))

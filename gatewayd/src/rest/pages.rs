@@ -13,9 +13,10 @@ macro_rules! manual {
 const OPENAPI: &str = include_str!("../../assets/openapi.json");
 
 /// Pages of the manual to which findings lead: whoever looks at a cluster in trouble may have no other way to them.
-const MANUAL: [(&str, &str); 12] = [
+const MANUAL: [(&str, &str); 13] = [
     manual!("discovery.md"),
     manual!("members.md"),
+    manual!("runbooks/chain-mismatch.md"),
     manual!("runbooks/clock.md"),
     manual!("runbooks/copy-behind.md"),
     manual!("runbooks/crash-loop.md"),
@@ -64,6 +65,15 @@ mod tests {
             "/v1/cluster/nodes/{name}/undrain",
             "/v1/cluster/finalize",
             "/v1/cluster/licence",
+            "/v1/tamperlock",
+            "/v1/tamperlock/{group}/checkpoint",
+            "/v1/tamperlock/{group}/receipt",
+            "/v1/tamperlock/{group}/proof",
+            "/v1/tamperlock/{group}/consistency",
+            "/v1/tamperlock/{group}/tile/{level}/{index}",
+            "/v1/tamperlock/seal",
+            "/v1/tamperlock/rebuild",
+            "/v1/tamperlock/release",
             "/v1/node",
             "/healthz",
             "/readyz",

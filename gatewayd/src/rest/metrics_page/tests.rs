@@ -71,6 +71,7 @@ fn a_leader_without_a_quorum_is_shown_as_none() {
         ready: true,
         forming: None,
         refused: None,
+        quarantine: None,
         members: Vec::new(),
         groups: vec![group],
         waiting: Vec::new(),
@@ -125,6 +126,31 @@ fn of_several_rings_between_two_daemons_the_fullest_is_shown() {
         for (name, value) in [("used", used), ("capacity", capacity)] {
             let labels = "{from=\"gatewayd\",to=\"consensusd\"}";
             let line = format!("mareedb_ring_{name}_bytes{labels} {value}\n");
+            assert!(out.0.contains(&line), "{line} is not in\n{}", out.0);
+        }
+    }
+}
+
+#[test]
+fn a_quarantine_is_shown_by_its_own_node_alone() {
+    use crate::tamperlock::tests::{document, quarantine, sound};
+    use mareedb_ipc::wire::lasting::tamperlock::QuarantineCause;
+    use mareedb_ipc::wire::tamperlock::Healing;
+    let mut chain = sound(FIRST_DATA_GROUP);
+    let waits = Healing::NeedsOperator("it was rebuilt today".into());
+    quarantine(&mut chain, 3, QuarantineCause::Ordered, waits);
+    let known = [document(&crate::core::tests::view(1, 1), &chain)];
+    for (me, is_odd) in [("node1", 0), ("node3", 1)] {
+        let mut out = Text::default();
+        chains::chains(&mut out, &known, me, 61_000);
+        for (name, value) in [
+            ("size", 300),
+            ("agreeing", 2),
+            ("seal_age_seconds", 60),
+            ("quarantined", is_odd),
+            ("needs_operator", is_odd),
+        ] {
+            let line = format!("mareedb_tamperlock_{name}{{group=\"1\"}} {value}\n");
             assert!(out.0.contains(&line), "{line} is not in\n{}", out.0);
         }
     }

@@ -1,0 +1,95 @@
+//! The metrics of TamperLock, by group. A group without a chain has no samples.
+
+use super::text::Text;
+use super::{Family, zero_or_one};
+use mareedb_api::v1;
+use mareedb_api::values::Healing;
+use mareedb_ipc::wire::Revision;
+
+/// What the samples of a group are made of.
+struct Shown<'a> {
+    chain: &'a v1::Chain,
+    /// This node's copy.
+    own: Option<&'a v1::ChainCopy>,
+    now_ms: u64,
+}
+
+impl Shown<'_> {
+    fn quarantine(&self) -> Option<&v1::Quarantine> {
+        self.own?.quarantine.as_ref()
+    }
+}
+
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1000.0
+}
+
+/// `me`: the name of this node.
+pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64) {
+    let families: [Family<Shown<'_>>; 7] = [
+        (
+            "mareedb_tamperlock_size",
+            "gauge",
+            "Leaves of this node's chain.",
+            |shown| Some(shown.chain.size as f64),
+        ),
+        (
+            "mareedb_tamperlock_agreeing",
+            "gauge",
+            "Copies that are known to have the same history.",
+            |shown| Some(shown.chain.agreeing.into()),
+        ),
+        (
+            "mareedb_tamperlock_mismatch",
+            "gauge",
+            "1: copies that serve differ.",
+            |shown| Some(zero_or_one(shown.chain.mismatch.is_some())),
+        ),
+        (
+            "mareedb_tamperlock_quarantined",
+            "gauge",
+            "1: this node's copy is in quarantine.",
+            |shown| Some(zero_or_one(shown.quarantine().is_some())),
+        ),
+        (
+            "mareedb_tamperlock_needs_operator",
+            "gauge",
+            "1: this node's copy stays in quarantine until an operator acts.",
+            |shown| {
+                let healing = shown.quarantine().map(|one| one.healing.as_str());
+                Some(zero_or_one(
+                    healing == Some(Healing::NeedsOperator.as_str()),
+                ))
+            },
+        ),
+        (
+            "mareedb_tamperlock_seal_age_seconds",
+            "gauge",
+            "Age of the last seal, or of the chain if there was none.",
+            |shown| {
+                let seal = shown.chain.seal.as_ref();
+                let since = seal.map_or(shown.chain.since_revision, |seal| seal.revision);
+                let age_ms = shown.now_ms.saturating_sub(Revision(since).unix_ms());
+                (since > 0).then_some(seconds(age_ms))
+            },
+        ),
+        (
+            "mareedb_tamperlock_last_rebuild_timestamp_seconds",
+            "gauge",
+            "When this node's copy was rebuilt last, in seconds since 1970; 0: never.",
+            |shown| {
+                let rebuilt = shown.own?.last_rebuild.as_ref();
+                Some(seconds(rebuilt.map_or(0, |rebuilt| rebuilt.at_unix_ms)))
+            },
+        ),
+    ];
+    for (name, kind, help, value) in families {
+        out.family(name, kind, help);
+        for chain in chains {
+            let own = chain.nodes.iter().find(|copy| copy.node == me);
+            if let Some(value) = value(&Shown { chain, own, now_ms }) {
+                out.sample(name, &[("group", &chain.group.to_string())], value);
+            }
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! TamperLock over REST. Below `/v1/tamperlock/{group}/` each group is a log as C2SP's tlog-tiles has it.
+
+mod tile_path;
+
+use super::App;
+use super::members::NoBody;
+use super::query::Params;
+use super::reply::{Failure, json};
+use crate::tamperlock;
+use axum::Router;
+use axum::extract::{FromRequestParts, Path, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use mareedb_api::{ApiError, ErrorCode, v1};
+use serde::Deserialize;
+use tile_path::TilePath;
+
+const SEAL: &str = "/v1/tamperlock/seal";
+const REBUILD: &str = "/v1/tamperlock/rebuild";
+const RELEASE: &str = "/v1/tamperlock/release";
+/// The paths that change something.
+pub(super) const ORDERS: [&str; 3] = [SEAL, REBUILD, RELEASE];
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/v1/tamperlock", get(status))
+        .route("/v1/tamperlock/{group}/checkpoint", get(checkpoint))
+        .route("/v1/tamperlock/{group}/receipt", get(receipt))
+        .route("/v1/tamperlock/{group}/proof", get(proof))
+        .route("/v1/tamperlock/{group}/consistency", get(consistency))
+        .route("/v1/tamperlock/{group}/tile/{*tile}", get(tile))
+        .route(SEAL, post(seal))
+        .route(REBUILD, post(rebuild))
+        .route(RELEASE, post(release))
+}
+
+/// What the path names.
+#[derive(Deserialize)]
+struct Named {
+    group: u64,
+    /// What follows `tile/`.
+    #[serde(default)]
+    tile: String,
+}
+
+impl FromRequestParts<App> for Named {
+    type Rejection = Failure;
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Named, Failure> {
+        let named = Path::from_request_parts(parts, app).await;
+        let Path(named) = named.map_err(|_| {
+            let what = format!("there is nothing at {}", parts.uri.path());
+            ApiError::new(ErrorCode::NotFound, what)
+                .with_remedy("A group is named by its number: 1 has the keys, 0 the members.")
+        })?;
+        Ok(named)
+    }
+}
+
+/// A whole number that has to be given.
+fn required(params: &Params, name: &'static str) -> Result<u64, ApiError> {
+    let missing = || ApiError::bad_request(format!("parameter {name} is missing"));
+    params.number(name)?.ok_or_else(missing)
+}
+
+async fn status(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+    params.finish()?;
+    Ok(json(&tamperlock::status(&app.core)?))
+}
+
+/// Whether a checkpoint is wanted as a document with the keys, and not as a bare note.
+fn wants_json(params: &Params, headers: &HeaderMap) -> Result<bool, ApiError> {
+    match params.text("format").as_deref() {
+        Some("json") => Ok(true),
+        Some("text") => Ok(false),
+        Some(other) => Err(ApiError::bad_request(format!(
+            "format is '{other}': text or json"
+        ))),
+        None => {
+            // Only the first choice counts.
+            let accept = headers
+                .get(header::ACCEPT)
+                .and_then(|one| one.to_str().ok());
+            let first = accept.and_then(|accept| accept.split([',', ';']).next());
+            Ok(first.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json")))
+        }
+    }
+}
+
+async fn checkpoint(
+    State(app): State<App>,
+    named: Named,
+    params: Params,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    let wants_json = wants_json(&params, &headers)?;
+    params.finish()?;
+    let request = v1::CheckpointRequest {
+        group: Some(named.group),
+        timeout_ms: params.timeout_ms(),
+    };
+    let signed = tamperlock::checkpoint(&app.core, request).await?;
+    if wants_json {
+        return Ok(json(&signed));
+    }
+    Ok(signed.checkpoint.into_response())
+}
+
+async fn receipt(
+    State(app): State<App>,
+    named: Named,
+    params: Params,
+) -> Result<Response, Failure> {
+    let request = v1::ReceiptRequest {
+        group: Some(named.group),
+        revision: required(&params, "revision")?,
+        timeout_ms: params.timeout_ms(),
+    };
+    params.finish()?;
+    Ok(json(&tamperlock::receipt(&app.core, request).await?))
+}
+
+async fn proof(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
+    let request = v1::ProofRequest {
+        group: Some(named.group),
+        index: required(&params, "index")?,
+        size: required(&params, "size")?,
+        timeout_ms: params.timeout_ms(),
+    };
+    params.finish()?;
+    Ok(json(&tamperlock::proof(&app.core, request).await?))
+}
+
+async fn consistency(
+    State(app): State<App>,
+    named: Named,
+    params: Params,
+) -> Result<Response, Failure> {
+    let request = v1::ConsistencyRequest {
+        group: Some(named.group),
+        from: required(&params, "from")?,
+        to: required(&params, "to")?,
+        timeout_ms: params.timeout_ms(),
+    };
+    params.finish()?;
+    Ok(json(&tamperlock::consistency(&app.core, request).await?))
+}
+
+async fn tile(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
+    params.finish()?;
+    let path = TilePath::parse(&named.tile).ok_or_else(|| {
+        ApiError::new(ErrorCode::NotFound, "this is not the path of a tile").with_remedy(
+            "Tiles are named as in tile/0/005, tile/1/x001/x234/067.p/8 and tile/entries/005.",
+        )
+    })?;
+    let request = v1::TileRequest {
+        group: Some(named.group),
+        level: path.level,
+        index: path.index,
+        width: path.width.map_or(0, u32::from),
+        timeout_ms: params.timeout_ms(),
+    };
+    let tile = tamperlock::tile(&app.core, request).await?;
+    Ok(tile.data.into_response())
+}
+
+async fn seal(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
+    params.finish()?;
+    let timeout_ms = params.timeout_ms();
+    let begun = tamperlock::seal(&app.core, v1::SealRequest { timeout_ms });
+    Ok(json(&begun.await?))
+}
+
+async fn rebuild(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
+    let request = v1::RebuildRequest {
+        node: params.text("node").unwrap_or_default(),
+        from: params.text("from").unwrap_or_default(),
+        group: params.number("group")?,
+        timeout_ms: params.timeout_ms(),
+    };
+    params.finish()?;
+    Ok(json(&tamperlock::rebuild(&app.core, request).await?))
+}
+
+async fn release(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
+    let request = v1::ReleaseRequest {
+        node: params.text("node").unwrap_or_default(),
+        group: params.number("group")?,
+        timeout_ms: params.timeout_ms(),
+    };
+    params.finish()?;
+    Ok(json(&tamperlock::release(&app.core, request).await?))
+}

@@ -91,6 +91,8 @@ export interface Overview {
   bft: Feature | null;
   /** The licence in one line; empty for a node alone, and while the cluster forms. */
   licence: string;
+  /** The chains of which tamperlock tells, without keys and signed notes. */
+  chains: Chain[];
 }
 
 /** Something that takes its time. */
@@ -461,4 +463,316 @@ export interface LoadCurve {
   step_ms: number;
   /** The highest load in each step, from 0 to 1; -1 where nobody knows. */
   shares: number[];
+}
+
+/** TamperLock: each group's history as a Merkle tree that its nodes compare and sign (docs/tamperlock.md). */
+/** Over REST the answers are JSON documents with the same names: bytes are standard base64, revisions and log indexes decimal strings. */
+
+/** Asks for the state of TamperLock. */
+export type TrustStatusRequest = Record<string, never>;
+
+/** The state of TamperLock. */
+export interface TrustStatus {
+  /** 1; raised when a field changes its meaning. */
+  schema_version: number;
+  /** off (there is no chain yet), on, or alarm (copies differ, or one is in quarantine). */
+  state: string;
+  /** What there is to say of it. */
+  text: string;
+  /** Name of the node that answers. */
+  observed_by: string;
+  /** 32 hexadecimal digits; absent until the cluster is formed. */
+  cluster_id: string | null;
+  /** The groups that have a chain, in order of their id. */
+  groups: Chain[];
+}
+
+/** The chain of a group. */
+export interface Chain {
+  /** Number of the group; 0 is the meta group. */
+  group: number;
+  /** meta or data. */
+  kind: string;
+  /** The first line of its checkpoints. */
+  origin: string;
+  /** Number of leaves on the node that answers; 0: it cannot open its copy. */
+  size: number;
+  /** Their root. */
+  root: string;
+  /** Revision of the first leaf. Earlier writes have no receipt. */
+  since_revision: string;
+  /** The first leaf that the node that answers can still prove. */
+  oldest_leaf: number;
+  /** The last seal; absent: there was none. */
+  seal: Seal | null;
+  /** Absent: the copies that serve agree. */
+  mismatch: Mismatch | null;
+  /** Its copies, in order of their nodes' ids. */
+  nodes: ChainCopy[];
+  /** How many of them are known to agree: those that are equal or behind. */
+  agreeing: number;
+}
+
+/** A seal: the root of all data of a group at one place of its chain. */
+export interface Seal {
+  /** Size of the chain with the seal's leaf. */
+  size: number;
+  /** Its revision. */
+  revision: string;
+  /** Its time, in milliseconds since 1970. */
+  at_unix_ms: number;
+  /** The root that most nodes have computed; empty: none has yet. */
+  root: string;
+  /** How many nodes have computed that root. */
+  agreeing: number;
+}
+
+/** Copies that serve, and differ. */
+export interface Mismatch {
+  /** Names of the nodes that differ from the majority. Without a majority: all that were compared. */
+  nodes: string[];
+  /** Whether a majority agrees. If not, no copy is touched, and an operator has to decide. */
+  has_majority: boolean;
+  /** Where they differ. */
+  difference: Difference | null;
+}
+
+/** Where copies differ. */
+export interface Difference {
+  /** chain (in what a write did) or seal (in the data at a seal). */
+  kind: string;
+  /** Number of the first leaf that differs, or of the seal's. */
+  leaf: number;
+  /** Index of its entry in the log; absent for a seal. */
+  log_index: string | null;
+  /** Its revision; absent when the leaves are pruned: then it is this leaf or one of the next 255. */
+  revision: string | null;
+  /** The same for people. */
+  text: string;
+}
+
+/** A node's copy of a chain. */
+export interface ChainCopy {
+  /** Name of the node. */
+  node: string;
+  /** Whether it votes. Only voters count for a majority. */
+  is_voter: boolean;
+  /** equal, behind (equal, but it lacks entries that are some seconds old), differs, quarantined or unknown. */
+  agreement: string;
+  /** Number of leaves that it told of last; 0: it never did. */
+  size: number;
+  /** Their root. */
+  root: string;
+  /** Its verifier key, NAME+ID+KEY; empty when not known. */
+  key: string;
+  /** That size and root as a note that it has signed; empty when there is none. */
+  signed_head: string;
+  /** Its root of the last seal that it has computed, as a note that it has signed; empty when there is none. */
+  signed_seal: string;
+  /** Size of the chain at that seal; 0: there is none. */
+  seal_size: number;
+  /** Whether it computes a seal. */
+  is_sealing: boolean;
+  /** Whether its copy came from another node, and no seal has confirmed it since. Then it outvotes nobody. */
+  is_unconfirmed: boolean;
+  /** Absent: it serves. */
+  quarantine: Quarantine | null;
+  /** Absent: it was never rebuilt. */
+  last_rebuild: Rebuilt | null;
+}
+
+/** A copy in quarantine applies nothing, serves no read and leads nothing. It still votes, and stores the log. */
+export interface Quarantine {
+  /** damaged (its files are), outvoted (a majority agrees on something else) or ordered (by an operator). */
+  cause: string;
+  /** The same for people, with the file or the place. */
+  cause_text: string;
+  /** Where it differs, if it is outvoted. */
+  difference: Difference | null;
+  /** Since when, by the node's clock, in milliseconds since 1970. */
+  since_unix_ms: number;
+  /** copying, waiting (it goes on by itself) or needs_operator. */
+  healing: string;
+  /** The same for people: from whom it copies, or what it waits for. */
+  healing_text: string;
+}
+
+/** A quarantine that ended with a new copy. */
+export interface Rebuilt {
+  /** When, by the node's clock, in milliseconds since 1970. */
+  at_unix_ms: number;
+  /** damaged, outvoted or ordered. */
+  cause: string;
+  /** The same for people. */
+  cause_text: string;
+  /** Name of the node whose copy it got; absent: the leader's, as a snapshot. */
+  from: string | null;
+  /** Where the old files are, in the node's data directory. */
+  old_files: string;
+}
+
+/** Asks for a checkpoint. */
+export interface CheckpointRequest {
+  /** Number of the group; absent: the data group. */
+  group: number | null;
+  /** How long it may take; 0: 5000. */
+  timeout_ms: number;
+}
+
+/** A head that a majority of the voters has signed. */
+export interface Checkpoint {
+  /** The signed note (C2SP tlog-checkpoint): origin, size, root, and a line for each signature. */
+  checkpoint: string;
+  /** Verifier keys of the voters, NAME+ID+KEY; one that is not known is left out. Keep them, and trust those that you kept. */
+  keys: string[];
+  /** Number of voters. */
+  voters: number;
+}
+
+/** Asks for the receipt of a write. */
+export interface ReceiptRequest {
+  /** Number of the group; absent: the data group. */
+  group: number | null;
+  /** The revision that the write was answered with. */
+  revision: string;
+  /** How long it may take; 0: 5000. */
+  timeout_ms: number;
+}
+
+/** A write's leaf in the tree of a checkpoint. */
+export interface Receipt {
+  /** The signed note. */
+  checkpoint: string;
+  /** Verifier keys of the voters. */
+  keys: string[];
+  /** Number of voters. */
+  voters: number;
+  /** Number of the leaf, from 0. */
+  leaf: number;
+  /** The leaf's bytes. */
+  data: string;
+  /** The hashes of RFC 6962, from the leaf upwards. */
+  path: string[];
+}
+
+/** Asks for a proof of inclusion. */
+export interface ProofRequest {
+  /** Number of the group; absent: the data group. */
+  group: number | null;
+  /** Number of the leaf, from 0. */
+  index: number;
+  /** Size of the tree, such as a checkpoint's. */
+  size: number;
+  /** How long it may take; 0: 5000. */
+  timeout_ms: number;
+}
+
+/** The proof that a leaf is in a tree. */
+export interface InclusionProof {
+  /** Number of the leaf. */
+  leaf: number;
+  /** The leaf's bytes. */
+  data: string;
+  /** Size of the tree. */
+  size: number;
+  /** Its root on the node that answers. */
+  root: string;
+  /** The hashes of RFC 6962, from the leaf upwards. */
+  path: string[];
+}
+
+/** Asks for a proof of consistency. */
+export interface ConsistencyRequest {
+  /** Number of the group; absent: the data group. */
+  group: number | null;
+  /** Size of the older tree. */
+  from: number;
+  /** Size of the newer one. */
+  to: number;
+  /** How long it may take; 0: 5000. */
+  timeout_ms: number;
+}
+
+/** The proof that one tree begins with another one. */
+export interface ConsistencyProof {
+  /** Size of the older tree. */
+  from: number;
+  /** Its root on the node that answers. */
+  from_root: string;
+  /** Size of the newer tree. */
+  to: number;
+  /** Its root on the node that answers. */
+  to_root: string;
+  /** The hashes of RFC 6962. */
+  path: string[];
+}
+
+/** Asks for a tile. */
+export interface TileRequest {
+  /** Number of the group; absent: the data group. */
+  group: number | null;
+  /** 0: hashes of leaves. 1: roots of 256 leaves each, and so on. Absent: the leaves themselves. */
+  level: number | null;
+  /** Number of the tile in its level. */
+  index: number;
+  /** How many of its first hashes or leaves, 1 to 256; 0: all 256. */
+  width: number;
+  /** How long it may take; 0: 5000. */
+  timeout_ms: number;
+}
+
+/** A tile. */
+export interface Tile {
+  /** Hashes of 32 bytes; or leaves, each after its length as a big-endian u16. */
+  data: string;
+}
+
+/** Asks for a seal of each group. */
+export interface SealRequest {
+  /** How long it may take until it has begun; 0: 5000. */
+  timeout_ms: number;
+}
+
+/** The seals that have begun. */
+export interface SealResponse {
+  /** One for each group that has a chain. */
+  seals: SealBegun[];
+}
+
+/** A seal that has begun. A copy has computed it when its seal_size is at least this size. */
+export interface SealBegun {
+  /** Number of the group. */
+  group: number;
+  /** Size of the chain with the seal's leaf. */
+  size: number;
+}
+
+/** Asks that a node's copy is replaced. */
+export interface RebuildRequest {
+  /** Name of the node. */
+  node: string;
+  /** Name of the node whose copy you trust; empty: one of a majority that agrees. */
+  from: string;
+  /** Number of the group; absent: those where the node is in quarantine or differs, or else the data group. */
+  group: number | null;
+  /** How long it may take until the node has the order; 0: 5000. */
+  timeout_ms: number;
+}
+
+/** Asks that a node's quarantine ends. */
+export interface ReleaseRequest {
+  /** Name of the node. */
+  node: string;
+  /** Number of the group; absent: those where the node is in quarantine. */
+  group: number | null;
+  /** How long it may take; 0: 5000. */
+  timeout_ms: number;
+}
+
+/** A node has taken an order. */
+export interface OrderResponse {
+  /** Name of the node. */
+  node: string;
+  /** Numbers of the groups whose copies it is about. */
+  groups: number[];
 }

@@ -40,7 +40,7 @@ export function Details({ overview, seen, choose }: Props) {
         {history && !takesTurns && (
           <LeaderChanges changes={history.leader_changes} names={names} now={now} hasGroups={(partitions?.items.length ?? 0) > 1} />
         )}
-        <Trust tamperlock={overview.tamperlock} bft={overview.bft} />
+        <Trust overview={overview} names={names} />
       </div>
     </>
   );

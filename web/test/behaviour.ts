@@ -4,6 +4,7 @@ import { after, before, describe, type TestContext, test } from "node:test";
 import type { Browser, Page } from "playwright-core";
 import type { Overview } from "../src/api";
 import { errorsOf, findings, launch, withAxe } from "./browser";
+import { chain, chainCopy, soundChains } from "./chains";
 import { type FakeNode, serve } from "./server";
 import { STATES, type State } from "./states";
 
@@ -42,6 +43,20 @@ describe("what the page does", { concurrency: 4 }, () => {
     const { page, errors } = await open(t, { overview, story: { ...story, leaders: [], isUnknown: true } });
     await page.locator("#hour svg").getByText("Who leads").waitFor();
     assert.equal(await page.getByText("each partition has its own leader").count(), 0);
+    assert.deepEqual(errors, []);
+  });
+
+  test("a copy in quarantine is shown with its cause, and the meta group only when it has something to tell", async (t) => {
+    const { node, page, errors } = await open(t, STATES.mismatch);
+    const trust = page.locator("#trust");
+    const row = (name: RegExp) => trust.getByRole("row", { name });
+    await row(/^node3 in quarantine.*03:12:06.*leaf 88371002.*from node2.*88,371,019$/).waitFor();
+    assert.equal(await trust.getByRole("table").count(), 1);
+    const last_rebuild = { at_unix_ms: 0, cause: "damaged", cause_text: "<b>rot</b>", from: null, old_files: "state/suspect-1" };
+    const chains = [chain(0, [chainCopy("node2", { last_rebuild })]), ...soundChains(["node2"]).slice(1)];
+    node.tell(changed(STATES.healthy, { chains }));
+    await row(/^node2 the same Rebuilt.*<b>rot<\/b>/).waitFor();
+    assert.equal(await trust.getByRole("table").count(), 2);
     assert.deepEqual(errors, []);
   });
 

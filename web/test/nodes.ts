@@ -39,6 +39,7 @@ test("a node that is killed is seen on the page of another one", async (t) => {
   await page.goto(`${first.rest}/cluster`);
   await showsAll(page);
   await page.locator(".chart svg").waitFor();
+  await page.locator("#trust").getByText("All 3 copies have the same history.").waitFor();
   assert.deepEqual(await findings(page), []);
   await shoot(page, "real-well");
 

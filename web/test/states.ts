@@ -24,6 +24,7 @@ const bare = {
   partitions: null,
   links: [],
   tamperlock: null,
+  chains: [],
   bft: null,
   licence: "",
 };

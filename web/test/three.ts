@@ -1,5 +1,6 @@
 // Three nodes that are well: what the other states change.
 import type { Overview } from "../src/api";
+import { soundChains } from "./chains";
 import { change, event, mark, type Story, slow } from "./history";
 import { copy, daemon, links, node, nodeSteps, partition, STEPS } from "./overview";
 import { at, NOW } from "./time";
@@ -69,7 +70,8 @@ export const overview: Overview = {
     ],
   },
   links: links(NAMES),
-  tamperlock: { state: "off", text: "Off. This version does not compare histories yet." },
+  tamperlock: { state: "on", text: "All 3 copies have the same history." },
+  chains: soundChains(NAMES),
   bft: { state: "off", text: "Off. It needs 7 nodes, and this cluster has 3. Crashes are covered without it." },
   licence: "evaluation",
 };

@@ -1,5 +1,6 @@
 // States of a small cluster in which something is wrong.
 import type { Mark } from "../src/api";
+import { chain, chainCopy, soundChains } from "./chains";
 import { change, event, mark, slow } from "./history";
 import { addressOf, copy, daemon, gone, links, nameOf, node, nodeSteps, partition, reason } from "./overview";
 import type { State } from "./states";
@@ -442,6 +443,7 @@ export const bft: State = {
     },
     links: links(VOTERS),
     tamperlock: { state: "on", text: "The 6 copies that vote have the same history, up to write 12,004,118, 0.4 s ago." },
+    chains: soundChains(VOTERS),
     bft: { state: "on", text: "6 of 7 vote, and 5 must. Decision 1,206,944 took one round." },
   },
   story: {
@@ -486,28 +488,44 @@ export const bft: State = {
   },
 };
 
+const CAUSE = "it differs from the majority from the write of revision 471221083914305536 on (leaf 88371002, log entry 88371005)";
+const HEALING = "it gets a new copy from node2, 4.2 GB so far";
+const quarantine = {
+  cause: "outvoted",
+  cause_text: CAUSE,
+  difference: null,
+  since_unix_ms: at("03:12:06"),
+  healing: "copying",
+  healing_text: HEALING,
+};
+
 export const mismatch: State = {
   story: quiet,
   overview: {
     ...healthy,
     verdict: "degraded",
     level: "warn",
-    headline: "Works, but the copy on node3 is wrong",
-    summary: "It differs from the other two, so it answers no reads and cannot lead. Nothing wrong was told to anybody since 03:12:06.",
+    headline: "Works, but the copy on node3 is in quarantine",
+    summary: "Reads and writes work. No copy is to spare.",
     since_unix_ms: at("03:12:06"),
     findings: [
       reason(
         "CHAIN_MISMATCH",
-        "node3 differs from write 88,371,002 on",
-        "node3 has set its copy aside as evidence and gets a new one from node2: 34 %, about 4 min left. Nothing is to be done now. A second time on the same node means that its disk or memory is bad.",
+        "The copy on node3 differs",
+        `It answers no read from this copy and leads nothing, since ${CAUSE}; ${HEALING}.`,
         [
-          ["What differs, and since when:", "maree-db-cli tamperlock status"],
-          ["Check the disk, on node3:", "smartctl -a /dev/nvme0n1; dmesg | tail -30"],
+          ["See what differs, and since when:", "maree-db-cli tamperlock status"],
+          ["Look for faults of disk and memory, and for who was there, on node3:", "dmesg | tail -30; last | head"],
         ],
         { node: "node3" },
       ),
     ],
-    nodes: [node(1), node(2), node(3, { state: "unsteady", state_text: "copy differs" })],
-    tamperlock: { state: "alarm", text: "node3 differs from node1 and node2, from write 88,371,002 on, at 03:12:04." },
+    spare: { nodes: 0, headline: "No node", text: "2 of 3 are needed", marks: ["needed", "needed", "unsteady"] },
+    nodes: [node(1), node(2), node(3, { state: "unsteady", state_text: "in quarantine" })],
+    tamperlock: { state: "alarm", text: "The copy on node3 is in quarantine." },
+    chains: [
+      ...soundChains(NAMES).slice(0, 1),
+      chain(1, [chainCopy("node1"), chainCopy("node2"), chainCopy("node3", { agreement: "quarantined", size: 88_371_019, quarantine })]),
+    ],
   },
 };

@@ -9,11 +9,14 @@ const SCALARS: Record<string, string> = {
   uint64: "number",
   bool: "boolean",
   string: "string",
+  bytes: "string",
 };
+// Numbers that are decimal strings, as api/build.rs has it.
+const LARGE = /revision$|^log_index$/;
 
 // A field that may be absent is null there, and so is a message within a message.
-function typeOf(rule: string | undefined, type: string): string {
-  const name = SCALARS[type] ?? type;
+function typeOf(rule: string | undefined, type: string, field: string): string {
+  const name = type === "uint64" && LARGE.test(field) ? "string" : (SCALARS[type] ?? type);
   if (rule === "repeated") return `${name}[]`;
   return rule === "optional" || !(type in SCALARS) ? `${name} | null` : name;
 }
@@ -22,7 +25,8 @@ function typeOf(rule: string | undefined, type: string): string {
 export function types(proto: string): string {
   const lines: string[] = [];
   let inside = false;
-  for (const line of proto.split("\n").map((line) => line.trim())) {
+  const messages = proto.replace(/^(\/\/.*\n)*service \w+ \{\n[^}]*\}$/gm, "");
+  for (const line of messages.split("\n").map((line) => line.trim())) {
     const message = line.match(/^message (\w+) \{(\})?$/);
     const field = line.match(/^(?:(optional|repeated) )?(\w+) (\w+) = \d+;$/);
     if (line === "" || /^(syntax|package|import) /.test(line)) lines.push("");
@@ -33,7 +37,7 @@ export function types(proto: string): string {
     } else if (line === "}" && inside) {
       inside = false;
       lines.push("}");
-    } else if (field && inside) lines.push(`  ${field[3]}: ${typeOf(field[1], field[2] ?? "")};`);
+    } else if (field && inside) lines.push(`  ${field[3]}: ${typeOf(field[1], field[2] ?? "", field[3] ?? "")};`);
     else throw new Error(`a proto has a line that web/tools/types.ts does not know: ${line}`);
   }
   return lines

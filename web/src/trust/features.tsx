@@ -1,19 +1,38 @@
 // Protections that a cluster may have. What does not exist yet says "off".
-import type { Feature } from "../api";
+import type { ComponentChildren } from "preact";
+import type { Feature, Overview } from "../api";
 import { Icon } from "../ui/icon";
 import { Sheet } from "../ui/sheet";
+import { ChainCopies, tells } from "./chain";
 
-export function Trust({ tamperlock, bft }: { tamperlock: Feature | null; bft: Feature | null }) {
+export function Trust({ overview, names }: { overview: Overview; names: Map<string, string> }) {
+  const { tamperlock, bft, chains } = overview;
   if (!tamperlock && !bft) return null;
+  // The first partition stands for all groups in which nothing has happened. A node of an earlier release tells of no chains.
+  const first = chains?.find((chain) => chain.kind === "data");
+  const shown = chains?.filter((chain) => chain === first || tells(chain));
   return (
     <Sheet id="trust" title="Trust">
-      {tamperlock && <State title="TamperLock" about="is every copy the same?" feature={tamperlock} />}
+      {tamperlock && (
+        <State title="TamperLock" about="is every copy the same?" feature={tamperlock}>
+          {shown?.map((chain) => (
+            <ChainCopies key={chain.group} chain={chain} names={names} now={overview.at_unix_ms} />
+          ))}
+        </State>
+      )}
       {bft && <State title="Protection against hostile nodes" about="BFT" feature={bft} />}
     </Sheet>
   );
 }
 
-function State({ title, about, feature: { state, text } }: { title: string; about: string; feature: Feature }) {
+interface Props {
+  title: string;
+  about: string;
+  feature: Feature;
+  children?: ComponentChildren;
+}
+
+function State({ title, about, feature: { state, text }, children }: Props) {
   return (
     <div class="feature">
       <h3>
@@ -23,6 +42,7 @@ function State({ title, about, feature: { state, text } }: { title: string; abou
         <Icon of={state} says={state} />
         <span>{text}</span>
       </p>
+      {children}
     </div>
   );
 }

@@ -24,3 +24,17 @@ tests:
   - {series: 'mareedb_free_bytes{job="mareedb",instance="rests"}', values: '60000000000x300'}
   promql_expr_test:
   - {expr: 'count by (instance, severity) (ALERTS{alertstate="firing"})', eval_time: 20h, exp_samples: [{labels: '{instance="fills",severity="ticket"}', value: 1}]}
+
+- name: a rebuild is told for a day
+  interval: 5m
+  input_series:
+  - {series: 'mareedb_tamperlock_last_rebuild_timestamp_seconds{job="mareedb",group="1",instance="never"}', values: '0x320'}
+  - {series: 'mareedb_tamperlock_last_rebuild_timestamp_seconds{job="mareedb",group="1",instance="once"}', values: '0x11 3600x308'}
+  promql_expr_test:
+  - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+    eval_time: 24h
+    exp_samples:
+    - {labels: '{alertname="MareeCopyRebuilt",instance="once"}', value: 1}
+  - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+    eval_time: 26h
+    exp_samples: []

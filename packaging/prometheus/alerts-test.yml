@@ -311,3 +311,34 @@ tests:
   promql_expr_test:
   - {expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{alertname="MareeClockAhead",instance="n2"}', value: 1}]}
   - {expr: 'count_over_time(ALERTS{alertstate="firing",instance="n1"}[30m])', eval_time: 30m, exp_samples: []}
+
+- name: in a a copy is outvoted at once; in b no majority agrees
+  interval: 1m
+  input_series:
+  - {series: 'mareedb_tamperlock_mismatch{job="mareedb",group="1",cluster="a",instance="a1"}', values: '0x5 1 0x20'}
+  - {series: 'mareedb_tamperlock_mismatch{job="mareedb",group="1",cluster="b",instance="b1"}', values: '0x5 1x20'}
+  - {series: 'mareedb_tamperlock_mismatch{job="mareedb",group="1",cluster="b",instance="b2"}', values: '0x5 1x20'}
+  promql_expr_test:
+  - expr: 'count by (alertname, cluster) (ALERTS{alertstate="firing"})'
+    eval_time: 10m
+    exp_samples:
+    - {labels: '{alertname="MareeCopiesDiffer",cluster="b"}', value: 1}
+  - {expr: 'count_over_time(ALERTS{alertstate="firing",cluster="a"}[25m])', eval_time: 25m, exp_samples: []}
+
+- name: a copy that heals in ten minutes, one that takes long, and one that waits for an operator
+  interval: 1m
+  input_series:
+  - {series: 'mareedb_tamperlock_quarantined{job="mareedb",group="1",instance="heals"}', values: '1x10 0x40'}
+  - {series: 'mareedb_tamperlock_quarantined{job="mareedb",group="1",instance="slow"}', values: '0x5 1x45'}
+  - {series: 'mareedb_tamperlock_quarantined{job="mareedb",group="1",instance="waits"}', values: '0x5 1x45'}
+  - {series: 'mareedb_tamperlock_needs_operator{job="mareedb",group="1",instance="waits"}', values: '0x5 1x45'}
+  promql_expr_test:
+  - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+    eval_time: 9m
+    exp_samples:
+    - {labels: '{alertname="MareeCopyInQuarantine",instance="waits"}', value: 1}
+  - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+    eval_time: 45m
+    exp_samples:
+    - {labels: '{alertname="MareeCopyInQuarantine",instance="waits"}', value: 1}
+    - {labels: '{alertname="MareeCopyInQuarantine",instance="slow"}', value: 1}

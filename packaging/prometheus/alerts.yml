@@ -142,3 +142,31 @@ groups:
     annotations:
       summary: "The clock of {{ $labels.instance }} is ahead of a majority's: it leads nothing."
       runbook: docs/runbooks/clock.md
+
+  # With a majority the odd copy is in quarantine within seconds. What lasts has none, and answers may differ.
+  - alert: MareeCopiesDiffer
+    expr: max by (job, cluster, group) (mareedb_tamperlock_mismatch) == 1
+    for: 2m
+    labels: {severity: page}
+    annotations:
+      summary: "The copies of group {{ $labels.group }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} differ, and no majority agrees."
+      runbook: docs/runbooks/chain-mismatch.md
+
+  # It waits for somebody, or has not healed for half an hour.
+  - alert: MareeCopyInQuarantine
+    expr: |
+      mareedb_tamperlock_needs_operator == 1
+        or (min_over_time(mareedb_tamperlock_quarantined[30m]) == 1 and mareedb_tamperlock_quarantined offset 30m == 1)
+    for: 2m
+    labels: {severity: page}
+    annotations:
+      summary: "The copy of group {{ $labels.group }} on {{ $labels.instance }} stays in quarantine."
+      runbook: docs/runbooks/chain-mismatch.md
+
+  # A quarantine may be over between two scrapes. Its cause is not.
+  - alert: MareeCopyRebuilt
+    expr: mareedb_tamperlock_last_rebuild_timestamp_seconds > 0 and time() - mareedb_tamperlock_last_rebuild_timestamp_seconds < 86400
+    labels: {severity: ticket}
+    annotations:
+      summary: "The copy of group {{ $labels.group }} on {{ $labels.instance }} was rebuilt: find out why."
+      runbook: docs/runbooks/chain-mismatch.md

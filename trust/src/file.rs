@@ -19,8 +19,9 @@ const VERSION: u64 = 1;
 /// What is looked at first, since it says whether the rest can be understood.
 #[derive(Deserialize)]
 struct Header {
-    version: Option<Decimal>,
-    error: Option<IgnoredAny>,
+    version: Option<u64>,
+    /// Only errors of the REST API have it.
+    remedy: Option<IgnoredAny>,
 }
 
 /// Unknown fields are ignored: answers of the REST API may gain some.
@@ -38,7 +39,7 @@ struct Document {
     #[serde(skip_serializing_if = "Option::is_none")]
     writes: Option<Vec<Write>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    leaf: Option<Decimal>,
+    leaf: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     data: Option<Base64<Vec<u8>>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,7 +48,7 @@ struct Document {
 
 #[derive(Serialize, Deserialize)]
 struct Anchor {
-    size: Decimal,
+    size: u64,
     root: Base64<Hash>,
     path: Vec<Base64<Hash>>,
 }
@@ -107,13 +108,13 @@ impl Evidence {
             keys: keys.all().iter().map(ToString::to_string).collect(),
             voters: u32::try_from(keys.voters()).unwrap_or(u32::MAX),
             anchor: self.anchor.as_ref().map(|anchor| Anchor {
-                size: Decimal(anchor.size),
+                size: anchor.size,
                 root: Base64(anchor.root),
                 path: hashes(&anchor.path),
             }),
             revision: receipt.map(|receipt| Decimal(receipt.revision)),
             writes: writes.map(|writes| writes.iter().map(write).collect()),
-            leaf: receipt.map(|receipt| Decimal(receipt.leaf)),
+            leaf: receipt.map(|receipt| receipt.leaf),
             data: receipt.map(|receipt| Base64(receipt.data.encode().into())),
             path: receipt.map(|receipt| hashes(&receipt.path)),
         };
@@ -124,10 +125,10 @@ impl Evidence {
 fn from_json(text: &str) -> Result<Evidence, Malformed> {
     let json_error = |error: serde_json::Error| Malformed::new(error.to_string());
     let header: Header = serde_json::from_str(text).map_err(json_error)?;
-    if header.error.is_some() {
+    if header.remedy.is_some() {
         return Err(Malformed::new("it is a node's error message"));
     }
-    if let Some(Decimal(version)) = header.version.filter(|version| version.0 != VERSION) {
+    if let Some(version) = header.version.filter(|&version| version != VERSION) {
         let why = format!("it has version {version}, and this program reads version {VERSION}");
         return Err(Malformed::new(why));
     }
@@ -147,7 +148,7 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
             Some(Receipt {
                 revision: revision.map_or(data.revision, |revision| revision.0),
                 writes: writes.map(|writes| writes.into_iter().map(written).collect()),
-                leaf: leaf.0,
+                leaf,
                 data,
                 path: hashes(path),
             })
@@ -159,7 +160,7 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
         note: note.map_err(|why: Malformed| why.within("checkpoint"))?,
         keys: Some(keys.map_err(|why| why.within("keys"))?),
         anchor: document.anchor.map(|anchor| Prefix {
-            size: anchor.size.0,
+            size: anchor.size,
             root: anchor.root.0,
             path: hashes(anchor.path),
         }),
@@ -167,7 +168,7 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
     })
 }
 
-/// Written as a decimal string, and read from a string or a number, as in the REST API.
+/// A revision: written as a decimal string, and read from a string or a number, as in the REST API.
 struct Decimal(u64);
 
 impl Serialize for Decimal {

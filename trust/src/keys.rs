@@ -75,13 +75,14 @@ impl Keys {
         Ok(signers)
     }
 
-    /// Whether a majority of these voters is among the `newer` ones, and so can still sign.
+    /// Whether a majority of these voters can be among the `newer` ones, and so may still sign. A key that is not known can be any.
     pub fn has_majority_in(&self, newer: &Keys) -> bool {
         let mut staying = Vec::new();
         for key in self.keys.iter().filter(|key| newer.keys.contains(key)) {
             add_distinct(&mut staying, key);
         }
-        self.is_majority(staying.len())
+        let unknown = newer.voters - newer.keys.len();
+        self.is_majority(staying.len() + unknown)
     }
 
     /// `None`: the voters are the same, as far as `newer` knows their keys.

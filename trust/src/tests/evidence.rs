@@ -48,7 +48,6 @@ fn an_answer_of_the_rest_api_is_a_file() {
     let fields = answer.as_object_mut().unwrap();
     fields.retain(|name, _| !["version", "anchor", "revision", "writes"].contains(&&name[..]));
     fields.insert("added_later".into(), json!(true));
-    fields.insert("leaf".into(), json!(290));
     expected.anchor = None;
     expected.receipt.as_mut().unwrap().writes = None;
     assert_eq!(read(&answer.to_string()), expected);
@@ -62,13 +61,13 @@ fn a_malformed_file_says_what_is_wrong() {
         ("<html>".to_owned(), "no JSON, and no note"),
         (whole[..whole.len() / 2].to_owned(), "EOF"),
         (" ".repeat(FILE_BYTES_MAX + 1), "more than 32 MiB"),
-        (json!({"error": {}}).to_string(), "error message"),
+        (json!({"remedy": ""}).to_string(), "error message"),
         (json!({"version": 2}).to_string(), "version 2"),
         ("{}".to_owned(), "missing field `checkpoint`"),
         (edited("/checkpoint", json!("text")), "checkpoint: "),
         (edited("/keys", json!([])), "keys: there must be 1 to"),
         (edited("/voters", json!(129)), "keys: there must be 1 to"),
-        (edited("/leaf", json!("-1")), "an integer"),
+        (edited("/revision", json!("-1")), "an integer"),
         (edited("/leaf", Value::Null), "needs leaf, data and path"),
         (edited("/data", json!("AAAA")), "no leaf"),
         (edited("/path/0", json!("AAAA")), "32 bytes"),

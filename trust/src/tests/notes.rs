@@ -55,6 +55,7 @@ fn a_key_that_a_node_does_not_know_is_no_change_of_members() {
     assert_eq!((change.added, change.removed), (vec![key(4)], vec![key(3)]));
     assert!(pinned.has_majority_in(&keys(&[1, 2, 4])));
     assert!(!pinned.has_majority_in(&keys(&[1, 4, 5])));
+    assert!(pinned.has_majority_in(&Keys::new(vec![key(1), key(4)], 3)));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use crate::tries::{Repeat, Tries};
 use mareedb_api::v1::cluster_client::ClusterClient;
 use mareedb_api::v1::kv_client::KvClient;
 use mareedb_api::v1::node_client::NodeClient;
+use mareedb_api::v1::trust_client::TrustClient;
 use std::cell::Cell;
 use std::future::Future;
 use std::time::Duration;
@@ -149,6 +150,10 @@ impl Connection {
     /// A gRPC client for a node's status.
     pub fn node(channel: Channel) -> NodeClient<Channel> {
         NodeClient::new(channel)
+    }
+    /// A gRPC client for TamperLock.
+    pub fn trust(channel: Channel) -> TrustClient<Channel> {
+        TrustClient::new(channel)
     }
 }
 

@@ -193,16 +193,12 @@ async fn status(connection: &Connection, format: Format) -> Result<Exit, Failure
         Format::Table => output::bytes(screen(&status).as_bytes()),
         Format::Json => output::json(&document(&status)?),
     };
-    // Even if nobody reads the output, the exit code has the verdict.
-    match shown {
-        Ok(_) | Err(Failure::Closed) => {}
-        Err(failure) => return Err(failure),
-    }
-    Ok(match status.verdict.parse::<Verdict>() {
+    let exit = match status.verdict.parse::<Verdict>() {
         Ok(Verdict::Healthy) => Exit::Done,
         Ok(Verdict::Degraded) => Exit::Degraded,
         _ => Exit::NoQuorum,
-    })
+    };
+    output::verdict(shown, exit)
 }
 
 /// The host of `ip:port`.

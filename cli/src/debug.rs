@@ -8,7 +8,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::table::size;
 use crate::tries::Repeat;
-use crate::{doctor, http, program};
+use crate::{doctor, http, program, tamperlock};
 use clap::Subcommand;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -184,7 +184,10 @@ impl Bundle {
         self.versions(status.as_ref().ok());
         let Ok(status) = status else {
             let why = "no node answers";
-            self.miss("cluster/overview.json, cluster/history-*.json, nodes/", why);
+            self.miss(
+                "cluster/overview.json, cluster/history-*.json, cluster/tamperlock.json, nodes/",
+                why,
+            );
             return;
         };
         progress("the cluster's overview and history");
@@ -196,16 +199,18 @@ impl Bundle {
     /// What a node knows of the whole cluster. All is asked for at once.
     async fn views(&mut self, connection: &Connection) {
         // Each with its own choice of the endpoint.
-        let [one, two, three, four, five] = std::array::from_fn(|_| connection.with([]));
+        let [one, two, three, four, five, six] = std::array::from_fn(|_| connection.with([]));
         let [minutes, hour, hours, days] = WINDOWS;
-        let (overview, minutes, hour, hours, days) = tokio::join!(
+        let (overview, minutes, hour, hours, days, chains) = tokio::join!(
             overview(&one),
             history(&two, minutes),
             history(&three, hour),
             history(&four, hours),
             history(&five, days),
+            tamperlock::get_status(&six),
         );
         self.add("cluster/overview.json", told(&overview));
+        self.add("cluster/tamperlock.json", chains.as_ref().map_err(why));
         for (window, found) in WINDOWS.iter().zip([minutes, hour, hours, days]) {
             let name = format!("cluster/history-{window}.json");
             self.add(&name, told(&found));

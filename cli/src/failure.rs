@@ -17,8 +17,10 @@ pub enum Exit {
     Degraded = 10,
     /// The cluster has no quorum, or, of `cluster status`, is still forming.
     NoQuorum = 11,
-    /// `doctor` has found something wrong.
+    /// `doctor` has found something wrong, or a proof is broken.
     Unwell = 12,
+    /// A proof cannot be had. Of a write with `--receipt`: the write itself is done.
+    Unproved = 13,
     /// Wrong arguments or configuration.
     Usage = 64,
     /// Ctrl-C while a change was followed or the monitor ran, as shells show it.
@@ -44,6 +46,10 @@ pub enum Failure {
     Usage(String),
     /// An error of this machine, for example of a file.
     Local(String),
+    /// A proof does not hold.
+    Broken(String),
+    /// A proof cannot be had, which says nothing against the history.
+    Unproved(String),
     /// Ctrl-C, while the nodes go on with what was begun.
     Interrupted,
     /// The reader of standard output has closed it: the command ends without an error.
@@ -58,6 +64,8 @@ impl Failure {
             Failure::Api(_) | Failure::Local(_) => Exit::Failed,
             Failure::NoConnection(_) => Exit::NoConnection,
             Failure::Usage(_) => Exit::Usage,
+            Failure::Broken(_) => Exit::Unwell,
+            Failure::Unproved(_) => Exit::Unproved,
             Failure::Interrupted => Exit::Interrupted,
             Failure::Closed => Exit::Done,
         }
@@ -89,6 +97,8 @@ impl Failure {
                 text
             }
             Failure::Usage(why) | Failure::Local(why) => format!("error: {why}\n"),
+            Failure::Broken(why) => format!("error: BROKEN PROOF: {}\n", indented(why)),
+            Failure::Unproved(why) => format!("error: no proof: {}\n", indented(why)),
             Failure::Interrupted => {
                 "The change goes on without this command: maree-db-cli cluster jobs shows it.\n"
                     .into()
@@ -96,6 +106,12 @@ impl Failure {
             Failure::Closed => String::new(),
         }
     }
+}
+
+/// Further lines stand below the first one's text.
+fn indented(text: &str) -> String {
+    let lines: Vec<&str> = text.lines().map(str::trim_start).collect();
+    lines.join("\n       ")
 }
 
 impl From<ApiError> for Failure {

@@ -3,11 +3,13 @@
 use crate::client::{Connection, idempotency_key};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, readable};
+use crate::tamperlock::ReceiptOption;
 use crate::tries::Repeat;
 use clap::Args;
 use mareedb_api::rest::{Decimal, DeleteAnswer, Encoding, Item, PutAnswer};
 use mareedb_api::v1::{self, Consistency};
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_trust::receipt::Written;
 use std::ffi::OsString;
 use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -34,6 +36,8 @@ pub struct Put {
     /// Repeats with the same key take effect once.
     #[arg(long)]
     idempotency_key: Option<String>,
+    #[command(flatten)]
+    receipt: ReceiptOption,
 }
 
 fn key_or_random(given: Option<String>) -> Result<String, Failure> {
@@ -56,6 +60,7 @@ pub fn content(path: &std::path::Path) -> Result<Vec<u8>, Failure> {
 
 impl Put {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+        let receipt = self.receipt.prepare()?;
         let value = match (self.file, self.value) {
             (Some(path), _) => content(&path)?,
             (None, Some(value)) if value == "-" => content(std::path::Path::new("-"))?,
@@ -78,17 +83,29 @@ impl Put {
             })
             .await?
             .into_inner();
-        match format {
+        let shown = match format {
             Format::Table => output::line(&format!("OK revision {}", done.revision)),
             Format::Json => output::json(&PutAnswer {
                 key: base64(request.key.as_ref()),
                 revision: Decimal(done.revision),
             }),
-        }
+        };
+        let Some(receipt) = receipt else {
+            return shown;
+        };
+        let writes = vec![Written {
+            key: request.key.into(),
+            value: Some(request.value.into()),
+        }];
+        receipt
+            .save(&connection, done.revision, writes, format)
+            .await?;
+        shown
     }
 }
 
-fn base64(bytes: &[u8]) -> String {
+/// Bytes as JSON documents have them.
+pub fn base64(bytes: &[u8]) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
 }
 
@@ -192,10 +209,13 @@ pub struct Del {
     /// Repeats with the same key take effect once.
     #[arg(long)]
     idempotency_key: Option<String>,
+    #[command(flatten)]
+    receipt: ReceiptOption,
 }
 
 impl Del {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+        let receipt = self.receipt.prepare()?;
         let key = key_or_random(self.idempotency_key)?;
         let request = v1::DeleteRequest {
             key: self.key.into_vec().into(),
@@ -211,10 +231,22 @@ impl Del {
             })
             .await?
             .into_inner();
-        match format {
+        let shown = match format {
             Format::Table if done.deleted => output::line("deleted"),
             Format::Table => output::line("there was no such key"),
             Format::Json => output::json(&DeleteAnswer::from(&done)),
-        }
+        };
+        let Some(receipt) = receipt else {
+            return shown;
+        };
+        let deletion = Written {
+            key: request.key.into(),
+            value: None,
+        };
+        let writes = Vec::from_iter(done.deleted.then_some(deletion));
+        receipt
+            .save(&connection, done.revision(), writes, format)
+            .await?;
+        shown
     }
 }

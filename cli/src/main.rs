@@ -16,8 +16,10 @@ mod monitor;
 mod node;
 mod output;
 mod program;
+mod progress;
 mod scan;
 mod table;
+mod tamperlock;
 mod tries;
 mod txn;
 mod wait;
@@ -82,6 +84,9 @@ enum Command {
     /// One node.
     #[command(subcommand)]
     Node(node::Command),
+    /// The history that nobody can rewrite unseen: status, proofs, seals, rebuilds.
+    #[command(subcommand)]
+    Tamperlock(tamperlock::Command),
     /// The licence. Nothing stops or slows down without one.
     #[command(subcommand)]
     Licence(licence::Command),
@@ -202,6 +207,7 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         Command::Txn(txn) => txn.run(connect()?, format).await,
         Command::Cluster(command) => command.run(connect()?, format).await,
         Command::Node(command) => command.run(connect()?, format).await,
+        Command::Tamperlock(command) => Box::pin(command.run(connect, format)).await,
         Command::Licence(command) => command.run(connect()?, format).await,
         // These are for machines where something is wrong, which may be the configuration.
         Command::Doctor => {

@@ -4,12 +4,12 @@ use crate::client::Connection;
 use crate::cluster::{document, get_status, host};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
+use crate::progress::Progress;
 use crate::tries::Repeat;
 use mareedb_api::rest::Jobs;
 use mareedb_api::v1;
 use mareedb_api::values::{JobKind, MemberStatus};
 use mareedb_api::{ApiError, ErrorCode};
-use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
@@ -51,36 +51,6 @@ fn progress(job: &v1::Job, took: Duration) -> String {
         size(rate),
         humantime::format_duration(Duration::from_secs(left))
     )
-}
-
-/// A line on standard error that the next one replaces, if somebody looks.
-struct Progress {
-    is_shown: bool,
-    is_there: bool,
-}
-
-impl Progress {
-    fn new() -> Progress {
-        Progress {
-            is_shown: stderr().is_terminal(),
-            is_there: false,
-        }
-    }
-
-    fn show(&mut self, text: &str) {
-        if self.is_shown {
-            output::to_stderr(&format!("\r\x1b[K{text}"));
-            self.is_there = !text.is_empty();
-        }
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if self.is_there {
-            output::to_stderr("\r\x1b[K");
-        }
-    }
 }
 
 async fn get_jobs(connection: &Connection) -> Result<v1::JobsResponse, Failure> {

@@ -57,6 +57,14 @@ pub fn json<T: Serialize>(document: &T) -> Result<Exit, Failure> {
     line(&text)
 }
 
+/// The exit code of a verdict, once that is shown. It holds even if nobody reads the output.
+pub fn verdict(shown: Result<Exit, Failure>, exit: Exit) -> Result<Exit, Failure> {
+    match shown {
+        Ok(_) | Err(Failure::Closed) => Ok(exit),
+        Err(failure) => Err(failure),
+    }
+}
+
 /// A document as one line of JSON, for output with several of them.
 pub fn compact<T: Serialize>(document: &T) -> Result<String, Failure> {
     serde_json::to_string(document).map_err(|error| Failure::Local(error.to_string()))

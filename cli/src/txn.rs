@@ -4,10 +4,12 @@ use crate::client::{Connection, idempotency_key};
 use crate::failure::{Exit, Failure};
 use crate::kv::content;
 use crate::output::{self, Format};
+use crate::tamperlock::ReceiptOption;
 use crate::tries::Repeat;
 use clap::Args;
 use mareedb_api::rest::{Encoding, TextError, TxnAnswer, TxnBody};
 use mareedb_api::v1;
+use mareedb_trust::receipt::Written;
 use std::path::PathBuf;
 
 /// Runs a transaction.
@@ -21,10 +23,13 @@ pub struct Txn {
     /// Repeats with the same key take effect once.
     #[arg(long)]
     idempotency_key: Option<String>,
+    #[command(flatten)]
+    receipt: ReceiptOption,
 }
 
 impl Txn {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+        let receipt = self.receipt.prepare()?;
         let encoding = if self.base64 {
             Encoding::Base64
         } else {
@@ -48,11 +53,47 @@ impl Txn {
             })
             .await?
             .into_inner();
-        match format {
+        let shown = match format {
             Format::Table => output::bytes(screen(&done, encoding)?.as_bytes()),
             Format::Json => output::json(&document(&done)?),
+        };
+        if let Some(receipt) = receipt {
+            let writes = writes(&request, &done);
+            receipt
+                .save(&connection, done.revision, writes, format)
+                .await?;
         }
+        shown
     }
+}
+
+/// What a transaction has written: the puts of the branch that was taken, and its deletions of keys that were there.
+fn writes(request: &v1::TxnRequest, done: &v1::TxnResponse) -> Vec<Written> {
+    use v1::op::Op;
+    use v1::op_result::Result as Outcome;
+    let branch = if done.succeeded {
+        &request.success
+    } else {
+        &request.failure
+    };
+    let written = |(op, result): (&v1::Op, &v1::OpResult)| match (&op.op, &result.result) {
+        (Some(Op::Put(put)), _) => Some(Written {
+            key: put.key.to_vec(),
+            value: Some(put.value.to_vec()),
+        }),
+        (Some(Op::Delete(delete)), Some(Outcome::Delete(outcome))) if outcome.deleted => {
+            Some(Written {
+                key: delete.key.to_vec(),
+                value: None,
+            })
+        }
+        _ => None,
+    };
+    branch
+        .iter()
+        .zip(&done.results)
+        .filter_map(written)
+        .collect()
 }
 
 /// The answer for programs, in base64 as in other commands: the transaction was applied, so no value may make its output fail.

@@ -108,7 +108,8 @@ pub fn stopped() -> (TcpListener, String) {
     listen()
 }
 
-fn listen() -> (TcpListener, String) {
+/// A free port on loopback, and its endpoint.
+pub fn listen() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     (listener, endpoint)

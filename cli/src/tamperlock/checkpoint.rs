@@ -1,0 +1,38 @@
+//! The command `tamperlock checkpoint`: the first use, at which the nodes' keys are pinned.
+
+use super::fetch;
+use super::files::Target;
+use super::report::{Report, Signed};
+use crate::client::Connection;
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format};
+use clap::Args;
+use std::path::PathBuf;
+
+/// Saves a checkpoint.
+#[derive(Args)]
+pub struct Checkpoint {
+    /// The file, which must not exist; without it standard output.
+    file: Option<PathBuf>,
+    /// Number of the group, 0 for the meta group; without it the data group.
+    #[arg(long)]
+    group: Option<u32>,
+}
+
+impl Checkpoint {
+    pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
+        let way_out =
+            "name another file, or move it on with 'tamperlock verify --since FILE --save FILE'";
+        let target = self
+            .file
+            .map(|path| Target::new(path, way_out))
+            .transpose()?;
+        let mut today = fetch::checkpoint(connection, self.group).await?;
+        fetch::add_anchor(connection, &mut today).await?;
+        let Some(target) = target else {
+            return output::bytes(today.to_file().as_bytes());
+        };
+        target.write(&today)?;
+        Report::of_saved(Signed::of(&today), None, target.path()).show(format)
+    }
+}

@@ -1,0 +1,133 @@
+//! Gets checkpoints, receipts and proofs from a node. An answer that is malformed is a broken proof.
+
+use crate::client::Connection;
+use crate::failure::Failure;
+use crate::tries::Repeat;
+use mareedb_api::v1;
+use mareedb_trust::Hash;
+use mareedb_trust::checkpoint::Checkpoint;
+use mareedb_trust::evidence::{Evidence, Prefix, anchor_size};
+use mareedb_trust::keys::Keys;
+use mareedb_trust::leaf::Leaf;
+use mareedb_trust::note::Note;
+use mareedb_trust::receipt::Receipt;
+use std::fmt::Display;
+
+/// The failure for a node's answer that does not hold.
+pub fn bad_answer(connection: &Connection, why: impl Display) -> Failure {
+    Failure::Broken(format!(
+        "{} has answered, and {why}\nAsk another node with --endpoint, and see: maree-db-cli tamperlock status",
+        connection.endpoint()
+    ))
+}
+
+/// Today's checkpoint, verified against the keys that come with it. `group`: `None` is the data group.
+pub async fn checkpoint(connection: &Connection, group: Option<u32>) -> Result<Evidence, Failure> {
+    let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+        let group = group.map(u64::from);
+        let request = v1::CheckpointRequest { group, timeout_ms };
+        Connection::trust(channel).checkpoint(request).await
+    });
+    let answer = asked.await?.into_inner();
+    verified(&answer, group, None).map_err(|why| bad_answer(connection, why))
+}
+
+/// The receipt of a revision, verified against the keys that come with it. It does not say yet what was written.
+pub async fn receipt(connection: &Connection, revision: u64) -> Result<Evidence, Failure> {
+    let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+        let request = v1::ReceiptRequest {
+            group: None,
+            revision,
+            timeout_ms,
+        };
+        Connection::trust(channel).receipt(request).await
+    });
+    let answer = asked.await?.into_inner();
+    verified_receipt(answer, revision).map_err(|why| bad_answer(connection, why))
+}
+
+/// What a node says that the checkpoint's first `size` leaves are, with its proof. The caller verifies it.
+pub async fn prefix(
+    connection: &Connection,
+    size: u64,
+    of: &Checkpoint,
+) -> Result<Prefix, Failure> {
+    let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+        let request = v1::ConsistencyRequest {
+            group: of.group().map(u64::from),
+            from: size,
+            to: of.size,
+            timeout_ms,
+        };
+        Connection::trust(channel).consistency(request).await
+    });
+    let answer = asked.await?.into_inner();
+    let malformed = |why| bad_answer(connection, why);
+    Ok(Prefix {
+        size,
+        root: hash(&answer.from_root).map_err(malformed)?,
+        path: hashes(&answer.path).map_err(malformed)?,
+    })
+}
+
+/// Adds the anchor, with which a file can still be checked when the leaves of its checkpoint are pruned.
+pub async fn add_anchor(connection: &Connection, evidence: &mut Evidence) -> Result<(), Failure> {
+    let checkpoint = evidence.checkpoint();
+    if let Some(size) = anchor_size(checkpoint.size) {
+        let anchor = prefix(connection, size, checkpoint).await?;
+        anchor
+            .verify(checkpoint)
+            .map_err(|why| bad_answer(connection, why))?;
+        evidence.anchor = Some(anchor);
+    }
+    Ok(())
+}
+
+fn verified_receipt(answer: v1::Receipt, revision: u64) -> Result<Evidence, String> {
+    let receipt = Receipt {
+        revision,
+        writes: None,
+        leaf: answer.leaf,
+        data: Leaf::decode(&answer.data).ok_or("its leaf is none that this program knows")?,
+        path: hashes(&answer.path)?,
+    };
+    let signed = v1::Checkpoint {
+        checkpoint: answer.checkpoint,
+        keys: answer.keys,
+        voters: answer.voters,
+    };
+    verified(&signed, None, Some(receipt))
+}
+
+fn verified(
+    answer: &v1::Checkpoint,
+    group: Option<u32>,
+    receipt: Option<Receipt>,
+) -> Result<Evidence, String> {
+    let note = answer.checkpoint.parse::<Note>();
+    let keys = Keys::parse(&answer.keys, answer.voters.into());
+    let evidence = Evidence {
+        note: note.map_err(|why| format!("its checkpoint is malformed: {why}"))?,
+        keys: Some(keys.map_err(|why| format!("its keys are malformed: {why}"))?),
+        anchor: None,
+        receipt,
+    };
+    let found = evidence.checkpoint().group();
+    if found.is_none() || group.is_some() && found != group {
+        let origin = &evidence.checkpoint().origin;
+        return Err(format!(
+            "its checkpoint is of {origin}, which was not asked for"
+        ));
+    }
+    evidence.verify().map_err(|why| why.to_string())?;
+    Ok(evidence)
+}
+
+fn hash(bytes: &[u8]) -> Result<Hash, String> {
+    let wrong_length = |_| format!("its proof has a hash of {} bytes", bytes.len());
+    bytes.try_into().map_err(wrong_length)
+}
+
+fn hashes(path: &[impl AsRef<[u8]>]) -> Result<Vec<Hash>, String> {
+    path.iter().map(|bytes| hash(bytes.as_ref())).collect()
+}

@@ -1,0 +1,150 @@
+//! The command `tamperlock status`.
+
+use crate::client::Connection;
+use crate::failure::{Exit, Failure};
+use crate::kv::base64;
+use crate::output::{self, Format};
+use crate::table::{aligned, thousands};
+use crate::tries::Repeat;
+use mareedb_api::v1;
+use mareedb_api::values::{Agreement, TrustState};
+use std::time::{Duration, SystemTime};
+
+/// Requests the state of TamperLock, as a node sees it.
+pub async fn get_status(connection: &Connection) -> Result<v1::TrustStatus, Failure> {
+    let asked = connection.call(Repeat::Read, async |channel, _| {
+        Connection::trust(channel)
+            .status(v1::TrustStatusRequest {})
+            .await
+    });
+    Ok(asked.await?.into_inner())
+}
+
+pub async fn run(connection: &Connection, format: Format) -> Result<Exit, Failure> {
+    let status = get_status(connection).await?;
+    let shown = match format {
+        Format::Table => output::bytes(screen(&status).as_bytes()),
+        Format::Json => output::json(&status),
+    };
+    output::verdict(shown, exit_code(&status))
+}
+
+/// Whether a copy is known to have the history of the others.
+pub fn agrees(copy: &v1::ChainCopy) -> bool {
+    matches!(
+        copy.agreement.parse(),
+        Ok(Agreement::Equal | Agreement::Behind)
+    )
+}
+
+/// The beginning of a root, which is enough for people to tell two apart.
+pub fn short(root: &[u8]) -> String {
+    base64(root).chars().take(12).collect()
+}
+
+fn exit_code(status: &v1::TrustStatus) -> Exit {
+    let has_majority = |chain: &v1::Chain| {
+        let voters = chain.nodes.iter().filter(|copy| copy.is_voter);
+        2 * voters.clone().filter(|copy| agrees(copy)).count() > voters.count()
+    };
+    let mut copies = status.groups.iter().flat_map(|chain| &chain.nodes);
+    match status.state.parse() {
+        Ok(TrustState::Off) => Exit::Unproved,
+        _ if !status.groups.iter().all(has_majority) => Exit::NoQuorum,
+        Ok(TrustState::On) if copies.all(agrees) => Exit::Done,
+        _ => Exit::Degraded,
+    }
+}
+
+fn screen(status: &v1::TrustStatus) -> String {
+    let (state, node) = (status.state.to_uppercase(), &status.observed_by);
+    let mut out = format!("TamperLock: {state}, as {node} sees it\n{}\n", status.text);
+    for chain in &status.groups {
+        out.push_str(&format!(
+            "\nGroup {} ({}): {}\n",
+            chain.group, chain.kind, chain.origin
+        ));
+        let mut rows = vec![
+            ["NODE", "HISTORY", "ENTRIES", "ROOT", "NOTES"]
+                .map(String::from)
+                .into(),
+        ];
+        rows.extend(chain.nodes.iter().map(row));
+        out.push_str(&aligned(&rows));
+        out.extend(remarks(chain).into_iter().map(|line| line + "\n"));
+    }
+    out
+}
+
+fn row(copy: &v1::ChainCopy) -> Vec<String> {
+    let notes = [
+        (!copy.is_voter, "no vote"),
+        (copy.is_sealing, "sealing"),
+        (copy.is_unconfirmed, "a copy that no seal has confirmed yet"),
+    ];
+    let notes = notes
+        .into_iter()
+        .filter_map(|(holds, note)| holds.then_some(note));
+    vec![
+        copy.node.clone(),
+        copy.agreement.clone(),
+        thousands(copy.size),
+        short(&copy.root),
+        notes.collect::<Vec<_>>().join(", "),
+    ]
+}
+
+fn remarks(chain: &v1::Chain) -> Vec<String> {
+    let mut lines = vec![match &chain.seal {
+        Some(seal) => format!(
+            "Last seal: {}, {} of {} nodes have its root",
+            time(seal.at_unix_ms),
+            seal.agreeing,
+            chain.nodes.len()
+        ),
+        None => "Last seal: none".into(),
+    }];
+    if chain.oldest_leaf > 0 {
+        lines.push(format!("Pruned: leaves before entry {}", chain.oldest_leaf));
+    }
+    if let Some(mismatch) = &chain.mismatch {
+        let nodes = mismatch.nodes.join(", ");
+        let place = mismatch.difference.as_ref().map_or("", |at| &at.text);
+        lines.push(if mismatch.has_majority {
+            format!("Differs from the majority {place}: {nodes}")
+        } else {
+            format!(
+                "No majority agrees {place}: {nodes}\n  \
+                 Nobody is touched. Decide whom you trust: maree-db-cli tamperlock rebuild NODE --from NODE"
+            )
+        });
+    }
+    for copy in &chain.nodes {
+        let node = &copy.node;
+        if let Some(quarantine) = &copy.quarantine {
+            let (since, cause) = (time(quarantine.since_unix_ms), &quarantine.cause_text);
+            lines.push(format!(
+                "{node} is in quarantine since {since}: {cause}\n  {}",
+                quarantine.healing_text
+            ));
+        }
+        if let Some(rebuilt) = &copy.last_rebuild {
+            let (at, cause, files) = (
+                time(rebuilt.at_unix_ms),
+                &rebuilt.cause_text,
+                &rebuilt.old_files,
+            );
+            lines.push(format!(
+                "{node} was rebuilt at {at}: {cause}\n  Its old files: {files}"
+            ));
+        }
+    }
+    lines
+}
+
+fn time(unix_ms: u64) -> String {
+    /// The end of the year 9999, beyond which RFC 3339 has no text.
+    const LAST_MS: u64 = 253_402_300_799_999;
+    let at = SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms.min(LAST_MS));
+    humantime::format_rfc3339_seconds(at).to_string()
+}

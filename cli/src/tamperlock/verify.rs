@@ -1,0 +1,248 @@
+//! The command `tamperlock verify`: holds today's history against the files that a client has kept.
+//!
+//! Two things must hold. Hashes show that today's history begins with the kept one. Signatures of the pinned keys show that it is the
+//! cluster's history, and not something that the answering node has appended on its own.
+
+use super::fetch;
+use super::files::{Kept, Target};
+use super::report::{Claim, Compared, Members, Report, Signed, Verdict};
+use crate::client::Connection;
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format};
+use clap::Args;
+use mareedb_api::ErrorCode;
+use mareedb_trust::Broken;
+use mareedb_trust::checkpoint::Checkpoint;
+use mareedb_trust::evidence::Evidence;
+use mareedb_trust::keys::Keys;
+use serde_json::json;
+use std::path::PathBuf;
+
+/// Verifies proofs.
+#[derive(Args)]
+pub struct Verify {
+    /// A checkpoint or receipt of earlier: history must begin with it, and a majority of its keys must sign.
+    #[arg(long, value_name = "FILE")]
+    since: Option<PathBuf>,
+    /// A receipt: its write must be in the history. With --since, that file's keys are the trusted ones.
+    #[arg(long, value_name = "FILE")]
+    receipt: Option<PathBuf>,
+    /// Saves today's checkpoint and keys once they are verified: to the file of --since, or to a new one.
+    #[arg(long, value_name = "FILE")]
+    save: Option<PathBuf>,
+    /// Asks no node: verifies the receipt in itself.
+    #[arg(long, requires = "receipt", conflicts_with = "save")]
+    offline: bool,
+}
+
+impl Verify {
+    pub async fn run(
+        self,
+        connect: impl FnOnce() -> Result<Connection, Failure>,
+        format: Format,
+    ) -> Result<Exit, Failure> {
+        let failure = match self.report(connect).await {
+            Ok(report) => return report.show(format),
+            Err(failure) => failure,
+        };
+        if format == Format::Json {
+            let verdict = match failure {
+                Failure::Broken(_) => Verdict::Broken,
+                _ => Verdict::Unproved,
+            };
+            let text = failure.text();
+            let problem = text.trim_start_matches("error: ").trim_end();
+            // The failure that counts is the first one.
+            let _ = output::json(&json!({"verdict": verdict, "problem": problem}));
+        }
+        Err(failure)
+    }
+
+    async fn report(
+        self,
+        connect: impl FnOnce() -> Result<Connection, Failure>,
+    ) -> Result<Report, Failure> {
+        let since = self.since.map(Kept::load).transpose()?;
+        let receipt = self.receipt.map(load_receipt).transpose()?;
+        if let (true, Some(receipt)) = (self.offline, &receipt) {
+            return offline(receipt, since.as_ref());
+        }
+        let target = self
+            .save
+            .map(|path| target(path, since.as_ref()))
+            .transpose()?;
+        let files: Vec<Kept> = since.into_iter().chain(receipt).collect();
+        online(&connect()?, &files, target).await
+    }
+}
+
+fn load_receipt(path: PathBuf) -> Result<Kept, Failure> {
+    let kept = Kept::load(path)?;
+    if kept.evidence.receipt.is_none() {
+        let path = kept.path.display();
+        return Err(Failure::Usage(format!(
+            "{path} is a checkpoint, not a receipt: name it with --since"
+        )));
+    }
+    Ok(kept)
+}
+
+/// Only a checkpoint that is verified in this run is replaced: else a rewritten history could take the place of the true one.
+fn target(path: PathBuf, since: Option<&Kept>) -> Result<Target, Failure> {
+    match since.filter(|kept| kept.evidence.receipt.is_none() && kept.is_at(&path)) {
+        Some(kept) => Target::replacing(kept),
+        None => Target::new(path, "--save replaces only the checkpoint file of --since"),
+    }
+}
+
+fn offline(receipt: &Kept, since: Option<&Kept>) -> Result<Report, Failure> {
+    let mut report = Report::new(Signed::of(&receipt.evidence));
+    report.is_offline = true;
+    report.receipts = Vec::from_iter(receipt.evidence.receipt.as_ref().map(Claim::of));
+    if let Some(since) = since {
+        let (kept, shown) = (since.evidence.checkpoint(), receipt.evidence.checkpoint());
+        // Either may be the later one.
+        if kept.origin != shown.origin || kept.size == shown.size {
+            since
+                .evidence
+                .admits(shown)
+                .map_err(|why| contradicts(since, &why))?;
+        }
+        let Some(pinned) = &since.evidence.keys else {
+            let path = since.path.display();
+            return Err(Failure::Usage(format!(
+                "{path} pins no keys, so it is of no use with --offline"
+            )));
+        };
+        check_signers(since, pinned, &receipt.evidence)?;
+        report.keys_from = Some(since.path.display().to_string());
+    }
+    Ok(report)
+}
+
+/// The keys of the first file that pins any are the trusted ones.
+async fn online(
+    connection: &Connection,
+    files: &[Kept],
+    target: Option<Target>,
+) -> Result<Report, Failure> {
+    let group = files
+        .first()
+        .and_then(|kept| kept.evidence.checkpoint().group());
+    let mut today = fetch::checkpoint(connection, group).await?;
+    let mut report = Report::new(Signed::of(&today));
+    // A proof that cannot be had must not hide another one that is broken.
+    let mut failures = Vec::new();
+    for kept in files {
+        match proved_entries(connection, kept, today.checkpoint()).await {
+            Ok(proved) => report.add(Compared::of(kept, proved), kept.evidence.receipt.as_ref()),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    let pinned = files
+        .iter()
+        .find_map(|kept| Some((kept, kept.evidence.keys.as_ref()?)));
+    if let Some((kept, pinned)) = pinned {
+        failures.extend(check_signers(kept, pinned, &today).err());
+        report.keys_from = Some(kept.path.display().to_string());
+        match today.keys.as_ref().and_then(|keys| pinned.change_to(keys)) {
+            Some(change) => report.members = Some(Members::of(&change)),
+            // The node may lack a key that is pinned.
+            None => today.keys = Some(pinned.clone()),
+        }
+    }
+    let is_broken = |failure: &Failure| matches!(failure, Failure::Broken(_));
+    if let Some(worst) = failures
+        .into_iter()
+        .min_by_key(|failure| !is_broken(failure))
+    {
+        return Err(worst);
+    }
+    match target {
+        // The old file is the only evidence of the entries that were not checked.
+        Some(target) if target.replaces() && report.verdict == Verdict::Partial => {
+            report.not_replaced = Some(target.path().display().to_string());
+        }
+        Some(target) => {
+            fetch::add_anchor(connection, &mut today).await?;
+            target.write(&today)?;
+            report.saved = Some(target.path().display().to_string());
+        }
+        None => {}
+    }
+    Ok(report)
+}
+
+/// How many of a file's entries today's history is proved to begin with: all, or those up to its anchor if the node has pruned the rest.
+async fn proved_entries(
+    connection: &Connection,
+    kept: &Kept,
+    today: &Checkpoint,
+) -> Result<u64, Failure> {
+    let broken = |why| contradicts(kept, &why);
+    kept.evidence.admits(today).map_err(broken)?;
+    let Checkpoint { size, root, .. } = kept.evidence.checkpoint();
+    if *size == today.size {
+        return Ok(*size);
+    }
+    let anchor = kept
+        .evidence
+        .anchor
+        .as_ref()
+        .filter(|anchor| anchor.size > 0);
+    let anchor = anchor.map(|anchor| (anchor.size, &anchor.root));
+    for (size, root) in [(*size, root)].into_iter().chain(anchor) {
+        match fetch::prefix(connection, size, today).await {
+            Ok(prefix) => {
+                return prefix
+                    .verify_root(root, today)
+                    .map(|()| size)
+                    .map_err(broken);
+            }
+            Err(Failure::Api(error)) if error.code == ErrorCode::RevisionCompacted => {}
+            Err(other) => return Err(other),
+        }
+    }
+    Err(Failure::Unproved(format!(
+        "the node says that it has pruned the leaves that {} needs, so none of its {size} entries was checked\n\
+         Another node may still have them: name it with --endpoint. storage.proofs_bytes says how many are kept.",
+        kept.path.display()
+    )))
+}
+
+/// Verifies that a majority of the pinned keys has signed a checkpoint that came with keys of its own.
+fn check_signers(kept: &Kept, pinned: &Keys, shown: &Evidence) -> Result<(), Failure> {
+    let (signed, voters) = match pinned.verify(&shown.note) {
+        Ok(_) => return Ok(()),
+        Err(Broken::NoMajority { signed, voters }) => (signed, voters),
+        Err(other) => return Err(contradicts(kept, &other)),
+    };
+    let file = kept.path.display();
+    let few =
+        format!("only {signed} of the {voters} voters that {file} pins have signed the checkpoint");
+    if shown
+        .keys
+        .as_ref()
+        .is_some_and(|keys| pinned.has_majority_in(keys))
+    {
+        return Err(Failure::Unproved(format!(
+            "{few}\nEnough of them may still be members. Try again when they are back: maree-db-cli cluster status"
+        )));
+    }
+    Err(Failure::Broken(format!(
+        "{few}, and too few of them are still members\n\
+         Somebody poses as the cluster, unless you have replaced these members yourself.\n\
+         If you have, keep {file}, and pin the new keys in another file: maree-db-cli tamperlock checkpoint FILE"
+    )))
+}
+
+fn contradicts(kept: &Kept, why: &Broken) -> Failure {
+    let file = kept.path.display();
+    let advice = match why {
+        Broken::OtherOrigin { .. } => {
+            "Check --endpoint. If that is right, the cluster was set up anew, or the file is of another one."
+        }
+        _ => "Ask each node with --endpoint, and see: maree-db-cli tamperlock status",
+    };
+    Failure::Broken(format!("{why}\nKeep {file}: it is the evidence.\n{advice}"))
+}

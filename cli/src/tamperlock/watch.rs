@@ -1,0 +1,67 @@
+//! Follows a seal or a rebuild in the status, until it ends.
+
+use super::status::get_status;
+use crate::client::Connection;
+use crate::failure::{Exit, Failure};
+use crate::output;
+use crate::progress::Progress;
+use mareedb_api::v1;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+/// Time between two looks.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// Looks at the status until `look` breaks, and returns its value. Until then `look` says what it waits for.
+///
+/// `Ok(Err(_))`: the limit has passed or Ctrl-C was pressed, which has been told.
+pub async fn watch<T>(
+    connection: &Connection,
+    limit: Duration,
+    mut look: impl FnMut(v1::TrustStatus) -> ControlFlow<T, String>,
+) -> Result<Result<T, Exit>, Failure> {
+    let mut awaited = String::from("the first answer");
+    let looking = async {
+        let mut progress = Progress::new();
+        loop {
+            awaited = match get_status(connection).await.map(&mut look) {
+                Ok(ControlFlow::Break(end)) => return Ok(end),
+                Ok(ControlFlow::Continue(awaited)) => awaited,
+                Err(Failure::NoConnection(_)) => "no node answers".into(),
+                Err(Failure::Api(error)) if error.retryable => error.message,
+                Err(other) => return Err(other),
+            };
+            progress.show(&format!("waiting: {awaited}"));
+            tokio::time::sleep(INTERVAL).await;
+        }
+    };
+    let exit = tokio::select! {
+        ended = looking => return ended.map(Ok),
+        _ = tokio::signal::ctrl_c() => Exit::Interrupted,
+        () = tokio::time::sleep(limit) => Exit::Degraded,
+    };
+    output::to_stderr(&format!(
+        "error: gave up waiting: {awaited}\n       The nodes go on: maree-db-cli tamperlock status shows it.\n"
+    ));
+    Ok(Err(exit))
+}
+
+/// A group's copies.
+pub fn copies(status: &v1::TrustStatus, group: u64) -> &[v1::ChainCopy] {
+    let chain = status.groups.iter().find(|chain| chain.group == group);
+    chain.map_or(&[], |chain| &chain.nodes)
+}
+
+/// The last rebuild of a copy, if that came after the status `before`.
+pub fn rebuilt_since<'a>(
+    before: &v1::TrustStatus,
+    group: u64,
+    copy: &'a v1::ChainCopy,
+) -> Option<&'a v1::Rebuilt> {
+    let earlier = copies(before, group)
+        .iter()
+        .find(|was| was.node == copy.node);
+    let earlier = earlier.and_then(|was| was.last_rebuild.as_ref());
+    let is_new = |last: &&v1::Rebuilt| earlier.is_none_or(|was| was.at_unix_ms != last.at_unix_ms);
+    copy.last_rebuild.as_ref().filter(is_new)
+}

@@ -1,0 +1,200 @@
+//! What the fake node knows: keys, a chain of their writes, and the voters that sign it.
+
+use ed25519_dalek::SigningKey;
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_trust::Hash;
+use mareedb_trust::checkpoint::{Checkpoint, chain_origin};
+use mareedb_trust::leaf::{Kind, Leaf, writes_root};
+use mareedb_trust::merkle::{consistency_ranges, inclusion_ranges, root_of};
+use mareedb_trust::note::{Note, VerifierKey};
+use mareedb_trust::receipt::Written;
+use mareedb_trust::tiles::whole_tiles;
+use std::collections::VecDeque;
+use std::ops::Range;
+use tonic::codegen::Bytes;
+
+/// Entry `n` has this revision plus `n`.
+const FIRST_REVISION: u64 = 1000;
+
+/// A cluster, as one node shows it. Tests change its fields to make it lie.
+pub struct Ledger {
+    /// The cluster's id.
+    pub cluster: &'static str,
+    /// What each entry has written.
+    pub entries: Vec<Vec<Written>>,
+    /// The nodes whose keys it tells.
+    pub members: Vec<u8>,
+    /// The number of voters that it tells.
+    pub voters: u32,
+    /// The nodes that sign.
+    pub signers: Vec<u8>,
+    /// It proves nothing that needs an earlier leaf.
+    pub oldest_leaf: u64,
+    /// Its answer to all requests for proofs.
+    pub refusal: Option<ErrorCode>,
+    /// Whether it changes a hash of each proof.
+    pub garbles: bool,
+    /// Whether it stores another value than a put has.
+    pub falsifies: bool,
+    /// Its next answers to Status; the last one stays.
+    pub statuses: VecDeque<v1::TrustStatus>,
+    /// The orders to rebuild that it got.
+    pub rebuilds: Vec<v1::RebuildRequest>,
+}
+
+impl Default for Ledger {
+    fn default() -> Ledger {
+        Ledger {
+            cluster: "c1",
+            entries: Vec::new(),
+            members: vec![1, 2, 3],
+            voters: 3,
+            signers: vec![1, 2, 3],
+            oldest_leaf: 0,
+            refusal: None,
+            garbles: false,
+            falsifies: false,
+            statuses: VecDeque::new(),
+            rebuilds: Vec::new(),
+        }
+    }
+}
+
+/// A checkpoint with the signatures of these nodes.
+pub fn signed(checkpoint: Checkpoint, nodes: &[u8]) -> String {
+    let mut note = Note::new(checkpoint);
+    for &node in nodes {
+        note.add_signature(&key(node), &note.checkpoint.sign(&secret(node)));
+    }
+    note.to_string()
+}
+
+fn secret(node: u8) -> SigningKey {
+    SigningKey::from_bytes(&[node; 32])
+}
+
+fn key(node: u8) -> VerifierKey {
+    let public_key = secret(node).verifying_key().to_bytes();
+    VerifierKey::new(&format!("node{node}"), public_key)
+}
+
+impl Ledger {
+    /// Adds an entry, and returns its revision.
+    pub fn append(&mut self, writes: Vec<Written>) -> u64 {
+        self.entries.push(writes);
+        FIRST_REVISION + self.size() - 1
+    }
+
+    /// Adds entries that write nothing.
+    pub fn grow(&mut self, entries: usize) {
+        self.entries
+            .resize(self.entries.len() + entries, Vec::new());
+    }
+
+    /// Changes what an entry has written.
+    pub fn rewrite(&mut self, entry: usize) {
+        let (key, value) = ("forged".into(), None);
+        self.entries[entry] = vec![Written { key, value }];
+    }
+
+    /// Makes these nodes the voters, who all sign.
+    pub fn set_members(&mut self, nodes: &[u8]) {
+        (self.members, self.signers) = (nodes.into(), nodes.into());
+        self.voters = nodes.len().try_into().unwrap();
+    }
+
+    /// A key as of a revision; 0: now.
+    pub fn get(&self, key: &[u8], as_of: u64) -> Option<v1::Item> {
+        let entries = (FIRST_REVISION..).zip(&self.entries);
+        let past = entries.filter(|(revision, _)| as_of == 0 || *revision <= as_of);
+        let writes = past.flat_map(|(revision, all)| all.iter().map(move |one| (revision, one)));
+        let (mod_revision, last) = writes.filter(|(_, write)| write.key == key).last()?;
+        Some(v1::Item {
+            key: last.key.clone().into(),
+            value: last.value.clone()?.into(),
+            mod_revision,
+            ..v1::Item::default()
+        })
+    }
+
+    /// Today's checkpoint.
+    pub fn checkpoint(&self, group: Option<u64>) -> Result<v1::Checkpoint, ApiError> {
+        self.check_leaf(self.size())?;
+        let checkpoint = Checkpoint {
+            origin: chain_origin(self.cluster, group.unwrap_or(1).try_into().unwrap()),
+            size: self.size(),
+            root: self.root(0..self.size()),
+        };
+        let keys = self.members.iter().map(|&node| key(node).to_string());
+        Ok(v1::Checkpoint {
+            checkpoint: signed(checkpoint, &self.signers),
+            keys: keys.collect(),
+            voters: self.voters,
+        })
+    }
+
+    /// The receipt of a write.
+    pub fn receipt(&self, revision: u64) -> Result<v1::Receipt, ApiError> {
+        let leaf = revision - FIRST_REVISION;
+        self.check_leaf(leaf)?;
+        let v1::Checkpoint {
+            checkpoint,
+            keys,
+            voters,
+        } = self.checkpoint(None)?;
+        Ok(v1::Receipt {
+            checkpoint,
+            keys,
+            voters,
+            leaf,
+            data: self.leaf(leaf).encode().to_vec().into(),
+            path: self.path(inclusion_ranges(leaf, self.size()).unwrap()),
+        })
+    }
+
+    /// A proof of consistency.
+    pub fn consistency(&self, from: u64, to: u64) -> Result<v1::ConsistencyProof, ApiError> {
+        if whole_tiles(from) != from {
+            self.check_leaf(from)?;
+        }
+        Ok(v1::ConsistencyProof {
+            from,
+            from_root: self.root(0..from).to_vec().into(),
+            to,
+            to_root: self.root(0..to).to_vec().into(),
+            path: self.path(consistency_ranges(from, to).unwrap()),
+        })
+    }
+
+    fn check_leaf(&self, leaf: u64) -> Result<(), ApiError> {
+        let pruned = (leaf < self.oldest_leaf).then_some(ErrorCode::RevisionCompacted);
+        let refusal = self.refusal.or(pruned);
+        refusal.map_or(Ok(()), |code| Err(ApiError::new(code, "as the test says")))
+    }
+
+    fn size(&self) -> u64 {
+        self.entries.len() as u64
+    }
+
+    fn leaf(&self, number: u64) -> Leaf {
+        let writes = &self.entries[usize::try_from(number).unwrap()];
+        Leaf {
+            kind: Kind::Write,
+            revision: FIRST_REVISION + number,
+            outcome: 0,
+            writes: writes_root(writes.iter().map(Written::as_write)),
+        }
+    }
+
+    fn root(&self, range: Range<u64>) -> Hash {
+        root_of(range.map(|number| self.leaf(number).hash()))
+    }
+
+    fn path(&self, ranges: Vec<Range<u64>>) -> Vec<Bytes> {
+        let mut path: Vec<Hash> = ranges.into_iter().map(|range| self.root(range)).collect();
+        if self.garbles {
+            path[0][0] ^= 1;
+        }
+        path.iter().map(|hash| hash.to_vec().into()).collect()
+    }
+}

@@ -104,11 +104,23 @@ pub(crate) fn verdict(scene: &Scene<'_>, view: &ClusterView) -> (Verdict, Vec<v1
     }
     let joined = view.members.iter().filter(|member| !member.joining);
     reasons.extend(joined.flat_map(|member| problems(scene, view, member)));
-    if reasons.is_empty() {
-        (Verdict::Healthy, reasons)
-    } else {
+    // Writes wait until the chain of a new cluster has begun. Who waits for "healthy" must find the node ready.
+    let is_starting = !view.ready && !view.lacks_data && view.quarantine.is_none();
+    if !reasons.is_empty() {
         (Verdict::Degraded, reasons)
+    } else if is_starting {
+        (Verdict::NoQuorum, vec![starting()])
+    } else {
+        (Verdict::Healthy, reasons)
     }
+}
+
+fn starting() -> v1::Reason {
+    let what = "the replicas of this node are starting";
+    finding("STARTING", what).level(level::BAD).says(
+        "This node is starting",
+        "Its replicas are restored. Another node may serve meanwhile.",
+    )
 }
 
 /// Why this node takes part in no cluster, as consensusd says it.
@@ -153,11 +165,7 @@ fn no_leadership(scene: &Scene<'_>, view: &ClusterView, voters: &Voters) -> Opti
     let meta = view.group(META_GROUP);
     let meta_leader = meta.and_then(|meta| meta.leader);
     if view.members.is_empty() || meta.is_none() {
-        let what = "the replicas of this node are starting";
-        Some(finding("STARTING", what).level(level::BAD).says(
-            "This node is starting",
-            "Its replicas are restored. Another node may serve meanwhile.",
-        ))
+        Some(starting())
     } else if online < quorum {
         let what = format!(
             "{online} of {total} voters are online, {quorum} are needed: start the others. Only if too few can ever come back: maree-db-server recover \

@@ -148,6 +148,15 @@ fn with_all_in_quarantine_no_election_is_promised() {
 }
 
 #[test]
+fn a_new_cluster_is_not_healthy_before_its_chain_has_begun() {
+    let mut world = World::well();
+    world.view.ready = false;
+    assert_eq!(world.title(), "This node is starting");
+    world.view.lacks_data = true;
+    assert_eq!(world.judge().0.verdict, Verdict::Healthy, "a node joins");
+}
+
+#[test]
 fn a_node_that_knows_only_its_own_quarantine_is_not_starting() {
     let mut world = World::well();
     world.view.members.clear();

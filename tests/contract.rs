@@ -4,6 +4,8 @@
 mod bad_input;
 #[path = "contract_console.rs"]
 mod console;
+#[path = "contract_description.rs"]
+mod description;
 #[path = "contract_http.rs"]
 mod http_semantics;
 #[path = "contract_limits.rs"]
@@ -14,6 +16,8 @@ mod members;
 mod status;
 #[allow(dead_code, reason = "not every test program needs all of it")]
 mod support;
+#[path = "contract_tamperlock.rs"]
+mod tamperlock;
 
 use bytes::Bytes;
 use http::Method;

@@ -1,5 +1,6 @@
 //! Changes of the members that are refused: with which code, reason and way out, over REST and gRPC alike, and that nothing has changed then.
 
+use super::description::Description;
 use super::*;
 use mareedb_api::v1::cluster_client::ClusterClient;
 use mareedb_api::v1::{
@@ -89,69 +90,6 @@ impl Ask {
 
 /// A refusal: the request, its status and code, and parts of its reason and way out.
 type Refusal = (Ask, u16, &'static str, &'static str, &'static str);
-
-/// What the description of the API says.
-struct Description(Value);
-
-impl Description {
-    async fn of(node: &Node) -> Description {
-        Description(node.get_json("/openapi.json").await.expect("it is served"))
-    }
-
-    fn resolve<'a>(&'a self, part: &'a Value) -> &'a Value {
-        let referred = part["$ref"]
-            .as_str()
-            .and_then(|path| path.strip_prefix('#'));
-        referred.map_or(part, |path| self.0.pointer(path).expect(path))
-    }
-
-    /// Panics unless the path may answer so: with this status, code and document.
-    fn check(&self, method: &Method, path: &str, response: &Response) {
-        let operation = &self.0["paths"][path][method.as_str().to_lowercase()];
-        let status = response.status.as_str();
-        let described = self.resolve(&operation["responses"][status]);
-        assert!(
-            described.is_object(),
-            "{method} {path}: {status} is not described"
-        );
-        let body = response.json();
-        if let Some(code) = body["code"].as_str() {
-            let text = described["description"].as_str().expect("a description");
-            assert!(
-                text.contains(code),
-                "{method} {path}: {code} is not in '{text}'"
-            );
-        }
-        let schema = &described["content"]["application/json"]["schema"];
-        self.check_value(schema, &body, path);
-    }
-
-    /// Panics unless the value has exactly what its schema names.
-    fn check_value(&self, schema: &Value, value: &Value, at: &str) {
-        let schema = self.resolve(schema);
-        let is_right = match schema["type"].as_str() {
-            Some("object") => value.is_object(),
-            Some("array") => value.is_array(),
-            Some("string") => value.is_string(),
-            Some("integer") => value.is_u64(),
-            Some("boolean") => value.is_boolean(),
-            other => panic!("{at}: no type that this test knows: {other:?}"),
-        };
-        assert!(is_right, "{at}: {value} is not as in {schema}");
-        for name in schema["required"].as_array().into_iter().flatten() {
-            let name = name.as_str().expect("a name");
-            assert!(value.get(name).is_some(), "{at}: no {name} in {value}");
-        }
-        for (name, part) in value.as_object().into_iter().flatten() {
-            let described = &schema["properties"][name];
-            assert!(described.is_object(), "{at}: {name} is not described");
-            self.check_value(described, part, &format!("{at}/{name}"));
-        }
-        for part in value.as_array().into_iter().flatten() {
-            self.check_value(&schema["items"], part, at);
-        }
-    }
-}
 
 /// Panics unless both APIs refuse a request as they should.
 async fn assert_refused(node: &Node, description: &Description, refusal: Refusal) {

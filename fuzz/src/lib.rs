@@ -16,6 +16,7 @@ pub mod records;
 pub mod rest;
 pub mod ring;
 pub mod snapshot;
+pub mod trust;
 pub mod unary;
 pub mod wire;
 
@@ -38,7 +39,7 @@ macro_rules! targets {
         pub const TARGETS: &[Target] = &[$(Target { name: stringify!($name), run: $name::run, seeds: $name::seeds }),*];
     };
 }
-targets! { command config connection grpc licence log_segments log_unit peer_frame peer_stream records rest ring snapshot unary wire }
+targets! { command config connection grpc licence log_segments log_unit peer_frame peer_stream records rest ring snapshot trust unary wire }
 
 /// Called at the start of a target: with `MAREE_SEEDS=DIR` it writes its seeds there and exits.
 pub fn start(name: &str) {

@@ -1,0 +1,54 @@
+//! Notes, verifier keys, leaves and the files of clients are read as they are written, or refused with a message. No proof makes a verifier panic.
+
+use mareedb_trust::evidence::Evidence;
+use mareedb_trust::leaf::Leaf;
+use mareedb_trust::note::{Note, VerifierKey};
+use std::fmt::Display;
+use std::str::FromStr;
+
+const RECEIPT: &[u8] = include_bytes!("../../trust/src/tests/receipt-v1.json");
+
+/// Only one text stands for a value, since signatures are checked over the text that is written again.
+fn has_one_text<T: FromStr<Err: Display> + Display>(text: &str) {
+    match text.parse::<T>() {
+        Ok(value) => assert_eq!(value.to_string(), text),
+        Err(why) => assert!(!why.to_string().is_empty()),
+    }
+}
+
+pub fn run(bytes: &[u8]) {
+    if let Ok(text) = str::from_utf8(bytes) {
+        has_one_text::<Note>(text);
+        has_one_text::<VerifierKey>(text);
+    }
+    if let Some(leaf) = Leaf::decode(bytes) {
+        assert_eq!(leaf.encode(), bytes);
+    }
+    let mut evidence = match Evidence::from_file(bytes) {
+        Ok(evidence) => evidence,
+        Err(why) => return assert!(!why.to_string().is_empty()),
+    };
+    if let Some(keys) = &evidence.keys {
+        let again = Evidence::from_file(evidence.to_file().as_bytes());
+        assert_eq!(again.as_ref(), Ok(&evidence));
+        if let Ok(signers) = evidence.verify() {
+            assert!(2 * signers.len() > keys.all().len());
+        }
+    }
+    // Without keys no signature stands before the proofs, which then get any size and root.
+    evidence.keys = None;
+    let _ = evidence.verify();
+}
+
+pub fn seeds() -> Vec<Vec<u8>> {
+    let mut evidence = Evidence::from_file(RECEIPT).expect("a file");
+    let receipt = evidence.receipt.take().expect("a receipt");
+    let keys = evidence.keys.as_ref().expect("keys");
+    vec![
+        RECEIPT.into(),
+        evidence.to_file().into(),
+        evidence.note.to_string().into(),
+        keys.all()[0].to_string().into(),
+        receipt.data.encode().into(),
+    ]
+}

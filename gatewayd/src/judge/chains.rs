@@ -164,10 +164,10 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
     let (cause, healing) = (&quarantine.cause_text, &quarantine.healing_text);
     let needs_operator = quarantine.healing == Healing::NeedsOperator.as_str();
     let rebuild = format!("{TAMPERLOCK} rebuild {name}");
-    let next = if needs_operator {
-        rebuild.clone()
-    } else {
-        format!("{TAMPERLOCK} status")
+    let next = match (needs_operator, has_sound_majority(chain)) {
+        (false, _) => format!("{TAMPERLOCK} status"),
+        (true, true) => rebuild.clone(),
+        (true, false) => format!("{rebuild} --from TRUSTED"),
     };
     let message =
         format!("the copy{of} on {node} is in quarantine, since {cause}; {healing} ({next})");
@@ -186,16 +186,25 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
     if !needs_operator {
         return found;
     }
-    let found = found.run(
-        "Replace its copy by that of a majority that agrees:",
-        rebuild,
-    );
+    if has_sound_majority(chain) {
+        found = found.run(
+            "Replace its copy by that of a majority that agrees:",
+            rebuild,
+        );
+    }
     let found = rebuild_from_trusted(found, name);
     if quarantine.cause == QuarantineCause::Damaged.as_str() {
         return found;
     }
     let release = format!("{TAMPERLOCK} release {name}");
     found.run("Only if its copy is the right one:", release)
+}
+
+/// Whether a rebuild needs no operator's word on whom to trust.
+fn has_sound_majority(chain: &v1::Chain) -> bool {
+    let voters = chain.nodes.iter().filter(|copy| copy.is_voter);
+    let sound = voters.clone().filter(|copy| copy.quarantine.is_none());
+    sound.count() > voters.count() / 2
 }
 
 fn look_at_machine(found: v1::Reason, node: &str) -> v1::Reason {

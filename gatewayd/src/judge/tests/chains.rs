@@ -137,6 +137,8 @@ fn with_all_in_quarantine_no_election_is_promised() {
             .all(|found| found.code == "CHAIN_MISMATCH")
     );
     assert!(orders(&judgement.reasons[0]).contains(&"release TRUSTED"));
+    let of_one = orders(&judgement.reasons[1]);
+    assert_eq!(of_one, ["status", "rebuild node1 --from TRUSTED"]);
 
     world.chains[0].replicas[2].standing.quarantine = None;
     let (judgement, headline) = world.without(3, DownReason::Refused).judge();

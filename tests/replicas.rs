@@ -1,5 +1,6 @@
 //! Replicas have the same state, even when their settings differ, or one was down for long.
 
+mod healing;
 #[allow(dead_code, reason = "not every test program needs all of it")]
 mod support;
 

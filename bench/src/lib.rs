@@ -9,6 +9,7 @@ mod http2;
 pub mod members;
 mod outcome;
 pub mod overload;
+pub mod proofs;
 pub mod stall;
 pub mod system;
 mod uncached;

@@ -35,6 +35,8 @@ enum Command {
     Stall(mareedb_bench::stall::Args),
     /// What the console costs while people look at it.
     Viewers(mareedb_bench::viewers::Args),
+    /// How long TamperLock's proofs take, and a seal.
+    Proofs(mareedb_bench::proofs::Args),
     /// Every wake-up between a client's request and its answer. Needs perf and root.
     Wakeups(mareedb_bench::wakeups::Args),
 }
@@ -81,6 +83,7 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Members(args) => mareedb_bench::members::run(args).await,
         Command::Stall(args) => mareedb_bench::stall::run(args).await,
         Command::Viewers(args) => mareedb_bench::viewers::run(args).await,
+        Command::Proofs(args) => mareedb_bench::proofs::run(args).await,
         Command::Wakeups(args) => mareedb_bench::wakeups::run(args).await,
     }
 }

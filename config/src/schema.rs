@@ -153,6 +153,10 @@ pub struct Storage {
     pub history_ms: u64,
     /// Data bytes beyond which commands that grow the store are refused; 0: no quota.
     pub quota_bytes: u64,
+    /// Bytes of TamperLock's newest leaves that a group keeps, 50 a write. Older writes get no new receipt. At least 65,536.
+    pub proofs_bytes: u64,
+    /// Time between two seals, for which each node reads all its data: 1,000 or more. 0: only when a seal is asked for, or a new copy needs one.
+    pub seal_interval_ms: u64,
     /// A flush that takes longer marks the disk as stalled.
     pub stall_limit_ms: u64,
     /// How the log is written: `io_uring`, by `threads`, or `auto`: over io_uring where the system allows it, else by threads. What that
@@ -192,6 +196,8 @@ impl Default for Storage {
             cache_bytes: 32 << 20,
             history_ms: 300_000,
             quota_bytes: 0,
+            proofs_bytes: 64 << 20,
+            seal_interval_ms: 86_400_000,
             stall_limit_ms: 500,
             io: StorageIo::Auto,
         }

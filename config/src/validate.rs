@@ -342,6 +342,22 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
         1 << 20,
         1 << 40,
     );
+    check_range(
+        findings,
+        "storage.proofs_bytes",
+        storage.proofs_bytes,
+        64 << 10,
+        1 << 40,
+    );
+    if storage.seal_interval_ms != 0 {
+        check_range(
+            findings,
+            "storage.seal_interval_ms",
+            storage.seal_interval_ms,
+            1_000,
+            366 * 86_400_000,
+        );
+    }
     if storage.history_ms < HISTORY_MS_MIN {
         add_finding(
             findings,

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::gateway::{FromConsensus, WriteSteps};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::members::MembersReply;
+use mareedb_ipc::wire::tamperlock::{ChainError, ChainReply};
 use mareedb_ipc::{Outbox, Refusal};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -108,6 +109,18 @@ impl GatewayReplies {
             &FromConsensus::Members {
                 call: number,
                 reply,
+            },
+        );
+    }
+
+    /// Answers `Chain`.
+    pub fn chain(&self, call: Call, result: Result<ChainReply, ChainError>) {
+        let (number, result) = (call.number, result.map(Box::new));
+        let _ = self.answer(
+            call,
+            &FromConsensus::Chain {
+                call: number,
+                result,
             },
         );
     }

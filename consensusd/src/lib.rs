@@ -31,6 +31,7 @@ pub mod round_trips;
 pub mod rt;
 pub mod start;
 pub mod storage_session;
+pub mod tamperlock;
 #[cfg(test)]
 mod testing;
 pub mod view;

@@ -128,7 +128,12 @@ impl PeerRpc {
 
     /// Sends a frame that has no response; it is dropped when there is no connection or no room.
     pub fn send(&self, addr: &str, frame: &Frame) {
-        let _ = self.push(Way::Peer, addr, frame);
+        self.send_on(Way::Peer, addr, frame);
+    }
+
+    /// [`PeerRpc::send`] on this lane.
+    pub fn send_on(&self, way: Way, addr: &str, frame: &Frame) {
+        let _ = self.push(way, addr, frame);
     }
 
     fn push(&self, way: Way, addr: &str, frame: &Frame) -> Result<(), RpcError> {

@@ -257,6 +257,14 @@ impl Proposals {
         self.carry_out(&Command::Raise { level }).await.map(drop)
     }
 
+    /// Logs a seal.
+    ///
+    /// # Errors
+    /// As [`Proposals::write`].
+    pub async fn seal(&self) -> Result<(), ConsensusError> {
+        self.carry_out(&Command::Seal).await.map(drop)
+    }
+
     async fn carry_out(&self, command: &Command) -> Result<Outcome, ConsensusError> {
         let now = rt::now();
         if !self.write_first_entry().await {

@@ -55,6 +55,7 @@ struct Shared {
     election_cause: Arc<ElectionCause>,
     fast_election: FastElection,
     candidacy: Mutex<Candidacy>,
+    intake: Mutex<Intake>,
     leader_hint: Mutex<LeaderHint>,
     /// What storaged had applied when the replica started.
     recovered_applied: Option<LogPosition>,
@@ -69,6 +70,17 @@ pub enum Candidacy {
     LastResort,
     /// It does not.
     No,
+}
+
+/// What a replica takes from its leader. Only one in quarantine refuses something; heartbeats it always takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Intake {
+    /// Entries and snapshots.
+    All,
+    /// No snapshot: its state may not be replaced now.
+    Entries,
+    /// No entries either: its log is full.
+    Nothing,
 }
 
 impl Replica {
@@ -115,6 +127,7 @@ impl Replica {
             election_cause,
             fast_election: FastElection::default(),
             candidacy: Mutex::new(Candidacy::Yes),
+            intake: Mutex::new(Intake::All),
             leader_hint: Mutex::new(LeaderHint::none()),
             recovered_applied: started.applied,
         }))
@@ -153,6 +166,10 @@ impl Replica {
     pub fn set_candidacy(&self, candidacy: Candidacy) {
         *self.0.candidacy.lock() = candidacy;
         self.0.raft.allow_campaigns(candidacy == Candidacy::Yes);
+    }
+    /// Sets what this replica takes from its leader from now on.
+    pub fn set_intake(&self, intake: Intake) {
+        *self.0.intake.lock() = intake;
     }
     /// The queue of proposals.
     pub(crate) fn proposals(&self) -> &Proposals {

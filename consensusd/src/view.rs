@@ -42,6 +42,8 @@ pub struct Sources<'a> {
     pub ages: &'a EntryAges,
     /// Whether all replicas of this node run.
     pub ready: bool,
+    /// See [`ClusterView::quarantine`].
+    pub quarantine: Option<String>,
     /// Whether this node's disk stalls.
     pub disk_stalled: bool,
     /// Whether this node's wall clock is ahead of a majority's.
@@ -102,7 +104,10 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
     let lacks_data = lacks_data(sources);
     ClusterView {
         me: sources.me.clone(),
-        ready: sources.ready && !lacks_data && groups.iter().all(|group| group.leader.is_some()),
+        ready: sources.ready
+            && !lacks_data
+            && sources.quarantine.is_none()
+            && groups.iter().all(|group| group.leader.is_some()),
         forming: sources.bootstrap.and_then(Bootstrap::forming),
         refused: sources
             .refused
@@ -110,6 +115,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
             .cloned(),
         members,
         lacks_data,
+        quarantine: sources.quarantine.clone(),
         groups,
         waiting: sources.waiting.clone(),
         moved: sources.moved.clone(),
@@ -390,6 +396,7 @@ mod tests {
             peers: &peers,
             ages: &ages,
             ready: true,
+            quarantine: None,
             disk_stalled: own == Stalled,
             clock_ahead: false,
             round_trips: &RoundTrips::default(),

@@ -82,6 +82,10 @@ pub enum Failpoint {
     ValuesEarly,
     /// Merges drop superseded versions that can still be read (SM-6).
     HistoryEarly,
+    /// A replica in quarantine goes on applying and serving (TL-4).
+    QuarantineServes,
+    /// A replica that got its state from another one counts as a witness before a seal has confirmed it (TL-3).
+    CopiesOutvote,
     /// Rows are written whatever they have become meanwhile (MEM-3).
     RowsUncompared,
     /// Voters change although no majority of them could commit a write (MEM-5).
@@ -92,7 +96,7 @@ pub enum Failpoint {
 
 impl Failpoint {
     /// The failpoints that the simulation finds. The last three need a planned order of events, and show in tests of consensusd.
-    pub const ALL: [Failpoint; 31] = [
+    pub const ALL: [Failpoint; 33] = [
         Failpoint::RestoreAlways,
         Failpoint::LeaseReads,
         Failpoint::RestoredReads,
@@ -124,6 +128,8 @@ impl Failpoint {
         Failpoint::GapsKept,
         Failpoint::ValuesEarly,
         Failpoint::HistoryEarly,
+        Failpoint::QuarantineServes,
+        Failpoint::CopiesOutvote,
     ];
 }
 

@@ -11,6 +11,7 @@ mod others;
 mod output;
 mod recover;
 mod settings;
+mod verify;
 
 use mareedb_ipc::Inheritance;
 

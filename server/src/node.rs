@@ -1,7 +1,7 @@
 //! The command line of the node, as an operator or systemd starts it.
 
-use super::recover::{self, Recover};
-use super::{logging, settings};
+use super::recover::{self, Format, Recover};
+use super::{logging, settings, verify};
 use clap::Parser;
 use mareedb_config::Config;
 use mareedb_ipc::ExitCode;
@@ -30,6 +30,12 @@ struct Arguments {
     /// Only check the configuration file: exit code 0, or 78 with a list of what is wrong.
     #[arg(long)]
     check: bool,
+    /// Only verify the data directory of this stopped node, and change nothing: exit code 0, or 81 or 82 with the files that are damaged.
+    #[arg(long, conflicts_with = "check")]
+    verify: bool,
+    /// How --verify prints: `table` for people, `json` for programs.
+    #[arg(short, long, value_enum, default_value_t = Format::Table, requires = "verify")]
+    output: Format,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -65,6 +71,9 @@ pub fn run() -> ExitCode {
     };
     if let Some(Command::Recover(step)) = &arguments.command {
         return recover::run(step, &config, &arguments.config);
+    }
+    if arguments.verify {
+        return verify::run(&config, arguments.output);
     }
     if arguments.check {
         let _ = writeln!(std::io::stdout(), "{}: ok", arguments.config.display());

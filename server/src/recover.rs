@@ -39,8 +39,9 @@ pub struct Plan {
     with: Vec<PathBuf>,
 }
 
+/// For whom something is printed.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Format {
+pub enum Format {
     Table,
     Json,
 }

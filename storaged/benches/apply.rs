@@ -75,6 +75,7 @@ fn main() {
             dir: dir.path().to_owned(),
             cache_bytes: 32 << 20,
             unflushed_bytes_max: 8 << 20,
+            proofs_bytes: 1 << 20,
             first_rules: Rules::default(),
         })
         .expect("a store");

@@ -42,9 +42,10 @@ impl From<StoreError> for Ended {
             StoreError::Unsettled(_) => ExitCode::Io,
             StoreError::Damaged(_) => ExitCode::StateDamaged,
             StoreError::Newer(_) => ExitCode::NewerData,
-            StoreError::NoReplica(_) | StoreError::Hole { .. } | StoreError::Refused(_) => {
-                ExitCode::Internal
-            }
+            StoreError::NoReplica(_)
+            | StoreError::Quarantined(_)
+            | StoreError::Hole { .. }
+            | StoreError::Refused(_) => ExitCode::Internal,
         };
         Ended::Failed(exit, error.to_string())
     }

@@ -16,6 +16,7 @@ pub mod reader;
 pub mod shard;
 pub mod state;
 pub mod survey;
+pub mod verify;
 
 use board_status::BoardStatus;
 use ended::Ended;

@@ -25,6 +25,7 @@ pub(crate) fn store_options(config: &Config) -> StoreOptions {
         dir: Path::new(&config.server.data_dir).join("state"),
         cache_bytes: config.storage.cache_bytes,
         unflushed_bytes_max: config.storage.unflushed_bytes_max,
+        proofs_bytes: config.storage.proofs_bytes,
         first_rules: Rules::default(),
     }
 }
@@ -96,6 +97,9 @@ pub(crate) fn open_log(
 ) -> Result<Log, Ended> {
     let ended = |error| ended_by(log_dir, error);
     let unsealed = Unsealed::read(disk, options, beat).map_err(ended)?;
+    for (group, state) in &unsealed.index().groups {
+        store.resume_unreadable(*group, state.purged);
+    }
     consistency::check(store, unsealed.index(), log_dir)?;
     let log = unsealed.seal(disk, beat, await_room).map_err(ended)?;
     // A crash came when the log had just got the record.

@@ -139,6 +139,9 @@ fn members_change_once_the_upgrade_is_finished() {
         let status = bed.cluster.await_status(PATIENCE, due).await;
         status.unwrap_or_else(|why| panic!("{why}"));
 
+        let chains = node.get_json("/v1/tamperlock").await.expect("a status");
+        assert_eq!(chains["state"], "off");
+
         let (code, text) = screen(node, &["cluster", "finalize"]);
         assert_eq!(code, Some(0), "{text}");
 
@@ -148,6 +151,11 @@ fn members_change_once_the_upgrade_is_finished() {
         bed.cluster.nodes.push(fourth);
 
         settle(&bed, load).await;
+        // All four have one root of the data, most of which is older than the chain.
+        for command in ["seal", "verify"] {
+            let (code, text) = screen(&bed.cluster.nodes[0], &["tamperlock", command]);
+            assert_eq!(code, Some(0), "{text}");
+        }
         // The first release does not open what this one may have written since.
         let node = &mut bed.cluster.nodes[1];
         node.signal(Signal::SIGTERM);

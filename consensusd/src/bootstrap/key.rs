@@ -7,6 +7,7 @@ use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, WireError, decode, decode_first, encode};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// Name of the record with the node's [`NodeKey`]. Since release 0.2.
 pub const KEY: &str = "key";
@@ -31,9 +32,8 @@ impl NodeKey {
         }
     }
 
-    fn public(&self) -> Bytes {
-        let key = SigningKey::from_bytes(&self.secret);
-        Bytes::copy_from_slice(key.verifying_key().as_bytes())
+    pub(super) fn signing_key(&self) -> Arc<SigningKey> {
+        Arc::new(SigningKey::from_bytes(&self.secret))
     }
 }
 
@@ -61,8 +61,15 @@ impl Bootstrap {
     /// The public half of this node's key, and the highest level that was known when its data directory was made; `None`: they are not durable
     /// yet.
     pub fn key(&self) -> Option<(Bytes, u32)> {
+        let public = self.signing_key()?.verifying_key();
+        let public = Bytes::copy_from_slice(public.as_bytes());
+        Some((public, self.key.first_level))
+    }
+
+    /// The key with which this node signs; `None`: it is not durable yet.
+    pub fn signing_key(&self) -> Option<Arc<SigningKey>> {
         let is_durable = !self.pending.contains_key(KEY);
-        is_durable.then(|| (self.key.public(), self.key.first_level))
+        is_durable.then(|| self.signing_key.clone())
     }
 
     /// The level that the data directory names durably.
@@ -131,6 +138,6 @@ mod tests {
         let mut bytes = [0; 33];
         (bytes[0], bytes[16], bytes[32]) = (1, 2, 1);
         assert_eq!(encode(&key), bytes);
-        assert_eq!(key.public().len(), 32);
+        assert_eq!(key.signing_key().to_bytes(), key.secret);
     }
 }

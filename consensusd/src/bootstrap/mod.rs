@@ -104,6 +104,8 @@ pub struct Bootstrap {
     /// The level of the cluster's logs, as the data directory names it.
     level: u32,
     key: NodeKey,
+    /// The same, ready to sign.
+    signing_key: std::sync::Arc<ed25519_dalek::SigningKey>,
     recovery: Option<Recovery>,
     /// The members, once this node has read them.
     rows: Option<Rows>,
@@ -258,6 +260,7 @@ impl Bootstrap {
         };
         let alone = !config.cluster.enabled;
         let discovers = config.cluster.auto_discover && !alone;
+        let key = key.unwrap_or_else(|| NodeKey::draw(if is_new { LEVEL } else { 0 }, &mut draw));
         let mut bootstrap = Bootstrap {
             peers: if alone {
                 Vec::new()
@@ -274,7 +277,8 @@ impl Bootstrap {
             me,
             identity,
             level,
-            key: key.unwrap_or_else(|| NodeKey::draw(if is_new { LEVEL } else { 0 }, &mut draw)),
+            signing_key: key.signing_key(),
+            key,
             recovery,
             rows: None,
             accepted,

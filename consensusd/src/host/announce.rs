@@ -187,7 +187,11 @@ impl Host {
             replicas: self.groups.by_id(),
             peers: &self.peers,
             ages: self.groups.ages(),
-            ready: self.groups.are_complete(),
+            ready: self.groups.are_complete() && !self.awaits_first_leaf(),
+            quarantine: self
+                .tamperlock
+                .any_quarantine()
+                .map(|it| it.cause.to_string()),
             round_trips: self.clocks.round_trips(),
             heartbeat_ms: self.config.cluster.heartbeat_interval_ms(),
             lease_ms: self.config.cluster.election_timeout_max_ms,

@@ -299,6 +299,8 @@ impl Host {
             let actions = bootstrap.saved(name);
             self.carry_out(actions);
         }
+        // A level comes into force when all have reported that they have saved it.
+        self.announcer.ping_at_once();
         self.maintenance.expire();
     }
 

@@ -113,13 +113,16 @@ impl Host {
             seen.follows &= is_close || !is_there;
             seen.has_replicas |= is_there || !is_committed(&status);
         }
+        // MEM-5: a log without a state is not the data.
+        let has_state = !self.tamperlock.is_quarantined(id);
+        seen.is_close &= has_state;
         if Some(id) == self.cluster.my_id() {
             return Seen {
                 silence_ms: Some(0),
                 identity: Some(self.cluster.identity()),
                 report: self.report(),
                 writes: !self.disk.is_stalled(),
-                is_close: true,
+                is_close: has_state,
                 ..seen
             };
         }

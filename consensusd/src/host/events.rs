@@ -1,5 +1,6 @@
 //! Tasks of the main loop, and the events by which they report back.
 
+use super::tamperlock::ChainEvent;
 use crate::gateway_replies::Call;
 use crate::members::Rows;
 use crate::replica::Replica;
@@ -32,6 +33,8 @@ pub(super) enum Event {
         group: GroupId,
         is_raised: bool,
     },
+    /// Something of a group's chain.
+    Chain(GroupId, ChainEvent),
     /// The process has to end, so that the next run recovers.
     StartFailed(String),
 }

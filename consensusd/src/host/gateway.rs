@@ -40,7 +40,7 @@ impl Host {
                     until,
                 } => {
                     let call = self.replies.call(call);
-                    if serves && self.groups.get(group).is_some() {
+                    if serves && self.takes_proposals(group) {
                         proposals.entry(group).or_default().push(Proposal {
                             call,
                             command,
@@ -71,6 +71,11 @@ impl Host {
                 ToConsensus::Members { call, request } => {
                     self.members_requested(self.replies.call(call), request);
                 }
+                ToConsensus::Chain {
+                    call,
+                    group,
+                    request,
+                } => self.chain_called(self.replies.call(call), group, request),
                 ToConsensus::Found { addrs, elsewhere } => self.nodes_found(addrs, elsewhere),
             }
         }
@@ -82,12 +87,20 @@ impl Host {
         Ok(drained)
     }
 
+    /// Not while the group's replica is in quarantine, where it has no outcomes: it hands leadership over.
+    fn takes_proposals(&self, group: GroupId) -> bool {
+        self.groups.get(group).is_some()
+            && self.tamperlock.quarantine(group).is_none()
+            && !self.awaits_first_leaf()
+    }
+
     fn gateway_started(&mut self) {
         self.replies.gateway_started();
         self.rpc.gateway_restarted();
         // It may have attached before this process did, with calls open that the previous run took.
         self.hello_to_gateway();
         self.announcer.forget_sent();
+        self.tamperlock.forget_sent();
         // gatewayd dials no peer, and accepts none, before it knows this node's identity.
         self.send_targets(self.now());
     }

@@ -3,7 +3,7 @@
 use super::Host;
 use super::events::Event;
 use super::timer::Timer;
-use crate::bootstrap::InitialCluster;
+use crate::bootstrap::{Bootstrap, InitialCluster};
 use crate::peers::{EntryAges, SAMPLE_MS};
 use crate::replica::Replica;
 use crate::rt;
@@ -11,7 +11,7 @@ use crate::start::{Start, start_replica};
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::storage::StorageRequest;
-use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A log with more entries is purged: storaged's index takes some 150 bytes an entry.
@@ -77,6 +77,11 @@ impl Groups {
 
     pub(super) fn add(&mut self, replica: Replica) {
         self.replicas.insert(replica.group(), replica);
+    }
+
+    /// Takes a replica out. The caller ends it, and has it started again.
+    pub(super) fn remove(&mut self, group: GroupId) -> Option<Replica> {
+        self.replicas.remove(&group)
     }
 }
 
@@ -194,16 +199,27 @@ impl Host {
         }
     }
 
+    /// Whether a log is too large to wait any longer for who needs its entries.
+    pub(super) fn is_log_full(&self, replica: &Replica) -> bool {
+        let retain = self.config.storage.log_retain_bytes;
+        let files = self.storage_board.get(Gauge::LogFileBytes);
+        let data = self.storage_board.get(Gauge::DataBytes);
+        let free = self.storage_board.get(Gauge::FreeBytes);
+        let (log, max) = (replica.log(), waiting_size_max(retain, data, files, free));
+        is_full(files, log.size(), log.entry_count(), max)
+    }
+
     /// Purges logs that are larger than their share of `storage.log_retain_bytes`, or have too many entries, once a snapshot covers those. The
     /// entries that members need to catch up stay, within bounds (ADR 21).
     pub(super) fn bound_logs(&self) {
         let groups = self.groups.replicas.len().max(1) as u64;
         let retain = self.config.storage.log_retain_bytes;
         let files = self.storage_board.get(Gauge::LogFileBytes);
-        let data = self.storage_board.get(Gauge::DataBytes);
-        let free = self.storage_board.get(Gauge::FreeBytes);
-        let waiting_size_max = waiting_size_max(retain, data, files, free);
         for replica in self.groups.all() {
+            // TL-6: it applies nothing, and its next state needs the log.
+            if self.tamperlock.quarantine(replica.group()).is_some() {
+                continue;
+            }
             let log = replica.log();
             let mut share = retain / groups;
             if files > retain {
@@ -216,7 +232,7 @@ impl Host {
             let many = log.entry_count() > ENTRIES_MAX;
             let beyond = many.then(|| log.beyond_entries(ENTRIES_KEPT)).flatten();
             let beyond = beyond.max(log.beyond_bytes(share));
-            let is_full = is_full(files, log.size(), log.entry_count(), waiting_size_max);
+            let is_full = self.is_log_full(replica);
             let status = replica.status();
             let index = |at: Option<LogPosition>| at.map(|at| at.index);
             let purged = index(status.purged);
@@ -258,6 +274,13 @@ impl Host {
             || std::mem::replace(&mut self.groups.are_started, true)
         {
             return;
+        }
+        let is_first_member = self
+            .cluster
+            .bootstrap()
+            .is_some_and(Bootstrap::is_first_member);
+        if is_first_member && matches!(self.recovery.state_of(FIRST_DATA_GROUP), Some((_, None))) {
+            self.tamperlock.await_first_leaf(self.now());
         }
         for (group, _) in InitialCluster::groups() {
             self.start_replica(group);

@@ -7,7 +7,7 @@ use crate::replica::{Candidacy, Replica};
 use crate::rt;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, ReplicaId};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A transfer candidate may lack more entries than this only if they are new.
@@ -20,6 +20,8 @@ const CANDIDATE_SLOW_MS: u64 = 1_000;
 const FOLLOW_AFTER: u64 = 2;
 /// After so many the meta group's leader, which could not take the data over, follows it instead.
 const MOVE_META_AFTER: u64 = 5 * FOLLOW_AFTER;
+/// After so many without a leader a node in quarantine campaigns.
+const QUARANTINED_AFTER: u64 = 3;
 const HAND_OVER_MS: u64 = 500;
 
 /// Why this node hands leadership over.
@@ -121,11 +123,20 @@ impl Host {
     pub(super) fn candidacy(&self) -> Candidacy {
         if self.leadership.is_leaving || self.disk.is_stalled() {
             Candidacy::No
-        } else if self.clocks.bars_campaigns() {
+        } else if self.clocks.bars_campaigns() || self.quarantine_bars_campaigns() {
             Candidacy::LastResort
         } else {
             Candidacy::Yes
         }
+    }
+
+    /// A node with a replica in quarantine campaigns only when no other one wins: its log may be the longest. Then it hands over.
+    fn quarantine_bars_campaigns(&self) -> bool {
+        let patience = u128::from(QUARANTINED_AFTER * self.config.cluster.election_timeout_max_ms);
+        let is_leaderless = |replica: &Replica| {
+            replica.raft().leading_term().is_none() && replica.leader_silence_ms() > patience
+        };
+        self.tamperlock.any_quarantine().is_some() && !self.groups.all().any(is_leaderless)
     }
 
     /// Whether this node leads only if nobody else does: it is drained, or about to leave the cluster.
@@ -161,6 +172,8 @@ impl Host {
             && !self.is_reluctant()
             && self.disk.storage_serves()
             && !is_starting
+            // With the meta group's replica alone in quarantine it may be the only node that can serve clients.
+            && self.tamperlock.quarantine(FIRST_DATA_GROUP).is_none()
     }
 
     /// Hands all groups that this node leads over to one transfer candidate, and returns its name.
@@ -353,13 +366,15 @@ impl Host {
         }
     }
 
-    /// Hands over what this node still leads although it is about to stop or its disk stalls.
+    /// Hands over what this node still leads although it is about to stop, its disk stalls or a replica is in quarantine.
     pub(super) fn retry_hand_over(&mut self, now: u64) {
         if self.leadership.is_leaving {
             // It may have been elected again, or have found no candidate, while load balancers have not noticed the stop yet.
             self.hand_over_if_leading("stopping", TransferReason::Leaving, now);
         } else if self.disk.is_stalled() {
             self.hand_over_if_leading("the disk stalls", TransferReason::Unfit, now);
+        } else if self.tamperlock.any_quarantine().is_some() {
+            self.hand_over_if_leading("a copy is in quarantine", TransferReason::Unfit, now);
         } else if self.is_draining() {
             self.hand_over_if_leading("the node is drained", TransferReason::Unfit, now);
         } else if self.is_to_leave() {

@@ -18,6 +18,7 @@ mod peers;
 mod reach;
 mod recovery;
 mod rings;
+mod tamperlock;
 #[cfg(test)]
 mod tests;
 mod timer;
@@ -50,6 +51,7 @@ use recovery::Recovery;
 use rings::Rings;
 use std::sync::Arc;
 use std::time::Instant;
+use tamperlock::TamperLock;
 use timer::Timer;
 use tokio::sync::Notify;
 
@@ -82,6 +84,7 @@ pub struct Host {
     leadership: Leadership,
     disk: DiskWatch,
     clocks: ClockWatch,
+    tamperlock: TamperLock,
     announcer: Announcer,
     maintenance: Timer,
     /// REC-1: a node that says that the cluster was recovered without this one. From then on this one takes no part in the old cluster.
@@ -139,6 +142,7 @@ impl Host {
             leadership: Leadership::default(),
             disk: DiskWatch::default(),
             clocks: ClockWatch::restored(is_ahead.then_some(held_ms)),
+            tamperlock: TamperLock::new(),
             announcer: Announcer::new(),
             maintenance: Timer::default(),
             recovered_without: None,
@@ -198,6 +202,7 @@ impl Host {
                     self.members_changed(group, has_changed);
                 }
                 Event::LevelRaised { group, is_raised } => self.level_raised(group, is_raised),
+                Event::Chain(group, event) => self.chain_event(group, event),
                 Event::StartFailed(why) => panic!("a replica cannot start: {why}"),
             }
         }
@@ -217,6 +222,7 @@ impl Host {
         self.end_recovery();
         // A node that was added answers stale reads once it has read its row.
         self.maintenance.expire();
+        self.tamperlock.poll_at_once();
         // The others learn that this node takes leadership.
         self.announcer.ping_at_once();
     }
@@ -231,6 +237,7 @@ impl Host {
             self.start_replicas();
             self.watch_rows();
             self.greet_newcomers();
+            self.watch_chains(now);
             self.bound_logs();
             self.follow_meta(now);
         }

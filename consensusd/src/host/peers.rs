@@ -113,6 +113,7 @@ impl Host {
             | Frame::DiskStalled
             | Frame::Clock { .. }
             | Frame::Limits { .. }
+            | Frame::Chain(_)
                 if !is_member => {}
             Frame::Ping { run, report } => {
                 self.rpc.set_run(addr, run);
@@ -145,6 +146,11 @@ impl Host {
                 Ok(_) => {}
                 Err(error) => tracing::warn!(addr, %error, "a report is dropped"),
             },
+            Frame::Chain(bytes) => {
+                if let Some(node) = from.identity.id {
+                    self.chain_reported(node, &bytes, now);
+                }
+            }
             Frame::Bootstrap(bytes) => match decode::<Message>(&bytes) {
                 Ok(message) => {
                     self.bootstrap_message(&from.identity, is_member, message, now);
@@ -175,6 +181,10 @@ impl Host {
         // FORM-2: the sender's hello counts as much as the frame.
         let cluster = from.identity.cluster;
         let is_foreign = cluster.is_some_and(|cluster| cluster != route.cluster);
+        let is_heard = !is_foreign && self.recovered_without.is_none();
+        if let (Request::Chain(request), Some(addr), true) = (&request, member, is_heard) {
+            return self.chain_requested(addr, route, call, request.clone());
+        }
         let why = match (self.groups.get(route.group), member) {
             // Whoever has not heard of it yet finds no quorum.
             _ if self.recovered_without.is_some() => {

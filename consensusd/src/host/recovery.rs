@@ -81,6 +81,11 @@ impl Host {
                         self.hello_to_storage();
                     }
                     self.apply_again();
+                    self.tamperlock.poll_at_once();
+                }
+                Some(FromStorage::ChainNews) => {
+                    self.tamperlock.poll_at_once();
+                    self.maintenance.expire();
                 }
                 _ => {}
             }

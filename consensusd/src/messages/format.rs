@@ -3,11 +3,17 @@
 
 use super::raft::{AppendError, Body, Entry, Membership, Place};
 use super::report::NodeReport;
+use super::tamperlock::ChainReport;
 use super::*;
 use crate::bootstrap::{Facts, Identity, InitialCluster, Member, Message};
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::lasting::hello::Reason;
-use mareedb_ipc::wire::{decode, encode};
+use mareedb_ipc::wire::lasting::tamperlock::{
+    Difference, Head, Order, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark,
+    SignedHead, Standing,
+};
+use mareedb_ipc::wire::tamperlock::{Healing, Mismatch};
+use mareedb_ipc::wire::{Revision, decode, encode};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -41,6 +47,126 @@ fn append(entries: Vec<Entry>) -> AppendRequest {
         entries,
         committed: None,
     }
+}
+
+fn signed_head() -> (SignedHead, String) {
+    let signed = SignedHead {
+        head: Head {
+            size: 5,
+            root: [0xaa; 32],
+        },
+        signature: letter("s"),
+    };
+    (signed, format!("05 {} 0173", "aa".repeat(32)))
+}
+
+/// Since level 2.
+#[test]
+fn requests_and_responses_about_chains() {
+    let (copy, from) = (RandomId(7), Some(NodeId(2)));
+    let cursor = letter("c");
+    let requests = [
+        (ChainRequest::Root { size: 5 }, "09 00 05"),
+        (ChainRequest::OpenCopy, "09 01"),
+        (ChainRequest::ReadCopy { copy, cursor }, "09 02 07 0163"),
+        (ChainRequest::CloseCopy { copy }, "09 03 07"),
+        (
+            ChainRequest::Order(Order::Rebuild(RebuildOrder { from })),
+            "09 04 00 01 02",
+        ),
+        (ChainRequest::Order(Order::Release), "09 04 01"),
+    ];
+    are_encoded_as(
+        requests
+            .map(|(it, bytes)| (Request::Chain(it), bytes))
+            .into(),
+    );
+    let (signed, signed_bytes) = signed_head();
+    let root = ChainResponse::Root {
+        signed,
+        is_unconfirmed: true,
+    };
+    let meta = SnapshotMeta {
+        last_applied: LAST,
+        membership: None,
+    };
+    let size = 5;
+    let responses = [
+        (root, &*format!("0a 00 {signed_bytes} 01")),
+        (ChainResponse::Pruned, "0a 01"),
+        (
+            ChainResponse::Opened { copy, meta, size },
+            "0a 02 07 010209 00 05",
+        ),
+        (ChainResponse::Part(SnapshotChunk::default()), "0a 03 00 00"),
+        (ChainResponse::Done, "0a 04"),
+    ];
+    are_encoded_as(
+        responses
+            .map(|(it, bytes)| (Response::Chain(it), bytes))
+            .into(),
+    );
+    are_encoded_as(vec![(Frame::Chain(letter("r")), "08 0172")]);
+}
+
+/// Since level 2. The manifest has the standing, too.
+#[test]
+fn reports_of_chains() {
+    let (signed, signed_bytes) = signed_head();
+    let in_chain = Difference::Chain {
+        leaf: 3,
+        index: 4,
+        revision: Some(Revision(6)),
+    };
+    let at_seal = Difference::Seal(SealMark {
+        size: 5,
+        revision: Revision(6),
+        previous: 1,
+    });
+    are_encoded_as(vec![
+        (QuarantineCause::Damaged("f".into()), "00 0166"),
+        (QuarantineCause::Outvoted(in_chain), "01 00 03 04 0106"),
+        (QuarantineCause::Outvoted(at_seal), "01 01 05 06 01"),
+    ]);
+    let from = NodeId(2);
+    are_encoded_as(vec![
+        (Healing::Waiting("w".into()), "01 0177"),
+        (Healing::NeedsOperator("o".into()), "02 016f"),
+    ]);
+    let quarantine = Quarantine {
+        cause: QuarantineCause::Ordered,
+        since_unix_ms: 8,
+        order: Some(RebuildOrder { from: None }),
+    };
+    let report = ChainReport {
+        group: GroupId(1),
+        voters: vec![from],
+        head: Some(signed),
+        seal: None,
+        is_sealing: true,
+        standing: Standing {
+            quarantine: Some(quarantine.clone()),
+            rebuilt: Some(Rebuilt {
+                quarantine,
+                unix_ms: 9,
+                from: Some(from),
+                suspect: 3,
+            }),
+            ..Standing::default()
+        },
+        healing: Some(Healing::Copying { from, bytes: 7 }),
+        mismatch: Some(Mismatch {
+            difference: at_seal,
+            nodes: vec![from],
+            has_majority: true,
+        }),
+    };
+    let standing = "00 00 00 00 00  01 02 08 0100  01 02 08 0100 09 0102 03";
+    let bytes =
+        format!("01 0102 01 {signed_bytes} 00 01 {standing} 01 00 02 07  01 01050601 0102 01");
+    let later = [hex(&bytes), vec![1, 2]].concat();
+    assert_eq!(ChainReport::decode(&later).unwrap(), report);
+    are_encoded_as(vec![(report, &bytes)]);
 }
 
 #[test]

@@ -6,6 +6,7 @@
 mod format;
 pub mod raft;
 pub mod report;
+pub mod tamperlock;
 
 use crate::offsets::ClockEcho;
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote};
 use raft::{AppendRequest, AppendResponse, Appended, TransferError, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
+use tamperlock::{ChainRequest, ChainResponse};
 
 /// A message of one node's consensusd to another's.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -64,6 +66,8 @@ pub enum Frame {
     },
     /// Sent with each ping: an encoded [`report::NodeReport`]. Since release 0.2.
     Report(Bytes),
+    /// Sent once a second for each group: an encoded [`tamperlock::ChainReport`]. Since level 2.
+    Chain(Bytes),
 }
 
 /// The meta group's leader sends it to all others, so that each node can show the lags.
@@ -156,6 +160,8 @@ pub enum Request {
         /// How many requests were sent on it.
         sent: u64,
     },
+    /// About the group's chain. Since level 2.
+    Chain(ChainRequest),
 }
 
 /// A response to a request.
@@ -195,4 +201,6 @@ pub enum Response {
     },
     /// To `Progress`: all appends have come, and there is no response yet.
     Pending,
+    /// To `Chain`.
+    Chain(ChainResponse),
 }

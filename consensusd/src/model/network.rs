@@ -310,7 +310,9 @@ fn take_client(node: usize, port: &mut Port, shared: &Shared) {
                 port.targets.clone_from(targets);
                 continue;
             }
-            FromConsensus::Appends(_) => continue,
+            FromConsensus::Appends(_) | FromConsensus::Chain { .. } | FromConsensus::Chains(_) => {
+                continue;
+            }
             FromConsensus::Proposed { call, .. }
             | FromConsensus::ReadIndex { call, .. }
             | FromConsensus::Admin { call, .. }

@@ -12,9 +12,11 @@ use mareedb_ipc::wire::lasting::forwarded::ReadResponse;
 use mareedb_ipc::wire::lasting::log::{
     EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta,
 };
+use mareedb_ipc::wire::lasting::tamperlock::{Head, SealMark, Standing};
 use mareedb_ipc::wire::storage::{
     FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage,
 };
+use mareedb_ipc::wire::tamperlock::{ChainState, ChainStatus};
 use mareedb_ipc::wire::{
     GroupId, LogPosition, OperationId, RandomId, ReplicaId, Revision, Vote, encode,
 };
@@ -401,7 +403,41 @@ impl Running<'_> {
                     StorageAnswer::Snapshot(meta)
                 }
             },
+            StorageRequest::ChainStatus { .. } => StorageAnswer::ChainStatus(sealed_chain().into()),
+            StorageRequest::Chain { .. }
+            | StorageRequest::ChangeStanding { .. }
+            | StorageRequest::BeginRebuild { .. }
+            | StorageRequest::ReceivedHead { .. }
+            | StorageRequest::FinishRebuild { .. } => failed("the model has no leaves"),
         }
+    }
+}
+
+/// The model computes no chain: each replica reports the same one, which is sealed for good. The simulation has real ones.
+fn sealed_chain() -> ChainStatus {
+    let head = Head {
+        size: 1,
+        root: [0; 32],
+    };
+    let seal = SealMark {
+        size: 1,
+        revision: Revision(u64::MAX),
+        previous: 0,
+    };
+    ChainStatus {
+        tree: 0,
+        chain: Some(ChainState {
+            first_index: 0,
+            since: Revision(0),
+            head,
+            oldest_leaf: 0,
+            seal: Some(seal),
+        }),
+        is_sealing: false,
+        standing: Standing {
+            seal: Some(head),
+            ..Standing::default()
+        },
     }
 }
 
@@ -501,7 +537,7 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
                     }
                     Command::OpenSession { .. } => Outcome::SessionOpen,
                     Command::Tick => Outcome::Ticked,
-                    Command::Split { .. } => Outcome::Unsupported,
+                    Command::Split { .. } | Command::Seal => Outcome::Unsupported,
                     Command::Lead { .. } => Outcome::Led,
                     Command::Raise { level } => Outcome::Raised { level },
                 };

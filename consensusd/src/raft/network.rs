@@ -57,6 +57,13 @@ const PART_PAUSE: Duration = Duration::from_millis(500);
 /// A call lasts for so many times the patience. openraft does not wait so long, but a late response still shows that the replica is reached.
 const CALL_LASTS: u32 = 4;
 
+/// Bytes after which a part of a snapshot ends.
+pub(crate) fn part_bytes(rpc: &PeerRpc) -> u32 {
+    let (least, most) = PART_BYTES;
+    let limit = rpc.command_limit().largest().bytes / PART_DIVISOR;
+    u32::try_from(limit).unwrap_or(most).clamp(least, most)
+}
+
 /// Makes a replica's connections to the others of its group.
 #[derive(Clone)]
 pub struct Factory {
@@ -272,12 +279,10 @@ impl Connection {
         snapshot: RandomId,
         cursor: Bytes,
     ) -> Result<SnapshotChunk, StreamingError<C>> {
-        let (least, most) = PART_BYTES;
-        let limit = self.rpc.command_limit().largest().bytes / PART_DIVISOR;
         let request = StorageRequest::ReadSnapshot {
             snapshot,
             cursor,
-            max_bytes: u32::try_from(limit).unwrap_or(most).clamp(least, most),
+            max_bytes: part_bytes(&self.rpc),
         };
         match self.storage(request).await? {
             StorageAnswer::Chunk(chunk) => Ok(chunk),

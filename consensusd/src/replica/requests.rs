@@ -1,6 +1,6 @@
 //! Peers' requests to a replica: checks them, and passes them on to raft or refuses them.
 
-use super::{Candidacy, Replica};
+use super::{Candidacy, Intake, Replica};
 use crate::incoming::IncomingStream;
 use crate::messages::raft::AppendRequest;
 use crate::messages::{Frame, Request, Response, Route};
@@ -57,6 +57,10 @@ impl Replica {
         if let Request::Snapshot { .. } = &request {
             self.0.leader_hint.lock().part_received(route.from);
         }
+        if let Some(why) = self.refusal(&request) {
+            self.respond(addr, route, call, Response::Refused(why.into()));
+            return;
+        }
         match request {
             Request::Stream {
                 stream,
@@ -83,6 +87,21 @@ impl Replica {
                     replica.respond(&addr, route, call, response);
                 });
             }
+        }
+    }
+
+    /// Why a request is beyond this replica's [`Intake`].
+    fn refusal(&self, request: &Request) -> Option<&'static str> {
+        match (*self.0.intake.lock(), request) {
+            (Intake::Entries | Intake::Nothing, Request::Snapshot { .. }) => {
+                Some("its copy is in quarantine, and may not be replaced now")
+            }
+            (Intake::Nothing, Request::Append(request) | Request::Stream { request, .. })
+                if !request.entries.is_empty() =>
+            {
+                Some("its copy is in quarantine, and its log is full")
+            }
+            _ => None,
         }
     }
 
@@ -163,6 +182,7 @@ impl Replica {
             Request::Stream { .. } | Request::Progress { .. } => {
                 Err("it belongs to a stream".into())
             }
+            Request::Chain(_) => Err("it is not for raft".into()),
         }
     }
 

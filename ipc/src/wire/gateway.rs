@@ -7,6 +7,7 @@
 use super::lasting::forwarded::ConsensusError;
 use super::lasting::hello::NodeIdentity;
 use super::lasting::members::{MembersReply, MembersRequest};
+use super::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use super::view::ClusterView;
 use super::{GroupId, NodeId, RandomId};
 use crate::Counted;
@@ -80,6 +81,15 @@ pub enum ToConsensus {
         addrs: Vec<String>,
         /// The same of nodes whose cluster has another name.
         elsewhere: Vec<String>,
+    },
+    /// Asks for a proof or a checkpoint, or gives an order. Answered by [`FromConsensus::Chain`].
+    Chain {
+        /// Number of the call, which the answer repeats.
+        call: u64,
+        /// The group whose chain it is about.
+        group: GroupId,
+        /// What to do.
+        request: ChainCall,
     },
 }
 
@@ -173,6 +183,15 @@ pub enum FromConsensus {
         /// The cluster that this one goes on for, since that has lost its majority.
         recovered_from: Option<RandomId>,
     },
+    /// The answer to [`ToConsensus::Chain`].
+    Chain {
+        /// Number of the call that is answered.
+        call: u64,
+        /// What was asked for.
+        result: Result<Box<ChainReply>, ChainError>,
+    },
+    /// The groups that have a chain, at each change. Replaces the previous list.
+    Chains(Vec<ChainView>),
 }
 
 /// A peer that gatewayd keeps a connection to.

@@ -23,6 +23,7 @@ pub mod lasting;
 pub mod peer;
 pub mod read;
 pub mod storage;
+pub mod tamperlock;
 pub mod view;
 
 pub use ids::*;

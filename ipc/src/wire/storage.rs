@@ -7,7 +7,9 @@
 
 use super::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
 use super::lasting::log::{KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
-use super::{GroupId, LogPosition, OperationId, RandomId, ReplicaId, Vote};
+use super::lasting::tamperlock::Head;
+use super::tamperlock::{ChainAnswer, ChainError, ChainQuery, ChainStatus, StandingChange};
+use super::{GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -168,6 +170,52 @@ pub enum StorageRequest {
         /// Last entry and membership of the snapshot.
         meta: SnapshotMeta,
     },
+    /// Reports a replica's chain and standing.
+    ChainStatus {
+        /// The replica's group.
+        group: GroupId,
+        /// Whether the group has other replicas; `None`: not known.
+        has_peers: Option<bool>,
+    },
+    /// Asks a replica's chain.
+    Chain {
+        /// The replica's group.
+        group: GroupId,
+        /// The question.
+        query: ChainQuery,
+    },
+    /// Changes a replica's standing. Durable when answered, unless the disk is full.
+    ChangeStanding {
+        /// The replica's group.
+        group: GroupId,
+        /// The tree that was judged: with another one nothing changes.
+        tree: u64,
+        /// What changes.
+        change: StandingChange,
+    },
+    /// `BeginInstall` for a replica in quarantine, beside a snapshot that its leader may send.
+    BeginRebuild {
+        /// The replica's group.
+        group: GroupId,
+        /// Random id of the transfer.
+        install: RandomId,
+    },
+    /// The head of the chain in a copy whose last chunk has come.
+    ReceivedHead {
+        /// Id from `BeginRebuild`.
+        install: RandomId,
+    },
+    /// `FinishInstall` that ends a quarantine, also if the state goes back. To be sent while the group does not run.
+    FinishRebuild {
+        /// The replica's group.
+        group: GroupId,
+        /// Id from `BeginRebuild`.
+        install: RandomId,
+        /// Last entry and membership of the copy.
+        meta: SnapshotMeta,
+        /// Whose copy it is.
+        from: NodeId,
+    },
 }
 
 /// What storaged sends to consensusd.
@@ -198,6 +246,8 @@ pub enum FromStorage {
         /// Its result.
         body: StorageAnswer,
     },
+    /// [`StorageRequest::ChainStatus`] would tell something new: a chain has begun, a seal is computed, or a quarantine has begun or ended.
+    ChainNews,
 }
 
 /// The durable state of a replica, and what its state machine has applied.
@@ -240,7 +290,7 @@ pub enum StorageAnswer {
     },
     /// Of `Read`.
     Read(Result<ReadResponse, ReadError>),
-    /// Of `BuildSnapshot` and `FinishInstall`.
+    /// Of `BuildSnapshot`, `FinishInstall` and `FinishRebuild`.
     Snapshot(SnapshotMeta),
     /// Of `CurrentSnapshot`.
     MaybeSnapshot(Option<SnapshotMeta>),
@@ -253,11 +303,17 @@ pub enum StorageAnswer {
     },
     /// Of `ReadSnapshot`.
     Chunk(SnapshotChunk),
-    /// Of `CloseSnapshot`, `BeginInstall`, `InstallChunk`.
+    /// Of `CloseSnapshot`, `BeginInstall`, `InstallChunk`, `ChangeStanding`, `BeginRebuild`.
     Done,
     /// The request failed; nothing changed.
     Failed {
         /// The error, for the log.
         message: String,
     },
+    /// Of `ChainStatus`.
+    ChainStatus(Box<ChainStatus>),
+    /// Of `Chain`.
+    Chain(Result<ChainAnswer, ChainError>),
+    /// Of `ReceivedHead`.
+    Head(Head),
 }

@@ -20,6 +20,8 @@ pub struct ClusterView {
     pub members: Vec<MemberView>,
     /// Whether this node was added, and does not have all of the data yet.
     pub lacks_data: bool,
+    /// Why a replica of this node is in quarantine; `None`: none is. The node is not ready then.
+    pub quarantine: Option<String>,
     /// Replication groups that this node knows.
     pub groups: Vec<GroupView>,
     /// Nodes that have asked for this cluster lately and are no members: name and `ip:port` for peers.

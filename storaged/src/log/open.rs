@@ -22,6 +22,7 @@ pub struct Unsealed {
     log: Log,
     /// Old segments that are deleted once the end is sealed (LOG-11).
     left_over: Vec<u64>,
+    end: (u64, u64),
 }
 
 impl Log {
@@ -133,12 +134,23 @@ impl Unsealed {
         Ok(Unsealed {
             log,
             left_over: recovered.left_over,
+            end: recovered.end,
         })
     }
 
     /// The content of the log.
     pub fn index(&self) -> &Index {
         &self.log.index
+    }
+
+    /// Segment and offset where the log ends.
+    pub fn end(&self) -> (u64, u64) {
+        self.end
+    }
+
+    /// The log, to read entries from.
+    pub fn log(&self) -> &Log {
+        &self.log
     }
 
     /// Seals the end, after which the log can be written to. `await_room` is called when the disk has no room at all, and returns whether
@@ -152,7 +164,9 @@ impl Unsealed {
         beat: &dyn Fn(),
         await_room: &dyn Fn(&io::Error) -> bool,
     ) -> Result<Log, LogError> {
-        let Unsealed { mut log, left_over } = self;
+        let Unsealed {
+            mut log, left_over, ..
+        } = self;
         // So that on a full disk the next segment can have the file of an old one.
         log.recycle();
         beat();

@@ -12,6 +12,7 @@ use mareedb_ipc::wire::lasting::log::LogEntry;
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 /// Counts the plans that point to each segment.
@@ -180,7 +181,11 @@ fn entries_at(
     group: GroupId,
     location: Location,
 ) -> Result<Vec<LogEntry>, LogError> {
-    let bytes = disk.read_at(location.segment, location.offset, location.bytes)?;
+    let bytes = match disk.read_at(location.segment, location.offset, location.bytes) {
+        // The file was cut short.
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Vec::new(),
+        read => read?,
+    };
     let batch = match LogBatch::decode(&bytes, key) {
         Found::Batch(batch, _)
             if batch.segment == location.segment && batch.lsn == location.lsn =>

@@ -36,6 +36,7 @@ impl Scene {
             dir: dir.path().join("state"),
             cache_bytes: 1 << 20,
             unflushed_bytes_max: 1 << 20,
+            proofs_bytes: 1 << 20,
             first_rules: Rules {
                 history_ms: 1000,
                 ..Rules::default()

@@ -7,6 +7,7 @@ use crate::ended::Ended;
 use crate::state::StoreError;
 use flume::Receiver;
 use mareedb_ipc::Gauge;
+use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -67,26 +68,66 @@ fn carry_out(shared: &Shared, request: Request) -> Result<(), Ended> {
             group,
             install,
             meta,
-        } => match shared.store.finish_install(group, install, &meta) {
-            // Answered once the log has its record.
-            Ok(meta) => shared.report(|reports| {
-                reports.installed.push(Installed {
-                    request: Some(request),
-                    group,
-                    meta,
-                });
-            }),
-            // Not answered: it is unknown which state is in force, and a wrong answer breaks RAFT-2. consensusd asks the next storaged
-            // again, which sees it.
-            Err(error @ StoreError::Unsettled(_)) => return Err(error.into()),
-            Err(error) => shared.answer(request, Err(error)),
-        },
+        } => {
+            let installed = shared.store.finish_install(group, install, &meta);
+            report_install(shared, request, group, installed)?;
+        }
+        StorageRequest::FinishRebuild {
+            group,
+            install,
+            meta,
+            from,
+        } => {
+            let rebuilt = check_log_follows(shared, group, &meta)
+                .and_then(|()| shared.store.finish_rebuild(group, install, &meta, from));
+            report_install(shared, request, group, rebuilt.map(|()| meta))?;
+        }
         _ => return Err(Ended::broken("a request that applies nothing")),
     }
     Ok(())
 }
 
-/// Applies the entries up to `upto`. A state machine that cannot apply a committed entry must not go on: then the process ends.
+fn report_install(
+    shared: &Shared,
+    request: u64,
+    group: GroupId,
+    installed: Result<SnapshotMeta, StoreError>,
+) -> Result<(), Ended> {
+    match installed {
+        // Answered once the log has its record.
+        Ok(meta) => shared.report(|reports| {
+            reports.installed.push(Installed {
+                request: Some(request),
+                group,
+                meta,
+            });
+        }),
+        // Not answered: it is unknown which state is in force, and a wrong answer breaks RAFT-2. consensusd asks the next storaged
+        // again, which sees it.
+        Err(error @ StoreError::Unsettled(_)) => return Err(error.into()),
+        Err(error) => shared.answer(request, Err(error)),
+    }
+    Ok(())
+}
+
+/// TL-6: a copy for a rebuild ends within the log, which so has all entries after it. It may be older than the state that it replaces.
+fn check_log_follows(
+    shared: &Shared,
+    group: GroupId,
+    meta: &SnapshotMeta,
+) -> Result<(), StoreError> {
+    let log = shared.log.lock();
+    let purged = log.index.groups.get(&group).and_then(|state| state.purged);
+    match meta.last_applied {
+        Some(end) if Some(end) >= purged && !log.index.lacks(group, end) => Ok(()),
+        end => Err(StoreError::Refused(format!(
+            "the log does not go on from the copy's end, {end:?}"
+        ))),
+    }
+}
+
+/// Applies the entries up to `upto`. A state machine that cannot apply a committed entry must not go on: then the process ends, or the
+/// replica goes into quarantine. There it answers without applying, so that its group goes on voting and storing the log.
 fn apply_entries(
     shared: &Shared,
     group: GroupId,
@@ -104,7 +145,7 @@ fn apply_entries(
     let mut from = next.min(results_from);
     let mut outcomes = Vec::new();
     let (mut bytes, room) = (ANSWER_EXTRA_BYTES, shared.answers.message_max());
-    while from <= upto.index {
+    while from <= upto.index && !shared.store.is_quarantined(group) {
         let plan = shared
             .log
             .lock()

@@ -132,7 +132,7 @@ pub(super) fn flush_all(store: &Store) -> Result<(), StoreError> {
 
 /// Lowers this thread's priority: a merge takes a processor for seconds, and a write that is under way needs one for microseconds in each daemon. Where all
 /// processors are busy, merges still get a third of what another thread does.
-fn yield_to_writes() {
+pub(super) fn yield_to_writes() {
     const NICE: libc::c_int = 5;
     // SAFETY: it only changes how the calling thread, which 0 means on Linux, is scheduled.
     let failed = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };

@@ -11,6 +11,7 @@
 mod acknowledged;
 mod answers;
 mod apply;
+mod audit;
 mod files;
 pub(crate) mod full_disk;
 mod main_loop;

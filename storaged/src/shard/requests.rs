@@ -91,11 +91,16 @@ impl<W: BatchWriter> ShardLoop<W> {
     pub(super) fn dispatch(&mut self, number: u64, body: StorageRequest) -> Result<(), Ended> {
         let request = Request { number, body };
         match request.body {
-            StorageRequest::Apply { .. } | StorageRequest::FinishInstall { .. } => {
+            StorageRequest::Apply { .. }
+            | StorageRequest::FinishInstall { .. }
+            | StorageRequest::FinishRebuild { .. } => {
                 self.applies_sent += 1;
                 enqueue(&self.threads.apply, ApplyJob::Request(request))
             }
-            StorageRequest::ReadLog { .. } | StorageRequest::Read(_) => {
+            StorageRequest::ReadLog { .. }
+            | StorageRequest::Read(_)
+            | StorageRequest::ChainStatus { .. }
+            | StorageRequest::Chain { .. } => {
                 enqueue(&self.threads.read, ReadJob::Request(request))
             }
             StorageRequest::BuildSnapshot { .. } => enqueue(

@@ -3,11 +3,12 @@
 
 use super::acknowledged::Acknowledged;
 use super::answers::Answers;
+use super::audit::Auditor;
 use super::full_disk::FullDisk;
 use super::main_loop::{IdleTimer, Next, ShardLoop, ShardLoopParts};
 use super::maintenance::{self, Maintainer};
 use super::threads::{
-    self, ApplyJob, CreateReplica, Disks, MaintenanceJob, Never, ReadJob, Request, Shared, Threads,
+    self, ApplyJob, CreateReplica, Disks, MaintenanceJob, ReadJob, Request, Shared, Threads,
 };
 use super::writer::{BatchWriter, InFlight, Written};
 use super::{apply, files};
@@ -95,7 +96,7 @@ pub enum Thread {
 }
 
 impl Thread {
-    /// All but the merging one.
+    /// All that get jobs.
     pub const ALL: [Thread; 6] = [
         Thread::Apply,
         Thread::Read,
@@ -125,8 +126,6 @@ struct Jobs {
     maintenance: Receiver<MaintenanceJob>,
     create: Receiver<CreateReplica>,
     files: Receiver<FileWork>,
-    /// Held so that the channel stays open.
-    _merge: Receiver<Never>,
 }
 
 /// A simulated shard.
@@ -135,6 +134,7 @@ pub struct SimShard {
     shared: Shared,
     jobs: Jobs,
     maintainer: Maintainer,
+    auditor: Auditor,
     /// Whether the last segment file had no room.
     files_full: FullDisk,
     /// Whether the last merge had no room.
@@ -147,7 +147,6 @@ fn channels() -> (Threads, Jobs) {
     let (read, read_jobs) = unbounded();
     let (snapshots, snapshot_jobs) = unbounded();
     let (maintenance, maintenance_jobs) = unbounded();
-    let (merge, merge_jobs) = unbounded();
     let (create, create_jobs) = unbounded();
     let (files, file_jobs) = unbounded();
     let threads = Threads {
@@ -155,7 +154,7 @@ fn channels() -> (Threads, Jobs) {
         read,
         snapshots,
         maintenance,
-        merge,
+        periodic: Vec::new(),
         create,
         files,
     };
@@ -166,7 +165,6 @@ fn channels() -> (Threads, Jobs) {
         maintenance: maintenance_jobs,
         create: create_jobs,
         files: file_jobs,
-        _merge: merge_jobs,
     };
     (threads, jobs)
 }
@@ -220,6 +218,7 @@ impl SimShard {
             shared,
             jobs,
             maintainer: Maintainer::new(),
+            auditor: Auditor::new(),
             files_full: FullDisk::default(),
             merge_full: FullDisk::default(),
             idle: IdleTimer::new(),
@@ -327,6 +326,14 @@ impl SimShard {
     /// Why storaged ends.
     pub fn merge(&mut self) -> Result<(), Ended> {
         maintenance::merge_once(&self.shared, &mut self.merge_full).map(drop)
+    }
+
+    /// What the auditing thread does at intervals. Returns whether it has more to do.
+    ///
+    /// # Errors
+    /// Why storaged ends.
+    pub fn audit(&mut self) -> Result<bool, Ended> {
+        self.auditor.turn(&self.shared.store)
     }
 
     /// Counts the end on the board if it is the disk's.

@@ -1,12 +1,12 @@
 //! Threads beside the main loop, for everything that may block: one applies entries ([`apply`]), one reads logs, one moves snapshots, one
-//! flushes trees and one merges their files ([`maintenance`]), one creates replicas, one works on segment files ([`files`]). They answer
+//! flushes trees and one merges their files ([`maintenance`]), one computes seals and checks files ([`audit`]), one creates replicas, one works on segment files ([`files`]). They answer
 //! consensusd themselves, and leave [`Reports`] for the main loop.
 //!
 //! Their queues are flume's, since a thread that waits there sleeps at once. Those of std and crossbeam look again and again before, which
 //! took a sixth of a put's CPU.
 
 use super::answers::Answers;
-use super::{apply, files, maintenance};
+use super::{apply, audit, files, maintenance};
 use crate::ended::Ended;
 use crate::io::Disk;
 use crate::log::{FileWork, Log, Plan};
@@ -41,7 +41,7 @@ pub(super) enum ReadJob {
     Cold(Vec<Plan>),
 }
 
-/// The merging thread gets no jobs.
+/// The merging and the auditing thread get no jobs.
 pub(super) enum Never {}
 
 /// A job of the flushing thread.
@@ -90,9 +90,9 @@ pub(super) struct Threads {
     pub(super) read: Sender<ReadJob>,
     pub(super) snapshots: Sender<Request>,
     pub(super) maintenance: Sender<MaintenanceJob>,
-    /// The merging thread ends when this is dropped.
-    #[allow(dead_code, reason = "it is held")]
-    pub(super) merge: Sender<Never>,
+    /// The merging and the auditing thread end when these are dropped.
+    #[allow(dead_code, reason = "they are held")]
+    pub(super) periodic: Vec<Sender<Never>>,
     pub(super) create: Sender<CreateReplica>,
     pub(super) files: Sender<FileWork>,
 }
@@ -164,7 +164,10 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
         read: spawn("read", shared, read)?,
         snapshots: spawn("snapshots", shared, snapshots)?,
         maintenance: spawn("maintenance", shared, maintenance::run)?,
-        merge: spawn("merge", shared, maintenance::merge)?,
+        periodic: vec![
+            spawn("merge", shared, maintenance::merge)?,
+            spawn("audit", shared, audit::run)?,
+        ],
         create: spawn("make", shared, create)?,
         files: spawn("files", shared, files::serve)?,
     })
@@ -210,6 +213,14 @@ pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result
                     StorageAnswer::Log { entries }
                 }
                 StorageRequest::Read(request) => StorageAnswer::Read(shared.store.read(&request)),
+                StorageRequest::Chain { group, query } => {
+                    StorageAnswer::Chain(shared.store.ask_chain(group, query))
+                }
+                StorageRequest::ChainStatus { group, has_peers } => {
+                    let status = shared.store.chain_status(group, has_peers).map(Box::new);
+                    shared.answer(number, status.map(StorageAnswer::ChainStatus));
+                    return Ok(());
+                }
                 _ => return Err(Ended::broken("a request that reads nothing")),
             };
             shared.answers.answer(number, body);
@@ -261,7 +272,25 @@ fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageAnswer, StoreE
             store.install_chunk(install, number, &chunk)?;
             StorageAnswer::Done
         }
+        StorageRequest::BeginRebuild { group, install } => {
+            store.begin_rebuild(group, install)?;
+            StorageAnswer::Done
+        }
+        StorageRequest::ReceivedHead { install } => {
+            StorageAnswer::Head(store.received_head(install)?)
+        }
+        StorageRequest::ChangeStanding {
+            group,
+            tree,
+            change,
+        } => {
+            store.change_standing(group, tree, change)?;
+            StorageAnswer::Done
+        }
         StorageRequest::Apply { .. }
+        | StorageRequest::ChainStatus { .. }
+        | StorageRequest::Chain { .. }
+        | StorageRequest::FinishRebuild { .. }
         | StorageRequest::ReadLog { .. }
         | StorageRequest::Read(_)
         | StorageRequest::BuildSnapshot { .. }

@@ -3,14 +3,17 @@
 
 use super::StoreError;
 use super::batch::Batch;
+use super::chain::Chain;
 use super::{elections, once, retention};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{
     Command, LEVEL, Outcome, Rules, Stamp, is_newer, unstamp,
 };
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
 use mareedb_ipc::wire::{Revision, encode};
 use mareedb_ipc::world::{Failpoint, failpoint, wall_ms};
+use mareedb_trust::leaf::Kind;
 
 /// What an entry is applied with.
 pub(super) struct ApplyContext<'a> {
@@ -18,6 +21,8 @@ pub(super) struct ApplyContext<'a> {
     pub(super) revision: Revision,
     /// Logged time in ms.
     pub(super) logged_ms: u64,
+    /// The entry's index.
+    pub(super) index: u64,
     /// The entry's term.
     pub(super) term: u64,
     pub(super) range: &'a KeyRange,
@@ -52,9 +57,13 @@ pub(super) fn apply(
     range: &KeyRange,
 ) -> Result<Option<Bytes>, StoreError> {
     let outcome = match &entry.body {
-        EntryBody::Blank => None,
+        EntryBody::Blank => {
+            batch.add_leaf(Kind::Blank, &[]);
+            None
+        }
         EntryBody::Membership(bytes) => {
             batch.state.meta.membership = Some((entry.position, bytes.clone()));
+            batch.add_leaf(Kind::Membership, bytes);
             None
         }
         EntryBody::Normal(payload) => {
@@ -80,13 +89,19 @@ pub(super) fn apply(
             let context = ApplyContext {
                 revision,
                 logged_ms: batch.state.logged_ms,
+                index: entry.position.index,
                 term: entry.position.term,
                 range,
                 rules: batch.state.rules.clone(),
             };
             once::expire_keys(batch, &context)?;
+            let kind = match command {
+                Command::Write { .. } => Kind::Write,
+                _ => Kind::Other,
+            };
             let outcome = run(batch, command, &context)?;
             retention::advance(&mut batch.state, before);
+            batch.add_leaf(kind, &outcome);
             Some(outcome)
         }
     };
@@ -109,6 +124,7 @@ pub(super) fn repeated_outcome(
         Command::Split { .. } => encode(&Outcome::Unsupported).into(),
         Command::Lead { .. } => encode(&Outcome::Led).into(),
         Command::Raise { .. } => raised(batch),
+        Command::Seal => sealed(batch),
         Command::Write { origin, .. } => once::repeated_outcome(batch, origin)?,
     };
     Ok(Some(outcome))
@@ -117,6 +133,14 @@ pub(super) fn repeated_outcome(
 fn raised(batch: &Batch) -> Bytes {
     let level = batch.state.level;
     encode(&Outcome::Raised { level }).into()
+}
+
+fn sealed(batch: &Batch) -> Bytes {
+    let outcome = match batch.state.chain.as_ref().and_then(|chain| chain.seal) {
+        Some(SealMark { size, .. }) => Outcome::Sealed { size },
+        None => Outcome::Unsupported,
+    };
+    encode(&outcome).into()
 }
 
 fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<Bytes, StoreError> {
@@ -139,7 +163,20 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         Command::Raise { level } => {
             // From here on the state record is written anew. A level never falls.
             batch.state.level = batch.state.level.max(level);
+            if level >= CHAIN_LEVEL && batch.state.chain.is_none() {
+                batch.state.chain = Some(Chain::begin(context.index, context.revision));
+            }
             raised(batch)
+        }
+        Command::Seal => {
+            if let Some(chain) = &mut batch.state.chain {
+                chain.seal = Some(SealMark {
+                    size: chain.tree.size() + 1,
+                    revision: context.revision,
+                    previous: chain.seal.map_or(0, |seal| seal.size),
+                });
+            }
+            sealed(batch)
         }
         Command::Write {
             origin,

@@ -1,6 +1,7 @@
 //! A batch of applied entries: reads through it see its own writes, and others see all of it or nothing.
 
 use super::StoreError;
+use super::chain::Added;
 use super::engine::Pair;
 use super::recent::Recent;
 use super::records::{self, Session, StateRecord};
@@ -9,6 +10,9 @@ use super::tree::{Change, Changes, Pin, change_bytes};
 use bytes::Bytes;
 use mareedb_ipc::wire::{RandomId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_trust::Hash;
+use mareedb_trust::hash::EMPTY;
+use mareedb_trust::leaf::{Kind, Leaf};
 use serde::Serialize;
 use std::cell::RefCell;
 use std::ops::Bound;
@@ -61,6 +65,12 @@ pub(super) struct Batch<'a> {
     bytes: u64,
     outcome_bytes: u64,
     savepoint: Option<Savepoint>,
+    /// The root of what the entry at hand has written; `None`: nothing.
+    pub(super) writes_root: Option<Hash>,
+    /// Whether the entry at hand gets a wrong leaf, in tests.
+    #[cfg(any(feature = "faults", feature = "simulation"))]
+    pub(super) is_leaf_odd: bool,
+    added: Added,
     pub(super) state: StateRecord,
 }
 
@@ -72,6 +82,8 @@ pub(super) struct Finished {
     pub(super) state: StateRecord,
     /// Bytes of outcomes, which are written later.
     pub(super) outcome_bytes: u64,
+    /// What the chain gains.
+    pub(super) added: Added,
 }
 
 impl<'a> Batch<'a> {
@@ -90,6 +102,10 @@ impl<'a> Batch<'a> {
             bytes: 0,
             outcome_bytes: 0,
             savepoint: None,
+            writes_root: None,
+            #[cfg(any(feature = "faults", feature = "simulation"))]
+            is_leaf_odd: false,
+            added: Added::default(),
             state,
         }
     }
@@ -201,6 +217,23 @@ impl<'a> Batch<'a> {
     pub(super) fn add_history(&mut self, key: Vec<u8>, value: Bytes) {
         self.bytes += change_bytes(&key, Some(&value));
         self.history.push((key, Some(value)));
+    }
+
+    /// Ends an entry with its leaf, if there is a chain (TL-1). `outcome`: of a command, or the members.
+    pub(super) fn add_leaf(&mut self, kind: Kind, outcome: &[u8]) {
+        #[cfg(any(feature = "faults", feature = "simulation"))]
+        if std::mem::take(&mut self.is_leaf_odd) {
+            self.writes_root = Some(Hash::default());
+        }
+        if let Some(chain) = &mut self.state.chain {
+            let leaf = Leaf {
+                kind,
+                revision: self.state.clock.0,
+                outcome: xxhash_rust::xxh3::xxh3_64(outcome),
+                writes: self.writes_root.take().unwrap_or(EMPTY),
+            };
+            chain.push(&leaf, &mut self.added);
+        }
     }
 
     /// From here on changes can be rolled back: those of pairs, of the digest and of the data's bytes.
@@ -319,6 +352,7 @@ impl<'a> Batch<'a> {
             changes,
             state: self.state,
             outcome_bytes: self.outcome_bytes,
+            added: self.added,
         }
     }
 }

@@ -2,17 +2,18 @@
 //! errors name no file (DUR-2).
 
 use super::StoreError;
-use lsm_tree::{AbstractTree, AnyTree};
+use lsm_tree::table::Block;
+use lsm_tree::{AbstractTree, AnyTree, CompressionType};
 use std::fs;
-use std::io::ErrorKind;
-use std::path::Path;
+use std::io::{BufRead, BufReader, ErrorKind, Read, Seek};
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 /// The list's number u64, its XXH3-128 u128, kind of checksum u8, all little-endian.
 const CURRENT_BYTES: usize = 25;
 const XXH3: u8 = 0;
 
-fn damaged(path: &Path, what: &str) -> StoreError {
+pub(super) fn damaged(path: &Path, what: &str) -> StoreError {
     StoreError::Damaged(format!("{}: {what}", path.display()))
 }
 
@@ -34,13 +35,87 @@ pub(super) fn check_list(dir: &Path) -> Result<(), StoreError> {
     }
 }
 
+/// Compares a table with the checksum of its whole file.
+///
+/// # Errors
+/// Damage, or the disk.
+pub(super) fn check_table(path: &Path, checksum: u128) -> Result<(), StoreError> {
+    let mut file = match fs::File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Err(damaged(path, "is missing"));
+        }
+        file => BufReader::with_capacity(256 << 10, file?),
+    };
+    let mut hasher = xxhash_rust::xxh3::Xxh3::new();
+    while let bytes @ [_, ..] = file.fill_buf()? {
+        hasher.update(bytes);
+        let read = bytes.len();
+        file.consume(read);
+    }
+    if hasher.digest128() == checksum {
+        return Ok(());
+    }
+    // Blocks follow each other, each with a checksum, and some bytes that are no block come last.
+    let (bytes, mut sound) = (file.stream_position()?, 0);
+    file.rewind()?;
+    while Block::from_reader(&mut file, CompressionType::None).is_ok() {
+        sound = file.stream_position()?;
+    }
+    let what = format!("is not what was written, from byte {sound} of {bytes} on");
+    Err(damaged(path, &what))
+}
+
+/// The tables that the list of a tree names, each with the checksum of its file. The tree need not open.
+///
+/// # Errors
+/// The list is damaged, or the disk.
+pub(super) fn listed_tables(dir: &Path) -> Result<Vec<(PathBuf, u128)>, StoreError> {
+    fn next<const N: usize>(section: &mut impl Read) -> std::io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        section.read_exact(&mut bytes).map(|()| bytes)
+    }
+    check_list(dir)?;
+    let list = dir.join(format!("v{}", named(dir)?.0));
+    let archive = sfa::Reader::new(&list).map_err(|error| store_error(error.into(), &list))?;
+    let section = archive.toc().section(b"tables");
+    let section = section.ok_or_else(|| damaged(&list, "names no tables"))?;
+    let section = &mut section.buf_reader(&list)?;
+    let mut tables = Vec::new();
+    // As the engine writes it: levels, their runs, and of each table id, kind of checksum, checksum and a sequence number.
+    for _level in 0..u8::from_le_bytes(next(section)?) {
+        for _run in 0..u8::from_le_bytes(next(section)?) {
+            for _table in 0..u32::from_le_bytes(next(section)?) {
+                let id = u64::from_le_bytes(next(section)?);
+                next::<1>(section)?;
+                let checksum = u128::from_le_bytes(next(section)?);
+                next::<8>(section)?;
+                tables.push((dir.join("tables").join(id.to_string()), checksum));
+            }
+        }
+    }
+    Ok(tables)
+}
+
+/// Names the table for which the engine cannot open a tree: its error does not.
+pub(super) fn open_error(error: StoreError, dir: &Path) -> StoreError {
+    let StoreError::Damaged(damage) = error else {
+        return error;
+    };
+    StoreError::Damaged(with_table(damage, listed_tables(dir).unwrap_or_default()))
+}
+
 /// The number and the checksum of the list that `current` names.
 ///
 /// # Errors
 /// `current` is damaged, or the disk.
 pub(super) fn named(dir: &Path) -> Result<(u64, u128), StoreError> {
     let current = dir.join("current");
-    let bytes = fs::read(&current)?;
+    let bytes = match fs::read(&current) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Err(damaged(&current, "is missing"));
+        }
+        read => read?,
+    };
     if bytes.len() != CURRENT_BYTES || bytes[CURRENT_BYTES - 1] != XXH3 {
         return Err(damaged(&current, "is not what was written"));
     }
@@ -77,26 +152,31 @@ pub(super) fn tree_error(
     first: &OnceLock<String>,
 ) -> StoreError {
     match store_error(error, dir) {
-        StoreError::Damaged(damage) => {
-            StoreError::Damaged(first.get_or_init(|| with_table(damage, tree)).clone())
-        }
+        StoreError::Damaged(damage) => StoreError::Damaged(
+            first
+                .get_or_init(|| with_table(damage, tables_of(tree).1))
+                .clone(),
+        ),
         other => other,
     }
 }
 
-fn with_table(damage: String, tree: &AnyTree) -> String {
-    let version = tree.current_version();
-    for table in version.iter_tables() {
-        // It was merged and removed since, or cannot be read, which is another error.
-        let Ok(bytes) = fs::read(&*table.path) else {
-            continue;
-        };
-        if xxhash_rust::xxh3::xxh3_128(&bytes) != table.checksum().into_u128() {
-            let path = table.path.display();
-            return format!("{path}: is not what was written ({damage})");
+fn with_table(damage: String, tables: Vec<(PathBuf, u128)>) -> String {
+    // Not one that was merged and removed since, or cannot be read, which is another error.
+    for (path, checksum) in tables.iter().filter(|(path, _)| path.exists()) {
+        if let Err(StoreError::Damaged(what)) = check_table(path, *checksum) {
+            return format!("{what} ({damage})");
         }
     }
     damage
+}
+
+/// The tables of an open tree, each with the checksum of its file, and the number of their list.
+pub(super) fn tables_of(tree: &AnyTree) -> (u64, Vec<(PathBuf, u128)>) {
+    let version = tree.current_version();
+    let tables = version.iter_tables();
+    let tables = tables.map(|table| (table.path.to_path_buf(), table.checksum().into_u128()));
+    (version.id(), tables.collect())
 }
 
 #[cfg(test)]

@@ -76,6 +76,8 @@ pub(super) trait Engine: Send + Sync {
     fn more_expired(&self, horizon: Horizon) -> u64;
     /// Bytes of the tree's files.
     fn disk_bytes(&self) -> u64;
+    /// The number of the present list of files, and its tables, each with the checksum of its file.
+    fn list(&self) -> (u64, Vec<(PathBuf, u128)>);
 }
 
 /// Keeps other merges out, and counts them.
@@ -131,7 +133,7 @@ impl Lsm {
             .index_block_pinning_policy(PinningPolicy::all(true))
             .with_compaction_filter_factory(Some(Arc::new(horizon.clone())))
             .open()
-            .map_err(|error| damage::store_error(error, dir))?;
+            .map_err(|error| damage::open_error(damage::store_error(error, dir), dir))?;
         if let Some(highest) = tree.get_highest_persisted_seqno() {
             numbers.fetch_max(highest + 1);
         }
@@ -438,6 +440,10 @@ impl Engine for Lsm {
 
     fn disk_bytes(&self) -> u64 {
         self.tree.disk_space()
+    }
+
+    fn list(&self) -> (u64, Vec<(PathBuf, u128)>) {
+        damage::tables_of(&self.tree)
     }
 }
 

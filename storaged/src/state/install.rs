@@ -1,19 +1,21 @@
 //! Sends and receives snapshots. A received one is a tree of its own, which one manifest record makes the replica's (SM-7): a crash before
 //! that record leaves the old state, and a directory that the next start removes.
 //!
-//! Received snapshots are checked: order and range of keys, valid records, and, with the last chunk, the digest, bytes and counts that
+//! Received snapshots are checked: order and range of keys, valid records, and, with the last chunk, the digest, bytes, counts and chain that
 //! the state record names.
 
-use super::manifest::Manifest;
-use super::records::{self, StateRecord, Version};
+use super::manifest::ListedReplica;
+use super::records::{self, StateRecord};
 use super::replica::{Replica, chunk};
+use super::totals::Totals;
 use super::tree::{Changes, Held, Tree};
-use super::{Store, StoreError, batch, engine, keys, tree_dir};
+use super::{Store, StoreError, engine, keys, rebuild, tree_dir};
 use crate::disk_error;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::{GroupId, RandomId, encode};
+use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint, now};
 use parking_lot::Mutex;
 use std::ops::Bound;
@@ -32,23 +34,26 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(600);
 /// An open snapshot.
 pub(super) struct OpenSnapshot {
     state: Held,
+    /// Whose state it is.
+    replica: Arc<Replica>,
     /// The group's level in it.
     level: u32,
     last_used: Mutex<Instant>,
 }
 
-/// What a state record says of the pairs beside it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Totals {
-    digest: u128,
-    data_bytes: u64,
-    idempotency_keys: u64,
-    elections: u64,
+/// Why a snapshot is received. One for each purpose may be under way.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The leader sends it, since the log cannot bring the replica up to date.
+    CatchUp,
+    /// The replica is in quarantine.
+    Rebuild,
 }
 
 /// A snapshot that is being received.
 pub(super) struct IncomingSnapshot {
     group: GroupId,
+    purpose: Purpose,
     range: KeyRange,
     tree_number: u64,
     tree: Arc<Tree>,
@@ -109,7 +114,8 @@ impl IncomingSnapshot {
             if key[..] <= last_key[..] {
                 return Err(invalid_snapshot("keys are not in order"));
             }
-            count(&mut totals, key, value, &self.range)?;
+            let counted = totals.add(key, value, &self.range);
+            counted.map_err(|what| invalid_snapshot(&what))?;
             last_key = key.to_vec();
             // Which versions are large is not told: each is looked at when it is collected.
             let may_be_large = key[0] == b'g' && self.tree.values().separates();
@@ -147,23 +153,15 @@ impl IncomingSnapshot {
     }
 
     /// Compares the received pairs with the received state record, and returns the record.
-    fn check(&self) -> Result<StateRecord, StoreError> {
+    pub(super) fn check(&self) -> Result<StateRecord, StoreError> {
         let state = StateRecord::read(&self.tree.pin(), &Rules::default())?;
-        let expected = Totals {
-            digest: state.digest,
-            data_bytes: state.data_bytes,
-            idempotency_keys: state.idempotency_keys,
-            elections: state.elections,
-        };
         let last = state.meta.last_applied;
         if last.is_some_and(|at| at.index == u64::MAX) {
             return Err(invalid_snapshot("no entry could follow it"));
         }
-        // DET-1, SM-5, and that no pair is missing (SM-8).
-        if expected != self.totals && !failpoint(Failpoint::SnapshotWithoutSessions) {
-            return Err(invalid_snapshot(
-                "it is not the state that its record describes",
-            ));
+        if !failpoint(Failpoint::SnapshotWithoutSessions) {
+            let checked = self.totals.check(&state);
+            checked.map_err(|what| invalid_snapshot(&what))?;
         }
         Ok(state)
     }
@@ -205,45 +203,19 @@ fn invalid_snapshot(what: &str) -> StoreError {
     StoreError::Refused(format!("DET-1: a snapshot that no replica has: {what}"))
 }
 
-/// Checks a received pair, and adds it to the totals.
-fn count(
-    totals: &mut Totals,
-    key: &[u8],
-    value: &[u8],
-    range: &KeyRange,
-) -> Result<(), StoreError> {
-    if key.len() > engine::KEY_BYTES_MAX || !records::is_record(key, value) {
-        return Err(invalid_snapshot("a pair is no record"));
-    }
-    match key[0] {
-        b'd' => {
-            if !range.contains(&key[1..]) {
-                return Err(invalid_snapshot("a key outside the range"));
-            }
-            let version: Version = records::read(value)?;
-            let bytes = key.len() - 1 + version.value.map_or(0, |value| value.len());
-            totals.data_bytes = totals.data_bytes.saturating_add(bytes as u64);
-        }
-        b'i' => totals.idempotency_keys += 1,
-        b'v' => totals.elections += 1,
-        _ => {}
-    }
-    if batch::is_in_digest(key) {
-        totals.digest = totals.digest.wrapping_add(batch::pair_hash(key, value));
-    }
-    Ok(())
-}
-
 impl Store {
     /// Opens a snapshot of the present state.
     ///
     /// # Errors
-    /// No such replica.
+    /// No such replica, or it is in quarantine.
     pub fn open_snapshot(&self, group: GroupId) -> Result<(RandomId, SnapshotMeta), StoreError> {
-        let (pin, state) = self.replica(group)?.pin();
+        let replica = self.replica(group)?;
+        replica.standing.check()?;
+        let (pin, state) = replica.pin();
         let id = RandomId::draw();
         let snapshot = Arc::new(OpenSnapshot {
             state: pin.hold(),
+            replica,
             level: state.level,
             last_used: Mutex::new(now()),
         });
@@ -254,7 +226,7 @@ impl Store {
     /// Reads the chunk at `cursor`; empty: the first.
     ///
     /// # Errors
-    /// The snapshot is not open, or the disk.
+    /// The snapshot is not open, its replica is in quarantine, or the disk.
     pub fn read_snapshot(
         &self,
         id: RandomId,
@@ -271,10 +243,13 @@ impl Store {
             .get(&id)
             .cloned()
             .ok_or_else(|| StoreError::Refused(format!("snapshot {id} is not open")))?;
+        let replica = &snapshot.replica;
+        replica.standing.check()?;
         *snapshot.last_used.lock() = now();
         let from = Bound::Included(cursor.to_vec());
         let pairs = snapshot.state.range(from, Bound::Unbounded);
-        let (pairs, next) = self.keep_damage(chunk(pairs, max_bytes as usize))?;
+        let read = self.contain(replica, chunk(pairs, max_bytes as usize));
+        let (pairs, next) = self.keep_damage(read)?;
         let mut entries = Vec::with_capacity(pairs.len() + 1);
         if cursor.is_empty() && snapshot.level > 0 {
             let level = encode(&snapshot.level);
@@ -297,11 +272,20 @@ impl Store {
     /// # Errors
     /// No such replica, or the disk.
     pub fn begin_install(&self, group: GroupId, install: RandomId) -> Result<(), StoreError> {
+        self.begin_receiving(group, install, Purpose::CatchUp)
+    }
+
+    pub(super) fn begin_receiving(
+        &self,
+        group: GroupId,
+        install: RandomId,
+        purpose: Purpose,
+    ) -> Result<(), StoreError> {
         let range = self.replica(group)?.range.clone();
         if self.0.incoming.lock().contains_key(&install) {
             return Ok(());
         }
-        self.drop_incoming(|_, received| received.group == group);
+        self.drop_incoming(|_, received| (received.group, received.purpose) == (group, purpose));
         let number = {
             let mut manifest = self.0.manifest.lock();
             let mut next = manifest.clone();
@@ -312,6 +296,7 @@ impl Store {
         let tree = Tree::create(&tree_dir(&self.0.options.dir, number), self.0.cache.clone())?;
         let incoming = IncomingSnapshot {
             group,
+            purpose,
             range,
             tree_number: number,
             tree,
@@ -365,17 +350,33 @@ impl Store {
         meta: &SnapshotMeta,
     ) -> Result<SnapshotMeta, StoreError> {
         let old = self.replica(group)?;
-        let received = self.0.incoming.lock().remove(&install);
         // A state never goes back. It may have come this far because the answer to a first call was lost, and all was sent again.
-        if old.applied().last_applied >= meta.last_applied {
+        let is_behind = |old: &Replica| old.applied().last_applied < meta.last_applied;
+        if self.replace_tree(&old, install, (meta, None), is_behind)? {
+            return Ok(meta.clone());
+        }
+        self.persist_upto(group, meta)
+    }
+
+    /// Makes a received tree the replica's, if that `is_due` before and after the tree is made durable. Returns whether it was. `from`: the node
+    /// that a rebuild has chosen.
+    pub(super) fn replace_tree(
+        &self,
+        old: &Replica,
+        install: RandomId,
+        (meta, from): (&SnapshotMeta, Option<NodeId>),
+        is_due: impl Fn(&Replica) -> bool,
+    ) -> Result<bool, StoreError> {
+        let received = self.0.incoming.lock().remove(&install);
+        if !is_due(old) {
             if let Some(received) = received {
                 received.lock().tree.abandon();
             }
-            return self.persist_upto(group, meta);
+            return Ok(false);
         }
         let received = received.ok_or_else(|| not_begun(install))?;
         let mut received = received.lock();
-        let done = if received.group == group {
+        let done = if received.group == old.group {
             received.finish(meta)
         } else {
             Err(StoreError::Refused(format!(
@@ -391,23 +392,18 @@ impl Store {
                 other => other,
             });
         }
-        match self.activate(&old, &received, meta) {
-            Ok(true) => {}
-            Ok(false) => {
-                received.tree.abandon();
-                return self.persist_upto(group, meta);
+        let is_active = self.activate(old, &received, from, is_due);
+        match is_active {
+            Ok(true) => {
+                self.notify_applied();
+                self.announce_chain_news();
+                tracing::info!(group = %old.group, tree = received.tree_number, before = old.tree_number, "snapshot installed");
             }
-            Err(error) => {
-                // A crash may leave either tree after `Unsettled`, else the old one.
-                if !matches!(error, StoreError::Unsettled(_)) {
-                    received.tree.abandon();
-                }
-                return Err(error);
-            }
+            // A crash may leave either tree then.
+            Err(StoreError::Unsettled(_)) => {}
+            Ok(false) | Err(_) => received.tree.abandon(),
         }
-        self.notify_applied();
-        tracing::info!(%group, tree = received.tree_number, before = old.tree_number, "snapshot installed");
-        Ok(meta.clone())
+        is_active
     }
 
     /// Makes the state of a replica durable up to `meta`, which it has applied. Flushes only if needed: the disk may be full, and after
@@ -425,38 +421,49 @@ impl Store {
         self.flush(group)
     }
 
-    /// Makes a received tree the replica's by one manifest record (SM-7). `false`: the old tree has meanwhile applied as much.
+    /// Makes a received tree the replica's by one manifest record (SM-7). `false`: that is not due any more.
     fn activate(
         &self,
         old: &Replica,
         received: &IncomingSnapshot,
-        meta: &SnapshotMeta,
+        from: Option<NodeId>,
+        is_due: impl Fn(&Replica) -> bool,
     ) -> Result<bool, StoreError> {
-        let replica = Replica::new(
-            old.group,
-            old.id,
-            old.range.clone(),
-            received.tree_number,
-            received.tree.clone(),
-            &self.0.options,
-        )?;
+        let mut listed = ListedReplica {
+            group: old.group,
+            replica: old.id,
+            range: old.range.clone(),
+            tree: received.tree_number,
+            standing: Standing::default(),
+        };
+        let replica = Replica::new(&listed, received.tree.clone(), &self.0.options)?;
         let mut manifest = self.0.manifest.lock();
         // From here on nothing is applied to the old tree.
         let mut writer = old.lock_writer();
-        if old.applied().last_applied >= meta.last_applied {
+        if !is_due(old) {
             return Ok(false);
         }
-        let mut next: Manifest = manifest.clone();
-        for listed in &mut next.replicas {
-            if listed.group == old.group {
-                listed.tree = received.tree_number;
-            }
+        let earlier = old.standing.get().rebuilt;
+        listed.standing = rebuild::standing_of_copy(old, replica.chain_state().0.is_some(), from);
+        let is_suspect = listed.standing.rebuilt != earlier;
+        replica
+            .standing
+            .change(|it| it.clone_from(&listed.standing));
+        let mut next = manifest.clone();
+        for other in next.replicas.iter_mut().filter(|it| it.group == old.group) {
+            other.clone_from(&listed);
         }
         self.0.replace_manifest(&mut manifest, next)?;
-        let replica = Arc::new(replica);
-        self.0.replicas.write().insert(old.group, replica);
+        self.0.replicas.write().insert(old.group, Arc::new(replica));
         writer.replaced = true;
-        old.abandon();
+        drop((writer, manifest));
+        if !is_suspect {
+            old.abandon();
+        } else if rebuild::keep_suspect(self.dir(), old.tree_number)
+            && let Some(earlier) = earlier
+        {
+            rebuild::remove_suspect(self.dir(), earlier.suspect);
+        }
         Ok(true)
     }
 
@@ -489,7 +496,7 @@ impl Store {
     }
 }
 
-fn not_begun(install: RandomId) -> StoreError {
+pub(super) fn not_begun(install: RandomId) -> StoreError {
     StoreError::Refused(format!("transfer {install} was not begun"))
 }
 

@@ -12,6 +12,8 @@
 //! | `r` | session, request number | outcome |
 //! | `v` | revision | an election |
 //! | `s` | `-state` | the state record |
+//! | `t` | 0, number of a tile | up to 256 leaves of the chain |
+//! | `t` | level, number | the root of 256^level leaves |
 //! | `L` | | only in a snapshot above level 0, as its first pair: the level |
 //!
 //! Escaping keeps the order of user keys and makes them prefix-free: 0x00 becomes 0x00 0xFF, the end is 0x00 0x01.
@@ -172,6 +174,18 @@ pub(super) fn parse_election(bytes: &[u8]) -> Option<Revision> {
     Some(Revision(u64::from_be_bytes(at.try_into().ok()?)))
 }
 
+/// The key of a tile of leaves (level 0), or of one hash above.
+pub(super) fn tile(level: u32, number: u64) -> Vec<u8> {
+    let level = u8::try_from(level).expect("a chain has eight levels at most");
+    joined(b't', &[level], &number.to_be_bytes())
+}
+
+/// Level and number; `None`: the key is invalid.
+pub(super) fn parse_tile(bytes: &[u8]) -> Option<(u32, u64)> {
+    let (level, number) = bytes.strip_prefix(b"t")?.split_first()?;
+    Some(((*level).into(), u64::from_be_bytes(number.try_into().ok()?)))
+}
+
 /// The session and request number of an outcome's key; `None`: it is invalid.
 pub(super) fn parse_result(bytes: &[u8]) -> Option<(RandomId, u64)> {
     let (session, sequence) = bytes.strip_prefix(b"r")?.split_first_chunk::<16>()?;
@@ -217,7 +231,7 @@ mod tests {
             let _ = parse_expiry(&bytes);
             let _ = parse_session(&bytes);
             let _ = parse_result(&bytes);
-            let _ = parse_election(&bytes);
+            let _ = (parse_election(&bytes), parse_tile(&bytes));
         }
     }
 }

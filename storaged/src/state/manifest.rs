@@ -1,11 +1,13 @@
 //! The manifest, which names the tree of each replica: one small file, replaced as a whole.
 //!
-//! Format: magic `MAREEMAN`, version u32, length u32, CRC-32C u32 (all little-endian), then the postcard of [`Manifest`].
+//! Format: magic `MAREEMAN`, version u32, length u32, CRC-32C u32 (all little-endian), then the postcard of [`Manifest`]. Version 2 has
+//! the standing of each replica behind that; it is written only where there is a chain.
 
 use super::StoreError;
 use crate::disk_error;
 use crate::io::sync_dir;
 use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::lasting::tamperlock::Standing;
 use mareedb_ipc::wire::{GroupId, ReplicaId, decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -15,6 +17,7 @@ use std::path::Path;
 
 const MAGIC: &[u8; 8] = b"MAREEMAN";
 const VERSION: u32 = 1;
+const VERSION_WITH_STANDINGS: u32 = 2;
 const HEADER_BYTES: usize = 20;
 
 /// The content of the file `manifest`.
@@ -32,6 +35,8 @@ pub(super) struct ListedReplica {
     pub(super) replica: ReplicaId,
     pub(super) range: KeyRange,
     pub(super) tree: u64,
+    #[serde(skip)]
+    pub(super) standing: Standing,
 }
 
 impl Manifest {
@@ -44,11 +49,13 @@ impl Manifest {
         let damaged = |what: &str| StoreError::Damaged(format!("{} {what}", path.display()));
         match std::fs::read(&path) {
             Ok(bytes) => match Self::parse(&bytes) {
-                Some((VERSION, Some(manifest))) => Ok(manifest),
-                Some((version, _)) if version > VERSION => Err(StoreError::Newer(format!(
-                    "{} has version {version}, this one knows {VERSION}",
-                    path.display()
-                ))),
+                Some((_, Some(manifest))) => Ok(manifest),
+                Some((version, _)) if version > VERSION_WITH_STANDINGS => {
+                    Err(StoreError::Newer(format!(
+                        "{} has version {version}, this one knows {VERSION_WITH_STANDINGS}",
+                        path.display()
+                    )))
+                }
                 _ => Err(damaged("is no manifest")),
             },
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -76,10 +83,20 @@ impl Manifest {
         {
             return None;
         }
-        if version != VERSION {
-            return Some((version, None));
-        }
-        let manifest: Manifest = decode(body).ok()?;
+        let manifest: Manifest = match version {
+            VERSION => decode(body).ok()?,
+            VERSION_WITH_STANDINGS => {
+                let (mut manifest, standings): (Manifest, Vec<Standing>) = decode(body).ok()?;
+                if standings.len() != manifest.replicas.len() {
+                    return None;
+                }
+                for (listed, standing) in manifest.replicas.iter_mut().zip(standings) {
+                    listed.standing = standing;
+                }
+                manifest
+            }
+            _ => return Some((version, None)),
+        };
         // One replica a group, each with its own tree, and no tree whose number is still to be used.
         let groups: BTreeSet<_> = manifest
             .replicas
@@ -107,13 +124,18 @@ impl Manifest {
 
     /// Replaces the file durably.
     pub(super) fn store(&self, dir: &Path) -> Result<(), StoreError> {
-        let body = encode(self);
+        let standings: Vec<&Standing> = self.replicas.iter().map(|it| &it.standing).collect();
+        let (version, body) = if standings.iter().all(|it| **it == Standing::default()) {
+            (VERSION, encode(self))
+        } else {
+            (VERSION_WITH_STANDINGS, encode(&(self, standings)))
+        };
         let len = u32::try_from(body.len())
             .map_err(|_| StoreError::Damaged("manifest too large".into()))?;
         let new = dir.join("manifest.new");
         let mut file = File::create(&new)?;
         file.write_all(MAGIC)?;
-        for word in [VERSION, len, crc32c::crc32c(&body)] {
+        for word in [version, len, crc32c::crc32c(&body)] {
             file.write_all(&word.to_le_bytes())?;
         }
         file.write_all(&body)?;
@@ -140,6 +162,7 @@ mod tests {
                 replica: ReplicaId(9),
                 range: KeyRange::whole(),
                 tree: 3,
+                standing: Standing::default(),
             }],
             next_tree: 4,
         }
@@ -155,10 +178,28 @@ mod tests {
         assert_eq!(std::fs::read(&path).unwrap(), bytes);
         assert_eq!(Manifest::load(dir.path()).unwrap(), manifest());
         let mut newer = bytes;
-        newer[8] = 2;
+        newer[8] = 3;
         std::fs::write(&path, newer).unwrap();
         let error = Manifest::load(dir.path()).unwrap_err();
         assert!(matches!(error, StoreError::Newer(_)), "{error}");
+    }
+
+    #[test]
+    fn standings_are_behind_it_in_version_2() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut manifest = manifest();
+        manifest.replicas[0].standing = Standing {
+            has_peers: true,
+            version: "1".into(),
+            version_since: 5,
+            ..Standing::default()
+        };
+        manifest.store(dir.path()).unwrap();
+        let bytes = std::fs::read(dir.path().join("manifest")).unwrap();
+        assert_eq!(bytes[8..12], [2, 0, 0, 0]);
+        let body = hex("01 01 09 00 00 01 03 04  01  01 00 0131 05 00 00 00");
+        assert_eq!(bytes[HEADER_BYTES..], body);
+        assert_eq!(Manifest::load(dir.path()).unwrap(), manifest);
     }
 
     #[test]

@@ -4,11 +4,13 @@
 //! entries are applied in order; SM-4 one counter numbers batches and files; SM-5 the data's bytes are counted with each change;
 //! SM-6 collecting old versions does not show; SM-7 a snapshot is installed by one manifest record; SM-9 a snapshot that the
 //! log may not have yet is recognised; SM-13 a file of large values goes when nothing refers to it; DET-1 the digest depends on
-//! the applied entries alone; ONCE-1.
+//! the applied entries alone; ONCE-1; TL-1 so does the chain; TL-4 a replica in quarantine serves nothing.
 //! Non-goals: no clock and no randomness beyond the ids of snapshots; what is not flushed is durable in the raft log only.
 
 mod apply;
+mod audit;
 mod batch;
+mod chain;
 mod collect;
 mod damage;
 mod elections;
@@ -20,7 +22,9 @@ mod keys;
 mod manifest;
 mod merges;
 mod once;
+mod open;
 mod query;
+mod rebuild;
 mod received;
 mod recent;
 mod reclaim;
@@ -30,10 +34,19 @@ mod recount;
 mod replaced;
 mod replica;
 mod retention;
+mod scrub;
+mod seal;
 mod sessions;
+mod standing;
+#[cfg(any(feature = "faults", feature = "simulation"))]
+pub mod tampering;
+mod totals;
 mod tree;
 mod txn;
 mod values;
+mod verify;
+
+pub use verify::verify_tables;
 
 use crate::io::sync_dir;
 use bytes::Bytes;
@@ -43,12 +56,14 @@ use manifest::{ListedReplica, Manifest};
 use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
+use mareedb_ipc::wire::lasting::tamperlock::Standing;
 use mareedb_ipc::wire::{GroupId, RandomId, ReplicaId, Revision};
 use parking_lot::{Mutex, RwLock};
 use replica::Replica;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use tree::Tree;
 
@@ -68,6 +83,9 @@ pub enum StoreError {
     /// anew.
     #[error("disk: nobody knows what is durable after: {0}")]
     Unsettled(String),
+    /// The replica is in quarantine, for this reason.
+    #[error("this node's copy is in quarantine: {0}")]
+    Quarantined(String),
     /// The group has no replica on this node.
     #[error("{0} has no replica here")]
     NoReplica(GroupId),
@@ -112,6 +130,8 @@ pub struct StoreOptions {
     pub cache_bytes: u64,
     /// Applied bytes that may be missing in tree files.
     pub unflushed_bytes_max: u64,
+    /// Bytes of leaves that each chain keeps.
+    pub proofs_bytes: u64,
     /// Settings that outcomes depend on until a leader has logged them: the same on all nodes.
     pub first_rules: Rules,
 }
@@ -132,6 +152,7 @@ struct Shared {
     listeners: RwLock<Vec<Listener>>,
     /// The first damage that a call has found.
     damage: OnceLock<Unreadable>,
+    has_chain_news: AtomicBool,
 }
 
 /// Called after each batch and each installed snapshot.
@@ -176,7 +197,7 @@ impl Store {
     /// may be open.
     ///
     /// # Errors
-    /// Damage (SM-2), or the disk.
+    /// Damage (SM-2) of a replica that no other one can heal, or the disk.
     pub fn open(options: StoreOptions) -> Result<Store, StoreError> {
         std::fs::create_dir_all(&options.dir)?;
         // Also if it was there: a predecessor may have been killed before it had synced the directory, or its last manifest.
@@ -187,30 +208,10 @@ impl Store {
         let cache = Arc::new(Cache::with_capacity_bytes(options.cache_bytes));
         let mut replicas = BTreeMap::new();
         for listed in &manifest.replicas {
-            let tree = Tree::open(&tree_dir(&options.dir, listed.tree), cache.clone())?;
-            let replica = Replica::new(
-                listed.group,
-                listed.replica,
-                listed.range.clone(),
-                listed.tree,
-                tree,
-                &options,
-            )?;
+            let replica = open::replica(listed, &cache, &options)?;
             replicas.insert(listed.group, Arc::new(replica));
         }
-        for entry in std::fs::read_dir(&options.dir)? {
-            let entry = entry?;
-            let name = entry.file_name();
-            let number = name
-                .to_str()
-                .and_then(|name| name.strip_prefix("tree-"))
-                .and_then(|number| number.parse::<u64>().ok());
-            if let Some(number) = number
-                && !manifest.replicas.iter().any(|listed| listed.tree == number)
-            {
-                std::fs::remove_dir_all(entry.path())?;
-            }
-        }
+        open::remove_leftovers(&options.dir, &manifest)?;
         Ok(Store(Arc::new(Shared {
             options,
             cache,
@@ -221,6 +222,7 @@ impl Store {
             incoming: Mutex::default(),
             listeners: RwLock::default(),
             damage: OnceLock::new(),
+            has_chain_news: AtomicBool::new(false),
         })))
     }
 
@@ -245,6 +247,10 @@ impl Store {
             .get(&group)
             .cloned()
             .ok_or(StoreError::NoReplica(group))
+    }
+
+    fn all_replicas(&self) -> Vec<Arc<Replica>> {
+        self.0.replicas.read().values().cloned().collect()
     }
 
     /// Creates an empty replica, durably. Does nothing if it is there.
@@ -274,15 +280,17 @@ impl Store {
         }
         let mut next = manifest.clone();
         let number = next.take_number()?;
-        next.replicas.push(ListedReplica {
+        let listed = ListedReplica {
             group,
             replica: id,
-            range: range.clone(),
+            range,
             tree: number,
-        });
+            standing: Standing::default(),
+        };
+        next.replicas.push(listed.clone());
         let tree = Tree::create(&tree_dir(&self.0.options.dir, number), self.0.cache.clone())?;
         self.0.replace_manifest(&mut manifest, next)?;
-        let replica = Replica::new(group, id, range, number, tree, &self.0.options)?;
+        let replica = Replica::new(&listed, tree, &self.0.options)?;
         self.0.replicas.write().insert(group, Arc::new(replica));
         Ok(())
     }
@@ -349,7 +357,7 @@ impl Store {
     }
 
     /// Applies entries, which must follow the last applied one; those that are applied already change nothing. Returns the outcomes of
-    /// commands from index `results_from` on, the first 16 MiB of them.
+    /// commands from index `results_from` on, the first 16 MiB of them. A replica in quarantine applies nothing, and has none.
     ///
     /// # Errors
     /// A hole, damage, or the disk; then neither the entry that failed nor those after it were applied.
@@ -361,10 +369,19 @@ impl Store {
     ) -> Result<Vec<(u64, Bytes)>, StoreError> {
         loop {
             // A snapshot may be installed between finding the replica and applying to it: then find it again.
-            if let Some(outcomes) = self.replica(group)?.apply(entries, results_from)? {
-                self.notify_applied();
-                return Ok(outcomes);
+            let replica = self.replica(group)?;
+            let level = replica.level();
+            let outcomes = match self.contain(&replica, replica.apply(entries, results_from)) {
+                Ok(None) => continue,
+                Ok(Some(outcomes)) => outcomes,
+                Err(StoreError::Quarantined(_)) => Vec::new(),
+                Err(error) => return Err(error),
+            };
+            if replica.level() != level {
+                self.announce_chain_news();
             }
+            self.notify_applied();
+            return Ok(outcomes);
         }
     }
 
@@ -390,13 +407,17 @@ impl Store {
             .sum()
     }
 
-    /// Persists what is applied, and returns how far that is. Blocks for the disk.
+    /// Persists what is applied, unless the replica is in quarantine. Returns how far it is persisted. Blocks for the disk.
     ///
     /// # Errors
     /// The disk.
     pub fn flush(&self, group: GroupId) -> Result<SnapshotMeta, StoreError> {
         self.0.check_settled()?;
-        self.keep_damage(self.replica(group)?.flush())
+        let replica = self.replica(group)?;
+        match self.contain(&replica, replica.flush()) {
+            Err(StoreError::Quarantined(_)) => Ok(replica.persisted()),
+            done => self.keep_damage(done),
+        }
     }
 
     /// Closes idle snapshots, removes old versions and merges files. Returns whether files were merged: then there may be more to merge.
@@ -406,14 +427,19 @@ impl Store {
     /// The disk.
     pub fn maintain(&self) -> Result<bool, StoreError> {
         self.drop_idle(install::IDLE_MAX);
-        let replicas: Vec<Arc<Replica>> = self.0.replicas.read().values().cloned().collect();
         let mut merged = Ok(false);
-        for replica in replicas {
+        for replica in self.all_replicas() {
+            // Its files stay as they were found.
+            if replica.standing.is_quarantined() {
+                continue;
+            }
             replica.shrink();
+            replica.prune(self.0.options.proofs_bytes);
             let collected = replica.collect().and_then(|()| replica.reclaim());
             // Also if there was no room for that: files that were merged give some back.
             let done = replica.merge();
-            match collected.and(done) {
+            match self.contain(&replica, collected.and(done)) {
+                Err(StoreError::Quarantined(_)) => {}
                 // The next replica may free some room.
                 Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => {
                     merged = Err(StoreError::Io(error));
@@ -456,7 +482,7 @@ impl Store {
         if let Some(damage) = self.damage() {
             return Err(ReadError::Storage(damage.to_string()));
         }
-        self.keep_damage(replica.read(request))
+        self.keep_damage(self.contain(&replica, replica.read(request)))
             .unwrap_or_else(|error| Err(ReadError::Storage(error.to_string())))
     }
 

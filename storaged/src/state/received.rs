@@ -49,7 +49,8 @@ impl Store {
         if replica.persisted() != *meta {
             return Ok(());
         }
-        match self.keep_damage(replica.rewrite_state_record()) {
+        match self.keep_damage(self.contain(&replica, replica.rewrite_state_record())) {
+            Err(StoreError::Quarantined(_)) => Ok(()),
             Err(StoreError::Io(error)) if disk_error::is_full(&error) => Ok(()),
             done => done,
         }

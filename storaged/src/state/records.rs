@@ -1,6 +1,7 @@
 //! The values of a replica's tree. Their encoding is on disk and in snapshots; the state record has one format version for all of them.
 
 use super::StoreError;
+use super::chain::Chain;
 use super::engine::Pair;
 use super::tree::Pin;
 use super::values::LARGE_BYTES;
@@ -8,13 +9,16 @@ use super::{batch, keys, retention};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Election, LEVEL, Outcome, Rules};
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
-use mareedb_ipc::wire::{NodeId, Revision, decode, decode_first, encode_into};
+use mareedb_ipc::wire::lasting::tamperlock::CHAIN_LEVEL;
+use mareedb_ipc::wire::{NodeId, Revision, decode, encode_into};
 use serde::{Deserialize, Serialize};
 
 /// The format version of all records, the first byte of the state record.
 const VERSION: u8 = 4;
 /// The same with the group's level, once that is above 0.
 const VERSION_WITH_LEVEL: u8 = 5;
+/// With the level and the chain, from level 2 on.
+const VERSION_WITH_CHAIN: u8 = 6;
 
 /// The value of a garbage pair for a large version, above level 0; of others it is empty.
 pub(super) const LARGE: &[u8] = &[1];
@@ -119,6 +123,9 @@ pub(super) struct StateRecord {
     /// The group's level ([`LEVEL`]). Above 0 it stands behind the others, in a record of the next version.
     #[serde(skip)]
     pub(super) level: u32,
+    /// From level 2 on. It stands behind the level.
+    #[serde(skip)]
+    pub(super) chain: Option<Chain>,
 }
 
 impl StateRecord {
@@ -142,6 +149,7 @@ impl StateRecord {
             elected_term: 0,
             elections: 0,
             level: 0,
+            chain: None,
         }
     }
 
@@ -161,6 +169,10 @@ impl StateRecord {
             out[0] = VERSION_WITH_LEVEL;
             encode_into(&self.level, &mut out);
         }
+        if let Some(chain) = &self.chain {
+            out[0] = VERSION_WITH_CHAIN;
+            encode_into(chain, &mut out);
+        }
         let sum = crc32c::crc32c(&out[HEAD_BYTES..]);
         out[1..HEAD_BYTES].copy_from_slice(&sum.to_le_bytes());
         out
@@ -178,14 +190,20 @@ impl StateRecord {
         let state = match head[0] {
             VERSION => read(body)?,
             VERSION_WITH_LEVEL => {
-                let (mut state, rest): (StateRecord, _) =
-                    decode_first(body).map_err(|error| StoreError::Damaged(error.to_string()))?;
-                state.level = read(rest)?;
-                state
+                let (state, level): (StateRecord, _) = read(body)?;
+                StateRecord { level, ..state }
             }
-            version if version > VERSION_WITH_LEVEL => {
+            VERSION_WITH_CHAIN => {
+                let (state, level, chain): (StateRecord, _, _) = read(body)?;
+                StateRecord {
+                    level,
+                    chain: Some(chain),
+                    ..state
+                }
+            }
+            version if version > VERSION_WITH_CHAIN => {
                 let what =
-                    format!("a state of version {version}, this one knows {VERSION_WITH_LEVEL}");
+                    format!("a state of version {version}, this one knows {VERSION_WITH_CHAIN}");
                 return Err(StoreError::Newer(what));
             }
             version => {
@@ -193,12 +211,23 @@ impl StateRecord {
             }
         };
         check_level(state.level)?;
+        if !state.has_its_chain() {
+            let what = "TL-1: a state whose chain has no leaf for each entry";
+            return Err(StoreError::Damaged(what.into()));
+        }
         if !retention::is_sound(&state) {
             return Err(StoreError::Damaged(
                 "a state whose moments contradict its clock".into(),
             ));
         }
         Ok(state)
+    }
+
+    fn has_its_chain(&self) -> bool {
+        match (&self.chain, self.meta.last_applied) {
+            (Some(chain), Some(at)) => self.level >= CHAIN_LEVEL && chain.is_complete(at.index),
+            (chain, _) => self.level < CHAIN_LEVEL && chain.is_none(),
+        }
     }
 
     /// The digest that replicas must agree on (DET-1): of pairs and record.
@@ -259,6 +288,7 @@ pub(super) fn is_record(key: &[u8], value: &[u8]) -> bool {
         Some(b'r') => keys::parse_result(key).is_some() && read::<Outcome>(value).is_ok(),
         Some(b'v') => keys::parse_election(key).is_some() && read::<Election>(value).is_ok(),
         Some(b's') => key == keys::STATE_RECORD && StateRecord::decode(value).is_ok(),
+        Some(b't') => keys::parse_tile(key).is_some(),
         _ => false,
     }
 }

@@ -2,21 +2,26 @@
 
 use super::apply;
 use super::batch::Batch;
+use super::chain::{ChainReader, Leaves};
 use super::collect::Collected;
 use super::elections;
 use super::engine::Pair;
 use super::keys::{self, BOUND_BYTES_MAX, KEY_BYTES_MAX};
+use super::manifest::ListedReplica;
 use super::query::{self, Limits};
 use super::received;
 use super::recent::Recent;
 use super::records::{self, StateRecord};
+use super::seal::{Sealed, Sealing};
 use super::sessions::Sessions;
+use super::standing::SharedStanding;
 use super::tree::{Changes, Pin, Tree};
 use super::{StoreError, StoreOptions};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
-use mareedb_ipc::wire::{GroupId, ReplicaId, Revision};
+use mareedb_ipc::wire::tamperlock::ChainState;
+use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId, Revision};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::cell::RefCell;
@@ -38,10 +43,14 @@ pub(super) struct Replica {
     pub(super) id: ReplicaId,
     pub(super) range: KeyRange,
     pub(super) tree_number: u64,
+    pub(super) standing: SharedStanding,
     tree: Arc<Tree>,
     writer: Mutex<WriterState>,
     /// The state record of the last visible batch. Locked while the batch becomes visible in the tree.
     state: RwLock<StateRecord>,
+    /// The chain's leaves, as far as `state` has it: locked after that.
+    leaves: Mutex<Leaves>,
+    seals: Mutex<Seals>,
     persisted: Mutex<SnapshotMeta>,
     /// Bytes written since the start. Like `flushed` it only grows, so that flushes may overlap.
     written: AtomicU64,
@@ -49,6 +58,17 @@ pub(super) struct Replica {
     /// Locked during a collection.
     pub(super) collecting: Mutex<()>,
     pub(super) collected: Mutex<Collected>,
+    /// How the next entry is to differ, in tests.
+    #[cfg(any(feature = "faults", feature = "simulation"))]
+    pub(super) next_odd: Mutex<Option<super::tampering::OddOutcome>>,
+}
+
+/// The seal that is being computed.
+#[derive(Default)]
+struct Seals {
+    /// The last one that was applied: it replaces one that is not done. `None` also while a step of it is taken.
+    next: Option<Sealing>,
+    is_stepping: bool,
 }
 
 /// The first outcomes, as many as may be in memory at once; the caller asks for the others again.
@@ -79,10 +99,7 @@ pub(super) struct WriterState {
 
 impl Replica {
     pub(super) fn new(
-        group: GroupId,
-        id: ReplicaId,
-        range: KeyRange,
-        tree_number: u64,
+        listed: &ListedReplica,
         tree: Arc<Tree>,
         options: &StoreOptions,
     ) -> Result<Replica, StoreError> {
@@ -99,12 +116,17 @@ impl Replica {
             recent: RefCell::new(Recent::new(recent_bytes_max)),
             needs_write_back: false,
         };
+        let leaves = Leaves::read(&pin, state.chain.as_ref())?;
         drop(pin);
+        let chain_size = state.chain.as_ref().map(|chain| chain.tree.size());
         Ok(Replica {
-            group,
-            id,
-            range,
-            tree_number,
+            group: listed.group,
+            id: listed.replica,
+            range: listed.range.clone(),
+            tree_number: listed.tree,
+            standing: SharedStanding::new(listed.standing.clone(), chain_size),
+            leaves: Mutex::new(leaves),
+            seals: Mutex::default(),
             tree,
             writer: Mutex::new(writer),
             persisted: Mutex::new(state.meta.clone()),
@@ -113,11 +135,18 @@ impl Replica {
             flushed: AtomicU64::new(0),
             collecting: Mutex::new(()),
             collected: Mutex::default(),
+            #[cfg(any(feature = "faults", feature = "simulation"))]
+            next_odd: Mutex::default(),
         })
     }
 
     pub(super) fn applied(&self) -> SnapshotMeta {
         self.state.read().meta.clone()
+    }
+    /// Has an empty tree, which stands in for one that cannot be opened, pass for one that has applied so much. It knows no members.
+    pub(super) fn assume_applied(&self, last: LogPosition) {
+        self.state.write().meta.last_applied = Some(last);
+        self.persisted.lock().last_applied = Some(last);
     }
     pub(super) fn level(&self) -> u32 {
         self.state.read().level
@@ -125,7 +154,11 @@ impl Replica {
     pub(super) fn persisted(&self) -> SnapshotMeta {
         self.persisted.lock().clone()
     }
+    /// Bytes that a flush would write: none in quarantine.
     pub(super) fn unflushed(&self) -> u64 {
+        if self.standing.is_quarantined() {
+            return 0;
+        }
         let flushed = self.flushed.load(Ordering::Acquire);
         self.written.load(Ordering::Acquire).saturating_sub(flushed)
     }
@@ -174,6 +207,7 @@ impl Replica {
         if writer.replaced {
             return Ok(None);
         }
+        self.standing.check()?;
         let mut outcomes = Outcomes::default();
         let mut rest = entries;
         while !rest.is_empty() {
@@ -193,10 +227,13 @@ impl Replica {
         let state = self.state.read().clone();
         let mut applied = state.meta.last_applied;
         let mut batch = Batch::new(self.tree.pin(), &mut writer.sessions, &writer.recent, state);
+        let last_seal = |state: &StateRecord| state.chain.as_ref()?.seal;
+        let seal_before = last_seal(&batch.state);
         let mut changed = false;
         let mut taken = 0;
         for entry in entries {
-            if batch.bytes() > BATCH_BYTES_MAX {
+            // A seal is of the state right after its entry.
+            if batch.bytes() > BATCH_BYTES_MAX || last_seal(&batch.state) != seal_before {
                 break;
             }
             taken += 1;
@@ -218,6 +255,8 @@ impl Replica {
                 }
                 applied = Some(entry.position);
                 changed = true;
+                #[cfg(any(feature = "faults", feature = "simulation"))]
+                self.deviate(&mut batch, index)?;
                 apply::apply(&mut batch, entry, &self.range)?
             };
             if let Some(outcome) = outcome
@@ -227,7 +266,10 @@ impl Replica {
             }
         }
         if changed {
-            let finished = batch.finish();
+            let mut finished = batch.finish();
+            let is_sealed = last_seal(&finished.state) != seal_before;
+            let tiles = self.leaves.lock().changes(&finished.added);
+            finished.changes.extend(tiles);
             let written = self.tree.write(finished.changes);
             // Readers take tree and record under this lock, so that the index in their response fits the data (SM-1).
             let mut state = self.state.write();
@@ -236,15 +278,84 @@ impl Replica {
                 self.tree.separate_values();
             }
             *state = finished.state;
+            self.leaves.lock().extend(&finished.added);
+            if is_sealed {
+                // So that nobody takes this replica for one that has missed the seal.
+                self.seals.lock().is_stepping = true;
+            }
             drop(state);
             writer.needs_write_back = true;
             self.written.fetch_add(bytes, Ordering::AcqRel);
+            if is_sealed {
+                self.write_back(writer);
+                let sealing = Sealing::new(self.tree.pin().hold(), self.state.read().clone());
+                self.seals.lock().next = Some(sealing);
+            }
         }
         Ok(&entries[taken..])
     }
 
+    /// Takes a step of the seal that is being computed, and passes it to `done` after the last one. Returns whether steps are left.
+    pub(super) fn seal_step(
+        &self,
+        done: impl FnOnce(Sealed) -> Result<(), StoreError>,
+    ) -> Result<bool, StoreError> {
+        let mut seals = self.seals.lock();
+        let Some(mut sealing) = seals.next.take() else {
+            return Ok(false);
+        };
+        seals.is_stepping = true;
+        let left = MutexGuard::unlocked(&mut seals, || {
+            self.standing.check()?;
+            match sealing.step(&self.range)? {
+                Some(sealed) => done(sealed).map(|()| None),
+                None => Ok(Some(sealing)),
+            }
+        });
+        seals.is_stepping = false;
+        let left = left?;
+        if seals.next.is_none() {
+            seals.next = left;
+        }
+        Ok(seals.next.is_some())
+    }
+
+    /// The chain, if there is one, and whether a seal is being computed.
+    pub(super) fn chain_state(&self) -> (Option<ChainState>, bool) {
+        let state = self.state.read();
+        let chain = state.chain.as_ref().map(|chain| ChainState {
+            first_index: chain.first_index,
+            since: chain.since,
+            head: chain.head(),
+            oldest_leaf: self.leaves.lock().oldest(),
+            seal: chain.seal,
+        });
+        let seals = self.seals.lock();
+        (chain, seals.is_stepping || seals.next.is_some())
+    }
+
+    /// The chain as it is now; `None`: there is none.
+    pub(super) fn chain_reader(&self) -> Option<ChainReader> {
+        let state = self.state.read();
+        let chain = state.chain.clone()?;
+        // Pinned first: leaves count as pruned before they go.
+        let pin = self.tree.pin();
+        let leaves = self.leaves.lock().clone();
+        Some(ChainReader { chain, leaves, pin })
+    }
+
+    /// Removes the oldest leaves of the chain, so that about `bytes` stay.
+    pub(super) fn prune(&self, bytes: u64) {
+        let writer = self.writer.lock();
+        if !writer.replaced {
+            let removals = self.leaves.lock().prune(bytes);
+            self.write(removals);
+        }
+    }
+
     /// Persists what is applied now. Blocks for the disk, not for readers or further batches.
     pub(super) fn flush(&self) -> Result<SnapshotMeta, StoreError> {
+        self.standing.check()?;
         let mut flush = self.tree.begin_flush();
         let (meta, bytes, horizon) = {
             let mut writer = self.writer.lock();
@@ -280,10 +391,11 @@ impl Replica {
         self.flush().map(drop)
     }
 
-    /// Makes the tree complete (SM-8): writes the state record, sessions and outcomes to it, which batches do not.
+    /// Makes the tree complete (SM-8): writes the state record, sessions, outcomes and the newest leaves to it, which batches do not.
     fn write_back(&self, writer: &mut WriterState) {
         if std::mem::take(&mut writer.needs_write_back) {
             let mut changes = writer.sessions.write_back();
+            changes.extend(self.leaves.lock().write_back());
             let state = self.state.read().encode();
             changes.insert(keys::STATE_RECORD.to_vec(), Some(state.into()));
             self.tree.write(changes).publish();
@@ -311,6 +423,7 @@ impl Replica {
         &self,
         request: &ReadRequest,
     ) -> Result<Result<ReadResponse, ReadError>, StoreError> {
+        self.standing.check()?;
         let (pin, applied, clock, oldest) = {
             let state = self.state.read();
             let applied = state.meta.last_applied.map_or(0, |at| at.index);

@@ -9,6 +9,7 @@ mod current;
 use super::engine::{self, Engine, Lsm, Pair};
 use super::gaps::Gaps;
 use super::horizon::Horizon;
+use super::scrub::{Content, Scrub};
 use super::values::{Place, WithValues};
 use super::{StoreError, damage};
 use crate::io::sync_dir;
@@ -65,6 +66,7 @@ pub(super) struct Tree {
     pins: Mutex<Pins>,
     /// Ranges of current versions that were deleted.
     gaps: Mutex<Gaps>,
+    scrub: Mutex<Scrub>,
     obsolete: AtomicBool,
 }
 
@@ -117,7 +119,7 @@ impl Tree {
     /// The disk.
     pub(super) fn over(engine: Box<dyn Engine>, dir: &Path) -> Result<Arc<Tree>, StoreError> {
         let visible = AtomicU64::new(engine.next_number());
-        Ok(Arc::new(Tree {
+        let tree = Tree {
             values: WithValues::over(engine, dir)?,
             dir: dir.to_owned(),
             flushing: Mutex::default(),
@@ -125,8 +127,43 @@ impl Tree {
             visible,
             pins: Mutex::default(),
             gaps: Mutex::default(),
+            scrub: Mutex::default(),
             obsolete: AtomicBool::new(false),
-        }))
+        };
+        *tree.scrub.lock() = Scrub::of_old(tree.files());
+        Ok(Arc::new(tree))
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The tables and files of values that are in use.
+    pub(super) fn files(&self) -> BTreeMap<PathBuf, Content> {
+        let tables = self.engine().list().1.into_iter();
+        let tables = tables.map(|(path, checksum)| (path, Content::Table(checksum)));
+        let values = self.values.files().into_iter();
+        let values = values.map(|(path, number)| (path, Content::Values(number)));
+        tables.chain(values).collect()
+    }
+
+    /// Compares the list of files with its checksum, unless a new one is written meanwhile.
+    pub(super) fn check_list(&self) -> Result<(), StoreError> {
+        let (before, _) = self.engine().list();
+        match damage::check_list(&self.dir) {
+            Err(_) if self.engine().list().0 != before => Ok(()),
+            checked => checked,
+        }
+    }
+
+    pub(super) fn scrub_state(&self) -> MutexGuard<'_, Scrub> {
+        self.scrub.lock()
+    }
+
+    /// To be called when files were written: an edit of them shows from then on.
+    fn note_files(&self) {
+        let mut scrub = self.scrub.lock();
+        scrub.update(&self.files());
     }
 
     fn engine(&self) -> &dyn Engine {
@@ -233,6 +270,7 @@ impl Tree {
         let merged = self.engine().compact(self.watermark());
         self.publish_files();
         if merged? {
+            self.note_files();
             self.drop_replaced()?;
             return Ok(true);
         }
@@ -339,6 +377,7 @@ impl Flush<'_> {
         let tree = self.tree;
         let done = tree.values.flush(tree.watermark());
         tree.publish_files();
+        tree.note_files();
         done?;
         tree.values.remove_unused(self.sealed, &tree.readers())
     }

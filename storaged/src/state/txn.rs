@@ -15,6 +15,7 @@ use mareedb_ipc::wire::lasting::command::{
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::{Revision, encode, encode_into};
 use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_trust::leaf::{Write, writes_root};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
@@ -27,7 +28,7 @@ const VALUE_BYTES_MAX: usize = bounds::VALUE_BYTES_MAX;
 const TXN_BYTES_MAX: usize = 16 << 20;
 /// Comparisons, and operations of a branch.
 const OPERATIONS_MAX: usize = 4096;
-/// Bytes after which the result of a range is_in_range a transaction is cut.
+/// Bytes after which the result of a range within a transaction is cut.
 const RANGE_BYTES_MAX: usize = 1 << 20;
 /// Bytes of a transaction's outcome: one largest value of the default settings, and its keys. An outcome is kept, sent over the rings, and
 /// is a pair of a snapshot.
@@ -90,11 +91,24 @@ pub(super) fn transact(
         results.push(result);
     }
     batch.release_savepoint();
+    if batch.state.chain.is_some() {
+        batch.writes_root = Some(writes_root(ops.iter().zip(&results).filter_map(written)));
+    }
     Ok(Outcome::Done(TxnResult {
         succeeded,
         revision: context.revision,
         results,
     }))
+}
+
+/// What an operation has written, for the chain.
+fn written<'a>((op, result): (&'a Op, &OpResult)) -> Option<Write<'a>> {
+    let (key, value) = match (op, result) {
+        (Op::Put { key, value }, _) => (key, Some(&value[..])),
+        (Op::Delete { key }, OpResult::Delete { deleted: true }) => (key, None),
+        _ => return None,
+    };
+    Some(Write { key, value })
 }
 
 fn is_in_range(txn: &Txn, range: &KeyRange) -> bool {

@@ -45,6 +45,7 @@ pub fn options(dir: &Path, history_ms: u64) -> StoreOptions {
         dir: dir.join("state"),
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 20,
+        proofs_bytes: 1 << 20,
         first_rules: Rules {
             history_ms,
             quota_bytes: 0,

@@ -155,6 +155,7 @@ impl Host {
             some = true;
             self.receiver.release(end);
             match message {
+                FromStorage::ChainNews => {}
                 FromStorage::Up { .. } => {
                     self.up = true;
                     let again: Vec<(u64, StorageRequest)> = self

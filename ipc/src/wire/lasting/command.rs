@@ -75,16 +75,18 @@ pub enum Command {
         /// See [`LEVEL`].
         level: u32,
     },
+    /// Has each replica compute the root of its state as it is after this entry. Since level 2.
+    Seal,
 }
 
 /// The highest level of a group's log that this version knows. What an entry does, and how a state is written, depends on the level in the
 /// log, never on the executable, so that all replicas agree while they run different versions.
 ///
-/// 0 is release 0.1.0. 1 is release 0.2: the state record names its level.
-pub const LEVEL: u32 = 1;
+/// 0 is release 0.1.0. 1 is release 0.2: the state record names its level. 2: the group keeps a chain (TamperLock).
+pub const LEVEL: u32 = 2;
 
 /// How many kinds of commands this version knows; a later one has a higher number in its first byte.
-const COMMANDS: u32 = 6;
+const COMMANDS: u32 = 7;
 
 /// Whether a log entry's payload has a command that a newer version has added.
 pub fn is_newer(payload: &[u8]) -> bool {
@@ -314,6 +316,11 @@ pub enum Outcome {
         /// The level.
         level: u32,
     },
+    /// The replicas compute a seal. Since level 2.
+    Sealed {
+        /// The size of the chain with the seal's leaf.
+        size: u64,
+    },
 }
 
 /// What a leader knows of time as it proposes a command: all that the state machine ever learns of it.
@@ -384,7 +391,7 @@ mod tests {
     #[test]
     fn a_command_of_a_newer_version_is_told_from_damage() {
         let stamped = |command: &[u8]| Stamp::at(Revision(1)).on(command);
-        let last = stamped(&encode_command(&Command::Raise { level: 1 }));
+        let last = stamped(&encode_command(&Command::Seal));
         assert!(unstamp(&last).is_ok() && !is_newer(&last));
         let next = stamped(&[u8::try_from(COMMANDS).unwrap(), 0]);
         assert!(unstamp(&next).is_err() && is_newer(&next));

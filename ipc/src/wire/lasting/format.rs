@@ -102,6 +102,7 @@ fn commands() {
         (lead(Cause::HandOver(NodeId(7))), "0403030701020304ac02"),
         // 0.2.0
         (Command::Raise { level: 1 }, "0501"),
+        (Command::Seal, "06"),
     ]);
 }
 
@@ -151,6 +152,7 @@ fn outcomes() {
         (Outcome::Led, "0b"),
         // 0.2.0
         (Outcome::Raised { level: 1 }, "0c01"),
+        (Outcome::Sealed { size: 5 }, "0d05"),
     ]);
 }
 

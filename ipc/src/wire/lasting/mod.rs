@@ -10,3 +10,4 @@ pub mod forwarded;
 pub mod hello;
 pub mod log;
 pub mod members;
+pub mod tamperlock;

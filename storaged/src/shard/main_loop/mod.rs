@@ -251,6 +251,9 @@ impl<W: BatchWriter> ShardLoop<W> {
         if let Some(damage) = self.store.damage() {
             return Err(damage.into());
         }
+        if self.store.take_chain_news() {
+            self.answers.send(&FromStorage::ChainNews);
+        }
         let mut reports = self.reports.lock();
         if let Some(ended) = reports.failed.take() {
             return Err(ended);

@@ -1,10 +1,12 @@
 //! Pins the bytes of the values in a tree, and of snapshots, as every version since 5eb6252 writes and reads them.
 
+use super::super::chain::Chain;
 use super::*;
 use crate::state::records::{IdempotencyRecord, Session, StateRecord, Version, read};
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::encode;
 use mareedb_ipc::wire::lasting::command::{Cause, LEVEL};
+use mareedb_ipc::wire::lasting::tamperlock::SealMark;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
@@ -68,6 +70,7 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
         elected_term: 2,
         elections: 1,
         level: 0,
+        chain: None,
     };
     let bytes = hex(
         "04 85038a8e  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01",
@@ -83,18 +86,39 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
     bytes[1..5].copy_from_slice(&sum.to_le_bytes());
     assert_eq!(state.encode(), bytes);
     assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
+    // With a chain of two leaves, and a seal.
+    state.level = 2;
+    assert!(StateRecord::decode(&state.encode()).is_err(), "TL-1");
+    let mut chain = Chain::begin(8, Revision(4));
+    chain.tree.push_subtree(1, [0xaa; 32], |_, _| {});
+    chain.seal = Some(SealMark {
+        size: 2,
+        revision: Revision(5),
+        previous: 0,
+    });
+    state.chain = Some(chain);
+    bytes.pop();
+    bytes.extend(hex(&format!(
+        "02  08 04  02 01 {}  01 02 05 00",
+        "aa".repeat(32)
+    )));
+    let sum = crc32c::crc32c(&bytes[5..]);
+    bytes[0] = 6;
+    bytes[1..5].copy_from_slice(&sum.to_le_bytes());
+    assert_eq!(state.encode(), bytes);
+    assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
 }
 
 #[test]
 fn a_state_of_a_newer_version_is_no_damage() {
     let mut state = StateRecord::first(&Rules::default());
     let decoded = |state: &StateRecord| StateRecord::decode(&state.encode());
-    state.level = LEVEL;
+    state.level = 1;
     assert_eq!(decoded(&state).unwrap(), state);
     state.level = LEVEL + 1;
     assert!(matches!(decoded(&state), Err(StoreError::Newer(_))));
     let mut bytes = state.encode();
-    bytes[0] += 1;
+    bytes[0] = 7;
     assert!(matches!(
         StateRecord::decode(&bytes),
         Err(StoreError::Newer(_))

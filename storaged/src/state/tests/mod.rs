@@ -12,6 +12,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tempfile::TempDir;
 
+mod chain;
 mod crash;
 mod elections;
 mod files;
@@ -23,6 +24,7 @@ mod levels;
 mod limits;
 mod model;
 mod parallel;
+mod quarantine;
 mod values;
 
 const GROUP: GroupId = FIRST_DATA_GROUP;
@@ -34,6 +36,7 @@ fn options(dir: &Path) -> StoreOptions {
         dir: dir.to_owned(),
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 20,
+        proofs_bytes: 1 << 20,
         first_rules: Rules {
             history_ms: 1 << 40,
             quota_bytes: 0,

@@ -127,6 +127,10 @@ impl Failing {
 }
 
 impl Engine for Failing {
+    fn list(&self) -> (u64, Vec<(PathBuf, u128)>) {
+        self.lsm.list()
+    }
+
     fn take_number(&self) -> u64 {
         self.lsm.take_number()
     }
@@ -210,8 +214,14 @@ fn a_full_disk_loses_nothing_and_is_not_called_persisted() {
     let tree = Tree::over(Box::new(engine), dir.path()).unwrap();
     let options = options(dir.path());
     let replica = |tree| {
-        let range = KeyRange::whole();
-        Replica::new(GROUP, ReplicaId(1), range, 0, tree, &options).unwrap()
+        let listed = ListedReplica {
+            group: GROUP,
+            replica: ReplicaId(1),
+            range: KeyRange::whole(),
+            tree: 0,
+            standing: Standing::default(),
+        };
+        Replica::new(&listed, tree, &options).unwrap()
     };
     let first = replica(tree);
     first.apply(&[entry(0, 1, &open_session())], 0).unwrap();

@@ -95,7 +95,7 @@ impl Written {
 
 impl State {
     /// The files that are not about to go, in order.
-    fn kept(&self) -> impl Iterator<Item = (u64, &Written)> {
+    pub(super) fn kept(&self) -> impl Iterator<Item = (u64, &Written)> {
         let files = self.files.iter().map(|(number, file)| (*number, file));
         files.filter(|(number, _)| !self.unused.contains_key(number))
     }

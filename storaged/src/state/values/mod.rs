@@ -18,7 +18,7 @@ use files::Files;
 use mareedb_ipc::wire::{Revision, decode_first};
 use mareedb_ipc::world::{Failpoint, SIMULATED, failpoint};
 use std::ops::Bound;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -234,6 +234,14 @@ impl WithValues {
     /// Removes files that neither the tree on disk, with all batches below `durable`, nor these reads refer to.
     pub(super) fn remove_unused(&self, durable: u64, readers: &[u64]) -> Result<(), StoreError> {
         Ok(self.files.remove_unused(durable, readers)?)
+    }
+
+    /// The files that are in use, with their numbers.
+    pub(super) fn files(&self) -> Vec<(PathBuf, u64)> {
+        let path = |number| file::path(&self.files.dir, number);
+        let state = self.files.state.lock();
+        let numbers = state.kept().map(|(number, _)| number);
+        numbers.map(|number| (path(number), number)).collect()
     }
 
     /// [`Engine::disk_bytes`]

@@ -123,6 +123,7 @@ impl Model {
                 Outcome::Ticked
             }
             Command::Split { .. } => Outcome::Unsupported,
+            Command::Seal => unreachable!("the tests of the chain have seals"),
             Command::Raise { level } => {
                 self.level = self.level.max(*level);
                 Outcome::Raised { level: self.level }

@@ -1,0 +1,140 @@
+//! `maree-db-bench proofs`: how long TamperLock's proofs take, and a seal.
+
+use bytes::Bytes;
+use http::Method;
+use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options};
+use mareedb_testbed::directory::lock_and_empty;
+use mareedb_testbed::http::{Client, json_u64};
+use mareedb_testbed::load::{histogram, micros};
+use mareedb_testbed::process::sibling_executable;
+use serde_json::Value;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+
+/// Clients that write the keys.
+const WRITERS: u64 = 64;
+/// A prime: its multiples pick leaves from all over the chain.
+const STRIDE: u64 = 7_368_787;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Options of the measurement.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Keys of 256 bytes that are written first, each by a put of its own.
+    #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(WRITERS..=1_000_000))]
+    pub keys: u64,
+    /// Requests of each kind, one after the other.
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub requests: u64,
+    /// Build the executables of the nodes first.
+    #[arg(long, hide = true)]
+    pub build: bool,
+    /// Directory for data and logs, made anew.
+    #[arg(long, default_value = "target/proofs")]
+    pub dir: PathBuf,
+}
+
+/// Writes keys, and returns their revisions.
+async fn write(node: SocketAddr, keys: impl Iterator<Item = u64>) -> Result<Vec<u64>, String> {
+    let (mut client, mut revisions) = (Client::new(node), Vec::new());
+    for key in keys {
+        let written = client.put(&format!("key-{key}"), &[7; 256]).await;
+        let written = written.map_err(|error| error.to_string())?;
+        let revision = json_u64(&written.json()["revision"]);
+        revisions.push(revision.ok_or_else(|| format!("a put failed: {written:?}"))?);
+    }
+    Ok(revisions)
+}
+
+async fn chain(node: &Node) -> Result<Value, String> {
+    Ok(node.get_json("/v1/tamperlock").await?["groups"][1].take())
+}
+
+/// The time from asking for a seal until all nodes agree on it.
+async fn seal(node: &Node) -> Result<Duration, String> {
+    let (began, before) = (Instant::now(), chain(node).await?["seal"]["size"].take());
+    let mut client = node.client();
+    let asked = client.request(
+        Method::POST,
+        "/v1/tamperlock/seal",
+        &[],
+        Bytes::new(),
+        PATIENCE,
+    );
+    asked.await.map_err(|error| error.to_string())?;
+    while began.elapsed() < PATIENCE {
+        let seal = chain(node).await?["seal"].take();
+        if seal["size"] != before && json_u64(&seal["agreeing"]) == Some(3) {
+            return Ok(began.elapsed());
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Err("the nodes have not agreed on a seal".into())
+}
+
+/// Runs it, and prints a line for each kind of request.
+///
+/// # Errors
+/// The cluster does not start, or a request fails.
+#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+pub async fn run(args: &Args) -> Result<(), String> {
+    let to_text = |error: std::io::Error| error.to_string();
+    if args.build {
+        mareedb_testbed::process::build_executables()?;
+    }
+    let run_dir = lock_and_empty(&args.dir)?;
+    let addresses = Addresses::claim(3);
+    let mut cluster = Cluster::prepare(&Options {
+        server: sibling_executable("maree-db-server").map_err(to_text)?,
+        dir: run_dir.path().to_owned(),
+        hosts: addresses.hosts.clone(),
+        config: "[limits]\nqueueing_target_ms = 0\n".into(),
+    })
+    .map_err(to_text)?;
+    cluster.start_all().map_err(to_text)?;
+    cluster.await_healthy(PATIENCE).await?;
+    let leader = cluster.leader().await.ok_or("nobody leads")?;
+    let mut writers = JoinSet::new();
+    for writer in 0..WRITERS {
+        let keys = (0..args.keys).filter(move |key| key % WRITERS == writer);
+        writers.spawn(write(cluster.nodes[leader].rest(), keys));
+    }
+    let mut revisions = Vec::new();
+    for written in writers.join_all().await {
+        revisions.extend(written?);
+    }
+    let follower = &cluster.nodes[(leader + 1) % 3];
+    let sealed = seal(follower).await?;
+    let size = json_u64(&chain(follower).await?["size"]).ok_or("there is no chain")?;
+    println!(
+        "{} keys, {size} leaves; a seal of all three nodes: {sealed:.1?}",
+        args.keys
+    );
+    let revision = |at: u64| revisions[usize::try_from(at % args.keys).expect("a million")];
+    let kinds: [(&str, &dyn Fn(u64) -> String); 4] = [
+        ("proof", &|at| format!("index={}&size={size}", at % size)),
+        ("consistency", &|at| {
+            format!("from={}&to={size}", at % size + 1)
+        }),
+        ("receipt", &|at| format!("revision={}", revision(at))),
+        ("checkpoint", &|_| "format=json".into()),
+    ];
+    let mut client = follower.client();
+    for (kind, query) in kinds {
+        let mut times = histogram();
+        for number in 0..args.requests {
+            let path = format!("/v1/tamperlock/1/{kind}?{}", query(number * STRIDE));
+            let began = Instant::now();
+            match client.get(&path).await {
+                Ok(answer) if answer.status == 200 => {}
+                other => return Err(format!("{path}: {other:?}")),
+            }
+            times.saturating_record(micros(began.elapsed()));
+        }
+        let ms = |quantile| times.value_at_quantile(quantile) as f64 / 1000.0;
+        println!("{kind:<12} p50 {:.2} ms, p99 {:.2} ms", ms(0.5), ms(0.99));
+    }
+    cluster.stop_all(PATIENCE).map_err(to_text)
+}

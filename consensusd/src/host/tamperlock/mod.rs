@@ -1,0 +1,444 @@
+//! Runs TamperLock ([`crate::tamperlock`]): once a second each replica's chain is read from storaged, reported to the others and compared with
+//! theirs. What follows from it is carried out: quarantine, confirmation, the next seal, a rebuild.
+
+mod calls;
+mod rebuild;
+mod watch;
+
+use super::Host;
+use super::events::Event;
+use super::timer::Timer;
+use crate::bootstrap::InitialCluster;
+use crate::messages::Frame;
+use crate::messages::tamperlock::ChainReport;
+use crate::tamperlock::compare::{Compared, compare};
+use crate::tamperlock::pull::Pulled;
+use crate::tamperlock::seals::{self, Due};
+use crate::tamperlock::{Group, Member, Tree};
+use bytes::Bytes;
+use mareedb_ipc::wire::gateway::FromConsensus;
+use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Quarantine, QuarantineCause};
+use mareedb_ipc::wire::storage::StorageRequest;
+use mareedb_ipc::wire::tamperlock::{ChainStatus, ChainView, Mismatch, StandingChange};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
+use mareedb_ipc::world::wall_ms;
+use rebuild::Rebuild;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+use watch::Watch;
+
+const POLL_MS: u64 = 1_000;
+/// A new cluster takes no writes for so long at most, until its chain has begun. That needs all members, and one may have died.
+const FIRST_LEAF_MS: u64 = 3_000;
+/// The pause after a seal. It doubles up to the second value while seals are due again and again.
+const SEAL_PAUSE_MS: (u64, u64) = (1_000, 3_600_000);
+/// Bytes of the largest report that is taken.
+const REPORT_BYTES_MAX: usize = 16 << 10;
+
+/// The result of a task for one group.
+pub(super) enum ChainEvent {
+    Status(Result<Box<ChainStatus>, String>),
+    /// With the tree that was compared.
+    Compared(u64, Compared),
+    Pulled(Result<Pulled, String>),
+    Finished(Result<(), String>),
+    StandingChanged,
+    Sealed,
+}
+
+/// One group's part.
+#[derive(Default)]
+struct Chain {
+    watch: Watch,
+    rebuild: Rebuild,
+    poll: Timer,
+    is_polling: bool,
+    is_comparing: bool,
+    is_changing_standing: bool,
+    is_proposing_seal: bool,
+    /// Whether a report has come since the last look.
+    has_news: bool,
+    seal: Timer,
+    /// Seals in a row that were due again.
+    repeated_seals: u32,
+    /// Until when they count as in a row.
+    seal_series: Timer,
+}
+
+pub(super) struct TamperLock {
+    chains: BTreeMap<GroupId, Chain>,
+    /// Until when a new cluster waits for its chain.
+    first_leaf: Timer,
+    sent: Vec<ChainView>,
+    calls: Arc<Semaphore>,
+    requests: Arc<Semaphore>,
+}
+
+impl TamperLock {
+    pub(super) fn new() -> TamperLock {
+        let groups = InitialCluster::groups().into_iter();
+        TamperLock {
+            chains: groups.map(|(group, _)| (group, Chain::default())).collect(),
+            first_leaf: Timer::default(),
+            sent: Vec::new(),
+            calls: Arc::new(Semaphore::new(calls::CALLS_MAX)),
+            requests: Arc::new(Semaphore::new(2 * calls::CALLS_MAX)),
+        }
+    }
+
+    fn chain(&mut self, group: GroupId) -> &mut Chain {
+        self.chains.entry(group).or_default()
+    }
+
+    pub(super) fn poll_at_once(&mut self) {
+        for chain in self.chains.values_mut() {
+            chain.poll.expire();
+        }
+    }
+
+    pub(super) fn forget_sent(&mut self) {
+        self.sent.clear();
+        self.poll_at_once();
+    }
+
+    /// To be called when this node begins the logs of a new cluster.
+    pub(super) fn await_first_leaf(&mut self, now: u64) {
+        self.first_leaf.start(now, FIRST_LEAF_MS);
+    }
+
+    /// The quarantine of this node's replica of a group.
+    pub(super) fn quarantine(&self, group: GroupId) -> Option<&Quarantine> {
+        let status = self.chains.get(&group)?.watch.status.as_ref()?;
+        status.standing.quarantine.as_ref()
+    }
+
+    /// The first quarantine of any replica of this node.
+    pub(super) fn any_quarantine(&self) -> Option<&Quarantine> {
+        self.chains.keys().find_map(|group| self.quarantine(*group))
+    }
+
+    /// Whether a node's last report says that one of its replicas is in quarantine.
+    pub(super) fn is_quarantined(&self, node: NodeId) -> bool {
+        let chains = self.chains.values();
+        let mut reports = chains.filter_map(|chain| chain.watch.last_report_of(node));
+        reports.any(|report| !report.is_sound())
+    }
+}
+
+impl Host {
+    /// Whether this cluster is new, and its chain about to begin: clients' writes wait, so that it has all of them.
+    pub(super) fn awaits_first_leaf(&self) -> bool {
+        let data = self.tamperlock.chains.get(&FIRST_DATA_GROUP);
+        let has_begun = data.is_some_and(|data| data.watch.chain().is_some());
+        if has_begun || self.tamperlock.first_leaf.is_due(self.now()) {
+            return false;
+        }
+        // With a node or a directory of an earlier release it begins when an operator says so.
+        let is_old = |addr: &String| {
+            self.peers.get(addr).is_some_and(|peer| {
+                let (hello, report) = (peer.hello.as_ref(), peer.report.as_ref());
+                hello.is_some_and(|hello| !hello.has_release(0, 2))
+                    || report.is_some_and(|report| report.first_level < CHAIN_LEVEL)
+            })
+        };
+        let own = self.report();
+        own.is_none_or(|own| own.first_level >= CHAIN_LEVEL)
+            && !self.member_addrs().iter().any(is_old)
+    }
+
+    /// A group as this node knows it now. `None`: there is no such group, or this node is no member.
+    fn chain_group(&self, id: GroupId) -> Option<Group> {
+        let bootstrap = self.cluster.bootstrap()?;
+        let (watch, me) = (&self.tamperlock.chains.get(&id)?.watch, bootstrap.my_id()?);
+        let mut nodes: BTreeMap<NodeId, (Option<String>, bool)> = BTreeMap::new();
+        if let Some(replica) = self.groups.get(id) {
+            let members = replica.raft().members();
+            let voters = members.voters();
+            for (replica, place) in members.all() {
+                let known = (Some(place.name.clone()), voters.contains(&replica));
+                nodes.insert(place.node, known);
+            }
+        }
+        // The group restarts, or its tree cannot be opened.
+        if nodes.is_empty() {
+            nodes.extend(watch.reported_voters().iter().map(|it| (*it, (None, true))));
+            if !nodes.is_empty() {
+                nodes.entry(me).or_default();
+            }
+        }
+        let now = self.now();
+        let member = |(node, (name, is_voter)): (NodeId, (Option<String>, bool))| Member {
+            node,
+            name: name.unwrap_or_else(|| self.name_of(node)),
+            is_voter,
+            public_key: self.public_key_of(node).unwrap_or_default(),
+            report: watch.report_of(node, now),
+        };
+        Some(Group {
+            id,
+            cluster: bootstrap.formed()?.cluster,
+            me,
+            key: bootstrap.signing_key()?,
+            members: nodes.into_iter().map(member).collect(),
+            link: self.link.clone(),
+            rpc: self.rpc.clone(),
+        })
+    }
+
+    fn name_of(&self, node: NodeId) -> String {
+        let member = self.cluster.members().iter().find(|it| it.id == node);
+        member.map_or_else(|| node.to_string(), |member| member.facts.name.clone())
+    }
+
+    /// The key in a node's row. Before this node has read one, the key that the other reports.
+    fn public_key_of(&self, node: NodeId) -> Option<Bytes> {
+        let row = self.cluster.rows().and_then(|rows| rows.nodes.get(&node));
+        if let Some(row) = row.filter(|row| !row.public_key.is_empty()) {
+            return Some(row.public_key.clone());
+        }
+        if Some(node) == self.cluster.my_id() {
+            return Some(self.report()?.public_key);
+        }
+        let peer = self.peers.get(&self.rpc.addresses().get(node)?)?;
+        Some(peer.report.as_ref()?.public_key.clone())
+    }
+
+    /// Asks storaged when that is due, and looks at the reports that have come.
+    pub(super) fn watch_chains(&mut self, now: u64) {
+        let bootstrap = self.cluster.bootstrap();
+        if bootstrap.is_none_or(|bootstrap| bootstrap.saved_level() < CHAIN_LEVEL) {
+            return;
+        }
+        for (id, _) in InitialCluster::groups() {
+            let chain = self.tamperlock.chain(id);
+            if !chain.is_polling && chain.poll.fires(now, POLL_MS) {
+                self.poll_chain(id);
+            } else if std::mem::take(&mut chain.has_news) {
+                self.look_at_chain(id, false);
+            }
+        }
+        if self.tamperlock.any_quarantine().is_some() {
+            // It depends on how long the group has had no leader.
+            self.update_candidacy();
+        }
+    }
+
+    fn poll_chain(&mut self, id: GroupId) {
+        let Some(group) = self.chain_group(id) else {
+            return;
+        };
+        self.tamperlock.chain(id).is_polling = true;
+        self.events.spawn(async move {
+            Event::Chain(id, ChainEvent::Status(group.status().await.map(Box::new)))
+        });
+    }
+
+    pub(super) fn chain_event(&mut self, id: GroupId, event: ChainEvent) {
+        let now = self.now();
+        let chain = self.tamperlock.chain(id);
+        match event {
+            ChainEvent::Status(status) => {
+                chain.is_polling = false;
+                match status {
+                    Ok(status) => self.take_chain_status(id, *status),
+                    Err(why) => tracing::debug!(group = %id, why, "the chain is not read"),
+                }
+            }
+            ChainEvent::Compared(tree, Compared { equal, mismatch }) => {
+                chain.is_comparing = false;
+                if chain
+                    .watch
+                    .status
+                    .as_ref()
+                    .is_some_and(|it| it.tree == tree)
+                {
+                    chain.watch.take_comparison(&equal, mismatch, now);
+                    self.look_at_chain(id, false);
+                }
+            }
+            ChainEvent::Pulled(pulled) => self.pulled(id, pulled),
+            ChainEvent::Finished(result) => {
+                self.rebuild_ended(id, result);
+                self.restart_after_recovery(id);
+            }
+            ChainEvent::StandingChanged => chain.is_changing_standing = false,
+            ChainEvent::Sealed => {
+                chain.is_proposing_seal = false;
+                chain.poll.expire();
+            }
+        }
+    }
+
+    fn take_chain_status(&mut self, id: GroupId, status: ChainStatus) {
+        let now = self.now();
+        let was_quarantined = self.tamperlock.quarantine(id).is_some();
+        let (tree, own) = (status.tree, status.chain);
+        let is_quarantined = status.standing.quarantine.is_some();
+        let watch = &mut self.tamperlock.chain(id).watch;
+        let before = watch.status.replace(status);
+        if is_quarantined || before.is_some_and(|before| before.tree != tree) {
+            watch.take_comparison(&[], None, now);
+        }
+        if is_quarantined != was_quarantined {
+            self.update_candidacy();
+            self.announcer.ping_at_once();
+            // One that an operator has released applies what it has left out.
+            if let Some(replica) = self.groups.get(id) {
+                self.apply_known(replica);
+            }
+        }
+        self.look_at_chain(id, true);
+        let (Some(group), Some(own)) = (self.chain_group(id), own) else {
+            return;
+        };
+        let chain = self.tamperlock.chain(id);
+        chain.watch.look_at(&group.members, now);
+        if is_quarantined || std::mem::replace(&mut chain.is_comparing, true) {
+            return;
+        }
+        let heads = chain.watch.heads_to_compare(&group, own.head.size);
+        self.events.spawn(async move {
+            let compared = compare(&group, &own, &heads).await;
+            Event::Chain(id, ChainEvent::Compared(tree, compared))
+        });
+    }
+
+    /// Takes a member's report.
+    pub(super) fn chain_reported(&mut self, node: NodeId, bytes: &[u8], now: u64) {
+        let report = ChainReport::decode(&bytes[..bytes.len().min(REPORT_BYTES_MAX)]);
+        let Ok(mut report) = report else {
+            return tracing::warn!(%node, "a report of a chain is dropped");
+        };
+        let id = report.group;
+        let Some(chain) = self.tamperlock.chains.get(&id) else {
+            return;
+        };
+        if Some(node) == self.cluster.my_id() {
+            return;
+        }
+        // TL-2: a seal counts only with its signature.
+        let known = chain.watch.last_report_of(node).map(|last| &last.seal);
+        if known != Some(&report.seal) {
+            let key = self.public_key_of(node).unwrap_or_default();
+            let group = self.chain_group(id);
+            let is_signed = |seal: &_| group.is_some_and(|it| it.is_signed(Tree::Seal, seal, &key));
+            report.seal = report.seal.filter(is_signed);
+        }
+        let chain = self.tamperlock.chain(id);
+        chain.watch.take_report(node, report, now);
+        chain.has_news = true;
+    }
+
+    /// Does what follows from the status and the reports. `is_due`: this replica's report is sent also if it has not changed.
+    fn look_at_chain(&mut self, id: GroupId, is_due: bool) {
+        let now = self.now();
+        let status = self.tamperlock.chain(id).watch.status.clone();
+        let (Some(mut group), Some(status)) = (self.chain_group(id), status) else {
+            return;
+        };
+        let healing = self.heal(&group, &status.standing, now);
+        let watch = &mut self.tamperlock.chain(id).watch;
+        let Some(mut report) = watch.own_report(&group, healing) else {
+            return;
+        };
+        group.set_own_report(&report);
+        report.mismatch = watch.mismatch(&group.members);
+        group.set_own_report(&report);
+        let last = watch.last_report_of(group.me);
+        if let Some(found) = &report.mismatch
+            && last.is_none_or(|last| last.mismatch != report.mismatch)
+        {
+            tracing::error!(group = %id, nodes = ?found.nodes, has_majority = found.has_majority, "CHAIN_MISMATCH: copies differ {}", found.difference);
+        }
+        let is_due = is_due || last != Some(&report);
+        watch.take_report(group.me, report.clone(), now);
+        if is_due {
+            let frame = Frame::Chain(report.encode());
+            for addr in self.member_addrs() {
+                self.rpc.send(&addr, &frame);
+            }
+        }
+        if report.is_sound() {
+            self.judge_own_replica(&group, &status, report.mismatch.as_ref());
+            self.seal_if_due(&group, &status, now);
+        }
+        self.send_chain_view(&group, now);
+    }
+
+    fn judge_own_replica(&mut self, group: &Group, status: &ChainStatus, found: Option<&Mismatch>) {
+        let outvoted = found.filter(|it| it.has_majority && it.nodes.contains(&group.me));
+        let seal = status.chain.and_then(|chain| chain.seal);
+        let is_confirmed = |seal| seals::is_confirmed(&group.members, seal, group.me);
+        let change = match outvoted {
+            Some(found) => StandingChange::Quarantine(QuarantineCause::Outvoted(found.difference)),
+            None if status.standing.is_unconfirmed && seal.is_some_and(is_confirmed) => {
+                StandingChange::Confirm
+            }
+            None => return,
+        };
+        let chain = self.tamperlock.chain(group.id);
+        if std::mem::replace(&mut chain.is_changing_standing, true) {
+            return;
+        }
+        let (group, tree) = (group.clone(), status.tree);
+        self.events.spawn(async move {
+            let request = StorageRequest::ChangeStanding {
+                group: group.id,
+                tree,
+                change,
+            };
+            if let Err(why) = group.storage(request).await {
+                tracing::warn!(group = %group.id, why, "the standing of this node's copy is not saved");
+            }
+            Event::Chain(group.id, ChainEvent::StandingChanged)
+        });
+    }
+
+    fn seal_if_due(&mut self, group: &Group, status: &ChainStatus, now: u64) {
+        let leader = self.groups.led().find(|it| it.group() == group.id);
+        let (Some(leader), Some(own)) = (leader, status.chain) else {
+            return;
+        };
+        let proposals = leader.proposals().clone();
+        let interval_ms = self.config.storage.seal_interval_ms;
+        let chain = self.tamperlock.chain(group.id);
+        // A seal that was just proposed may not show in the status yet.
+        let is_settled = !chain.is_proposing_seal && !chain.is_polling && !chain.poll.is_due(now);
+        let due = seals::due(&group.members, own.seal, interval_ms, wall_ms());
+        let Some(due) = due.filter(|_| is_settled && chain.seal.is_due(now)) else {
+            return;
+        };
+        let is_repeated = due == Due::Again && !chain.seal_series.is_due(now);
+        chain.repeated_seals = if is_repeated {
+            chain.repeated_seals + 1
+        } else {
+            0
+        };
+        let (first, longest) = SEAL_PAUSE_MS;
+        let pause = (first << chain.repeated_seals.min(16)).min(longest);
+        chain.seal.start(now, pause);
+        chain.seal_series.start(now, 4 * pause);
+        chain.is_proposing_seal = true;
+        let id = group.id;
+        self.events.spawn(async move {
+            if let Err(why) = proposals.seal().await {
+                tracing::debug!(group = %id, %why, "no seal is logged");
+            }
+            Event::Chain(id, ChainEvent::Sealed)
+        });
+    }
+
+    fn send_chain_view(&mut self, group: &Group, now: u64) {
+        let Some(view) = self.tamperlock.chain(group.id).watch.view(group, now) else {
+            return;
+        };
+        let sent = &mut self.tamperlock.sent;
+        if !sent.contains(&view) {
+            sent.retain(|other| other.group != view.group);
+            sent.push(view);
+            sent.sort_by_key(|view| view.group);
+            self.replies.send(&FromConsensus::Chains(sent.clone()));
+        }
+    }
+}

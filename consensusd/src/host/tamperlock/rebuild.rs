@@ -1,0 +1,141 @@
+//! Rebuilds this node's replica while it is in quarantine: pulls a copy, ends the group for one manifest record, and starts it again.
+
+use super::super::Host;
+use super::super::events::Event;
+use super::super::timer::Timer;
+use super::ChainEvent;
+use crate::replica::Intake;
+use crate::tamperlock::pull::{Pull, Pulled};
+use crate::tamperlock::{Group, healing};
+use mareedb_ipc::wire::GroupId;
+use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::tamperlock::Healing;
+use mareedb_ipc::world::wall_ms;
+use std::sync::Arc;
+
+/// The pause after a copy that has failed: it doubles from the first to the second.
+const PAUSE_MS: (u64, u64) = (1_000, 60_000);
+
+#[derive(Default)]
+pub(super) struct Rebuild {
+    pull: Option<Arc<Pull>>,
+    /// Copies that have failed in this quarantine. Each next one comes from another node.
+    failures: u32,
+    /// Why the last one did.
+    failure: String,
+    retry: Timer,
+}
+
+impl Rebuild {
+    fn fail(&mut self, why: String, now: u64) {
+        let (first, longest) = PAUSE_MS;
+        let pause = (first << self.failures.min(16)).min(longest);
+        self.retry.start(now, pause);
+        self.failures += 1;
+        self.failure = why;
+    }
+}
+
+impl Host {
+    /// Takes the next step for a replica with this standing. Returns what it does about its quarantine; `None`: it is in none.
+    pub(super) fn heal(&mut self, group: &Group, standing: &Standing, now: u64) -> Option<Healing> {
+        let rebuild = &mut self.tamperlock.chain(group.id).rebuild;
+        if let Some(pull) = &rebuild.pull {
+            // The quarantine has ended, or an operator has named another source.
+            if Some(&pull.quarantine) != standing.quarantine.as_ref() {
+                pull.cancel();
+            }
+            let (from, bytes) = (pull.from, pull.bytes());
+            let copying = Healing::Copying { from, bytes };
+            return standing.quarantine.is_some().then_some(copying);
+        }
+        let replica = self.groups.get(group.id).cloned();
+        let Some(quarantine) = &standing.quarantine else {
+            *rebuild = Rebuild::default();
+            replica?.set_intake(Intake::All);
+            return None;
+        };
+        let Some(replica) = replica else {
+            return Some(Healing::Waiting("its group starts".into()));
+        };
+        let sources = healing::sources(&group.members, group.me, (standing, quarantine), wall_ms());
+        // TL-5: a leader's snapshot is a copy, too. And a log that nothing purges must not fill the disk.
+        let (may_copy, is_due) = (sources.is_ok(), rebuild.retry.is_due(now));
+        let waits = Healing::Waiting(format!("the last copy failed: {}", rebuild.failure));
+        let attempt = rebuild.failures as usize;
+        replica.set_intake(match (may_copy, self.is_log_full(&replica)) {
+            (true, true) if !is_due => Intake::Nothing,
+            (true, _) => Intake::All,
+            (false, false) => Intake::Entries,
+            (false, true) => Intake::Nothing,
+        });
+        let sources = match sources {
+            Ok(_) if !is_due => return Some(waits),
+            Ok(sources) => sources,
+            Err(waits) => return Some(waits),
+        };
+        let from = sources[attempt % sources.len()];
+        tracing::warn!(group = %group.id, %from, "a rebuild of this node's copy begins");
+        let pull = Pull::new(from, quarantine.clone());
+        self.tamperlock.chain(group.id).rebuild.pull = Some(pull.clone());
+        let group = group.clone();
+        self.events.spawn(async move {
+            let pulled = pull.run(&group, &replica).await;
+            Event::Chain(group.id, ChainEvent::Pulled(pulled))
+        });
+        Some(Healing::Copying { from, bytes: 0 })
+    }
+
+    /// The state may go back, which raft does not allow: so the group ends, and starts again from what storaged has then.
+    pub(super) fn pulled(&mut self, group: GroupId, pulled: Result<Pulled, String>) {
+        let Some(pull) = self.tamperlock.chain(group).rebuild.pull.clone() else {
+            return;
+        };
+        let ended = pull.check_wanted().and(pulled).and_then(|pulled| {
+            let replica = self.groups.remove(group);
+            Ok((pulled, replica.ok_or("its group is starting")?))
+        });
+        let (Pulled { install, meta }, replica) = match ended {
+            Ok(ended) => ended,
+            Err(why) => return self.rebuild_ended(group, Err(why)),
+        };
+        let finish = StorageRequest::FinishRebuild {
+            group,
+            install,
+            meta,
+            from: pull.from,
+        };
+        let link = self.link.clone();
+        self.events.spawn(async move {
+            replica.shut_down().await;
+            let finished = match link.request(finish).await {
+                StorageAnswer::Failed { message } => Err(message),
+                _ => Ok(()),
+            };
+            Event::Chain(group, ChainEvent::Finished(finished))
+        });
+    }
+
+    pub(super) fn rebuild_ended(&mut self, group: GroupId, result: Result<(), String>) {
+        let now = self.now();
+        let rebuild = &mut self.tamperlock.chain(group).rebuild;
+        let is_wanted = rebuild
+            .pull
+            .take()
+            .is_some_and(|it| it.check_wanted().is_ok());
+        match result {
+            Ok(()) => {
+                tracing::warn!(%group, "this node's copy is rebuilt, and serves again");
+                // Until storaged has reported that the quarantine is over.
+                rebuild.retry.start(now, PAUSE_MS.0);
+            }
+            Err(why) if is_wanted => {
+                tracing::warn!(%group, why, "a copy for the rebuild has failed; another one follows");
+                rebuild.fail(why, now);
+            }
+            Err(_) => {}
+        }
+        self.tamperlock.poll_at_once();
+    }
+}

@@ -1,0 +1,233 @@
+//! What this node knows of one group's chain: its own replica's status, the others' reports, and what comparing them has found.
+
+use crate::messages::tamperlock::ChainReport;
+use crate::tamperlock::{Group, Member, Tree, seals};
+use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
+use mareedb_ipc::wire::tamperlock::{
+    Agreement, ChainState, ChainStatus, ChainView, Healing, Mismatch, ReplicaChain,
+};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+/// A report, and the result of a comparison, count for so long: three reports may be lost.
+const FRESH_MS: u64 = 3_500;
+/// A replica is behind if it lacks leaves that another one had so long ago.
+const BEHIND_MS: u64 = 3_000;
+
+/// A replica by its reports.
+struct Heard {
+    report: Arc<ChainReport>,
+    at: u64,
+    /// A head that waits until this replica's chain has reached it: under load the newest one may always be ahead.
+    pending: Option<Head>,
+    /// When a head of it was last found in this replica's chain.
+    equal_at: Option<u64>,
+}
+
+#[derive(Default)]
+pub(super) struct Watch {
+    /// As storaged has last reported it.
+    pub(super) status: Option<ChainStatus>,
+    /// This node, too.
+    heard: BTreeMap<NodeId, Heard>,
+    /// What the last comparison of chains has found.
+    chain_mismatch: Option<Mismatch>,
+    /// The largest size that any replica had, at some times in the last seconds.
+    sizes: VecDeque<(u64, u64)>,
+}
+
+impl Watch {
+    pub(super) fn chain(&self) -> Option<&ChainState> {
+        self.status.as_ref()?.chain.as_ref()
+    }
+
+    /// A replica's report, unless that is old.
+    pub(super) fn report_of(&self, node: NodeId, now: u64) -> Option<Arc<ChainReport>> {
+        let heard = self.heard.get(&node)?;
+        (now.saturating_sub(heard.at) <= FRESH_MS).then(|| heard.report.clone())
+    }
+
+    /// A replica's last report, however old.
+    pub(super) fn last_report_of(&self, node: NodeId) -> Option<&ChainReport> {
+        Some(&self.heard.get(&node)?.report)
+    }
+
+    /// The voters by the replica that serves and has come furthest.
+    pub(super) fn reported_voters(&self) -> &[NodeId] {
+        let reports = self.heard.values().map(|heard| &heard.report);
+        let known = reports.filter(|report| !report.voters.is_empty());
+        let best = known.max_by_key(|it| (it.is_sound(), it.head.as_ref().map(|it| it.head.size)));
+        best.map_or(&[], |report| &report.voters)
+    }
+
+    pub(super) fn take_report(&mut self, node: NodeId, report: ChainReport, now: u64) {
+        let before = self.heard.remove(&node).filter(|_| report.is_sound());
+        let heard = Heard {
+            report: Arc::new(report),
+            at: now,
+            pending: before.as_ref().and_then(|before| before.pending),
+            equal_at: before.and_then(|before| before.equal_at),
+        };
+        self.heard.insert(node, heard);
+    }
+
+    /// Forgets nodes that have no replica any more, and notes how far the others are.
+    pub(super) fn look_at(&mut self, members: &[Member], now: u64) {
+        self.heard.retain(|node, heard| {
+            now.saturating_sub(heard.at) <= FRESH_MS
+                || members.iter().any(|member| member.node == *node)
+        });
+        let heads = members
+            .iter()
+            .filter_map(|it| it.sound_report()?.head.as_ref());
+        let largest = heads.map(|signed| signed.head.size).max().unwrap_or(0);
+        self.sizes.push_back((now, largest));
+        while self
+            .sizes
+            .get(1)
+            .is_some_and(|(at, _)| now.saturating_sub(*at) >= BEHIND_MS)
+        {
+            self.sizes.pop_front();
+        }
+    }
+
+    /// For each other replica that serves, the newest head that this chain has reached.
+    pub(super) fn heads_to_compare(&mut self, group: &Group, size: u64) -> Vec<(NodeId, Head)> {
+        let mut heads = Vec::new();
+        for member in group.others() {
+            let newest = member.sound_report().and_then(|it| it.head.as_ref());
+            let (Some(newest), Some(heard)) = (newest, self.heard.get_mut(&member.node)) else {
+                continue;
+            };
+            let mut known = [Some(newest.head), heard.pending].into_iter().flatten();
+            let reached = known.find(|head| head.size <= size);
+            heads.extend(reached.map(|head| (member.node, head)));
+            if reached.is_some() || heard.pending.is_none() {
+                heard.pending = Some(newest.head);
+            }
+        }
+        heads
+    }
+
+    pub(super) fn take_comparison(
+        &mut self,
+        equal: &[NodeId],
+        mismatch: Option<Mismatch>,
+        now: u64,
+    ) {
+        self.chain_mismatch = mismatch;
+        for (_, heard) in self.heard.iter_mut().filter(|it| equal.contains(it.0)) {
+            heard.equal_at = Some(now);
+        }
+    }
+
+    /// Where the replicas that serve differ, as this one has found it.
+    pub(super) fn mismatch(&self, members: &[Member]) -> Option<Mismatch> {
+        if self.status.as_ref()?.standing.quarantine.is_some() {
+            return None;
+        }
+        let serves = |node: &NodeId| {
+            let report = self.last_report_of(*node);
+            report.is_none_or(ChainReport::is_sound)
+        };
+        // It is settled once the odd replicas are in quarantine.
+        let in_chain = self.chain_mismatch.clone();
+        let in_chain = in_chain.filter(|found| found.nodes.iter().any(serves));
+        in_chain.or_else(|| seals::mismatch(members, self.chain()?.seal?))
+    }
+
+    /// This replica's report. `None`: the group has no chain.
+    pub(super) fn own_report(
+        &self,
+        group: &Group,
+        healing: Option<Healing>,
+    ) -> Option<ChainReport> {
+        let status = self.status.as_ref()?;
+        if status.chain.is_none() && status.standing.quarantine.is_none() {
+            return None;
+        }
+        let last = self.last_report_of(group.me);
+        let sign = |tree, head: Head, last: Option<&SignedHead>| {
+            let last = last.filter(|last| last.head == head).cloned();
+            last.unwrap_or_else(|| group.sign(tree, head))
+        };
+        let (head, seal) = (status.chain.map(|it| it.head), status.standing.seal);
+        let voters = group.members.iter().filter(|member| member.is_voter);
+        Some(ChainReport {
+            group: group.id,
+            voters: voters.map(|member| member.node).collect(),
+            head: head.map(|it| sign(Tree::Chain, it, last.and_then(|it| it.head.as_ref()))),
+            seal: seal.map(|it| sign(Tree::Seal, it, last.and_then(|it| it.seal.as_ref()))),
+            is_sealing: status.is_sealing,
+            standing: status.standing.clone(),
+            healing,
+            mismatch: last.and_then(|last| last.mismatch.clone()),
+        })
+    }
+
+    fn agreement(&self, group: &Group, member: &Member, odd: &[NodeId], now: u64) -> Agreement {
+        let last = self.last_report_of(member.node);
+        if last.is_some_and(|report| !report.is_sound()) {
+            return Agreement::Quarantined;
+        }
+        let Some(head) = member.report.as_ref().and_then(|it| it.head.as_ref()) else {
+            return Agreement::Unknown;
+        };
+        let earlier = self
+            .sizes
+            .front()
+            .filter(|(at, _)| now.saturating_sub(*at) >= BEHIND_MS);
+        let equal_at = self.heard.get(&member.node).and_then(|it| it.equal_at);
+        // A replica in quarantine compares nothing: it goes by what the others find.
+        let is_compared = member.node == group.me
+            || equal_at.is_some_and(|at| now.saturating_sub(at) <= FRESH_MS)
+            || !odd.is_empty()
+            || self
+                .last_report_of(group.me)
+                .is_some_and(|it| !it.is_sound());
+        if odd.contains(&member.node) {
+            Agreement::Differs
+        } else if earlier.is_some_and(|(_, size)| head.head.size < *size) {
+            Agreement::Behind
+        } else if is_compared {
+            Agreement::Equal
+        } else {
+            Agreement::Unknown
+        }
+    }
+
+    /// What gatewayd shows. `None`: the group has no chain.
+    pub(super) fn view(&self, group: &Group, now: u64) -> Option<ChainView> {
+        let own = self.last_report_of(group.me)?;
+        // A replica that is behind, or in quarantine, cannot find it itself.
+        let mut reports = group.others().filter_map(Member::sound_report);
+        let is_open = |found: &Mismatch| {
+            let mut odd = found.nodes.iter().map(|node| self.last_report_of(*node));
+            odd.any(|report| report.is_none_or(ChainReport::is_sound))
+        };
+        let reported = reports.find_map(|report| report.mismatch.clone().filter(is_open));
+        let mismatch = own.mismatch.clone().or(reported);
+        let odd = mismatch.as_ref().map_or(&[][..], |found| &found.nodes);
+        let replica = |member: &Member| {
+            let last = self.last_report_of(member.node);
+            ReplicaChain {
+                node: member.node,
+                is_voter: member.is_voter,
+                public_key: member.public_key.clone(),
+                agreement: self.agreement(group, member, odd, now),
+                head: last.and_then(|report| report.head.clone()),
+                seal: last.and_then(|report| report.seal.clone()),
+                is_sealing: member.report.as_ref().is_some_and(|it| it.is_sealing),
+                standing: last.map(|it| it.standing.clone()).unwrap_or_default(),
+                healing: last.and_then(|report| report.healing.clone()),
+            }
+        };
+        Some(ChainView {
+            group: group.id,
+            chain: self.chain().copied(),
+            replicas: group.members.iter().map(replica).collect(),
+            mismatch,
+        })
+    }
+}

@@ -1,0 +1,142 @@
+//! Compares this replica's chain with the heads that others report. Where one differs, finds the first leaf that does, and asks all for theirs.
+
+use super::vote::{self, Ballot};
+use super::{Group, Member, NoRoot, majority};
+use futures::future::join_all;
+use mareedb_ipc::wire::lasting::tamperlock::{Difference, Head};
+use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainQuery, ChainState, Mismatch};
+use mareedb_ipc::wire::{NodeId, Revision};
+use mareedb_trust::leaf::Leaf;
+use mareedb_trust::tiles::{WIDTH, whole_tiles};
+use std::ops::Range;
+
+/// What a comparison has found.
+#[derive(Debug, Default)]
+pub struct Compared {
+    /// Replicas whose head is one of this chain.
+    pub equal: Vec<NodeId>,
+    /// The earliest difference.
+    pub mismatch: Option<Mismatch>,
+}
+
+/// Compares heads that this chain has reached. A head only leads to questions: the verdict rests on roots that are signed for it.
+pub async fn compare(group: &Group, own: &ChainState, heads: &[(NodeId, Head)]) -> Compared {
+    let mut compared = Compared::default();
+    let mut earliest: Option<Range<u64>> = None;
+    for (node, head) in heads {
+        let mine = if head.size == own.head.size {
+            Ok(own.head)
+        } else {
+            group.head(ChainQuery::Head { size: head.size }).await
+        };
+        let (Ok(mine), Some(member)) = (mine, group.member(*node)) else {
+            continue;
+        };
+        if mine == *head {
+            compared.equal.push(*node);
+            continue;
+        }
+        match first_difference(head.size, |size| differs(group, member, size)).await {
+            Ok(Some(found)) if earliest.as_ref().is_none_or(|it| found.end < it.end) => {
+                earliest = Some(found);
+            }
+            Ok(_) => {}
+            Err(why) => tracing::debug!(group = %group.id, %node, %why, "chains are not compared"),
+        }
+    }
+    if let Some(leaves) = earliest {
+        let ballots = ballots(group, leaves.end).await;
+        let difference = difference(group, own, &leaves).await;
+        compared.mismatch = vote::mismatch(&ballots, majority(&group.members), difference);
+    }
+    compared
+}
+
+async fn differs(group: &Group, other: &Member, size: u64) -> Result<bool, NoRoot> {
+    let mine = group.own_root(size).await?;
+    Ok(group.root_of(other, size).await?.signed.head != mine.signed.head)
+}
+
+/// The first leaf below `size` in which two chains differ, by halving; a range of leaves that has it where they are pruned. `differs` compares
+/// the roots of a size. `None`: they are equal.
+async fn first_difference<F: Future<Output = Result<bool, NoRoot>>>(
+    size: u64,
+    differs: impl Fn(u64) -> F,
+) -> Result<Option<Range<u64>>, NoRoot> {
+    if !differs(size).await? {
+        return Ok(None);
+    }
+    let (mut equal, mut different) = (0, size);
+    while different - equal > 1 {
+        // Ends of tiles first: their roots are never pruned.
+        let middle = equal.midpoint(different);
+        let tile_end = whole_tiles(middle).max(whole_tiles(equal) + WIDTH);
+        let size = if tile_end < different {
+            tile_end
+        } else {
+            middle
+        };
+        match differs(size).await {
+            Ok(true) => different = size,
+            Ok(false) => equal = size,
+            Err(NoRoot::Pruned) => break,
+            Err(failed) => return Err(failed),
+        }
+    }
+    Ok(Some(equal..different))
+}
+
+/// The roots of this size of all replicas that give one.
+pub async fn ballots(group: &Group, size: u64) -> Vec<Ballot> {
+    let asked = group.members.iter().map(async |member| {
+        let root = group.root_of(member, size).await.ok()?;
+        Some(Ballot {
+            node: member.node,
+            root: root.signed.head.root,
+            is_voter: member.is_voter,
+            is_unconfirmed: root.is_unconfirmed,
+        })
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+async fn difference(group: &Group, own: &ChainState, leaves: &Range<u64>) -> Difference {
+    let (leaf, size) = (leaves.start, leaves.end);
+    let revision = match group.query(ChainQuery::Inclusion { leaf, size }).await {
+        Ok(ChainAnswer::Inclusion(found)) if size == leaf + 1 => Leaf::decode(&found.data),
+        _ => None,
+    };
+    Difference::Chain {
+        leaf,
+        index: own.first_index + leaf,
+        revision: revision.map(|leaf| Revision(leaf.revision)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+    use proptest::prelude::*;
+    use std::cell::Cell;
+
+    proptest! {
+        #[test]
+        fn the_first_differing_leaf_is_found_or_its_tile_if_that_is_pruned(
+            size in 1_u64..100_000, leaf in 0_u64..110_000, pruned_tiles in 0_u64..300,
+        ) {
+            let oldest = (pruned_tiles * WIDTH).min(whole_tiles(size));
+            let questions = Cell::new(0);
+            let differs = |size: u64| {
+                questions.set(questions.get() + 1);
+                let is_pruned = size < oldest && size != whole_tiles(size);
+                std::future::ready(if is_pruned { Err(NoRoot::Pruned) } else { Ok(size > leaf) })
+            };
+            let found = first_difference(size, differs).now_or_never().unwrap().unwrap();
+            let tile = whole_tiles(leaf);
+            let expected = if leaf < oldest { tile..tile + WIDTH } else { leaf..leaf + 1 };
+            prop_assert_eq!(found, (leaf < size).then_some(expected));
+            prop_assert!(questions.get() <= 20, "{}", questions.get());
+        }
+    }
+}

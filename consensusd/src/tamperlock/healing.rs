@@ -1,0 +1,209 @@
+//! Decides whether a replica in quarantine is rebuilt now, and from whom (TL-5).
+
+use super::{Member, majority, signed_size};
+use crate::messages::tamperlock::ChainReport;
+use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::wire::lasting::tamperlock::{Difference, Quarantine, QuarantineCause, Standing};
+use mareedb_ipc::wire::tamperlock::Healing;
+
+/// A replica that goes into quarantine again within so long waits for an operator: a new copy has not cured it.
+const AGAIN_MS: u64 = 86_400_000;
+
+/// The nodes that this one may take a copy from, the best first.
+///
+/// # Errors
+/// What it waits for.
+pub fn sources(
+    members: &[Member],
+    me: NodeId,
+    (standing, quarantine): (&Standing, &Quarantine),
+    unix_ms: u64,
+) -> Result<Vec<NodeId>, Healing> {
+    let others = members.iter().filter(|member| member.node != me);
+    let sound = others.clone().filter(|member| member.is_voter);
+    let sound = sound.filter_map(|member| Some((member, member.sound_report()?)));
+    match quarantine.order.map(|order| order.from) {
+        Some(Some(from)) => return ordered(members, from),
+        Some(None) => {}
+        None => check_needs_no_operator(sound.clone(), standing, quarantine, unix_ms)?,
+    }
+    let (needed, found) = (majority(members), sound.clone().count());
+    if found < needed {
+        let silent = others.filter(|member| member.is_voter && member.report.is_none());
+        let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
+        return Err(if members.is_empty() {
+            Healing::Waiting("it has not heard from the other nodes".into())
+        } else if found + silent.len() >= needed {
+            let silent = silent.join(", ");
+            Healing::Waiting(format!(
+                "{needed} sound copies have to agree, and no word comes from {silent}"
+            ))
+        } else {
+            Healing::NeedsOperator(format!(
+                "no majority of the copies is sound ({found}, of {needed} that have to agree)"
+            ))
+        });
+    }
+    // Also by a report from before this quarantine was known.
+    let is_about_others = |report: &ChainReport| {
+        let mismatch = report.mismatch.as_ref();
+        mismatch.is_some_and(|mismatch| !mismatch.has_majority || mismatch.nodes != [me])
+    };
+    if sound.clone().any(|(_, report)| is_about_others(report)) {
+        let why = "the other copies differ among themselves";
+        return Err(Healing::Waiting(why.into()));
+    }
+    let is_copying = |member: &&Member| {
+        let healing = member.report.as_ref().and_then(|it| it.healing.as_ref());
+        matches!(healing, Some(Healing::Copying { .. }))
+    };
+    if let Some(first) = others.clone().find(is_copying) {
+        let why = format!("{} is rebuilt first", first.name);
+        return Err(Healing::Waiting(why));
+    }
+    let mut sound: Vec<_> = sound.collect();
+    sound.sort_by_key(|(_, report)| {
+        let size = report.head.as_ref().map_or(0, signed_size);
+        (report.standing.is_unconfirmed, std::cmp::Reverse(size))
+    });
+    Ok(sound.iter().map(|(member, _)| member.node).collect())
+}
+
+fn ordered(members: &[Member], from: NodeId) -> Result<Vec<NodeId>, Healing> {
+    let Some(source) = members.iter().find(|member| member.node == from) else {
+        let why = "the node that it was to be rebuilt from has no copy any more";
+        return Err(Healing::NeedsOperator(why.into()));
+    };
+    let why = match &source.report {
+        Some(report) if report.is_sound() => return Ok(vec![from]),
+        Some(_) => "is in quarantine itself",
+        None => "does not answer",
+    };
+    let name = &source.name;
+    Err(Healing::Waiting(format!("its source, {name}, {why}")))
+}
+
+fn check_needs_no_operator<'a>(
+    sound: impl Iterator<Item = (&'a Member, &'a ChainReport)>,
+    standing: &'a Standing,
+    quarantine: &Quarantine,
+    unix_ms: u64,
+) -> Result<(), Healing> {
+    let last = standing.rebuilt.as_ref();
+    let last = last.filter(|last| last.quarantine.cause != QuarantineCause::Ordered);
+    if last.is_some_and(|last| unix_ms.abs_diff(last.unix_ms) < AGAIN_MS) {
+        let why = "it was rebuilt less than a day ago, and is wrong again";
+        return Err(Healing::NeedsOperator(why.into()));
+    }
+    let equal_up_to = match quarantine.cause.difference() {
+        Some(Difference::Chain { leaf, .. }) => leaf,
+        Some(Difference::Seal(seal)) => seal.previous,
+        None => return Ok(()),
+    };
+    // The majority may be the version that has the fault.
+    let is_other = |it: &Standing| it.version != standing.version || it.version_since > equal_up_to;
+    let mut all = sound.map(|(_, report)| &report.standing).chain([standing]);
+    if all.any(is_other) {
+        let why = "the difference may have begun while the nodes ran different versions";
+        return Err(Healing::NeedsOperator(why.into()));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{SEAL, change, members, outvoted, signed};
+    use super::*;
+    use mareedb_ipc::wire::lasting::tamperlock::{RebuildOrder, Rebuilt};
+    use mareedb_ipc::wire::tamperlock::Mismatch;
+
+    const NOW: u64 = 1 << 40;
+
+    /// Node 1 is outvoted at leaf 50.
+    fn odd_first(count: u64) -> Vec<Member> {
+        let mut members = members(count);
+        change(&mut members, 1, |it| outvoted(it, 50));
+        members
+    }
+
+    fn planned(members: &[Member]) -> String {
+        let standing = &members[0].report.as_ref().unwrap().standing;
+        let own = (standing, standing.quarantine.as_ref().unwrap());
+        match sources(members, NodeId(1), own, NOW) {
+            Ok(sources) => format!("{:?}", sources.iter().map(|it| it.0).collect::<Vec<_>>()),
+            Err(waits) => format!("{waits:?}"),
+        }
+    }
+
+    fn order(members: &mut [Member], from: Option<u64>) {
+        let from = from.map(NodeId);
+        change(members, 1, |it| {
+            it.standing.quarantine.as_mut().unwrap().order = Some(RebuildOrder { from });
+        });
+    }
+
+    /// TL-5
+    #[test]
+    fn a_rebuild_needs_a_sound_majority_or_an_operator_who_names_the_source() {
+        let mut members = odd_first(3);
+        change(&mut members, 3, |it| it.head = Some(signed(999, 1)));
+        assert_eq!(planned(&members), "[3, 2]");
+        let second = members[1].report.take();
+        assert!(planned(&members).ends_with("no word comes from node2\")"));
+        members[1].report = second;
+        change(&mut members, 2, |it| outvoted(it, 60));
+        assert!(planned(&members).starts_with("NeedsOperator(\"no majority"));
+        order(&mut members, None);
+        assert!(planned(&members).starts_with("NeedsOperator(\"no majority"));
+        order(&mut members, Some(2));
+        assert!(planned(&members).contains("node2, is in quarantine itself"));
+        order(&mut members, Some(3));
+        assert_eq!(planned(&members), "[3]");
+    }
+
+    #[test]
+    fn a_rebuild_waits_while_the_others_differ_or_one_is_rebuilt() {
+        let mut members = odd_first(5);
+        let mismatch = |node| Mismatch {
+            difference: Difference::Seal(SEAL),
+            nodes: vec![NodeId(node)],
+            has_majority: true,
+        };
+        change(&mut members, 2, |it| it.mismatch = Some(mismatch(1)));
+        assert_eq!(planned(&members), "[2, 3, 4, 5]");
+        change(&mut members, 2, |it| it.mismatch = Some(mismatch(5)));
+        assert!(planned(&members).contains("differ among themselves"));
+        change(&mut members, 2, |it| it.mismatch = None);
+        change(&mut members, 5, |it| {
+            outvoted(it, 60);
+            let from = NodeId(2);
+            it.healing = Some(Healing::Copying { from, bytes: 0 });
+        });
+        assert!(planned(&members).contains("node5 is rebuilt first"));
+    }
+
+    #[test]
+    fn a_second_rebuild_in_a_day_and_one_across_versions_need_an_operator() {
+        let mut members = odd_first(3);
+        for (since, is_free) in [(51, false), (50, true)] {
+            change(&mut members, 3, |it| it.standing.version_since = since);
+            assert_eq!(planned(&members) == "[2, 3]", is_free);
+        }
+        let mut mixed = members.clone();
+        change(&mut mixed, 3, |it| it.standing.version = "9".into());
+        assert!(planned(&mixed).contains("different versions"));
+        for (ago_ms, is_free) in [(AGAIN_MS, true), (AGAIN_MS - 1, false)] {
+            change(&mut members, 1, |it| {
+                it.standing.rebuilt = Some(Rebuilt {
+                    quarantine: it.standing.quarantine.clone().unwrap(),
+                    unix_ms: NOW - ago_ms,
+                    from: None,
+                    suspect: 1,
+                });
+            });
+            assert_eq!(planned(&members) == "[2, 3]", is_free);
+        }
+        order(&mut members, None);
+        assert_eq!(planned(&members), "[2, 3]");
+    }
+}

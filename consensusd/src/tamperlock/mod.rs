@@ -1,0 +1,301 @@
+//! TamperLock between the nodes: replicas compare their chains and seals, sign checkpoints, and rebuild the one that differs (ADR 38).
+//!
+//! storaged keeps the chain. What is decided here is a function of signed roots ([`vote`]) and of the replicas' reports ([`seals`],
+//! [`healing`]); the other files ask and answer. [`crate::host`] runs them once a second.
+//!
+//! TL-2: a replica is outvoted only by a majority of the voters that has signed one other root. TL-3: a replica whose state came from another
+//! one is no witness until a seal has confirmed it. TL-5: a copy replaces a state only if a majority has its root, or an operator has named its
+//! source.
+
+pub mod compare;
+pub mod cosign;
+pub mod healing;
+pub mod pull;
+pub mod seals;
+pub mod serve;
+#[cfg(test)]
+mod testing;
+pub mod vote;
+
+use crate::bootstrap::InitialCluster;
+use crate::log_link::LogLink;
+use crate::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
+use crate::messages::{Request, Response, Route};
+use crate::peer_rpc::PeerRpc;
+use crate::rt;
+use bytes::Bytes;
+use ed25519_dalek::SigningKey;
+use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
+use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainError, ChainQuery, ChainStatus};
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
+use mareedb_trust::checkpoint::{Checkpoint, chain_origin, seal_origin};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a question waits for entries that are not applied here yet.
+const APPLY_WAIT: Duration = Duration::from_millis(500);
+/// Time limit of a question for a root.
+const ROOT_LIMIT: Duration = Duration::from_millis(1_500);
+
+/// A replica of the group.
+#[derive(Clone, Debug)]
+pub struct Member {
+    /// Its node.
+    pub node: NodeId,
+    /// The node's name.
+    pub name: String,
+    /// Whether it votes.
+    pub is_voter: bool,
+    /// The node's key; empty: not known.
+    pub public_key: Bytes,
+    /// Its report; `None`: none has come lately.
+    pub report: Option<Arc<ChainReport>>,
+}
+
+impl Member {
+    /// Its report, if it serves.
+    pub fn sound_report(&self) -> Option<&ChainReport> {
+        self.report.as_deref().filter(|report| report.is_sound())
+    }
+}
+
+/// How many voters are a majority.
+pub fn majority(members: &[Member]) -> usize {
+    members.iter().filter(|member| member.is_voter).count() / 2 + 1
+}
+
+/// What a root is of. Signatures name it, so that one serves no other purpose.
+#[derive(Clone, Copy, Debug)]
+pub enum Tree {
+    /// The chain.
+    Chain,
+    /// The state at a seal.
+    Seal,
+}
+
+/// A group as this node knows it at one moment, with the ways to storaged and to the others.
+#[derive(Clone)]
+pub struct Group {
+    /// Id of the group.
+    pub id: GroupId,
+    /// Id of the cluster.
+    pub cluster: RandomId,
+    /// This node.
+    pub me: NodeId,
+    /// This node's key.
+    pub key: Arc<SigningKey>,
+    /// All replicas, this node's too.
+    pub members: Vec<Member>,
+    /// The log lane.
+    pub link: Arc<LogLink>,
+    /// RPC to peers.
+    pub rpc: Arc<PeerRpc>,
+}
+
+/// Why a replica gives no root.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoRoot {
+    /// It has pruned the leaves.
+    #[error("its leaves are pruned")]
+    Pruned,
+    /// Any other reason.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// A replica's signed root.
+#[derive(Clone, Debug)]
+pub struct Root {
+    /// The root.
+    pub signed: SignedHead,
+    /// Whether the replica's state came from another one, and no seal has confirmed it.
+    pub is_unconfirmed: bool,
+}
+
+fn signed_size(signed: &SignedHead) -> u64 {
+    signed.head.size
+}
+
+/// It names the type alone: the answer may hold a part of a copy.
+fn unexpected<T>(_answer: &T) -> String {
+    format!("an unexpected {}", std::any::type_name::<T>())
+}
+
+impl Group {
+    /// The replica on a node.
+    pub fn member(&self, node: NodeId) -> Option<&Member> {
+        self.members.iter().find(|member| member.node == node)
+    }
+
+    /// All replicas but this node's.
+    pub fn others(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.node != self.me)
+    }
+
+    /// Replaces the report of this node's replica.
+    pub fn set_own_report(&mut self, report: &ChainReport) {
+        for member in self.members.iter_mut().filter(|it| it.node == self.me) {
+            member.report = Some(Arc::new(report.clone()));
+        }
+    }
+
+    /// The route from this node's replica to another node's.
+    pub fn route_to(&self, node: NodeId) -> Route {
+        Route {
+            cluster: self.cluster,
+            group: self.id,
+            from: InitialCluster::replica(self.id, self.me),
+            to: InitialCluster::replica(self.id, node),
+        }
+    }
+
+    fn checkpoint(&self, tree: Tree, Head { size, root }: Head) -> Checkpoint {
+        let cluster = self.cluster.to_string();
+        let origin = match tree {
+            Tree::Chain => chain_origin(&cluster, self.id.0),
+            Tree::Seal => seal_origin(&cluster, self.id.0),
+        };
+        Checkpoint { origin, size, root }
+    }
+
+    /// Signs a head with this node's key.
+    pub fn sign(&self, tree: Tree, head: Head) -> SignedHead {
+        let signature = Bytes::copy_from_slice(&self.checkpoint(tree, head).sign(&self.key));
+        SignedHead { head, signature }
+    }
+
+    /// Whether it was signed with this key.
+    pub fn is_signed(&self, tree: Tree, signed: &SignedHead, public_key: &[u8]) -> bool {
+        let checkpoint = self.checkpoint(tree, signed.head);
+        checkpoint.is_signed_by(public_key, &signed.signature)
+    }
+
+    /// Sends a request to storaged.
+    ///
+    /// # Errors
+    /// It has failed.
+    pub async fn storage(&self, request: StorageRequest) -> Result<StorageAnswer, String> {
+        match self.link.request(request).await {
+            StorageAnswer::Failed { message } => Err(message),
+            answer => Ok(answer),
+        }
+    }
+
+    /// The chain and standing of this node's replica.
+    ///
+    /// # Errors
+    /// storaged has no such replica.
+    pub async fn status(&self) -> Result<ChainStatus, String> {
+        let request = StorageRequest::ChainStatus {
+            group: self.id,
+            has_peers: (!self.members.is_empty()).then(|| self.others().next().is_some()),
+        };
+        match self.storage(request).await? {
+            StorageAnswer::ChainStatus(status) => Ok(*status),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Asks this node's chain. Leaves that are committed elsewhere come within a round trip: so it asks again for [`APPLY_WAIT`].
+    ///
+    /// # Errors
+    /// See [`ChainError`].
+    pub async fn query(&self, query: ChainQuery) -> Result<ChainAnswer, ChainError> {
+        let group = self.id;
+        let mut pause = Duration::from_millis(1);
+        loop {
+            let answer = self.storage(StorageRequest::Chain { group, query }).await;
+            match answer.map_err(ChainError::NotReady)? {
+                StorageAnswer::Chain(Err(ChainError::NotReached { .. })) if pause < APPLY_WAIT => {}
+                StorageAnswer::Chain(answer) => return answer,
+                other => return Err(ChainError::NotReady(unexpected(&other))),
+            }
+            rt::sleep(pause).await;
+            pause *= 2;
+        }
+    }
+
+    /// [`Group::query`] for a head.
+    ///
+    /// # Errors
+    /// See [`ChainError`].
+    pub async fn head(&self, query: ChainQuery) -> Result<Head, ChainError> {
+        match self.query(query).await? {
+            ChainAnswer::Head(head) => Ok(head),
+            other => Err(ChainError::NotReady(unexpected(&other))),
+        }
+    }
+
+    /// Sends a request to another node. Parts of a copy take the bulk lane.
+    ///
+    /// # Errors
+    /// It refuses, or does not respond within `limit`.
+    pub async fn ask(
+        &self,
+        node: NodeId,
+        request: ChainRequest,
+        limit: Duration,
+    ) -> Result<ChainResponse, String> {
+        let addr = self.rpc.addresses().get(node);
+        let addr = addr.ok_or("its address is not known")?;
+        let route = self.route_to(node);
+        let way = way_of(&self.rpc, &addr, &request);
+        let call = self.rpc.call(way, &addr, route, Request::Chain(request));
+        match rt::timeout(limit, call).await {
+            Ok(Ok(Response::Chain(response))) => Ok(response),
+            Ok(Ok(other)) => Err(unexpected(&other)),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err("it does not respond".into()),
+        }
+    }
+
+    /// This replica's root of the first `size` leaves.
+    async fn own_root(&self, size: u64) -> Result<Root, NoRoot> {
+        let head = match self.head(ChainQuery::Head { size }).await {
+            Err(ChainError::Pruned { .. }) => return Err(NoRoot::Pruned),
+            head => head.map_err(|error| NoRoot::Failed(error.to_string()))?,
+        };
+        // TL-3: afterwards, so that a snapshot that was installed meanwhile shows.
+        let status = self.status().await.map_err(NoRoot::Failed)?;
+        Ok(Root {
+            signed: self.sign(Tree::Chain, head),
+            is_unconfirmed: status.standing.is_unconfirmed,
+        })
+    }
+
+    /// A replica's root of the first `size` leaves, with its signature verified. One in quarantine gives none.
+    ///
+    /// # Errors
+    /// See [`NoRoot`].
+    pub async fn root_of(&self, member: &Member, size: u64) -> Result<Root, NoRoot> {
+        if member.node == self.me {
+            return self.own_root(size).await;
+        }
+        let asked = self.ask(member.node, ChainRequest::Root { size }, ROOT_LIMIT);
+        match asked.await.map_err(NoRoot::Failed)? {
+            ChainResponse::Root {
+                signed,
+                is_unconfirmed,
+            } if signed.head.size == size
+                && self.is_signed(Tree::Chain, &signed, &member.public_key) =>
+            {
+                Ok(Root {
+                    signed,
+                    is_unconfirmed,
+                })
+            }
+            ChainResponse::Pruned => Err(NoRoot::Pruned),
+            _ => Err(NoRoot::Failed("its signature is not valid".into())),
+        }
+    }
+}
+
+/// The lane of a request, and of its response.
+pub fn way_of(rpc: &PeerRpc, addr: &str, request: &ChainRequest) -> Way {
+    match request {
+        ChainRequest::ReadCopy { .. } => rpc.bulk_way(addr),
+        _ => Way::Peer,
+    }
+}

@@ -1,0 +1,191 @@
+//! Gets a copy of another replica's state for a rebuild, and checks it. The group runs on meanwhile: it votes, and stores the log.
+
+use super::compare::ballots;
+use super::vote::Ballot;
+use super::{Group, majority, unexpected};
+use crate::messages::tamperlock::{ChainRequest, ChainResponse};
+use crate::replica::Replica;
+use crate::rt;
+use bytes::Bytes;
+use futures::future::join;
+use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::lasting::tamperlock::{Difference, Head, Quarantine};
+use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::{NodeId, RandomId};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+/// Time limits of the attempts at one part: a response is lost with its connection.
+const ATTEMPT_LIMITS: [Duration; 3] = [
+    Duration::from_secs(3),
+    Duration::from_secs(10),
+    Duration::from_secs(30),
+];
+/// Pause after an attempt that has failed.
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
+/// How often, and with what pause, this replica's log is looked at until it has reached the copy.
+const LOG_WAIT: (u32, Duration) = (1_000, Duration::from_millis(20));
+
+/// A copy that is under way.
+pub struct Pull {
+    /// The source.
+    pub from: NodeId,
+    /// The quarantine that it is to end.
+    pub quarantine: Quarantine,
+    bytes: AtomicU64,
+    is_cancelled: AtomicBool,
+}
+
+/// A copy that storaged has whole, and that may replace the state.
+pub struct Pulled {
+    /// Id of the transfer.
+    pub install: RandomId,
+    /// What the copy holds.
+    pub meta: SnapshotMeta,
+}
+
+impl Pull {
+    /// Nothing is received yet.
+    pub fn new(from: NodeId, quarantine: Quarantine) -> Arc<Pull> {
+        Arc::new(Pull {
+            from,
+            quarantine,
+            bytes: AtomicU64::new(0),
+            is_cancelled: AtomicBool::new(false),
+        })
+    }
+
+    /// Received so far.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Ends it after the part that is under way.
+    pub fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+    }
+
+    /// # Errors
+    /// It was cancelled.
+    pub fn check_wanted(&self) -> Result<(), String> {
+        if self.is_cancelled.load(Ordering::Relaxed) {
+            return Err("it is not needed any more".into());
+        }
+        Ok(())
+    }
+
+    /// Gets the copy.
+    ///
+    /// # Errors
+    /// Why there is none that may be used.
+    pub async fn run(&self, group: &Group, replica: &Replica) -> Result<Pulled, String> {
+        let opened = group.ask(self.from, ChainRequest::OpenCopy, ATTEMPT_LIMITS[1]);
+        let (copy, meta, size) = match opened.await? {
+            ChainResponse::Opened { copy, meta, size } => (copy, meta, size),
+            other => return Err(unexpected(&other)),
+        };
+        let install = RandomId::draw();
+        // The roots are asked for at once: after a long copy their leaves may be pruned.
+        let (received, ballots) =
+            join(self.receive(group, copy, install), ballots(group, size)).await;
+        // The source closes it by itself after a while.
+        let close = ChainRequest::CloseCopy { copy };
+        let _ = group.ask(self.from, close, ATTEMPT_LIMITS[0]).await;
+        self.check(group, received?, &ballots)?;
+        self.await_log(replica, &meta).await?;
+        Ok(Pulled { install, meta })
+    }
+
+    /// Returns the head of the copy's chain, to which storaged has held its pairs.
+    async fn receive(
+        &self,
+        group: &Group,
+        copy: RandomId,
+        install: RandomId,
+    ) -> Result<Head, String> {
+        let begin = StorageRequest::BeginRebuild {
+            group: group.id,
+            install,
+        };
+        group.storage(begin).await?;
+        let mut cursor = Some(Bytes::new());
+        for number in 0.. {
+            let Some(next) = cursor else { break };
+            let chunk = self.read_part(group, copy, next).await?;
+            let pairs = chunk.entries.iter();
+            let bytes: usize = pairs.map(|(key, value)| key.len() + value.len()).sum();
+            cursor = chunk.next.clone();
+            let part = StorageRequest::InstallChunk {
+                install,
+                number,
+                chunk,
+            };
+            group.storage(part).await?;
+            self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+        match group
+            .storage(StorageRequest::ReceivedHead { install })
+            .await?
+        {
+            StorageAnswer::Head(head) => Ok(head),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn read_part(
+        &self,
+        group: &Group,
+        copy: RandomId,
+        cursor: Bytes,
+    ) -> Result<SnapshotChunk, String> {
+        let mut failure = String::new();
+        for limit in ATTEMPT_LIMITS {
+            self.check_wanted()?;
+            let cursor = cursor.clone();
+            let read = ChainRequest::ReadCopy { copy, cursor };
+            match group.ask(self.from, read, limit).await {
+                Ok(ChainResponse::Part(chunk)) => return Ok(chunk),
+                Ok(other) => return Err(unexpected(&other)),
+                Err(why) => failure = why,
+            }
+            rt::sleep(ATTEMPT_PAUSE).await;
+        }
+        Err(failure)
+    }
+
+    /// TL-5: the copy reaches beyond the difference, and a majority of the voters has its root.
+    fn check(&self, group: &Group, head: Head, ballots: &[Ballot]) -> Result<(), String> {
+        if self.quarantine.order.is_some_and(|it| it.from.is_some()) {
+            return Ok(());
+        }
+        let needed = match self.quarantine.cause.difference() {
+            Some(Difference::Chain { leaf, .. }) => leaf + 1,
+            Some(Difference::Seal(seal)) => seal.size,
+            None => 0,
+        };
+        if head.size < needed {
+            return Err("it ends before the difference".into());
+        }
+        let agree = ballots
+            .iter()
+            .filter(|it| it.is_voter && it.root == head.root);
+        if agree.count() < majority(&group.members) {
+            return Err("no majority has signed its root".into());
+        }
+        Ok(())
+    }
+
+    /// Waits until this replica's log has the copy's last entry: the source may have applied it before it came here.
+    async fn await_log(&self, replica: &Replica, meta: &SnapshotMeta) -> Result<(), String> {
+        let (looks, pause) = LOG_WAIT;
+        for _ in 0..looks {
+            self.check_wanted()?;
+            if replica.log().last() >= meta.last_applied {
+                return Ok(());
+            }
+            rt::sleep(pause).await;
+        }
+        Err("this node's log has not caught up with it".into())
+    }
+}

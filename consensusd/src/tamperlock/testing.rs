@@ -1,0 +1,63 @@
+//! Made-up replicas for the tests of this folder.
+
+use super::Member;
+use crate::messages::tamperlock::ChainReport;
+use bytes::Bytes;
+use mareedb_ipc::wire::lasting::tamperlock::{
+    Difference, Head, Quarantine, QuarantineCause, SealMark, SignedHead, Standing,
+};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, Revision};
+use std::sync::Arc;
+
+pub const SEAL: SealMark = SealMark {
+    size: 10,
+    revision: Revision(1 << 50),
+    previous: 0,
+};
+
+pub fn signed(size: u64, root: u8) -> SignedHead {
+    let root = [root; 32];
+    SignedHead {
+        head: Head { size, root },
+        signature: Bytes::new(),
+    }
+}
+
+/// Voters from node 1 on that agree in everything.
+pub fn members(count: u64) -> Vec<Member> {
+    let report = Arc::new(ChainReport {
+        group: FIRST_DATA_GROUP,
+        voters: (1..=count).map(NodeId).collect(),
+        head: Some(signed(100, 1)),
+        seal: Some(signed(SEAL.size, 2)),
+        is_sealing: false,
+        standing: Standing::default(),
+        healing: None,
+        mismatch: None,
+    });
+    let member = |node| Member {
+        node: NodeId(node),
+        name: format!("node{node}"),
+        is_voter: true,
+        public_key: Bytes::new(),
+        report: Some(report.clone()),
+    };
+    (1..=count).map(member).collect()
+}
+
+/// Changes a node's report.
+pub fn change(members: &mut [Member], node: usize, change: impl FnOnce(&mut ChainReport)) {
+    change(Arc::make_mut(members[node - 1].report.as_mut().unwrap()));
+}
+
+pub fn outvoted(report: &mut ChainReport, leaf: u64) {
+    report.standing.quarantine = Some(Quarantine {
+        cause: QuarantineCause::Outvoted(Difference::Chain {
+            leaf,
+            index: leaf,
+            revision: None,
+        }),
+        since_unix_ms: 0,
+        order: None,
+    });
+}

@@ -1,0 +1,94 @@
+//! Counts the roots that replicas have for one tree, and names those that differ from the majority (TL-2, TL-3).
+
+use crate::failpoint::{Failpoint, failpoint};
+use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::wire::lasting::tamperlock::{Difference, Hash};
+use mareedb_ipc::wire::tamperlock::Mismatch;
+
+/// The root of a replica that serves.
+#[derive(Clone, Copy, Debug)]
+pub struct Ballot {
+    /// Its node.
+    pub node: NodeId,
+    /// Its root.
+    pub root: Hash,
+    /// Whether it votes in the group.
+    pub is_voter: bool,
+    /// Whether its state came from another replica, and no seal has confirmed it.
+    pub is_unconfirmed: bool,
+}
+
+impl Ballot {
+    /// TL-3: a copy only repeats what its source says. Were it counted, one wrong replica and its copy would outvote the right one.
+    fn is_witness(&self) -> bool {
+        self.is_voter && (!self.is_unconfirmed || failpoint(Failpoint::CopiesOutvote))
+    }
+}
+
+/// The root of at least `majority` witnesses.
+pub fn majority_root(ballots: &[Ballot], majority: usize) -> Option<Hash> {
+    let roots = ballots.iter().filter(|ballot| ballot.is_witness());
+    let roots = roots.map(|ballot| ballot.root);
+    let has_majority = |root: &Hash| roots.clone().filter(|it| it == root).count() >= majority;
+    roots.clone().find(has_majority)
+}
+
+/// `None`: all roots are equal.
+pub fn mismatch(ballots: &[Ballot], majority: usize, difference: Difference) -> Option<Mismatch> {
+    if ballots.is_sorted_by(|one, next| one.root == next.root) {
+        return None;
+    }
+    let right = majority_root(ballots, majority);
+    let odd = ballots.iter().filter(|ballot| Some(ballot.root) != right);
+    Some(Mismatch {
+        difference,
+        nodes: odd.map(|ballot| ballot.node).collect(),
+        has_majority: right.is_some(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A letter a node: its root. A capital one is a witness, a small one a copy that is not confirmed.
+    fn judged(roots: &str, voters: usize) -> Option<(Vec<u64>, bool)> {
+        let ballot = |(node, letter): (u64, u8)| Ballot {
+            node: NodeId(node),
+            root: [letter.to_ascii_uppercase(); 32],
+            is_voter: node <= voters as u64,
+            is_unconfirmed: letter.is_ascii_lowercase(),
+        };
+        let ballots: Vec<Ballot> = (1..).zip(roots.bytes()).map(ballot).collect();
+        let difference = Difference::Chain {
+            leaf: 0,
+            index: 0,
+            revision: None,
+        };
+        let found = mismatch(&ballots, voters / 2 + 1, difference)?;
+        let nodes = found.nodes.iter().map(|node| node.0).collect();
+        Some((nodes, found.has_majority))
+    }
+
+    /// TL-2
+    #[test]
+    fn only_a_majority_of_all_voters_outvotes() {
+        assert_eq!(judged("AAA", 3), None);
+        assert_eq!(judged("ABA", 3), Some((vec![2], true)));
+        assert_eq!(judged("ABC", 3), Some((vec![1, 2, 3], false)));
+        // One is down.
+        assert_eq!(judged("AB", 3), Some((vec![1, 2], false)));
+        assert_eq!(judged("AAB", 5), Some((vec![1, 2, 3], false)));
+        assert_eq!(judged("ABACA", 5), Some((vec![2, 4], true)));
+        // Those that do not vote are outvoted, and outvote nobody.
+        assert_eq!(judged("AAABBB", 3), Some((vec![4, 5, 6], true)));
+        assert_eq!(judged("ABCAA", 3), Some((vec![1, 2, 3, 4, 5], false)));
+    }
+
+    /// TL-3: node 3 was away, and has come back by a snapshot of node 1, which is wrong.
+    #[test]
+    fn a_wrong_replica_and_its_copy_do_not_outvote_the_right_one() {
+        assert_eq!(judged("ABa", 3), Some((vec![1, 2, 3], false)));
+        assert_eq!(judged("BBa", 3), Some((vec![3], true)));
+    }
+}

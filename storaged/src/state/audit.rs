@@ -1,0 +1,65 @@
+//! The work by which a node checks its own state: seals, and the scrub of its files.
+
+use super::replica::Replica;
+use super::seal::Sealed;
+use super::{Store, StoreError};
+
+impl Store {
+    /// Takes one step of each seal that is being computed. Returns whether more are left. Blocks for the disk.
+    ///
+    /// # Errors
+    /// The disk.
+    pub fn compute_seals(&self) -> Result<bool, StoreError> {
+        let mut more = false;
+        for replica in self.all_replicas() {
+            let step = replica.seal_step(|sealed| self.take_seal(&replica, sealed));
+            more |= self.audited(&replica, step)? == Some(true);
+        }
+        Ok(more)
+    }
+
+    fn take_seal(&self, replica: &Replica, sealed: Sealed) -> Result<(), StoreError> {
+        let Sealed { head, flaw } = sealed;
+        let flaw = flaw.map(|flaw| format!("{}: {flaw}", replica.tree().dir().display()));
+        // Before its root shows: the root of a state that is known to be wrong outvotes nobody.
+        let checked = flaw.map_or(Ok(()), |what| Err(StoreError::Damaged(what)));
+        self.audited(replica, checked)?;
+        let keep = |standing: &mut super::Standing| standing.seal = Some(head);
+        replica.standing.change(keep);
+        tracing::info!(group = %replica.group, size = head.size, "the seal is computed");
+        let saved = self.save_standings();
+        self.announce_chain_news();
+        saved
+    }
+
+    /// Reads the files that are due, of replicas that others could heal, and saves the standings. To be called once a second. Blocks for the disk.
+    ///
+    /// # Errors
+    /// The disk.
+    pub fn scrub(&self) -> Result<(), StoreError> {
+        #[cfg(feature = "faults")]
+        self.take_odd_request();
+        for replica in self.all_replicas() {
+            if replica.standing.has_peers() && !replica.standing.is_quarantined() {
+                self.audited(&replica, replica.tree().scrub())?;
+            }
+        }
+        self.save_standings()
+    }
+
+    /// `None`: damage was found. A replica that nobody can heal serves on: reads that meet the damage fail, and all others are right.
+    fn audited<T>(
+        &self,
+        replica: &Replica,
+        done: Result<T, StoreError>,
+    ) -> Result<Option<T>, StoreError> {
+        match self.contain(replica, done) {
+            Err(StoreError::Quarantined(_)) => Ok(None),
+            Err(StoreError::Damaged(what)) => {
+                tracing::error!(group = %replica.group, "the state is damaged, and no other node has a copy: {what}");
+                Ok(None)
+            }
+            done => done.map(Some),
+        }
+    }
+}

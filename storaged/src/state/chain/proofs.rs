@@ -1,0 +1,207 @@
+//! Answers questions to a chain from its stored hashes: roots of earlier sizes, proofs, tiles.
+
+use super::{Chain, Leaves, TILE_BYTES, tile_damaged};
+use crate::state::tree::Pin;
+use crate::state::{StoreError, keys};
+use bytes::Bytes;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::tamperlock::Head;
+use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainError, ChainQuery, Inclusion};
+use mareedb_trust::Hash;
+use mareedb_trust::hash::leaf_hash;
+use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf};
+use mareedb_trust::merkle::{ProofError, consistency_ranges, inclusion_ranges};
+use mareedb_trust::tiles::{HEIGHT, WIDTH, range_root};
+use std::ops::{Bound, Range};
+
+/// A chain at one moment.
+pub(in crate::state) struct ChainReader {
+    pub(in crate::state) chain: Chain,
+    pub(in crate::state) leaves: Leaves,
+    pub(in crate::state) pin: Pin,
+}
+
+/// Why there is no answer.
+enum Failure {
+    Question(ChainError),
+    Store(StoreError),
+}
+
+impl From<ChainError> for Failure {
+    fn from(error: ChainError) -> Failure {
+        Failure::Question(error)
+    }
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Failure {
+        Failure::Store(error)
+    }
+}
+
+impl From<ProofError> for Failure {
+    fn from(error: ProofError) -> Failure {
+        ChainError::Invalid(format!("there is no such proof: {error}")).into()
+    }
+}
+
+impl ChainReader {
+    /// The inner error is the asker's.
+    pub(in crate::state) fn answer(
+        &self,
+        query: ChainQuery,
+    ) -> Result<Result<ChainAnswer, ChainError>, StoreError> {
+        match self.try_answer(query) {
+            Ok(answer) => Ok(Ok(answer)),
+            Err(Failure::Question(error)) => Ok(Err(error)),
+            Err(Failure::Store(error)) => Err(error),
+        }
+    }
+
+    fn try_answer(&self, query: ChainQuery) -> Result<ChainAnswer, Failure> {
+        Ok(match query {
+            ChainQuery::Newest { min_index } => {
+                let size = min_index.saturating_add(1);
+                self.check_reached(size.saturating_sub(self.chain.first_index))?;
+                ChainAnswer::Head(self.chain.head())
+            }
+            ChainQuery::Head { size } => ChainAnswer::Head(self.head(size)?),
+            ChainQuery::Find { revision } => ChainAnswer::Found(self.find(revision)?),
+            ChainQuery::Inclusion { leaf, size } => {
+                let ranges = inclusion_ranges(leaf, size)?;
+                ChainAnswer::Inclusion(Inclusion {
+                    leaf,
+                    head: self.head(size)?,
+                    data: self.read_leaves(leaf..leaf + 1)?,
+                    path: self.roots(&ranges)?,
+                })
+            }
+            ChainQuery::Consistency { from, to } => {
+                let ranges = consistency_ranges(from, to)?;
+                ChainAnswer::Consistency {
+                    to: self.head(to)?,
+                    from: self.head(from)?,
+                    path: self.roots(&ranges)?,
+                }
+            }
+            ChainQuery::Hashes { level, tile, width } => {
+                let hashes = self.hashes(level, self.tile_range(level, tile, width)?)?;
+                ChainAnswer::Tile(hashes.concat().into())
+            }
+            ChainQuery::Leaves { tile, width } => {
+                ChainAnswer::Tile(self.read_leaves(self.tile_range(0, tile, width)?)?)
+            }
+        })
+    }
+
+    fn check_reached(&self, wanted: u64) -> Result<(), ChainError> {
+        let size = self.chain.tree.size();
+        if wanted > size {
+            return Err(ChainError::NotReached { size });
+        }
+        Ok(())
+    }
+
+    /// The numbers of a tile's first hashes.
+    fn tile_range(&self, level: u32, tile: u64, width: u64) -> Result<Range<u64>, ChainError> {
+        if !(1..=WIDTH).contains(&width) {
+            let why = format!("a tile is 1 to {WIDTH} wide, not {width}");
+            return Err(ChainError::Invalid(why));
+        }
+        let first = tile.saturating_mul(WIDTH);
+        let end = first.saturating_add(width);
+        let leaves_each = 1_u64.checked_shl(level.saturating_mul(HEIGHT));
+        self.check_reached(end.saturating_mul(leaves_each.unwrap_or(u64::MAX)))?;
+        Ok(first..end)
+    }
+
+    fn head(&self, size: u64) -> Result<Head, Failure> {
+        self.check_reached(size)?;
+        if size == self.chain.tree.size() {
+            return Ok(self.chain.head());
+        }
+        let root = self.root(&(0..size))?;
+        Ok(Head { size, root })
+    }
+
+    fn root(&self, leaves: &Range<u64>) -> Result<Hash, Failure> {
+        range_root(leaves, |level, numbers| self.hashes(level, numbers))
+    }
+
+    fn roots(&self, ranges: &[Range<u64>]) -> Result<Vec<Hash>, Failure> {
+        ranges.iter().map(|range| self.root(range)).collect()
+    }
+
+    /// Hashes of one tile, which the chain has reached.
+    fn hashes(&self, level: u32, numbers: Range<u64>) -> Result<Vec<Hash>, Failure> {
+        if level == 0 {
+            let leaves = self.read_leaves(numbers)?;
+            let leaves = leaves.chunks_exact(LEAF_BYTES);
+            return Ok(leaves.map(|leaf| leaf_hash(&[leaf])).collect());
+        }
+        let from = Bound::Included(keys::tile(level, numbers.start));
+        let to = Bound::Excluded(keys::tile(level, numbers.end));
+        let mut hashes = Vec::new();
+        for pair in self.pin.range(from, to) {
+            hashes.extend(Hash::try_from(&pair?.1[..]));
+        }
+        if hashes.len() as u64 != numbers.end - numbers.start {
+            let what =
+                format!("hashes {numbers:?} of level {level} of the chain are not all there");
+            return Err(StoreError::Damaged(what).into());
+        }
+        Ok(hashes)
+    }
+
+    /// Encoded leaves of one tile, which the chain has reached.
+    fn read_leaves(&self, numbers: Range<u64>) -> Result<Bytes, Failure> {
+        let tile = numbers.start / WIDTH;
+        let offset = |leaf: u64| usize::try_from(leaf - tile * WIDTH).expect("within a tile");
+        let (from, to) = (offset(numbers.start), offset(numbers.end));
+        Ok(self.tile(tile)?.slice(from * LEAF_BYTES..to * LEAF_BYTES))
+    }
+
+    fn tile(&self, tile: u64) -> Result<Bytes, Failure> {
+        if tile == self.leaves.open_tile {
+            return Ok(Bytes::copy_from_slice(&self.leaves.open));
+        }
+        if tile < self.leaves.oldest_tile {
+            let oldest = self.leaves.oldest();
+            return Err(ChainError::Pruned { oldest }.into());
+        }
+        let leaves = self.pin.get(&keys::tile(0, tile))?;
+        let leaves = leaves.filter(|leaves| leaves.len() == TILE_BYTES);
+        Ok(leaves.ok_or_else(|| tile_damaged(tile))?)
+    }
+
+    fn leaf(&self, number: u64) -> Result<Leaf, Failure> {
+        let bytes = self.read_leaves(number..number + 1)?;
+        Ok(Leaf::decode(&bytes).ok_or_else(|| tile_damaged(number / WIDTH))?)
+    }
+
+    /// The leaf of the write with this revision. Revisions never fall from leaf to leaf (LIN-3), and a command's is the first with its own.
+    fn find(&self, revision: Revision) -> Result<u64, Failure> {
+        let (since, oldest) = (self.chain.since, self.leaves.oldest());
+        if revision < since {
+            return Err(ChainError::BeforeChain { since }.into());
+        }
+        let (mut low, mut high) = (oldest, self.chain.tree.size());
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.leaf(middle)?.revision < revision.0 {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        self.check_reached(low + 1)?;
+        let leaf = self.leaf(low)?;
+        if leaf.revision == revision.0 && leaf.kind == Kind::Write {
+            Ok(low)
+        } else if low == oldest && oldest > 0 {
+            Err(ChainError::Pruned { oldest }.into())
+        } else {
+            Err(ChainError::NoSuchWrite.into())
+        }
+    }
+}

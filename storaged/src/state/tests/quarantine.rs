@@ -1,0 +1,172 @@
+//! Damage of a replica that others can heal: found, contained (TL-4), and ended by a rebuild.
+
+use super::chain::{head, log, seal};
+use super::*;
+use mareedb_ipc::wire::lasting::tamperlock::{Order, QuarantineCause};
+use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainStatus, StandingChange};
+
+const ENTRIES: u64 = 300;
+
+/// A store with files of each kind, which knows that it has peers.
+fn guarded(dir: &Path) -> Store {
+    let store = store(dir);
+    store.apply(GROUP, &log(0..ENTRIES), u64::MAX).unwrap();
+    store.flush(GROUP).unwrap();
+    store.chain_status(GROUP, Some(true)).unwrap();
+    store.scrub().unwrap();
+    assert_eq!(damage(&store), None);
+    store
+}
+
+fn status(store: &Store) -> ChainStatus {
+    store.chain_status(GROUP, None).unwrap()
+}
+
+fn damage(store: &Store) -> Option<String> {
+    match status(store).standing.quarantine?.cause {
+        QuarantineCause::Damaged(what) => Some(what),
+        other => panic!("{other}"),
+    }
+}
+
+/// All files of tree 0, from its directory on.
+fn tree_files(dir: &Path) -> Vec<PathBuf> {
+    let tree = tree_dir(dir, 0);
+    let folders = [tree.clone(), tree.join("tables"), tree.join("values")];
+    let entries = folders.iter().flat_map(|it| std::fs::read_dir(it).unwrap());
+    let files = entries.map(|entry| entry.unwrap().path());
+    let (number, _) = damage::named(&tree).unwrap();
+    // Not the lists that a later one has replaced.
+    let is_used = |path: &PathBuf| {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        path.is_file() && (!name.starts_with('v') || name == format!("v{number}"))
+    };
+    let files = files.filter(is_used);
+    files
+        .map(|it| it.strip_prefix(dir).unwrap().into())
+        .collect()
+}
+
+/// Changes a byte as an editor does, which writes a new file: the clock of the file system may not have moved yet.
+fn edit(path: &Path) {
+    let mut bytes = std::fs::read(path).unwrap();
+    let at = bytes.len() / 3;
+    bytes[at] ^= 1;
+    let new = path.with_extension("new");
+    std::fs::write(&new, bytes).unwrap();
+    std::fs::rename(new, path).unwrap();
+}
+
+fn rebuild(from: &Store, to: &Store) -> Result<(), StoreError> {
+    let (snapshot, meta) = from.open_snapshot(GROUP)?;
+    let install = RandomId::draw();
+    to.begin_rebuild(GROUP, install)?;
+    // The leader's snapshot does not replace it.
+    to.begin_install(GROUP, RandomId::draw())?;
+    to.install_chunk(install, 0, &from.read_snapshot(snapshot, &[], u32::MAX)?)?;
+    assert_eq!(to.received_head(install)?, head(from));
+    to.finish_rebuild(GROUP, install, &meta, NodeId(2))
+}
+
+/// TL-4
+#[test]
+fn an_edit_of_any_file_is_found_and_healed_whether_the_store_was_open_or_not() {
+    let source_dir = TempDir::new().unwrap();
+    let source = guarded(source_dir.path());
+    let files = tree_files(source_dir.path());
+    assert_eq!(files.len(), 4, "{files:?}");
+    for (file, was_open) in files.iter().flat_map(|it| [(it, true), (it, false)]) {
+        let dir = TempDir::new().unwrap();
+        let mut store = guarded(dir.path());
+        // The copy is older than this state.
+        store.apply(GROUP, &log(0..ENTRIES + 9), u64::MAX).unwrap();
+        edit(&dir.path().join(file));
+        if !was_open {
+            drop(store);
+            store = Store::open(options(dir.path())).unwrap();
+        }
+        store.scrub().unwrap();
+        let what = damage(&store).unwrap_or_else(|| panic!("{file:?} {was_open}"));
+        assert!(what.contains("tree-0"), "{what}");
+        let applied = store.applied(GROUP);
+        assert_eq!(store.apply(GROUP, &log(0..400), 0).unwrap(), []);
+        assert_eq!(store.applied(GROUP), applied);
+        assert!(matches!(read_all(&store, None), Err(ReadError::Storage(_))));
+        assert!(store.open_snapshot(GROUP).is_err());
+        let asked = store.ask_chain(GROUP, ChainQuery::Head { size: 1 });
+        assert!(matches!(asked, Err(ChainError::Quarantined(_))));
+        assert!(store.damage().is_none(), "the process goes on");
+        rebuild(&source, &store).unwrap();
+        assert!(rebuild(&source, &store).is_err(), "it is sound now");
+        drop(store);
+        let store = Store::open(options(dir.path())).unwrap();
+        assert_eq!(read_all(&store, None), read_all(&source, None));
+        let standing = status(&store).standing;
+        assert!(standing.quarantine.is_none() && standing.is_unconfirmed);
+        assert_eq!(standing.rebuilt.unwrap().from, Some(NodeId(2)));
+        let kept = file.strip_prefix("tree-0").unwrap();
+        assert!(dir.path().join("suspect-0").join(kept).is_file());
+    }
+}
+
+#[test]
+fn damage_that_nobody_can_heal_ends_the_process_when_it_is_met_and_not_before() {
+    let dir = TempDir::new().unwrap();
+    let store = guarded(dir.path());
+    store.chain_status(GROUP, Some(false)).unwrap();
+    edit(&dir.path().join("tree-0/current"));
+    store.scrub().unwrap();
+    assert!(read_all(&store, None).is_ok() && store.damage().is_none());
+    drop(store);
+    let opened = Store::open(options(dir.path()));
+    assert!(matches!(opened, Err(StoreError::Damaged(_))));
+}
+
+#[test]
+fn a_tree_that_is_gone_passes_for_what_the_log_has_purged() {
+    let dir = TempDir::new().unwrap();
+    drop(guarded(dir.path()));
+    std::fs::remove_dir_all(dir.path().join("tree-0")).unwrap();
+    let store = Store::open(options(dir.path())).unwrap();
+    let purged = Some(LogPosition { term: 1, index: 9 });
+    store.resume_unreadable(GROUP, purged);
+    assert_eq!(store.flush(GROUP).unwrap().last_applied, purged);
+    let release = StandingChange::Order(Order::Release);
+    assert!(store.change_standing(GROUP, 0, release).is_err());
+    assert!(store.is_quarantined(GROUP));
+}
+
+#[test]
+fn a_seal_finds_a_pair_that_was_changed_with_right_checksums() {
+    let dir = TempDir::new().unwrap();
+    let store = guarded(dir.path());
+    let replica = store.replica(GROUP).unwrap();
+    replica.write([(keys::current(&7_u64.to_be_bytes()), None)].into());
+    store.scrub().unwrap();
+    assert_eq!(damage(&store), None);
+    seal(&store);
+    let what = damage(&store).unwrap();
+    assert!(what.contains("not the state that its record"), "{what}");
+}
+
+#[test]
+fn a_quarantine_outlasts_a_restart_and_ends_by_an_operator() {
+    let dir = TempDir::new().unwrap();
+    let store = guarded(dir.path());
+    let (open, _) = store.open_snapshot(GROUP).unwrap();
+    let ordered = || StandingChange::Quarantine(QuarantineCause::Ordered);
+    assert!(store.change_standing(GROUP, 1, ordered()).is_err());
+    assert!(!store.is_quarantined(GROUP), "another tree was judged");
+    store.take_chain_news();
+    store.change_standing(GROUP, 0, ordered()).unwrap();
+    assert!(store.take_chain_news());
+    assert!(store.read_snapshot(open, &[], 100).is_err());
+    drop(store);
+    let store = Store::open(options(dir.path())).unwrap();
+    store.resume_unreadable(GROUP, Some(LogPosition { term: 1, index: 9 }));
+    assert!(read_all(&store, None).is_err());
+    let release = StandingChange::Order(Order::Release);
+    store.change_standing(GROUP, 0, release).unwrap();
+    store.apply(GROUP, &log(ENTRIES..400), 0).unwrap();
+    assert_eq!(read_all(&store, None).unwrap().applied_index, 399);
+}

@@ -1,0 +1,177 @@
+//! Verifies the data directory of a stopped node: the log, each file of the state, and that both fit each other. Nothing is written to it.
+
+use crate::consistency;
+use crate::ended::Ended;
+use crate::io::StdDisk;
+use crate::log::recover::LogError;
+use crate::log::{LogOptions, Unsealed};
+use crate::open::store_options;
+use crate::state::{Store, StoreError, verify_tables};
+use mareedb_config::Config;
+use mareedb_ipc::ExitCode;
+use mareedb_ipc::wire::GroupId;
+use mareedb_ipc::wire::lasting::tamperlock::Head;
+use std::path::Path;
+
+/// Bytes of entries that are read from the log at once.
+const ENTRIES_BYTES: usize = 1 << 20;
+
+/// Something that is wrong.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// The code with which a node ends that meets it.
+    pub exit: ExitCode,
+    /// The file, the place in it, and what is wrong.
+    pub text: String,
+}
+
+/// A replica whose state fits its own record and the log.
+#[derive(Clone, Debug)]
+pub struct Verified {
+    /// Its group.
+    pub group: GroupId,
+    /// The last entry that its files hold.
+    pub applied: u64,
+    /// Its chain up to there; `None`: it has none.
+    pub head: Option<Head>,
+    /// Entries of the log that were compared with their leaves.
+    pub entries: u64,
+}
+
+/// What was found.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// The replicas without a finding.
+    pub verified: Vec<Verified>,
+    /// Empty: all is well.
+    pub findings: Vec<Finding>,
+}
+
+impl Report {
+    fn add(&mut self, why: impl Into<Ended>) {
+        if let Ended::Failed(exit, text) = why.into() {
+            self.findings.push(Finding { exit, text });
+        }
+    }
+}
+
+/// Verifies a data directory whose lock the caller holds. `reading` gets each file or folder before it is read.
+pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
+    let mut report = Report::default();
+    let data_dir = Path::new(&config.server.data_dir);
+    let log_dir = data_dir.join("log/shard-0");
+    reading(&log_dir);
+    let log = read_log(config, &log_dir).map_err(|why| report.add(why));
+    let options = store_options(config);
+    let damaged = verify_tables(&options.dir, reading).unwrap_or_else(|error| vec![error]);
+    if !damaged.is_empty() {
+        // Reading their pairs would only tell the same again.
+        damaged.into_iter().for_each(|error| report.add(error));
+        return report;
+    }
+    reading(&options.dir);
+    let (store, links) = match Store::open_linked(options) {
+        Ok(opened) => opened,
+        Err(error) => {
+            report.add(error);
+            return report;
+        }
+    };
+    if let Ok(log) = &log {
+        let fits = consistency::check(&store, log.index(), &log_dir).and_then(|()| {
+            consistency::check_orphans(&store, std::iter::once(log.log()), data_dir)
+        });
+        if let Err(Ended::Failed(exit, text)) = fits {
+            let mut text = links.resolved(&text);
+            if exit == ExitCode::LogDamaged {
+                let (segment, offset) = log.end();
+                let path = StdDisk::unlocked(&log_dir).path(segment);
+                text = format!(
+                    "{}: the log ends at offset {offset}; {text}",
+                    path.display()
+                );
+            }
+            report.findings.push(Finding { exit, text });
+        }
+    }
+    for (group, ..) in store.replicas() {
+        match verify_replica(&store, group, log.as_ref().ok(), &log_dir) {
+            Ok(verified) => report.verified.push(verified),
+            Err(Ended::Failed(exit, text)) => {
+                let text = links.resolved(&text);
+                report.findings.push(Finding { exit, text });
+            }
+            Err(other) => report.add(other),
+        }
+    }
+    report
+}
+
+fn read_log(config: &Config, dir: &Path) -> Result<Unsealed, Ended> {
+    let key = dir.join("key");
+    // Reading a log without one would make it.
+    if key.try_exists().is_ok_and(|is_there| !is_there) {
+        let what = format!("log damaged: {} is missing", key.display());
+        return Err(Ended::Failed(ExitCode::LogDamaged, what));
+    }
+    let options = LogOptions {
+        segment_bytes: config.storage.segment_bytes,
+        cache_bytes_max: 0,
+        writer: 0,
+        acknowledged: 0,
+    };
+    let mut disk = StdDisk::unlocked(dir);
+    let read = Unsealed::read(&mut disk, options, &|| {});
+    read.map_err(|error| log_failure(&disk, dir, error))
+}
+
+/// Names the file.
+fn log_failure(disk: &StdDisk, dir: &Path, error: LogError) -> Ended {
+    let path = match &error {
+        LogError::Damaged { segment, .. } | LogError::Newer { segment, .. } => disk.path(*segment),
+        LogError::Io(_) | LogError::Key(_) => dir.to_owned(),
+    };
+    match Ended::from(error) {
+        Ended::Failed(exit, why) => Ended::Failed(exit, format!("{}: {why}", path.display())),
+        other => other,
+    }
+}
+
+fn verify_replica(
+    store: &Store,
+    group: GroupId,
+    log: Option<&Unsealed>,
+    log_dir: &Path,
+) -> Result<Verified, Ended> {
+    let status = store.chain_status(group, None)?;
+    let quarantine = status.standing.quarantine.map(|quarantine| {
+        let what = format!("{group} is in quarantine: {}", quarantine.cause);
+        StoreError::Damaged(what)
+    });
+    store.verify_pairs(group)?;
+    let applied = store.applied(group).and_then(|meta| meta.last_applied);
+    let applied = applied.map_or(0, |last| last.index);
+    let mut entries = 0;
+    if let Some(log) = log.map(Unsealed::log) {
+        let disk = StdDisk::unlocked(log_dir);
+        let purged = log.index.groups.get(&group).and_then(|state| state.purged);
+        let mut next = purged.map_or(0, |purged| purged.index + 1);
+        loop {
+            let plan = log.plan(group, next, applied + 1, ENTRIES_BYTES);
+            if plan.is_empty() {
+                break;
+            }
+            let read = plan.fetch(&disk);
+            let read = read.map_err(|error| log_failure(&disk, log_dir, error))?;
+            entries += store.verify_leaves(group, &read)?;
+            next += read.len() as u64;
+        }
+    }
+    let verified = Verified {
+        group,
+        applied,
+        head: status.chain.map(|chain| chain.head),
+        entries,
+    };
+    quarantine.map_or(Ok(verified), |why| Err(why.into()))
+}

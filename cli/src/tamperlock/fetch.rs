@@ -46,6 +46,29 @@ pub async fn receipt(connection: &Connection, revision: u64) -> Result<Evidence,
     verified_receipt(answer, revision).map_err(|why| bad_answer(connection, why))
 }
 
+/// The same receipt in today's checkpoint. A node answers [`receipt`] with any checkpoint that has the write, also an old one.
+pub async fn renewed(connection: &Connection, old: Evidence) -> Result<Evidence, Failure> {
+    let mut today = checkpoint(connection, old.checkpoint().group()).await?;
+    let mut receipt = old.receipt.expect("it was fetched as one");
+    let (index, tree) = (receipt.leaf, today.checkpoint());
+    let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+        let request = v1::ProofRequest {
+            group: tree.group().map(u64::from),
+            index,
+            size: tree.size,
+            timeout_ms,
+        };
+        Connection::trust(channel).proof(request).await
+    });
+    let answer = asked.await?.into_inner();
+    receipt.path = hashes(&answer.path).map_err(|why| bad_answer(connection, why))?;
+    receipt
+        .verify(tree)
+        .map_err(|why| bad_answer(connection, why))?;
+    today.receipt = Some(receipt);
+    Ok(today)
+}
+
 /// What a node says that the checkpoint's first `size` leaves are, with its proof. The caller verifies it.
 pub async fn prefix(
     connection: &Connection,

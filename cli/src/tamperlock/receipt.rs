@@ -65,8 +65,13 @@ impl Awaited {
         };
         let done = format!("the write succeeded with revision {revision}");
         match Box::pin(saved).await {
-            Ok(()) if format == Format::Json => Ok(()),
-            Ok(()) => output::line(&format!("Receipt: {file}")).map(drop),
+            Ok(()) => {
+                if format == Format::Table {
+                    // The caller reports a standard output that fails.
+                    let _ = output::line(&format!("Receipt: {file}"));
+                }
+                Ok(())
+            }
             Err(Failure::Broken(why)) => Err(Failure::Broken(format!(
                 "{done}, but its receipt does not hold, and was not saved\n{why}"
             ))),
@@ -107,7 +112,9 @@ impl Earlier {
             ApiError::new(ErrorCode::NotFound, "no such key exists")
                 .with_remedy("For the receipt of a deletion, name its --revision, too.")
         })?;
-        let mut evidence = fetch::receipt(connection, revision).await?;
+        let found = fetch::receipt(connection, revision).await?;
+        // The later its checkpoint, the more likely its anchor covers the write.
+        let mut evidence = fetch::renewed(connection, found).await?;
         let mut writes = Vec::new();
         for (key, item) in current {
             writes.push(written_at(connection, key, item, revision).await?);

@@ -120,35 +120,48 @@ impl Ledger {
     /// Today's checkpoint.
     pub fn checkpoint(&self, group: Option<u64>) -> Result<v1::Checkpoint, ApiError> {
         self.check_leaf(self.size())?;
-        let checkpoint = Checkpoint {
-            origin: chain_origin(self.cluster, group.unwrap_or(1).try_into().unwrap()),
-            size: self.size(),
-            root: self.root(0..self.size()),
-        };
-        let keys = self.members.iter().map(|&node| key(node).to_string());
-        Ok(v1::Checkpoint {
-            checkpoint: signed(checkpoint, &self.signers),
-            keys: keys.collect(),
-            voters: self.voters,
-        })
+        Ok(self.checkpoint_at(group.unwrap_or(1), self.size()))
     }
 
-    /// The receipt of a write.
+    fn checkpoint_at(&self, group: u64, size: u64) -> v1::Checkpoint {
+        let origin = chain_origin(self.cluster, group.try_into().unwrap());
+        let root = self.root(0..size);
+        let keys = self.members.iter().map(|&node| key(node).to_string());
+        v1::Checkpoint {
+            checkpoint: signed(Checkpoint { origin, size, root }, &self.signers),
+            keys: keys.collect(),
+            voters: self.voters,
+        }
+    }
+
+    /// The receipt of a write, with the oldest checkpoint that has it.
     pub fn receipt(&self, revision: u64) -> Result<v1::Receipt, ApiError> {
         let leaf = revision - FIRST_REVISION;
-        self.check_leaf(leaf)?;
+        let v1::InclusionProof { data, path, .. } = self.proof(leaf, leaf + 1)?;
         let v1::Checkpoint {
             checkpoint,
             keys,
             voters,
-        } = self.checkpoint(None)?;
+        } = self.checkpoint_at(1, leaf + 1);
         Ok(v1::Receipt {
             checkpoint,
             keys,
             voters,
             leaf,
+            data,
+            path,
+        })
+    }
+
+    /// A proof of inclusion.
+    pub fn proof(&self, leaf: u64, size: u64) -> Result<v1::InclusionProof, ApiError> {
+        self.check_leaf(leaf)?;
+        Ok(v1::InclusionProof {
+            leaf,
             data: self.leaf(leaf).encode().to_vec().into(),
-            path: self.path(inclusion_ranges(leaf, self.size()).unwrap()),
+            size,
+            root: self.root(0..size).to_vec().into(),
+            path: self.path(inclusion_ranges(leaf, size).unwrap()),
         })
     }
 

@@ -151,8 +151,9 @@ impl Trust for Node {
         Ok(Response::new(self.ledger().consistency(from, to)?))
     }
 
-    async fn proof(&self, _: Request<v1::ProofRequest>) -> Answer<v1::InclusionProof> {
-        not_asked()
+    async fn proof(&self, request: Request<v1::ProofRequest>) -> Answer<v1::InclusionProof> {
+        let v1::ProofRequest { index, size, .. } = request.into_inner();
+        Ok(Response::new(self.ledger().proof(index, size)?))
     }
 
     async fn tile(&self, _: Request<v1::TileRequest>) -> Answer<v1::Tile> {

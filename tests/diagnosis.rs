@@ -1,5 +1,7 @@
 //! What the command line client tells somebody who looks for a fault: the doctor, the bundle, and the steps below each reason.
 
+#[path = "diagnosis_receipts.rs"]
+mod receipts;
 #[allow(dead_code, reason = "not every test program needs all of it")]
 mod support;
 
@@ -94,6 +96,7 @@ fn a_node_that_is_down_is_found_with_what_to_do() {
         for name in [
             "cluster/status.json",
             "cluster/overview.json",
+            "cluster/tamperlock.json",
             "cluster/history-10m.json",
             "cluster/history-7d.json",
             "nodes/node1/node.json",

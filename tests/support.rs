@@ -168,7 +168,7 @@ pub fn leads_nothing(status: &Value, name: &str) -> bool {
 }
 
 fn built(name: &str, arguments: &[&str]) -> PathBuf {
-    let status = Command::new(env!("CARGO"))
+    let status = mareedb_testbed::process::cargo()
         // The whole workspace: alone it would be built with other features, and all it needs once more. So the node with faults has the switches of the
         // simulation, too, which nobody turns there, and the simulation needs no build of its own.
         .args(["build", "--quiet", "--locked", "--workspace", "--bin", name])

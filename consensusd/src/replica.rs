@@ -77,6 +77,8 @@ pub enum Candidacy {
 pub enum Intake {
     /// Entries and snapshots.
     All,
+    /// Entries, and snapshots of the source that an operator has named.
+    SnapshotsOf(ReplicaId),
     /// No snapshot: its state may not be replaced now.
     Entries,
     /// No entries either: its log is full.

@@ -60,13 +60,27 @@ fn spawner() -> io::Result<&'static mpsc::Sender<SpawnRequest>> {
     Ok(SPAWNER.get_or_init(|| requests))
 }
 
+/// cargo, for a program that cargo has started. It does not get what cargo has told this program of its package: build scripts watch those
+/// variables, and all that depends on them would be built anew, there and back.
+pub fn cargo() -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    for (name, _) in std::env::vars_os() {
+        let is_of_package = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix));
+        if is_of_package {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
 /// Builds server and command line client, in this executable's profile.
 ///
 /// # Errors
 /// cargo cannot be run, or the build fails.
 pub fn build_executables() -> Result<(), String> {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(cargo);
+    let mut command = cargo();
     // By these names, not by their packages: then all that the workspace has in common is built once, with the same features.
     let executables = ["--bin", "maree-db-server", "--bin", "maree-db-cli"];
     command.args(["build", "--locked"]).args(executables);

@@ -23,7 +23,7 @@ const VALUE_BYTES_SHOWN: usize = 64;
 pub enum Verdict {
     /// All that was asked for is proved.
     Ok,
-    /// The newest entries of a file were not checked. All else is proved.
+    /// The newest entries of a file were not checked, or other keys were to replace the pinned ones. All else is proved.
     Partial,
     /// A proof does not hold.
     Broken,
@@ -260,13 +260,23 @@ impl Report {
         if let Some(members) = &self.members {
             lines.extend(members.lines());
             if self.saved.is_none() {
-                lines.push("  If that was you, pin the new keys with --save FILE.".into());
+                lines.push("  If that was you, pin the new keys: --save to a new file, and go on with that.".into());
             }
         }
         lines.extend(self.files.iter().map(Compared::line));
+        let is_newest = |file: &&Compared| file.size == self.checkpoint.size;
+        lines.extend(self.files.iter().find(is_newest).map(|file| {
+            format!(
+                "Nothing was added since {}. If something was written, this node hides it.",
+                file.file
+            )
+        }));
         lines.extend(self.receipts.iter().flat_map(Claim::lines));
         lines.extend(self.saved.iter().map(|file| format!("Saved: {file}")));
         lines.extend(self.not_replaced.iter().map(|file| {
+            if self.members.is_some() {
+                return format!("Not saved: {file} keeps its keys.");
+            }
             format!("Not saved: {file} is the only evidence of those entries. Keep it, and --save to another file.")
         }));
         lines.extend(self.last_line().map(str::to_owned));

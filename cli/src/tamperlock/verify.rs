@@ -159,6 +159,11 @@ async fn online(
         return Err(worst);
     }
     match target {
+        // The list of voters is not signed: one node could put its own keys in their place, while a timer sees success.
+        Some(target) if target.replaces() && report.members.is_some() => {
+            report.verdict = Verdict::Partial;
+            report.not_replaced = Some(target.path().display().to_string());
+        }
         // The old file is the only evidence of the entries that were not checked.
         Some(target) if target.replaces() && report.verdict == Verdict::Partial => {
             report.not_replaced = Some(target.path().display().to_string());

@@ -105,8 +105,17 @@ fn new_members_are_told_and_pinned_once_a_majority_of_the_old_has_signed() {
 
     bed.ledger().signers = vec![1, 2];
     let change = ["Members have changed", "new:  node4+", "gone: node3+"];
-    bed.says(VERIFY, 0, &[&change[..], &["--save FILE"]].concat());
-    bed.says(MOVE_ON, 0, &change);
+    bed.says(
+        VERIFY,
+        0,
+        &[&change[..], &["--save to a new file"]].concat(),
+    );
+    // One node can say that, too: a timer must not pin it.
+    bed.says(MOVE_ON, 10, &["c keeps its keys"]);
+    assert_eq!(bed.read("c"), bed.read("old"));
+    bed.says("tamperlock verify --since c --save new", 0, &change);
+    bed.write("c", &bed.read("new"));
+    bed.says(VERIFY, 0, &["Nothing was added since c"]);
     assert_eq!(bed.json(VERIFY, 0)["members"], json!(null));
 
     bed.ledger().set_members(&[1, 4, 5]);

@@ -152,7 +152,8 @@ fn the_keys_of_since_count_for_a_receipt() {
     // It outlives the members that have signed it.
     for members in [[1, 2, 4], [1, 4, 5]] {
         bed.ledger().set_members(&members);
-        bed.run("tamperlock verify --since c --save c", 0);
+        bed.run("tamperlock verify --since c --save new", 0);
+        std::fs::rename(bed.path("new"), bed.path("c")).unwrap();
     }
     bed.run(VERIFY, 12);
     bed.run(&online, 0);

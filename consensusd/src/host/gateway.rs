@@ -100,7 +100,7 @@ impl Host {
         // It may have attached before this process did, with calls open that the previous run took.
         self.hello_to_gateway();
         self.announcer.forget_sent();
-        self.tamperlock.forget_sent();
+        self.send_chains_again();
         // gatewayd dials no peer, and accepts none, before it knows this node's identity.
         self.send_targets(self.now());
     }

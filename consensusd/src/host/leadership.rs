@@ -228,7 +228,11 @@ impl Host {
                 let is_wanted = to.is_none_or(|to| to == place.node);
                 // A transfer to a node that is not reachable would block.
                 let addr = self.rpc.addresses().of(place);
-                let takes_it = self.peers.takes_leadership(&addr, now);
+                // A node with a replica in quarantine would hand over again. It is better than one that serves no client, or stops.
+                let is_better = !self.tamperlock.is_quarantined(place.node)
+                    || self.tamperlock.quarantine(FIRST_DATA_GROUP).is_some()
+                    || self.candidacy() == Candidacy::No;
+                let takes_it = is_better && self.peers.takes_leadership(&addr, now);
                 let has_right_clock = !self.peers.is_clock_ahead(&addr);
                 // From one clock that is ahead to another one nothing is won.
                 let clock_is_fine = has_right_clock || !self.clocks.is_ahead();

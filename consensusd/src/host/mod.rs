@@ -32,7 +32,7 @@ use crate::gateway_replies::GatewayReplies;
 use crate::log_link::LogLink;
 use crate::peer_rpc::PeerRpc;
 use crate::peers::Peers;
-use crate::replica::Replica;
+use crate::replica::{Intake, Replica};
 use crate::rt;
 use admin::Waiting;
 use announce::Announcer;
@@ -214,6 +214,9 @@ impl Host {
             self.apply_known(&replica);
         }
         replica.set_candidacy(self.candidacy());
+        if self.tamperlock.quarantine(replica.group()).is_some() {
+            replica.set_intake(Intake::Entries);
+        }
         self.groups.add(replica);
         if self.cluster.is_removed() {
             // It was told so while this one started.

@@ -148,7 +148,7 @@ impl Host {
             },
             Frame::Chain(bytes) => {
                 if let Some(node) = from.identity.id {
-                    self.chain_reported(node, &bytes, now);
+                    self.chain_reported((node, addr), &bytes, now);
                 }
             }
             Frame::Bootstrap(bytes) => match decode::<Message>(&bytes) {

@@ -57,7 +57,7 @@ impl Replica {
         if let Request::Snapshot { .. } = &request {
             self.0.leader_hint.lock().part_received(route.from);
         }
-        if let Some(why) = self.refusal(&request) {
+        if let Some(why) = self.refusal(route.from, &request) {
             self.respond(addr, route, call, Response::Refused(why.into()));
             return;
         }
@@ -91,10 +91,13 @@ impl Replica {
     }
 
     /// Why a request is beyond this replica's [`Intake`].
-    fn refusal(&self, request: &Request) -> Option<&'static str> {
+    fn refusal(&self, from: ReplicaId, request: &Request) -> Option<&'static str> {
         match (*self.0.intake.lock(), request) {
             (Intake::Entries | Intake::Nothing, Request::Snapshot { .. }) => {
                 Some("its copy is in quarantine, and may not be replaced now")
+            }
+            (Intake::SnapshotsOf(source), Request::Snapshot { .. }) if source != from => {
+                Some("its copy is to be replaced by that of another node")
             }
             (Intake::Nothing, Request::Append(request) | Request::Stream { request, .. })
                 if !request.entries.is_empty() =>

@@ -20,8 +20,9 @@ pub fn sources(
     unix_ms: u64,
 ) -> Result<Vec<NodeId>, Healing> {
     let others = members.iter().filter(|member| member.node != me);
-    let sound = others.clone().filter(|member| member.is_voter);
-    let sound = sound.filter_map(|member| Some((member, member.sound_report()?)));
+    // A copy that no seal has confirmed may be that of a forged state, and this one the last that was right.
+    let sound = others.clone();
+    let sound = sound.filter_map(|member| Some((member, member.witness_report()?)));
     match quarantine.order.map(|order| order.from) {
         Some(Some(from)) => return ordered(members, from),
         Some(None) => {}
@@ -40,7 +41,7 @@ pub fn sources(
             ))
         } else {
             Healing::NeedsOperator(format!(
-                "no majority of the copies is sound ({found}, of {needed} that have to agree)"
+                "no majority of the copies is known to be sound ({found}, of {needed} that have to agree)"
             ))
         });
     }
@@ -62,10 +63,7 @@ pub fn sources(
         return Err(Healing::Waiting(why));
     }
     let mut sound: Vec<_> = sound.collect();
-    sound.sort_by_key(|(_, report)| {
-        let size = report.head.as_ref().map_or(0, signed_size);
-        (report.standing.is_unconfirmed, std::cmp::Reverse(size))
-    });
+    sound.sort_by_key(|(_, it)| std::cmp::Reverse(it.head.as_ref().map_or(0, signed_size)));
     Ok(sound.iter().map(|(member, _)| member.node).collect())
 }
 
@@ -151,6 +149,8 @@ mod tests {
         let second = members[1].report.take();
         assert!(planned(&members).ends_with("no word comes from node2\")"));
         members[1].report = second;
+        change(&mut members, 2, |it| it.standing.is_unconfirmed = true);
+        assert!(planned(&members).starts_with("NeedsOperator(\"no majority"));
         change(&mut members, 2, |it| outvoted(it, 60));
         assert!(planned(&members).starts_with("NeedsOperator(\"no majority"));
         order(&mut members, None);

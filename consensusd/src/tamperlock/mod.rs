@@ -4,7 +4,7 @@
 //! [`healing`]); the other files ask and answer. [`crate::host`] runs them once a second.
 //!
 //! TL-2: a replica is outvoted only by a majority of the voters that has signed one other root. TL-3: a replica whose state came from another
-//! one is no witness until a seal has confirmed it. TL-5: a copy replaces a state only if a majority has its root, or an operator has named its
+//! one is no witness until a seal has confirmed it. TL-5: a copy replaces a state only if a majority of witnesses has its root, or an operator has named its
 //! source.
 
 pub mod compare;
@@ -46,6 +46,8 @@ pub struct Member {
     pub node: NodeId,
     /// The node's name.
     pub name: String,
+    /// Where this node reaches it; empty: that is not known.
+    pub addr: String,
     /// Whether it votes.
     pub is_voter: bool,
     /// The node's key; empty: not known.
@@ -55,6 +57,12 @@ pub struct Member {
 }
 
 impl Member {
+    /// Its report, if it votes, serves, and is no copy that waits for a seal (TL-3).
+    pub fn witness_report(&self) -> Option<&ChainReport> {
+        let report = self.sound_report().filter(|_| self.is_voter);
+        report.filter(|report| !report.standing.is_unconfirmed)
+    }
+
     /// Its report, if it serves.
     pub fn sound_report(&self) -> Option<&ChainReport> {
         self.report.as_deref().filter(|report| report.is_sound())
@@ -238,11 +246,12 @@ impl Group {
         request: ChainRequest,
         limit: Duration,
     ) -> Result<ChainResponse, String> {
-        let addr = self.rpc.addresses().get(node);
+        let addr = self.member(node).map(|member| &member.addr);
+        let addr = addr.filter(|addr| !addr.is_empty());
         let addr = addr.ok_or("its address is not known")?;
         let route = self.route_to(node);
-        let way = way_of(&self.rpc, &addr, &request);
-        let call = self.rpc.call(way, &addr, route, Request::Chain(request));
+        let way = way_of(&self.rpc, addr, &request);
+        let call = self.rpc.call(way, addr, route, Request::Chain(request));
         match rt::timeout(limit, call).await {
             Ok(Ok(Response::Chain(response))) => Ok(response),
             Ok(Ok(other)) => Err(unexpected(&other)),

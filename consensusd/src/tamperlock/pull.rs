@@ -169,7 +169,7 @@ impl Pull {
         }
         let agree = ballots
             .iter()
-            .filter(|it| it.is_voter && it.root == head.root);
+            .filter(|it| it.is_witness() && it.root == head.root);
         if agree.count() < majority(&group.members) {
             return Err("no majority has signed its root".into());
         }
@@ -186,6 +186,6 @@ impl Pull {
             }
             rt::sleep(pause).await;
         }
-        Err("this node's log has not caught up with it".into())
+        Err("this node's log does not reach it. If the leader has purged what it lacks, transfer leadership to the source".into())
     }
 }

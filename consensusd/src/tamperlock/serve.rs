@@ -64,6 +64,10 @@ async fn receipt(group: &Group, revision: Revision) -> Result<ChainReply, ChainE
 fn check_order(group: &Group, node: NodeId, order: Order) -> Result<(), String> {
     let target = group.member(node).ok_or("that node has no copy")?;
     let Order::Rebuild(order) = order else {
+        let report = target.report.as_ref();
+        if report.is_some_and(|report| report.head.is_none()) {
+            return Err("its files cannot be opened: it has to be rebuilt".into());
+        }
         return Ok(());
     };
     let is_source = |member: &&Member| member.node != node && member.sound_report().is_some();
@@ -73,10 +77,14 @@ fn check_order(group: &Group, node: NodeId, order: Order) -> Result<(), String> 
         Some(from) if !sources.any(|source| source.node == from) => {
             Err("the source does not answer, or is in quarantine itself".into())
         }
-        None if sources.filter(|it| it.is_voter).count() < super::majority(&group.members) => Err(
-            "no majority of the copies is sound besides this one: name the node to copy from"
-                .into(),
-        ),
+        None if sources.filter_map(Member::witness_report).count()
+            < super::majority(&group.members) =>
+        {
+            Err(
+                "no majority of the copies is sound besides this one: name the node to copy from"
+                    .into(),
+            )
+        }
         _ => Ok(()),
     }
 }

@@ -38,6 +38,7 @@ pub fn members(count: u64) -> Vec<Member> {
     let member = |node| Member {
         node: NodeId(node),
         name: format!("node{node}"),
+        addr: String::new(),
         is_voter: true,
         public_key: Bytes::new(),
         report: Some(report.clone()),

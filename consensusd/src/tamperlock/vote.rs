@@ -20,7 +20,7 @@ pub struct Ballot {
 
 impl Ballot {
     /// TL-3: a copy only repeats what its source says. Were it counted, one wrong replica and its copy would outvote the right one.
-    fn is_witness(&self) -> bool {
+    pub fn is_witness(&self) -> bool {
         self.is_voter && (!self.is_unconfirmed || failpoint(Failpoint::CopiesOutvote))
     }
 }

@@ -62,11 +62,12 @@ pub(super) fn remove_leftovers(dir: &Path, manifest: &Manifest) -> Result<(), St
 }
 
 impl Store {
-    /// Has a replica whose tree could not be opened pass for one that has applied all that its log has purged. So its group can start, vote and
+    /// Has a replica whose tree could not be opened pass for one that has applied all that its log has purged, or is to purge. So its group can start, vote and
     /// store the log until it is rebuilt. Does nothing to others.
     pub fn resume_unreadable(&self, group: GroupId, purged: Option<LogPosition>) {
         if let (Ok(replica), Some(purged)) = (self.replica(group), purged)
             && replica.tree().dir() != tree_dir(self.dir(), replica.tree_number)
+            && replica.applied().last_applied < Some(purged)
         {
             replica.assume_applied(purged);
         }

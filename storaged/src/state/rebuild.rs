@@ -16,7 +16,10 @@ fn suspect_dir(dir: &Path, tree: u64) -> PathBuf {
 /// The standing of a received tree that replaces `old`.
 pub(super) fn standing_of_copy(old: &Replica, has_chain: bool, from: Option<NodeId>) -> Standing {
     let mut standing = old.standing.get();
-    standing.is_unconfirmed = has_chain;
+    // An operator who names the source vouches for it.
+    let order = standing.quarantine.as_ref().and_then(|it| it.order);
+    let named = order.and_then(|order| order.from);
+    standing.is_unconfirmed = has_chain && (named.is_none() || from != named);
     standing.seal = None;
     if let Some(quarantine) = standing.quarantine.take() {
         standing.rebuilt = Some(Rebuilt {

@@ -6,7 +6,7 @@ use mareedb_chaos::cluster::SERVER_WITH_FAULTS;
 use mareedb_chaos::results;
 use mareedb_testbed::process::interrupted;
 use mareedb_testbed::process::sibling_executable;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 #[derive(Parser)]
 #[command(
@@ -55,8 +55,7 @@ fn run(args: &Args) -> Result<(), String> {
 
 /// Builds the server with injectable faults.
 fn build() -> Result<(), String> {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(cargo);
+    let mut command = mareedb_testbed::process::cargo();
     command.args(["build", "--locked", "-p", "maree-db-server"]);
     command.args([
         "--features",

@@ -29,8 +29,10 @@ use tokio::sync::Semaphore;
 use watch::Watch;
 
 const POLL_MS: u64 = 1_000;
-/// A new cluster takes no writes for so long at most, until its chain has begun. That needs all members, and one may have died.
-const FIRST_LEAF_MS: u64 = 3_000;
+/// A new cluster takes no writes for so long at most, until its chain has begun.
+const FIRST_LEAF_MS: u64 = 8_000;
+/// That needs all members: it waits only so long if one is down.
+const FIRST_LEAF_WITHOUT_ALL_MS: u64 = 2_000;
 /// The pause after a seal. It doubles up to the second value while seals are due again and again.
 const SEAL_PAUSE_MS: (u64, u64) = (1_000, 3_600_000);
 /// Bytes of the largest report that is taken.
@@ -68,8 +70,10 @@ struct Chain {
 
 pub(super) struct TamperLock {
     chains: BTreeMap<GroupId, Chain>,
-    /// Until when a new cluster waits for its chain.
-    first_leaf: Timer,
+    /// When this process has begun the logs of a new cluster.
+    formed_at: Option<u64>,
+    /// Where the reports of each node have come from. A node whose meta replica is in quarantine has no rows that say it.
+    addrs: BTreeMap<NodeId, String>,
     sent: Vec<ChainView>,
     calls: Arc<Semaphore>,
     requests: Arc<Semaphore>,
@@ -80,7 +84,8 @@ impl TamperLock {
         let groups = InitialCluster::groups().into_iter();
         TamperLock {
             chains: groups.map(|(group, _)| (group, Chain::default())).collect(),
-            first_leaf: Timer::default(),
+            formed_at: None,
+            addrs: BTreeMap::new(),
             sent: Vec::new(),
             calls: Arc::new(Semaphore::new(calls::CALLS_MAX)),
             requests: Arc::new(Semaphore::new(2 * calls::CALLS_MAX)),
@@ -97,14 +102,9 @@ impl TamperLock {
         }
     }
 
-    pub(super) fn forget_sent(&mut self) {
-        self.sent.clear();
-        self.poll_at_once();
-    }
-
     /// To be called when this node begins the logs of a new cluster.
     pub(super) fn await_first_leaf(&mut self, now: u64) {
-        self.first_leaf.start(now, FIRST_LEAF_MS);
+        self.formed_at = Some(now);
     }
 
     /// The quarantine of this node's replica of a group.
@@ -131,7 +131,15 @@ impl Host {
     pub(super) fn awaits_first_leaf(&self) -> bool {
         let data = self.tamperlock.chains.get(&FIRST_DATA_GROUP);
         let has_begun = data.is_some_and(|data| data.watch.chain().is_some());
-        if has_begun || self.tamperlock.first_leaf.is_due(self.now()) {
+        let Some(formed_at) = self.tamperlock.formed_at.filter(|_| !has_begun) else {
+            return false;
+        };
+        let now = self.now();
+        let is_up = |addr: &String| self.peers.is_online(addr, now);
+        if now >= formed_at + FIRST_LEAF_MS
+            || now >= formed_at + FIRST_LEAF_WITHOUT_ALL_MS
+                && !self.member_addrs().iter().all(is_up)
+        {
             return false;
         }
         // With a node or a directory of an earlier release it begins when an operator says so.
@@ -171,6 +179,7 @@ impl Host {
         let member = |(node, (name, is_voter)): (NodeId, (Option<String>, bool))| Member {
             node,
             name: name.unwrap_or_else(|| self.name_of(node)),
+            addr: self.addr_of(node).unwrap_or_default(),
             is_voter,
             public_key: self.public_key_of(node).unwrap_or_default(),
             report: watch.report_of(node, now),
@@ -184,6 +193,11 @@ impl Host {
             link: self.link.clone(),
             rpc: self.rpc.clone(),
         })
+    }
+
+    fn addr_of(&self, node: NodeId) -> Option<String> {
+        let reported = || self.tamperlock.addrs.get(&node).cloned();
+        self.rpc.addresses().get(node).or_else(reported)
     }
 
     fn name_of(&self, node: NodeId) -> String {
@@ -200,7 +214,7 @@ impl Host {
         if Some(node) == self.cluster.my_id() {
             return Some(self.report()?.public_key);
         }
-        let peer = self.peers.get(&self.rpc.addresses().get(node)?)?;
+        let peer = self.peers.get(&self.addr_of(node)?)?;
         Some(peer.report.as_ref()?.public_key.clone())
     }
 
@@ -305,7 +319,7 @@ impl Host {
     }
 
     /// Takes a member's report.
-    pub(super) fn chain_reported(&mut self, node: NodeId, bytes: &[u8], now: u64) {
+    pub(super) fn chain_reported(&mut self, (node, addr): (NodeId, &str), bytes: &[u8], now: u64) {
         let report = ChainReport::decode(&bytes[..bytes.len().min(REPORT_BYTES_MAX)]);
         let Ok(mut report) = report else {
             return tracing::warn!(%node, "a report of a chain is dropped");
@@ -317,6 +331,7 @@ impl Host {
         if Some(node) == self.cluster.my_id() {
             return;
         }
+        self.tamperlock.addrs.insert(node, addr.to_owned());
         // TL-2: a seal counts only with its signature.
         let known = chain.watch.last_report_of(node).map(|last| &last.seal);
         if known != Some(&report.seal) {
@@ -355,8 +370,10 @@ impl Host {
         watch.take_report(group.me, report.clone(), now);
         if is_due {
             let frame = Frame::Chain(report.encode());
-            for addr in self.member_addrs() {
-                self.rpc.send(&addr, &frame);
+            let mut addrs = self.member_addrs();
+            addrs.extend(group.others().map(|member| member.addr.clone()));
+            for addr in addrs.iter().filter(|addr| !addr.is_empty()) {
+                self.rpc.send(addr, &frame);
             }
         }
         if report.is_sound() {
@@ -427,6 +444,14 @@ impl Host {
             }
             Event::Chain(id, ChainEvent::Sealed)
         });
+    }
+
+    /// To a gatewayd that has started, before the view: else it would take the chains for off.
+    pub(super) fn send_chains_again(&self) {
+        let sent = &self.tamperlock.sent;
+        if !sent.is_empty() {
+            self.replies.send(&FromConsensus::Chains(sent.clone()));
+        }
     }
 
     fn send_chain_view(&mut self, group: &Group, now: u64) {

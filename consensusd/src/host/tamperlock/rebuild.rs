@@ -45,6 +45,9 @@ impl Host {
             // The quarantine has ended, or an operator has named another source.
             if Some(&pull.quarantine) != standing.quarantine.as_ref() {
                 pull.cancel();
+                if let Some(replica) = self.groups.get(group.id) {
+                    replica.set_intake(Intake::Entries);
+                }
             }
             let (from, bytes) = (pull.from, pull.bytes());
             let copying = Healing::Copying { from, bytes };
@@ -66,7 +69,10 @@ impl Host {
         let attempt = rebuild.failures as usize;
         replica.set_intake(match (may_copy, self.is_log_full(&replica)) {
             (true, true) if !is_due => Intake::Nothing,
-            (true, _) => Intake::All,
+            (true, _) => match quarantine.order.and_then(|order| order.from) {
+                Some(source) => Intake::SnapshotsOf(group.route_to(source).to),
+                None => Intake::All,
+            },
             (false, false) => Intake::Entries,
             (false, true) => Intake::Nothing,
         });

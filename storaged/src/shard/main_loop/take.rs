@@ -161,6 +161,8 @@ impl<W: BatchWriter> ShardLoop<W> {
             ToStorage::Append { group, entries } => Change::Append { group, entries },
             ToStorage::Truncate { group, last } => Change::Truncate { group, last },
             ToStorage::Purge { group, upto } => {
+                // It may be asked for by what a tree had persisted that cannot be opened any more.
+                self.store.resume_unreadable(group, Some(upto));
                 let persisted = self.store.persisted(group);
                 let persisted = persisted.and_then(|meta| meta.last_applied);
                 // The log is the state machine's write-ahead log: entries that are not persisted there must stay.

@@ -130,6 +130,7 @@ fn a_tree_that_is_gone_passes_for_what_the_log_has_purged() {
     let store = Store::open(options(dir.path())).unwrap();
     let purged = Some(LogPosition { term: 1, index: 9 });
     store.resume_unreadable(GROUP, purged);
+    store.resume_unreadable(GROUP, Some(LogPosition { term: 1, index: 5 }));
     assert_eq!(store.flush(GROUP).unwrap().last_applied, purged);
     let release = StandingChange::Order(Order::Release);
     assert!(store.change_standing(GROUP, 0, release).is_err());

@@ -1,5 +1,5 @@
-//! Any log of commands has the same outcomes on two replicas, however they batch, flush and collect garbage (DET-1, SM-6); applied again, it changes
-//! nothing (ONCE-1).
+//! Any log of commands has the same outcomes, chain and seal on two replicas, however they batch, flush and collect garbage (DET-1, TL-1, SM-6);
+//! applied again, it changes nothing (ONCE-1).
 
 use super::{next, stream};
 use bytes::Bytes;
@@ -9,6 +9,8 @@ use mareedb_ipc::wire::lasting::command::{
 };
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
+use mareedb_ipc::wire::tamperlock::ChainQuery;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_storaged::state::{Store, StoreOptions};
 use serde::{Deserialize, Serialize};
@@ -32,6 +34,10 @@ pub(crate) enum Step {
     Reopen,
     /// A read that both replicas answer at the end.
     Read(Query),
+    /// A question that both chains answer at the end.
+    Ask(ChainQuery),
+    /// So many blank entries, which fill tiles of the chain.
+    Blanks(u8),
 }
 
 pub(crate) fn open(dir: &Path) -> Store {
@@ -39,6 +45,7 @@ pub(crate) fn open(dir: &Path) -> Store {
         dir: dir.to_owned(),
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 10,
+        proofs_bytes: 1 << 20,
         first_rules: Rules::default(),
     })
     .expect("a store")
@@ -76,6 +83,17 @@ pub(crate) fn read(store: &Store, query: Query) -> Result<ReadResponse, ReadErro
     })
 }
 
+/// Computes the seal that is due, and returns the last one. It finds no flaw in what was applied.
+fn seal(store: &Store) -> Option<Head> {
+    // Only a replica with peers goes into quarantine for a flaw.
+    let status = || store.chain_status(GROUP, Some(true)).expect("a replica");
+    status();
+    while store.compute_seals().expect("a disk") {}
+    let standing = status().standing;
+    assert_eq!(standing.quarantine, None);
+    standing.seal
+}
+
 pub fn run(mut bytes: &[u8]) {
     let (first, second) = (tempfile::tempdir(), tempfile::tempdir());
     let (first, second) = (first.expect("a directory"), second.expect("a directory"));
@@ -84,8 +102,13 @@ pub fn run(mut bytes: &[u8]) {
     let mut log: Vec<LogEntry> = Vec::new();
     let mut outcomes = Vec::new();
     let mut reads = Vec::new();
+    let mut questions = vec![ChainQuery::Newest { min_index: 0 }];
     let (mut ms, mut term) = (1u64, 1u64);
     while let Some(step) = next::<Step>(&mut bytes) {
+        let count = match step {
+            Step::Blanks(count) => count,
+            _ => 1,
+        };
         let body = match step {
             Step::Apply(later, command) => {
                 ms += u64::from(later);
@@ -101,7 +124,7 @@ pub fn run(mut bytes: &[u8]) {
                 let command = encode_command(&make_likely(command));
                 EntryBody::Normal(Stamp::at(Revision(revision >> 1)).on(&command))
             }
-            Step::Blank => EntryBody::Blank,
+            Step::Blank | Step::Blanks(_) => EntryBody::Blank,
             Step::Membership(bytes) => EntryBody::Membership(bytes),
             Step::Term(by) => {
                 term += u64::from(by);
@@ -117,6 +140,8 @@ pub fn run(mut bytes: &[u8]) {
             }
             Step::Reopen => {
                 one.flush(GROUP).expect("it is flushed");
+                // A restart forgets a seal that is not computed.
+                seal(&one);
                 let digest = one.digest(GROUP);
                 drop(one);
                 one = open(first.path());
@@ -127,17 +152,17 @@ pub fn run(mut bytes: &[u8]) {
                 reads.push(query);
                 continue;
             }
+            Step::Ask(query) => {
+                questions.push(query);
+                continue;
+            }
         };
-        let index = log.len() as u64;
-        let entry = LogEntry {
+        let first = log.len();
+        log.extend((first as u64..).take(count.into()).map(|index| LogEntry {
             position: LogPosition { term, index },
-            body,
-        };
-        outcomes.extend(
-            one.apply(GROUP, std::slice::from_ref(&entry), 0)
-                .expect("it applies"),
-        );
-        log.push(entry);
+            body: body.clone(),
+        }));
+        outcomes.extend(one.apply(GROUP, &log[first..], 0).expect("it applies"));
     }
     if log.is_empty() {
         return;
@@ -152,6 +177,11 @@ pub fn run(mut bytes: &[u8]) {
     one.apply(GROUP, &log, 0).expect("it applies");
     assert_eq!(one.digest(GROUP), digest, "ONCE-1");
     one.maintain().expect("it is maintained");
+    assert_eq!(seal(&one), seal(&other), "TL-1");
+    for query in questions {
+        let (here, there) = (one.ask_chain(GROUP, query), other.ask_chain(GROUP, query));
+        assert_eq!(here, there, "TL-1: {query:?}");
+    }
     reads.push(Query::Range {
         start: Bytes::new(),
         end: Bytes::new(),
@@ -237,6 +267,25 @@ pub(crate) fn lead(rules: Rules) -> Command {
     }
 }
 
+/// One of each kind, for a chain of more than a tile.
+pub(crate) fn questions() -> [ChainQuery; 7] {
+    [
+        ChainQuery::Newest { min_index: 9 },
+        ChainQuery::Head { size: 256 },
+        ChainQuery::Find {
+            revision: Revision::from_unix_ms(4),
+        },
+        ChainQuery::Inclusion { leaf: 2, size: 257 },
+        ChainQuery::Consistency { from: 3, to: 258 },
+        ChainQuery::Hashes {
+            level: 1,
+            tile: 0,
+            width: 1,
+        },
+        ChainQuery::Leaves { tile: 1, width: 2 },
+    ]
+}
+
 pub fn seeds() -> Vec<Vec<u8>> {
     let session = || Command::OpenSession {
         session: RandomId(1),
@@ -282,5 +331,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ruled.extend(writes(None, 1));
     let mut short = vec![Step::Apply(0, session())];
     short.extend(writes(Some("i"), 0).take(2));
-    vec![stream(&plain), stream(&ruled), stream(&short)]
+    let raise = Command::Raise { level: CHAIN_LEVEL };
+    let mut chained = vec![Step::Apply(1, raise), Step::Apply(1, session())];
+    chained.extend(writes(Some("k"), 1));
+    chained.extend([Step::Apply(1, Command::Seal), Step::Blanks(255)]);
+    chained.extend([Step::Reopen, Step::Apply(1, Command::Seal)]);
+    chained.extend(questions().map(Step::Ask));
+    [plain, ruled, short, chained].map(|it| stream(&it)).into()
 }

@@ -1,15 +1,17 @@
 //! Frames from another node's consensusd: any bytes are a frame or an error, and a bootstrap copes with any messages.
 
 use super::bootstrap::{self, Step};
-use super::stream;
+use super::{stream, wire};
 use bytes::Bytes;
 use mareedb_consensusd::bootstrap::Message;
 use mareedb_consensusd::messages::raft::{
     AppendRequest, AppendResponse, Body, Entry, Membership, Place, VoteRequest, VoteResponse,
 };
+use mareedb_consensusd::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
 use mareedb_consensusd::messages::{Frame, LeaderReport, Request, Response, Route};
 use mareedb_consensusd::raft::Append;
 use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::lasting::tamperlock::{Healing, SignedHead};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote, decode, encode};
 use std::collections::BTreeMap;
 
@@ -25,6 +27,11 @@ pub fn run(bytes: &[u8]) {
                 let twice = decode::<Frame>(&again).expect("it was decoded");
                 assert_eq!(encode(&twice), again);
                 let _ = format!("{frame:?}");
+                if let Frame::Chain(report) = &frame
+                    && let Ok(report) = ChainReport::decode(report)
+                {
+                    assert_eq!(ChainReport::decode(&report.encode()).ok(), Some(report));
+                }
                 if let Frame::Request {
                     request: Request::Append(request) | Request::Stream { request, .. },
                     ..
@@ -89,7 +96,38 @@ pub fn seeds() -> Vec<Vec<u8>> {
         last_applied: Some(at),
         membership: None,
     };
+    let signed = SignedHead {
+        head: wire::HEAD,
+        signature: vec![1; 64].into(),
+    };
+    let report = ChainReport {
+        group: route.group,
+        voters: vec![NodeId(1), NodeId(2)],
+        head: Some(signed.clone()),
+        seal: Some(signed.clone()),
+        is_sealing: true,
+        standing: wire::standing(),
+        healing: Some(Healing::Waiting("why".into())),
+        mismatch: Some(wire::mismatch()),
+    };
     let frames = [
+        Frame::Chain(report.encode()),
+        request(Request::Chain(ChainRequest::Root { size: 300 })),
+        request(Request::Chain(ChainRequest::ReadCopy {
+            copy: RandomId(1),
+            cursor: Bytes::from_static(b"dk"),
+        })),
+        request(Request::Chain(ChainRequest::Order(wire::ORDER))),
+        response(Response::Chain(ChainResponse::Root {
+            signed,
+            is_unconfirmed: true,
+        })),
+        response(Response::Chain(ChainResponse::Opened {
+            copy: RandomId(1),
+            meta: meta.clone(),
+            size: 300,
+        })),
+        response(Response::Chain(ChainResponse::Part(chunk.clone()))),
         Frame::Ping {
             run: 1,
             report: Some(LeaderReport {

@@ -1,7 +1,7 @@
 //! Small files and records on disk, such as identity, manifests and a log's key: any bytes are valid or an error, and a bootstrap that starts from them
 //! copes with any messages.
 
-use super::{bootstrap, next, stream};
+use super::{bootstrap, next, stream, wire};
 use bytes::Bytes;
 use mareedb_consensusd::bootstrap::{ACCEPTED, IDENTITY, Identity, InitialCluster};
 use mareedb_consensusd::members::Rows;
@@ -81,6 +81,7 @@ fn try_open(dir: &Path) -> Result<Store, StoreError> {
         dir: dir.to_owned(),
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 20,
+        proofs_bytes: 1 << 20,
         first_rules: Rules::default(),
     })
 }
@@ -323,6 +324,15 @@ pub fn seeds() -> Vec<Vec<u8>> {
             next_tree: replicas.len() as u64,
             replicas,
             more: Vec::new(),
+        }));
+    }
+    // Version 2 has a standing for each replica. The tree of the second one is missing.
+    for (replicas, standings) in [(1, 1), (2, 2), (2, 1)] {
+        seeds.push(encode(&Disk::Manifest {
+            version: 2,
+            replicas: [1, 3].map(listed)[..replicas].to_vec(),
+            next_tree: 3,
+            more: encode(&vec![wire::standing(); standings]),
         }));
     }
     seeds.push(encode(&Disk::Raw(b"MAREEMAN\x01\0\0\0".to_vec())));

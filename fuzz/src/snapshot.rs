@@ -9,7 +9,10 @@ use mareedb_ipc::wire::lasting::command::{
 };
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry, SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, Revision, encode};
+use mareedb_trust::leaf::{Kind, Leaf};
+use mareedb_trust::merkle::{Frontier, root_of};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -47,6 +50,49 @@ enum Piece {
     End,
     /// An older version that says when it was superseded.
     Superseded(Bytes, u64, u64, (u64, u64, u64, Option<Bytes>)),
+    /// Leaves or a hash of the chain, by level and number.
+    Tile(u8, u64, Bytes),
+    /// All pairs of a chain, which later pieces may replace.
+    Chain(Chain),
+}
+
+/// A chain that ends with the snapshot's last entry.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Chain {
+    /// Modulo 1024.
+    leaves: u16,
+    pruned_tiles: u8,
+    seal: Option<SealMark>,
+}
+
+impl Chain {
+    /// Adds its pairs. Returns its tree.
+    fn add_to(self, pairs: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Frontier {
+        let leaf = |number: u16| Leaf {
+            kind: Kind::Write,
+            revision: number.into(),
+            outcome: 0,
+            writes: [0; 32],
+        };
+        let leaves: Vec<Leaf> = (0..self.leaves % 1024).map(leaf).collect();
+        for (number, leaves) in (0..).zip(leaves.chunks(256)) {
+            if number >= u64::from(self.pruned_tiles) {
+                let encoded = leaves.iter().flat_map(Leaf::encode);
+                pairs.insert(tile(0, number), encoded.collect());
+            }
+            if leaves.len() == 256 {
+                let root = root_of(leaves.iter().map(Leaf::hash));
+                pairs.insert(tile(1, number), root.to_vec());
+            }
+        }
+        let mut tree = Frontier::default();
+        leaves.iter().for_each(|leaf| tree.push(leaf.hash()));
+        tree
+    }
+}
+
+fn tile(level: u8, number: u64) -> Vec<u8> {
+    [&[b't', level][..], &number.to_be_bytes()].concat()
 }
 
 fn history(key: &[u8], revision: u64) -> Vec<u8> {
@@ -95,7 +141,8 @@ impl Piece {
                 encode(&election),
             ),
             Piece::Raw(key, value) => (key.to_vec(), value.to_vec()),
-            Piece::End => return None,
+            Piece::Tile(level, number, value) => (tile(level, number), value.to_vec()),
+            Piece::End | Piece::Chain(_) => return None,
             Piece::Superseded(key, revision, at, version) => (
                 [&history(&key, revision)[..], &at.to_be_bytes()].concat(),
                 encode(&version),
@@ -113,7 +160,11 @@ fn hash(key: &[u8], value: &[u8]) -> u128 {
 }
 
 /// The state record of these pairs.
-fn system(head: &Head, pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Vec<u8> {
+fn system(
+    head: &Head,
+    pairs: &BTreeMap<Vec<u8>, Vec<u8>>,
+    chain: Option<(Chain, Frontier)>,
+) -> Vec<u8> {
     let (mut digest, mut data, mut idempotent, mut elections) = (0u128, 0u64, 0u64, 0u64);
     for (key, value) in pairs {
         match key.first() {
@@ -136,7 +187,7 @@ fn system(head: &Head, pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Vec<u8> {
     let [a, b, c, d] = head
         .wrong
         .map(|by| if by < 0xf0 { 0 } else { u64::from(by) });
-    let body = encode(&(
+    let mut body = encode(&(
         &head.meta,
         head.clock,
         // Logged time.
@@ -152,7 +203,12 @@ fn system(head: &Head, pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Vec<u8> {
         head.elected_term,
         elections.wrapping_add(d),
     ));
-    let mut out = vec![4];
+    let mut out = vec![if chain.is_some() { 6 } else { 4 }];
+    if let Some((chain, tree)) = chain {
+        let last = head.meta.last_applied.map_or(0, |at| at.index);
+        let first = last.wrapping_add(1).wrapping_sub(tree.size());
+        body.extend(encode(&(CHAIN_LEVEL, first, Revision(0), tree, chain.seal)));
+    }
     out.extend_from_slice(&crc32c::crc32c(&body).to_le_bytes());
     out.extend_from_slice(&body);
     out
@@ -164,7 +220,12 @@ pub fn run(mut bytes: &[u8]) {
     };
     let mut pairs = BTreeMap::new();
     let mut state = true;
+    let mut chain = None;
     while let Some(piece) = next::<Piece>(&mut bytes) {
+        if let Piece::Chain(given) = piece {
+            chain = Some((given, given.add_to(&mut pairs)));
+            continue;
+        }
         let Some((key, value)) = piece.pair() else {
             break;
         };
@@ -172,7 +233,10 @@ pub fn run(mut bytes: &[u8]) {
         pairs.insert(key, value);
     }
     if state {
-        pairs.insert(b"s-state".to_vec(), system(&head, &pairs));
+        if chain.is_some() {
+            pairs.insert(b"L".to_vec(), encode(&CHAIN_LEVEL));
+        }
+        pairs.insert(b"s-state".to_vec(), system(&head, &pairs, chain));
     }
     let dir = tempfile::tempdir().expect("a directory");
     let store = command::open(dir.path());
@@ -238,6 +302,10 @@ pub fn run(mut bytes: &[u8]) {
                 let _ = command::read(&store, query);
                 continue;
             }
+            command::Step::Ask(query) => {
+                let _ = store.ask_chain(GROUP, query);
+                continue;
+            }
             command::Step::Flush => {
                 let _ = store.flush(GROUP);
                 continue;
@@ -272,6 +340,7 @@ pub fn run(mut bytes: &[u8]) {
     ] {
         let _ = command::read(&store, query);
     }
+    while store.compute_seals().is_ok_and(|has_more| has_more) {}
     let _ = store.maintain();
 }
 
@@ -332,6 +401,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         }));
         steps.push(command::Step::Apply(700_000, Command::Tick));
         steps.push(command::Step::Maintain);
+        steps.push(command::Step::Apply(1, Command::Seal));
+        steps.extend(command::questions().map(command::Step::Ask));
         steps
     };
     let of = |head: Head, pieces: Vec<Piece>| {
@@ -339,6 +410,15 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let worn = Piece::Current(key("a"), (1 << 18, 4 << 18, u64::MAX, Some(key("v"))));
     let raw = Piece::Raw(key("xk"), key("v"));
+    let chained = |pruned_tiles: u8, wrong: Option<Piece>| {
+        let chain = Piece::Chain(Chain {
+            leaves: 600,
+            pruned_tiles,
+            seal: None,
+        });
+        let all = [chain].into_iter().chain(wrong).chain(pieces());
+        of(head(999, 0), all.collect())
+    };
     vec![
         of(head(9, 0), pieces()),
         of(head(0, 0), vec![Piece::End]),
@@ -347,5 +427,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         // Numbers at the end of their range.
         of(head(u64::MAX, 0), pieces()),
         of(head(9, 0), vec![worn, Piece::End]),
+        chained(0, None),
+        chained(1, None),
+        chained(0, Some(Piece::Tile(1, 0, vec![0; 32].into()))),
     ]
 }

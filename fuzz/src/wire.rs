@@ -16,10 +16,17 @@ use mareedb_ipc::wire::lasting::log::{
     EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta,
 };
 use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersRequest};
+use mareedb_ipc::wire::lasting::tamperlock::{
+    Difference, Head, Order, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, Standing,
+};
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};
 use mareedb_ipc::wire::read::{ReadCall, ReadReply};
 use mareedb_ipc::wire::storage::{
     FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage,
+};
+use mareedb_ipc::wire::tamperlock::{
+    ChainAnswer, ChainCall, ChainError, ChainQuery, ChainState, ChainStatus, ChainView, Mismatch,
+    StandingChange,
 };
 use mareedb_ipc::wire::view::{ClusterView, Forming, GroupView, LocalReplica, MemberView};
 use mareedb_ipc::wire::{
@@ -123,6 +130,135 @@ pub(crate) fn read_response() -> ReadResponse {
         revision: Revision(9),
         applied_index: 4,
     }
+}
+
+pub(crate) const HEAD: Head = Head {
+    size: 300,
+    root: [7; 32],
+};
+const SEAL: SealMark = SealMark {
+    size: 300,
+    revision: Revision(9),
+    previous: 2,
+};
+pub(crate) const ORDER: Order = Order::Rebuild(RebuildOrder {
+    from: Some(NodeId(2)),
+});
+
+/// A replica that is in quarantine for the second time.
+pub(crate) fn standing() -> Standing {
+    let quarantine = |cause| Quarantine {
+        cause,
+        since_unix_ms: 5,
+        order: Some(RebuildOrder { from: None }),
+    };
+    Standing {
+        has_peers: true,
+        is_unconfirmed: true,
+        version: "0.2.0".into(),
+        version_since: 1,
+        seal: Some(HEAD),
+        quarantine: Some(quarantine(QuarantineCause::Outvoted(Difference::Seal(
+            SEAL,
+        )))),
+        rebuilt: Some(Rebuilt {
+            quarantine: quarantine(QuarantineCause::Damaged("file".into())),
+            unix_ms: 6,
+            from: Some(NodeId(2)),
+            suspect: 1,
+        }),
+    }
+}
+
+pub(crate) fn mismatch() -> Mismatch {
+    Mismatch {
+        difference: Difference::Chain {
+            leaf: 3,
+            index: 5,
+            revision: Some(Revision(9)),
+        },
+        nodes: vec![NodeId(1)],
+        has_majority: true,
+    }
+}
+
+/// Seeds of messages of one type.
+fn each<T: serde::Serialize>(which: u8, messages: &[T]) -> Vec<Vec<u8>> {
+    let sealed = |message| [vec![which], stream(std::slice::from_ref(message))].concat();
+    messages.iter().map(sealed).collect()
+}
+
+fn chain_seeds() -> Vec<Vec<u8>> {
+    let (group, call) = (FIRST_DATA_GROUP, 1);
+    let chain = Some(ChainState {
+        first_index: 2,
+        since: Revision(1),
+        head: HEAD,
+        oldest_leaf: 256,
+        seal: Some(SEAL),
+    });
+    let requests = [
+        StorageRequest::Chain {
+            group,
+            query: ChainQuery::Inclusion { leaf: 2, size: 9 },
+        },
+        StorageRequest::ChangeStanding {
+            group,
+            tree: 1,
+            change: StandingChange::Order(ORDER),
+        },
+    ];
+    let answers = [
+        StorageAnswer::ChainStatus(Box::new(ChainStatus {
+            tree: 1,
+            chain,
+            is_sealing: true,
+            standing: standing(),
+        })),
+        StorageAnswer::Chain(Ok(ChainAnswer::Consistency {
+            from: HEAD,
+            to: HEAD,
+            path: vec![HEAD.root],
+        })),
+    ];
+    let request = ChainCall::Order {
+        node: NodeId(1),
+        order: ORDER,
+    };
+    let from_consensus = [
+        FromConsensus::Chain {
+            call,
+            result: Err(ChainError::Pruned { oldest: 256 }),
+        },
+        FromConsensus::Chains(vec![ChainView {
+            group,
+            chain,
+            replicas: Vec::new(),
+            mismatch: Some(mismatch()),
+        }]),
+    ];
+    [
+        each(
+            0,
+            &requests.map(|body| ToStorage::Request { request: 1, body }),
+        ),
+        each(
+            1,
+            &answers.map(|body| FromStorage::Answer { request: 1, body }),
+        ),
+        each(
+            2,
+            &[ToConsensus::Chain {
+                call,
+                group,
+                request,
+            }],
+        ),
+        each(3, &from_consensus),
+        each(8, &[Command::Seal]),
+        each(9, &[Outcome::Sealed { size: 300 }]),
+    ]
+    .concat()
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
@@ -311,6 +447,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         waiting: vec![("n4".into(), "a:4".into())],
         moved: Vec::new(),
         lacks_data: false,
+        quarantine: Some("why".into()),
         can_finalize: true,
         licence: String::new(),
     };
@@ -396,10 +533,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
             },
         ],
     })];
-    fn each<T: serde::Serialize>(which: u8, messages: &[T]) -> Vec<Vec<u8>> {
-        let sealed = |message| [vec![which], stream(std::slice::from_ref(message))].concat();
-        messages.iter().map(sealed).collect()
-    }
     [
         each(0, &to_storage),
         each(1, &from_storage),
@@ -411,6 +544,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         each(7, &read_reply),
         each(8, &commands),
         each(9, &outcomes),
+        chain_seeds(),
     ]
     .concat()
 }

@@ -1,5 +1,6 @@
 //! Invariants that must hold at every moment (docs/invariants.md), checked after every turn of every daemon.
 
+use crate::chains::is_honest;
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId};
 use mareedb_storaged::io::Disk;
@@ -169,7 +170,7 @@ impl Checks {
         }
     }
 
-    /// Checks what a node has applied since the last check, and the digest of its state.
+    /// Checks what a node has applied since the last check, and the digest of its state if that is honest.
     pub fn check_applied(&mut self, node: usize, log: &Log, store: &Store) {
         for (id, ..) in store.replicas() {
             let Some((index, digest)) = store.digest(id) else {
@@ -186,8 +187,8 @@ impl Checks {
             let from = checked.applied.map_or(0, |applied| applied + 1);
             checked.applied = Some(index);
             let group = self.groups.entry(id).or_default();
-            let known = group.digests.entry(index).or_insert_with(|| digest.clone());
-            if *known != digest {
+            let known = group.digests.entry(index);
+            if is_honest(store, id) && *known.or_insert_with(|| digest.clone()) != digest {
                 let what = format!(
                     "{id}: node{} and another differ after entry {index}",
                     node + 1

@@ -1,5 +1,6 @@
 //! The simulated cluster: starts, kills and checks daemons.
 
+use crate::chains::Chains;
 use crate::checks::{Checks, Violation};
 use crate::executor::{Executor, Process};
 use crate::gateway::{connection_broke, send_frame};
@@ -12,11 +13,12 @@ use bytes::Bytes;
 use mareedb_consensusd::host::Host;
 use mareedb_history::Operation;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::view::MemberView;
+use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_ipc::{ExitCode, Inheritance, Role};
 use mareedb_storaged::shard::Ended;
 use mareedb_storaged::shard::simulated::SimShard;
+use mareedb_storaged::state::Store;
 use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::rc::Rc;
@@ -33,6 +35,8 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// Invariants.
     pub checks: RefCell<Checks>,
+    /// Invariants of TamperLock.
+    pub chains: RefCell<Chains>,
     /// Operations of the clients.
     pub history: RefCell<Vec<Operation>>,
     /// Number of faults that took place.
@@ -43,6 +47,8 @@ pub struct Cluster {
     pub wiped: Cell<Option<(usize, NodeId)>>,
     /// The node whose storaged is killed as soon as its replicas start.
     pub kill_storage_at_start: Cell<Option<usize>>,
+    /// Whether the last odd outcome is one that only a seal finds.
+    pub needs_seal: Cell<bool>,
     rng: RefCell<Rng>,
 }
 
@@ -79,11 +85,13 @@ impl Cluster {
             network: RefCell::new(Network::new(seed, plan.delay_us * 1_000, plan.byte_ns)),
             nodes,
             checks: RefCell::default(),
+            chains: RefCell::default(),
             history: RefCell::default(),
             faults: Cell::new(0),
             kill_after_election: Cell::new(false),
             kill_storage_at_start: Cell::new(None),
             wiped: Cell::new(None),
+            needs_seal: Cell::new(false),
             rng: RefCell::new(Rng::new(seed, 4)),
             plan,
         })
@@ -190,6 +198,7 @@ impl Cluster {
         }
         let (of, to) = (&self.nodes[member], &self.nodes[number]);
         to.disk.copy_from(&of.disk);
+        to.tampered.replace(of.tampered.borrow().clone());
         let (of, to_dir) = (
             &of.first_config.server.data_dir,
             &to.first_config.server.data_dir,
@@ -245,6 +254,7 @@ impl Cluster {
         self.kill_node(number, false);
         let node = &self.nodes[number];
         node.copy_of.set(None);
+        node.tampered.take();
         self.move_to(number, number);
         node.disk.wipe(self.rng.borrow_mut().draw());
         let _ = std::fs::remove_dir_all(&node.first_config.server.data_dir);
@@ -322,6 +332,7 @@ impl Cluster {
                 // Any part of the writes in flight may have reached the disk.
                 node.disk.with(|disk| disk.crash());
                 self.checks.borrow_mut().storage_killed(number);
+                self.chains.borrow_mut().storage_killed(number);
             }
             Role::Gateway => {
                 *node.gateway.borrow_mut() = gateway::Gateway::default();
@@ -531,9 +542,24 @@ impl Cluster {
             let what = format!("node{} does not know the level", number + 1);
             self.violated("MEM-6", what);
         }
-        let checks = &mut *self.checks.borrow_mut();
-        let log = shard.log();
+        let (log, store) = (shard.log(), shard.store());
+        let mut checks = self.checks.borrow_mut();
         checks.check_log(number, &log, &self.nodes[number].disk);
-        checks.check_applied(number, &log, shard.store());
+        checks.check_applied(number, &log, store);
+        drop(checks);
+        for (group, ..) in store.replicas() {
+            if self.chains.borrow().has_changed(number, store, group) {
+                self.observe_chain(number, store, group);
+            }
+        }
+    }
+
+    /// Checks the chain, the seal and the standing of a replica.
+    pub fn observe_chain(&self, number: usize, store: &Store, group: GroupId) {
+        let node = &self.nodes[number];
+        let checked = self.chains.borrow_mut().check(node, store, group);
+        if let Err(Violation { id, what }) = checked {
+            self.violated(id, what);
+        }
     }
 }

@@ -2,9 +2,10 @@
 //! not show that the simulation watches over that invariant.
 
 use crate::checks::Violation;
+use crate::plan::Plan;
 use mareedb_ipc::world::Failpoint;
 
-/// Ids of the invariants that a failpoint breaks, and words of a daemon that ends because of it. The table in docs/simulation.md has them, too.
+/// Ids of the invariants that a failpoint breaks, and words of a daemon that ends or raises an alarm because of it. The table in docs/simulation.md has them, too.
 pub fn signs(fault: Failpoint) -> &'static [&'static str] {
     match fault {
         Failpoint::RestoreAlways | Failpoint::AppendNotAwaited => &["RAFT-2", "RAFT-7"],
@@ -43,21 +44,24 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
         Failpoint::ValuesEarly => &["SM-13"],
         // A read of the past finds nothing, or what was there before.
         Failpoint::HistoryEarly => &["LIN-2", "LIN-3"],
+        Failpoint::QuarantineServes => &["TL-4"],
+        Failpoint::CopiesOutvote => &["differs from the majority"],
         // Tests of consensusd show these.
         Failpoint::RowsUncompared | Failpoint::VotersUnready | Failpoint::RowsOutdated => &[],
     }
 }
 
-/// Whether a failpoint shows only in runs whose members change.
-pub fn breaks_members(fault: Failpoint) -> bool {
-    matches!(
-        fault,
+/// Whether a run can show a failpoint: some need members that change, or replicas that are tampered with.
+pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
+    match fault {
         Failpoint::CopyCounts
-            | Failpoint::StrangersRefused
-            | Failpoint::JointStays
-            | Failpoint::JoinerBegins
-            | Failpoint::LevelAssumed
-    )
+        | Failpoint::StrangersRefused
+        | Failpoint::JointStays
+        | Failpoint::JoinerBegins
+        | Failpoint::LevelAssumed => plan.spares > 0,
+        Failpoint::QuarantineServes | Failpoint::CopiesOutvote => plan.honest.is_some(),
+        _ => true,
+    }
 }
 
 /// Failpoints that show in one of twenty runs, or more seldom. To look for all the others takes two minutes.
@@ -83,7 +87,7 @@ pub const RARE: [Failpoint; 15] = [
 pub fn shows(fault: Failpoint, violation: &Violation) -> bool {
     let mut signs = signs(fault).iter();
     match violation.id {
-        "PANIC" | "ENDS" => signs.any(|sign| violation.what.contains(sign)),
+        "PANIC" | "ENDS" | "ALARM" => signs.any(|sign| violation.what.contains(sign)),
         id => signs.any(|sign| *sign == id),
     }
 }

@@ -7,6 +7,7 @@ use crate::cluster::Cluster;
 use crate::discovery::Found;
 use crate::executor::yield_now;
 use crate::network::{ConnectionKey, Sent, down_reason};
+use crate::node::Node;
 use bytes::Bytes;
 use futures::channel::oneshot;
 use futures::future::select;
@@ -14,6 +15,7 @@ use mareedb_ipc::wire::gateway::{FromConsensus, Target, ToConsensus};
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};
+use mareedb_ipc::wire::tamperlock::ChainView;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_ipc::world::Timer;
@@ -49,6 +51,8 @@ pub struct Gateway {
     reported: BTreeMap<ConnectionKey, Option<DownReason>>,
     /// The last view that consensusd has sent.
     pub view: Option<ClusterView>,
+    /// The last views of the chains.
+    pub chains: Vec<ChainView>,
 }
 
 impl Gateway {
@@ -250,10 +254,15 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
             }
             return;
         }
+        FromConsensus::Chains(chains) => {
+            gateway.chains.clone_from(chains);
+            return;
+        }
         FromConsensus::Appends(_) => return,
         FromConsensus::Proposed { call, .. }
         | FromConsensus::ReadIndex { call, .. }
         | FromConsensus::Admin { call, .. }
+        | FromConsensus::Chain { call, .. }
         | FromConsensus::Members { call, .. } => *call,
     };
     if let Some(reply) = gateway.calls.remove(&call) {
@@ -414,11 +423,19 @@ fn arrive(cluster: &Rc<Cluster>, key: ConnectionKey, connection: u64, number: u6
     }
 }
 
+/// Whether a frame tells which of a node's files is damaged. The path differs from run to run.
+fn names_file(sender: &Node, frame: &[u8]) -> bool {
+    let mark = crate::run::DIR_PREFIX.as_bytes();
+    !sender.tampered.borrow().edited.is_empty() && frame.windows(mark.len()).any(|it| it == mark)
+}
+
 /// Gives a frame that has arrived to the receiving gatewayd.
 pub fn deliver(cluster: &Cluster, key: ConnectionKey, from: Box<PeerHello>, frame: Bytes) {
     let target = &cluster.nodes[key.to];
     if target.daemon(Role::Gateway).is_some() {
-        cluster.world.trace.mix_bytes(&frame);
+        if !names_file(&cluster.nodes[key.from], &frame) {
+            cluster.world.trace.mix_bytes(&frame);
+        }
         let gateway = &mut *target.gateway.borrow_mut();
         gateway.queue(key.bulk, PeerIn::Frame { from, frame });
         cluster.world.ring_bell(key.to, Waiter::Gateway);

@@ -5,6 +5,7 @@
 
 #![expect(clippy::print_stdout, reason = "it is a command")]
 
+mod chains;
 mod checks;
 mod client;
 mod cluster;
@@ -22,15 +23,17 @@ mod node;
 mod operator;
 mod panics;
 mod plan;
+mod rebuilds;
 #[cfg(test)]
 mod recount;
 mod rng;
 mod run;
 mod storage;
 mod summary;
+mod tamper;
 mod trace;
 
-use crate::failpoint::{RARE, breaks_members, shows, signs};
+use crate::failpoint::{RARE, can_show, shows, signs};
 use crate::plan::Plan;
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
@@ -160,8 +163,7 @@ fn run_all(
                     if seed >= shared.end {
                         return;
                     }
-                    let needs_changes = planted.is_some_and(breaks_members);
-                    if needs_changes && Plan::of(seed).spares == 0 {
+                    if planted.is_some_and(|fault| !can_show(fault, &Plan::of(seed))) {
                         continue;
                     }
                     let report = run(seed, &options);

@@ -427,7 +427,8 @@ impl Nemesis {
             .filter(|node| doubtful(node))
             .count();
         let bears = (self.cluster.nodes.len() - 1) / 2;
-        doubtful(&self.cluster.nodes[node]) || lost < bears
+        let is_needed = self.cluster.plan.honest == Some(node);
+        !is_needed && (doubtful(&self.cluster.nodes[node]) || lost < bears)
     }
 }
 

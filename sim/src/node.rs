@@ -4,10 +4,12 @@ use crate::disk::LogDisk;
 use crate::executor::Process;
 use crate::gateway::Gateway;
 use crate::plan::{Plan, addr, host};
+use crate::tamper::Tampered;
 use mareedb_config::Config;
 use mareedb_ipc::Role;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_storaged::shard::simulated::SimShard;
+use mareedb_storaged::state::Store;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -44,6 +46,8 @@ pub struct Node {
     pub lost: Cell<bool>,
     /// Whether a bit of the disk has flipped.
     pub rotten: Cell<bool>,
+    /// What was done to its trees.
+    pub tampered: RefCell<Tampered>,
     /// The member on a copy of whose directory it runs, with a copy of its configuration but for the address.
     pub copy_of: Cell<Option<usize>>,
     /// Until when the disk stalls, in nanoseconds.
@@ -79,6 +83,7 @@ impl Node {
             machine: Cell::new(true),
             lost: Cell::new(false),
             rotten: Cell::new(false),
+            tampered: RefCell::default(),
             copy_of: Cell::new(None),
             stalled_until: Cell::new(0),
             full: Cell::new(false),
@@ -146,6 +151,11 @@ impl Node {
             let taken = disk.taken();
             disk.limit(full.then_some(taken));
         });
+    }
+
+    /// The state machines of the running storaged.
+    pub fn store(&self) -> Option<Store> {
+        Some(self.shard.borrow().as_ref()?.borrow().store().clone())
     }
 
     /// The process of a daemon; `None`: it does not run.

@@ -101,6 +101,7 @@ impl Operator {
         let others: Vec<usize> = nodes.filter(|node| !members.contains(node)).collect();
         let member = *self.rng.pick(&members);
         let name = |node: usize| format!("node{}", node + 1);
+        let may_go = self.cluster.plan.honest != Some(member);
         match self.rng.below(11) {
             0..5 if !others.is_empty() => {
                 let node = *self.rng.pick(&others);
@@ -114,12 +115,15 @@ impl Operator {
                 }
                 self.add(node, replaces.map(name)).await;
             }
-            5..7 if members.len() > MEMBERS_MIN => {
+            5..7 if may_go && members.len() > MEMBERS_MIN => {
                 let (name, force) = (name(member), false);
                 self.note(format!("{name} is removed"));
                 self.ask(MembersAction::Remove { name, force }).await;
             }
-            7 if self.cluster.wiped.get().is_none() && self.cluster.voters() >= MEMBERS_MIN => {
+            7 if may_go
+                && self.cluster.wiped.get().is_none()
+                && self.cluster.voters() >= MEMBERS_MIN =>
+            {
                 if let Some(id) = self.cluster.member_at(member) {
                     self.note(format!("the disk of {} is lost", name(member)));
                     self.cluster.wiped.set(Some((member, id)));

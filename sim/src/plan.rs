@@ -88,6 +88,9 @@ const KINDS: [(Kind, u64); 23] = [
 /// Quick elections, see [`Plan::timing_ms`].
 const QUICK_MS: (u64, u64, u64) = (100, 300, 400);
 
+/// With so short a log a follower soon needs a snapshot.
+const RETAIN_BYTES_MIN: u64 = 48 << 10;
+
 /// The lines between the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Line {
@@ -169,6 +172,12 @@ pub struct Plan {
     pub joins_ns: Option<Vec<u64>>,
     /// Nodes that are no members at first, see [`crate::operator`].
     pub spares: usize,
+    /// If replicas are tampered with, the node that never is and that keeps its disk, see [`crate::tamper`].
+    pub honest: Option<usize>,
+    /// `storage.proofs_bytes`. 0 is less than a file may set: with it even a short run prunes leaves.
+    pub proofs_bytes: u64,
+    /// `storage.seal_interval_ms`.
+    pub seal_interval_ms: u64,
 }
 
 impl Plan {
@@ -201,11 +210,15 @@ impl Plan {
         }
         // Drawn by itself, so that the other plans stay as they were.
         let spares = 2 * usize::from(line == Line::Short && Rng::new(seed, 12).chance(300));
+        let mut chains = Rng::new(seed, 15);
         let wild = rng.chance(300);
         let drift = if wild { 50_000 } else { 200 };
         let mut plan = Plan {
             nodes,
             spares,
+            honest: chains.chance(300).then(|| chains.index(nodes)),
+            proofs_bytes: *chains.pick(&[0, 64 << 20]),
+            seal_interval_ms: *chains.pick(&[0, 1_000, 10_000, 86_400_000]),
             faulty_s: rng.within(20..90),
             gap_ms: match *rng.pick(&[300, 1_000, 3_000, 6_000]) {
                 _ if late => 2_000,
@@ -241,7 +254,7 @@ impl Plan {
             log_bytes: *rng.pick(&[512 << 10, 1 << 20]),
             bulk_bytes: *rng.pick(&[512 << 10, 1 << 20]),
             segment_bytes: *rng.pick(&[512 << 10, 1 << 20]),
-            retain_bytes: *rng.pick(&[48 << 10, 256 << 10, 8 << 20]),
+            retain_bytes: *rng.pick(&[RETAIN_BYTES_MIN, 256 << 10, 8 << 20]),
             cache_bytes: *rng.pick(&[2 << 10, 64 << 10, 4 << 20]),
             collects: Rng::new(seed, 14).chance(500),
             calm: rng.chance(20),
@@ -250,6 +263,11 @@ impl Plan {
             joins_ns: discovery::joining(seed, nodes).filter(|_| line != Line::Narrow),
             clients_per_session: *rng.pick(&[1, 1, 2, 3]),
         };
+        plan.honest = plan.honest.filter(|_| !plan.calm);
+        if plan.honest.is_some() {
+            // Snapshots pass odd outcomes on, and copies have to end within short logs.
+            plan.retain_bytes = RETAIN_BYTES_MIN;
+        }
         if plan.spares > 0 {
             // The operator loses disks, too, and more than that no cluster bears.
             let loses_disk = |kind: &Kind| matches!(kind, Kind::DiskFailure | Kind::BitRot);
@@ -306,6 +324,8 @@ impl Plan {
         config.storage.log_cache_bytes = self.cache_bytes;
         config.storage.unflushed_bytes_max = 1 << 20;
         config.storage.cache_bytes = 1 << 20;
+        config.storage.proofs_bytes = self.proofs_bytes;
+        config.storage.seal_interval_ms = self.seal_interval_ms;
         if self.collects {
             config.storage.history_ms = 2_000;
         }

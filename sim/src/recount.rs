@@ -16,6 +16,7 @@ fn open(dir: &Path) -> Store {
         dir: dir.to_owned(),
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 20,
+        proofs_bytes: 1 << 20,
         first_rules: Rules::default(),
     });
     let store = store.expect("a store");

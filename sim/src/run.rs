@@ -7,7 +7,7 @@ use crate::early_loss::EarlyLoss;
 use crate::executor::{Executor, Panicked};
 use crate::node::Node;
 use crate::plan::Plan;
-use crate::{nemesis, operator, panics, trace};
+use crate::{nemesis, operator, panics, rebuilds, tamper, trace};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world::{self, Failpoint};
@@ -25,8 +25,15 @@ const BACK_NS: u64 = 5 * SECOND;
 const HEALS_NS: u64 = 10 * SECOND;
 /// For all replicas to be equal and all clients to be done, which may need several replies.
 const EQUAL_NS: u64 = 40 * SECOND;
+/// For a node to find an edited file: it may have to start, and looks once a second.
+const FINDS_NS: u64 = 4 * SECOND;
+/// For all replicas that were tampered with to be rebuilt: after copies that have failed, the next one waits for up to a minute.
+const REBUILDS_NS: u64 = 90 * SECOND;
 /// For reading everything at the end.
 const READ_NS: u64 = 40 * SECOND;
+
+/// Begins the name of a run's directory.
+pub const DIR_PREFIX: &str = "mareedb-sim-";
 
 /// Options of a run, beside its seed.
 #[derive(Clone, Debug, Default)]
@@ -62,6 +69,8 @@ pub struct Report {
     pub faults: u64,
     /// Number of elections that were won.
     pub elections: u64,
+    /// Number of quarantines.
+    pub quarantines: u64,
     /// Number of entries that were committed.
     pub committed: u64,
     /// Undecided objects with the reasons, such as a key whose operations have too many possible orders.
@@ -89,7 +98,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
     panics::watch();
     let plan = Plan::of(seed);
     let dir = tempfile::Builder::new()
-        .prefix("mareedb-sim-")
+        .prefix(DIR_PREFIX)
         .tempdir_in(scratch(options))
         .expect("room for the trees");
     let executor = Executor::new(seed, plan.machines(), options.planted);
@@ -132,6 +141,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
             answered: history.iter().filter(|one| one.done_ns().is_some()).count(),
             faults: cluster.faults.get(),
             elections: checks.elections,
+            quarantines: cluster.chains.borrow().quarantines,
             committed: checks.committed,
             undecided,
             healed_ns,
@@ -187,12 +197,18 @@ impl Run {
         let body = nemesis::run(cluster.clone(), self.clients.clone(), self.seed);
         world.spawn(None, body);
         world.spawn(None, operator::run(cluster.clone(), self.seed));
+        world.spawn(None, tamper::run(cluster.clone(), self.seed));
+        world.spawn(None, rebuilds::run(cluster.clone(), self.seed));
         world.run(cluster.plan.faulty_s * SECOND, &|| self.is_violated())?;
         if self.is_violated() {
             return Ok(());
         }
         nemesis::heal(cluster);
         *healed_ns = self.probe(client::PROBE, "after the faults")?;
+        if self.is_violated() {
+            return Ok(());
+        }
+        self.await_rebuilds()?;
         if self.is_violated() {
             return Ok(());
         }
@@ -246,6 +262,34 @@ impl Run {
             cluster.violated("LIVE", what);
         }
         Ok(probed().map(|at| at - from))
+    }
+
+    /// Waits until all that was tampered with is found and healed.
+    fn await_rebuilds(&self) -> Result<(), Panicked> {
+        let (cluster, world) = (&self.cluster, &self.cluster.world);
+        if cluster.plan.honest.is_none() {
+            return Ok(());
+        }
+        let states = || -> Vec<_> {
+            let state = |node: &Node| (tamper::is_intact(node), tamper::odd_since(node));
+            self.usable_nodes().map(state).collect()
+        };
+        world.run(FINDS_NS, &|| self.is_violated())?;
+        let end = world.now_ns() + REBUILDS_NS * cluster.plan.patience();
+        while !self.is_violated() {
+            let states = states();
+            if let Some(first @ (true, _)) = states.first()
+                && states.iter().all(|state| state == first)
+            {
+                break;
+            }
+            if world.now_ns() > end {
+                let what = format!("replicas are not healed; intact, and odd since: {states:?}");
+                cluster.violated("LIVE", what);
+            }
+            world.run(SECOND / 2, &|| self.is_violated())?;
+        }
+        Ok(())
     }
 
     /// LIVE-5: checks that another node comes to lead when no node can connect to the leader any more.
@@ -308,7 +352,10 @@ impl Run {
             };
             let shard = shard.borrow();
             for (group, ..) in shard.store().replicas() {
-                if let Err(error) = shard.store().recount(group) {
+                if shard.store().is_quarantined(group) {
+                    let what = format!("{group}: node{} is in quarantine", node.number + 1);
+                    cluster.violated("LIVE", what);
+                } else if let Err(error) = shard.store().recount(group) {
                     let what = format!("{group}: the tree of node{}: {error}", node.number + 1);
                     cluster.violated("DET-1", what);
                 }

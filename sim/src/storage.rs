@@ -176,19 +176,33 @@ impl Storaged {
         self.busy.borrow_mut().remove(&thread);
     }
 
+    /// Lets it check its own state, and checks what it has found.
+    fn audit(&self) -> Result<(), Ended> {
+        let mut shard = self.shard.borrow_mut();
+        while shard.audit()? {}
+        let (node, store) = (self.process.node, shard.store());
+        for (group, ..) in store.replicas() {
+            self.cluster.observe_chain(node, store, group);
+        }
+        Ok(())
+    }
+
     fn end(&self, ended: &Ended) {
         self.shard.borrow().tell(ended);
         self.cluster.storage_ended(self.process, ended);
     }
 }
 
-/// The thread that flushes memtables and merges files.
+/// The threads that flush memtables, audit the state and merge files.
 async fn flush_and_merge(storaged: Rc<Storaged>) {
     let mut since_merge = Duration::ZERO;
     loop {
         Timer::after(FLUSH).await;
         since_merge += FLUSH;
         let mut done = storaged.shard.borrow_mut().look();
+        if done.is_ok() {
+            done = storaged.audit();
+        }
         if done.is_ok() && since_merge >= MERGE {
             since_merge = Duration::ZERO;
             done = storaged.shard.borrow_mut().merge();

@@ -17,6 +17,7 @@ pub struct Summary {
     answered: usize,
     faults: u64,
     elections: u64,
+    quarantines: u64,
     committed: u64,
     undecided: u64,
     healed_ns: Vec<u64>,
@@ -35,6 +36,7 @@ impl Summary {
             answered: 0,
             faults: 0,
             elections: 0,
+            quarantines: 0,
             committed: 0,
             undecided: 0,
             healed_ns: Vec::new(),
@@ -51,6 +53,7 @@ impl Summary {
         self.answered += report.answered;
         self.faults += report.faults;
         self.elections += report.elections;
+        self.quarantines += report.quarantines;
         self.committed += report.committed;
         self.undecided += report.undecided.len() as u64;
         self.healed_ns.extend(report.healed_ns);
@@ -75,7 +78,7 @@ impl fmt::Display for Summary {
         let seconds = self.virtual_ns / 1_000_000_000;
         write!(
             f,
-            "{} seeds, {} failed; {}.{:02} h simulated in {:.1} s; {} faults, {} elections, {} operations ({} answered, {} objects undecided), {} \
+            "{} seeds, {} failed; {}.{:02} h simulated in {:.1} s; {} faults, {} elections, {} quarantines, {} operations ({} answered, {} objects undecided), {} \
              entries, {} steps; healed in {} ms p50, {} ms p99, {} ms at most",
             self.seeds,
             self.failures,
@@ -84,6 +87,7 @@ impl fmt::Display for Summary {
             self.elapsed().as_secs_f64(),
             self.faults,
             self.elections,
+            self.quarantines,
             self.operations,
             self.answered,
             self.undecided,

@@ -252,7 +252,7 @@ impl Client {
     pub(super) fn read_anywhere(&mut self, query: &Query) -> Result<Vec<Item>, String> {
         let node = self.rng.index(self.cluster.nodes.len());
         match self.read_now(node, query, 0) {
-            None => Err("storaged does not run".into()),
+            None => Err("the replica does not serve".into()),
             Some(Ok(items)) => Ok(items),
             // That replica lags behind.
             Some(Err(error @ (ReadError::NoReplica(_) | ReadError::FutureRevision { .. }))) => {
@@ -266,7 +266,7 @@ impl Client {
         }
     }
 
-    /// Reads at a node without waiting. `None`: its storaged does not run.
+    /// Reads at a node without waiting. `None`: its storaged does not run, or its replica is in quarantine.
     fn read_now(
         &self,
         node: usize,
@@ -279,9 +279,11 @@ impl Client {
             min_index,
             query: query.clone(),
         };
-        let shard = self.cluster.nodes[node].shard.borrow().clone()?;
-        let read = shard.borrow().store().read(&request);
-        Some(read.map(|response| response.items))
+        let store = self.cluster.nodes[node].store()?;
+        match store.read(&request) {
+            Err(ReadError::Storage(_)) if store.is_quarantined(request.group) => None,
+            read => Some(read.map(|response| response.items)),
+        }
     }
 
     /// Whether a read of the past came after its revision was collected.

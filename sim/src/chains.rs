@@ -1,0 +1,217 @@
+//! Invariants of TamperLock, checked whenever a replica has applied something or has checked its own state.
+//!
+//! A replica is honest unless its state has the mark of an odd outcome, which a snapshot passes on. Honest replicas have one chain and equal seals
+//! (TL-1). None goes into quarantine without a fault that explains it, and none serves there (TL-4).
+
+use crate::checks::Violation;
+use crate::node::Node;
+use crate::tamper::Tampered;
+use mareedb_ipc::wire::GroupId;
+use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest};
+use mareedb_ipc::wire::lasting::tamperlock::{Hash, Head, QuarantineCause};
+use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainQuery, ChainStatus};
+use mareedb_storaged::state::Store;
+use std::collections::BTreeMap;
+
+/// The roots that honest replicas had, by size.
+#[derive(Default)]
+struct Roots(BTreeMap<u64, Hash>);
+
+impl Roots {
+    /// Adds a head. `false`: that size had another root.
+    fn add(&mut self, head: Head) -> bool {
+        *self.0.entry(head.size).or_insert(head.root) == head.root
+    }
+
+    /// The largest known size up to this one.
+    fn size_up_to(&self, size: u64) -> Option<u64> {
+        self.0.range(..=size).next_back().map(|(size, _)| *size)
+    }
+}
+
+#[derive(Default)]
+struct Group {
+    heads: Roots,
+    seals: Roots,
+}
+
+/// A replica at the last check.
+#[derive(Clone, Copy)]
+struct Checked {
+    tree: u64,
+    applied: Option<u64>,
+    is_quarantined: bool,
+}
+
+/// The chains of all groups.
+#[derive(Default)]
+pub struct Chains {
+    groups: BTreeMap<GroupId, Group>,
+    checked: BTreeMap<(usize, GroupId), Checked>,
+    /// Number of quarantines that began while storaged ran, or when it started.
+    pub quarantines: u64,
+}
+
+/// Whether a replica serves, and no odd outcome is in its state.
+pub fn is_honest(store: &Store, group: GroupId) -> bool {
+    !store.is_quarantined(group) && matches!(store.odd_since(group), Ok(None))
+}
+
+fn applied(store: &Store, group: GroupId) -> Option<u64> {
+    Some(store.applied(group)?.last_applied?.index)
+}
+
+fn violation(id: &'static str, node: &Node, group: GroupId, what: &str) -> Violation {
+    // The path of the directory differs from run to run.
+    let what = what.replace(&node.first_config.server.data_dir, "data");
+    let what = format!("{group}: node{} {what}", node.number + 1);
+    Violation { id, what }
+}
+
+impl Chains {
+    /// Whether a replica has applied something, or has entered or left a quarantine, since the last check.
+    pub fn has_changed(&self, node: usize, store: &Store, group: GroupId) -> bool {
+        let now = (applied(store, group), store.is_quarantined(group));
+        let checked = self.checked.get(&(node, group));
+        checked.is_none_or(|checked| (checked.applied, checked.is_quarantined) != now)
+    }
+
+    /// Checks a replica.
+    pub fn check(&mut self, node: &Node, store: &Store, group: GroupId) -> Result<(), Violation> {
+        let Some(status) = store.inspect(group) else {
+            return Ok(());
+        };
+        let now = Checked {
+            tree: status.tree,
+            applied: applied(store, group),
+            is_quarantined: status.standing.quarantine.is_some(),
+        };
+        let before = self.checked.insert((node.number, group), now);
+        let before = before.filter(|before| before.tree == now.tree);
+        let Some(quarantine) = &status.standing.quarantine else {
+            return self.check_roots(node, store, (group, &status), before.is_none());
+        };
+        match before.filter(|before| before.is_quarantined) {
+            Some(before) if before.applied != now.applied => {
+                return Err(violation("TL-4", node, group, "applies in quarantine"));
+            }
+            Some(_) => return Ok(()),
+            None => self.quarantines += 1,
+        }
+        let cause = &quarantine.cause;
+        if !is_explained(cause, &node.tampered.borrow(), (group, now.tree)) {
+            let what = format!("is honest and in quarantine: {cause}");
+            return Err(violation("ALARM", node, group, &what));
+        }
+        if serves(store, group) {
+            return Err(violation("TL-4", node, group, "serves in quarantine"));
+        }
+        Ok(())
+    }
+
+    /// `is_new`: storaged has started, or the tree is another one.
+    fn check_roots(
+        &mut self,
+        node: &Node,
+        store: &Store,
+        (group, status): (GroupId, &ChainStatus),
+        is_new: bool,
+    ) -> Result<(), Violation> {
+        let (mut tampered, tree) = (node.tampered.borrow_mut(), (group, status.tree));
+        let (Some(chain), Ok(odd_since)) = (status.chain, store.odd_since(group)) else {
+            return Ok(());
+        };
+        if odd_since.is_some() {
+            tampered.odd.insert(tree);
+            return Ok(());
+        }
+        let known = self.groups.entry(group).or_default();
+        let differs = |what: &str, head: Head| {
+            let what = format!("and another differ in the {what} of size {}", head.size);
+            Err(violation("TL-1", node, group, &what))
+        };
+        if !known.heads.add(chain.head) {
+            return differs("head", chain.head);
+        }
+        // An earlier head comes from the stored tiles. The question would find an edit in the place of the node.
+        if is_new
+            && !tampered.edited.contains_key(&tree)
+            && let Some(size) = known.heads.size_up_to(chain.head.size * 3 / 4)
+            && let Ok(ChainAnswer::Head(head)) = store.ask_chain(group, ChainQuery::Head { size })
+            && !known.heads.add(head)
+        {
+            return differs("earlier head", head);
+        }
+        // A crash may lose an odd outcome, and leave its seal.
+        match status.standing.seal {
+            Some(seal) if !tampered.odd.contains(&tree) && !known.seals.add(seal) => {
+                differs("seal", seal)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A killed storaged starts again from the disk.
+    pub fn storage_killed(&mut self, node: usize) {
+        self.checked.retain(|(of, _), _| *of != node);
+    }
+}
+
+/// Whether something was done to a tree for which it rightly is in quarantine.
+fn is_explained(cause: &QuarantineCause, tampered: &Tampered, tree: (GroupId, u64)) -> bool {
+    match cause {
+        QuarantineCause::Damaged(_) => tampered.edited.contains_key(&tree),
+        QuarantineCause::Outvoted(_) => tampered.odd.contains(&tree),
+        QuarantineCause::Ordered => tampered.has_order,
+    }
+}
+
+/// Whether a replica answers a read, or gives a snapshot.
+fn serves(store: &Store, group: GroupId) -> bool {
+    let read = ReadRequest {
+        group,
+        epoch: 0,
+        min_index: 0,
+        query: Query::Elections,
+    };
+    store.read(&read).is_ok() || store.open_snapshot(group).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_ipc::wire::FIRST_DATA_GROUP;
+    use mareedb_ipc::wire::lasting::tamperlock::Difference;
+
+    #[test]
+    fn a_size_has_one_root() {
+        let head = |size, byte| Head {
+            size,
+            root: [byte; 32],
+        };
+        let mut roots = Roots::default();
+        assert!(roots.add(head(5, 1)) && roots.add(head(9, 2)) && roots.add(head(5, 1)));
+        assert!(!roots.add(head(5, 2)));
+        assert_eq!((roots.size_up_to(8), roots.size_up_to(4)), (Some(5), None));
+    }
+
+    #[test]
+    fn a_fault_explains_only_its_own_kind_of_quarantine_of_its_own_tree() {
+        let (edited, odd) = ((FIRST_DATA_GROUP, 1), (FIRST_DATA_GROUP, 2));
+        let tampered = Tampered {
+            edited: [(edited, "table".into())].into(),
+            odd: [odd].into(),
+            has_order: false,
+        };
+        let outvoted = QuarantineCause::Outvoted(Difference::Chain {
+            leaf: 0,
+            index: 0,
+            revision: None,
+        });
+        let explained = |cause| [edited, odd].map(|tree| is_explained(&cause, &tampered, tree));
+        let damaged = QuarantineCause::Damaged("table".into());
+        assert_eq!(explained(damaged), [true, false]);
+        assert_eq!(explained(outvoted), [false, true]);
+        assert_eq!(explained(QuarantineCause::Ordered), [false, false]);
+    }
+}

@@ -1,0 +1,209 @@
+//! Tampers with replicas while the nemesis makes its faults: edits a file of a tree, or has a state machine differ.
+//!
+//! Clients must get no wrong answer by it: an edit fails its checksum, and an odd outcome writes a key that they do not read. One node is spared, so
+//! that a right copy is left.
+
+use crate::cluster::Cluster;
+use crate::nemesis;
+use crate::node::Node;
+use crate::rng::Rng;
+use mareedb_ipc::Role;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition};
+use mareedb_ipc::world::Timer;
+use mareedb_storaged::state::tampering::OddOutcome;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+const MS: u64 = 1_000_000;
+/// Time between two faults, on average.
+const GAP_MS: u64 = 5_000;
+/// How long followers are down at most while their leader differs, on average.
+const DOWN_MS: u64 = 12_000;
+/// Time between two looks at that leader's log.
+const LOOK: Duration = Duration::from_millis(500);
+/// So many members may be unsound at once: of three, more than the cluster heals by itself.
+const UNSOUND_MAX: usize = 2;
+
+/// What was done to a node. A tree is named by its group and its number.
+#[derive(Clone, Default)]
+pub struct Tampered {
+    /// Trees that were edited, with the file.
+    pub edited: BTreeMap<(GroupId, u64), PathBuf>,
+    /// Trees that have differed, or were asked to.
+    pub odd: BTreeSet<(GroupId, u64)>,
+    /// Whether the operator has ordered a rebuild.
+    pub has_order: bool,
+}
+
+/// Whether a node runs, none of its replicas is in quarantine, and none uses an edited table. Files of values may have edits in parts that nobody
+/// reads any more.
+pub fn is_intact(node: &Node) -> bool {
+    let Some(store) = node.store() else {
+        return false;
+    };
+    let is_table = |file: &&PathBuf| file.parent().is_some_and(|dir| dir.ends_with("tables"));
+    let tampered = node.tampered.borrow();
+    store.replicas().into_iter().all(|(group, ..)| {
+        let files = store.tree_files(group);
+        let mut edited = tampered.edited.values().filter(is_table);
+        !store.is_quarantined(group) && !edited.any(|file| files.contains(file))
+    })
+}
+
+/// The entry from which on a node's data differs. The outer `None`: that cannot be told now.
+pub fn odd_since(node: &Node) -> Option<Option<u64>> {
+    node.store()?.odd_since(FIRST_DATA_GROUP).ok()
+}
+
+fn is_sound(node: &Node) -> bool {
+    is_intact(node) && odd_since(node) == Some(None)
+}
+
+/// The last entry that a node has purged from the log of its data.
+fn purged(node: &Node) -> Option<LogPosition> {
+    let shard = node.shard.borrow().clone()?;
+    let shard = shard.borrow();
+    shard.log().index.groups.get(&FIRST_DATA_GROUP)?.purged
+}
+
+/// Makes faults for the time that the plan gives.
+pub async fn run(cluster: Rc<Cluster>, seed: u64) {
+    let Some(honest) = cluster.plan.honest else {
+        return;
+    };
+    let end = cluster.world.now_ns() + cluster.plan.faulty_s * 1_000 * MS;
+    let mut tamperer = Tamperer {
+        cluster,
+        honest,
+        rng: Rng::new(seed, 16),
+    };
+    loop {
+        let gap = tamperer.rng.around(GAP_MS * MS);
+        Timer::after(Duration::from_nanos(gap)).await;
+        if tamperer.cluster.world.now_ns() > end {
+            return;
+        }
+        if tamperer.strike().is_some() {
+            tamperer.cluster.count_fault();
+        }
+    }
+}
+
+struct Tamperer {
+    cluster: Rc<Cluster>,
+    honest: usize,
+    rng: Rng,
+}
+
+impl Tamperer {
+    /// `None`: no fault took place.
+    fn strike(&mut self) -> Option<()> {
+        let cluster = self.cluster.clone();
+        let members = cluster.members();
+        let (mut sound, unsound): (Vec<usize>, Vec<usize>) = members
+            .iter()
+            .partition(|it| is_sound(&cluster.nodes[**it]));
+        if !sound.contains(&self.honest) || unsound.len() >= UNSOUND_MAX {
+            return None;
+        }
+        sound.retain(|node| *node != self.honest);
+        let leader = nemesis::leader(&cluster).filter(|leader| sound.contains(leader));
+        let any = *sound.get(self.rng.index(sound.len()))?;
+        let node = leader.filter(|_| self.rng.chance(500)).unwrap_or(any);
+        let odd = *self.rng.pick(&[OddOutcome::Leaf, OddOutcome::Pair]);
+        // Two replicas that differ in the same way would rightly outvote a third.
+        let is_right = |node: &usize| odd_since(&cluster.nodes[*node]) == Some(None);
+        match self.rng.below(4) {
+            0 if members.iter().all(is_right) => self.make_odd(node, odd),
+            1 if members.iter().all(is_right) => self.spread(leader?, odd, &members),
+            _ => self.edit(node),
+        }
+    }
+
+    fn make_odd(&mut self, number: usize, odd: OddOutcome) -> Option<()> {
+        let (cluster, group) = (&self.cluster, FIRST_DATA_GROUP);
+        let node = &cluster.nodes[number];
+        let store = node.store()?;
+        let status = store.inspect(group).filter(|it| it.chain.is_some())?;
+        let note = || format!("fault: odd outcome ({odd:?}) at node{}", number + 1);
+        cluster.world.note(note);
+        node.tampered.borrow_mut().odd.insert((group, status.tree));
+        cluster.needs_seal.set(odd == OddOutcome::Pair);
+        store.make_odd(group, odd);
+        Some(())
+    }
+
+    /// TL-3: the leader differs, and a minority is down until it needs that leader's snapshot. Together they are a majority.
+    fn spread(&mut self, leader: usize, odd: OddOutcome, members: &[usize]) -> Option<()> {
+        let cluster = self.cluster.clone();
+        let applied = cluster.nodes[leader].store()?.applied(FIRST_DATA_GROUP)?;
+        self.make_odd(leader, odd)?;
+        let mut down = members.to_vec();
+        down.retain(|node| ![leader, self.honest].contains(node));
+        down.truncate((members.len() - 1) / 2);
+        for node in &down {
+            cluster.kill_node(*node, false);
+        }
+        let end = cluster.world.now_ns() + self.rng.around(DOWN_MS * MS);
+        self.cluster.world.spawn(None, async move {
+            let is_purged = || purged(&cluster.nodes[leader]) > applied.last_applied;
+            while !is_purged() && cluster.world.now_ns() < end {
+                Timer::after(LOOK).await;
+            }
+            for node in down {
+                cluster.power_on(node);
+            }
+        });
+        Some(())
+    }
+
+    /// Changes one byte of a file, in half of the cases while storaged is down.
+    fn edit(&mut self, number: usize) -> Option<()> {
+        let cluster = self.cluster.clone();
+        let node = &cluster.nodes[number];
+        let store = node.store()?;
+        let replicas = store.replicas();
+        let (group, ..) = *replicas.get(self.rng.index(replicas.len()))?;
+        let tree = (group, store.inspect(group)?.tree);
+        if !store.survives_damage(group) || node.tampered.borrow().edited.contains_key(&tree) {
+            return None;
+        }
+        // Many runs write too little for a table.
+        store.flush(group).ok()?;
+        let file = self.rng.pick(&store.tree_files(group)).clone();
+        drop(store);
+        let is_down = self.rng.chance(500) && cluster.kill_and_restart(number, Role::Storage);
+        let at = flip_bit(&file, &mut self.rng).expect("a file of the tree");
+        cluster.world.note(|| {
+            let name = file.strip_prefix(&node.first_config.server.data_dir);
+            let name = name.unwrap_or(&file).display();
+            let when = if is_down { "is down" } else { "runs" };
+            let node = number + 1;
+            format!("fault: byte {at} of {name} is edited while storaged of node{node} {when}")
+        });
+        node.tampered.borrow_mut().edited.insert(tree, file);
+        Some(())
+    }
+}
+
+/// Returns the offset of the byte.
+fn flip_bit(path: &Path, rng: &mut Rng) -> io::Result<u64> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let changed = || file.metadata().map(|it| (it.ctime(), it.ctime_nsec()));
+    let (before, at) = (changed()?, rng.below(file.metadata()?.len()));
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, at)?;
+    byte[0] ^= 1 << rng.below(8);
+    // The scrub goes by the file's time of change. That is real time, and may not have ticked since the file was written.
+    loop {
+        file.write_all_at(&byte, at)?;
+        if changed()? != before {
+            return Ok(at);
+        }
+    }
+}

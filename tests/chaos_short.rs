@@ -86,6 +86,18 @@ fn promises_hold_under_seeded_faults() {
 }
 
 #[test]
+fn copies_that_are_tampered_with_are_found_named_and_healed() {
+    block_on(async {
+        let faults = [(3, "odd-outcome"), (4, "tree-edited")];
+        let plans = faults.map(|(seed, fault)| plan(seed, fault, PlantedFault::None));
+        for (round, (_, fault)) in rounds(&plans).await.iter().zip(faults) {
+            assert!(round.findings.is_empty(), "{fault}: {:#?}", round.findings);
+            assert!(round.line.faults.contains_key(fault), "{:?}", round.line);
+        }
+    });
+}
+
+#[test]
 fn a_lost_write_would_be_noticed() {
     block_on(async {
         let plan = Plan {

@@ -110,6 +110,8 @@ pub struct TestCluster {
     pub injects_faults: bool,
     /// Locked while a fault plays an operator, who works on a node's data or changes the members. A cluster of less than three has no spare node.
     pub(crate) operator: tokio::sync::Mutex<Option<Spare>>,
+    /// Whether a fault has made a state machine differ, which is not healed yet.
+    pub(crate) has_odd_outcome: AtomicBool,
     slots: Vec<NodeSlot>,
     leader: AtomicUsize,
     exits: Mutex<Vec<Exit>>,
@@ -208,6 +210,7 @@ impl TestCluster {
             server: setup.server.clone(),
             injects_faults: setup.server.ends_with(SERVER_WITH_FAULTS),
             operator: tokio::sync::Mutex::new(spare),
+            has_odd_outcome: AtomicBool::new(false),
             slots,
             leader: AtomicUsize::new(0),
             exits: Mutex::default(),

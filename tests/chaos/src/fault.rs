@@ -77,6 +77,10 @@ pub enum Action {
     RemoveData,
     /// A node is started on a copy of its data; if a part is missing, it must be refused.
     CopyData,
+    /// One byte of a table is changed, and the node must be rebuilt.
+    EditTree,
+    /// A state machine differs in one entry, and the node must be rebuilt.
+    OddOutcome,
     /// A member of another cluster is killed while that forms.
     KillForming,
     /// A member of another cluster is stopped while that forms.
@@ -190,6 +194,7 @@ const fn fault(
         | Action::FailCreate
         | Action::TearWrite
         | Action::LoseWrite
+        | Action::OddOutcome
         | Action::JumpClock => Requirement::InjectableFaults,
         Action::Raise => Requirement::FirstRelease,
         _ => Requirement::Nothing,
@@ -358,6 +363,8 @@ pub const FAULTS: &[Fault] = &[
     ),
     fault("data-removed", Action::RemoveData, Scope::Node, (0, 500), 1),
     fault("data-copied", Action::CopyData, Scope::Node, (200, 2000), 1),
+    fault("tree-edited", Action::EditTree, Scope::Node, (0, 0), 2),
+    fault("odd-outcome", Action::OddOutcome, Scope::Node, (0, 0), 2),
     // Scope `Cluster`: pauses say nothing while three more nodes start.
     fault(
         "form-kill",

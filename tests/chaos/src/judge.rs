@@ -1,5 +1,6 @@
 //! The checks of a round: the healed cluster serves, its replicas are equal, and the clients' history keeps every promise.
 
+use crate::chains::false_alarms;
 use crate::cluster::{Exit, TestCluster};
 use crate::fault;
 use crate::gaps::InjectedFault;
@@ -276,7 +277,7 @@ pub struct LogCursors {
 }
 
 impl LogCursors {
-    /// Panics and unexplained ends of daemons in the logs since the last call, and all ends.
+    /// Panics, unexplained quarantines and unexplained ends of daemons in the logs since the last call, and all ends.
     pub fn check_logs(
         &mut self,
         cluster: &TestCluster,
@@ -308,8 +309,9 @@ impl LogCursors {
             }
             *offset += text.len() as u64;
             let corrupted_here = (corrupted | self.corrupted) & (1 << node) != 0;
-            let (found, exits) =
-                exits_in_log(&String::from_utf8_lossy(&text), name, corrupted_here);
+            let text = String::from_utf8_lossy(&text);
+            let (found, exits) = exits_in_log(&text, name, corrupted_here);
+            findings.extend(false_alarms(&text, node, happened));
             findings.extend(found);
             ends.extend(exits.into_iter().map(|(daemon, code)| (node, daemon, code)));
         }

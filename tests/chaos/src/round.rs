@@ -1,5 +1,6 @@
 //! One round: clients work while faults are injected, then the cluster is healed and everything is checked.
 
+use crate::chains::Heads;
 use crate::client::{Api, Client, Reply, Request, Step, Target};
 use crate::cluster::TestCluster;
 use crate::contents::{self, KeptKeys};
@@ -130,8 +131,11 @@ pub async fn run(
             ))
         })
         .collect();
-    tokio::time::sleep_until((acks.started() + plan.load).into()).await;
-    workload.stop();
+    let load = async {
+        tokio::time::sleep_until((acks.started() + plan.load).into()).await;
+        workload.stop();
+    };
+    let ((), heads) = tokio::join!(load, Heads::watch(cluster, plan.load));
     let mut happened: Vec<InjectedFault> = Vec::new();
     for injection_task in injecting {
         happened.extend(injection_task.await.map_err(|error| error.to_string())?);
@@ -151,6 +155,7 @@ pub async fn run(
             let why = format!("a healed cluster does not answer for {what}");
             Finding::new("LIVE-4", why)
         }));
+        findings.extend(heads.check(cluster).await.err());
         findings.extend(judge::check_leaders(cluster).await);
         match contents::check_equal(cluster, &mut readers(cluster, &label), &label).await {
             Ok(keys) => kept = Some(keys),

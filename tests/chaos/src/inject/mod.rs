@@ -11,6 +11,7 @@ mod process;
 mod raising;
 mod requested;
 mod ring;
+mod tampering;
 
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Requirement};
@@ -112,6 +113,8 @@ pub async fn inject(
         Action::LimitMemory => fault.limit_memory().await,
         Action::RemoveData => fault.remove_data().await,
         Action::CopyData => fault.copy_data().await,
+        Action::EditTree => fault.edit_tree().await,
+        Action::OddOutcome => fault.odd_outcome().await,
         Action::KillForming => fault.lose_while_forming(true).await,
         Action::StopForming => fault.lose_while_forming(false).await,
         Action::Join => fault.join_and_leave(false).await,

@@ -13,12 +13,12 @@ const WRITE_LIMIT: Duration = Duration::from_secs(2);
 const EXIT_LIMIT: Duration = Duration::from_secs(6);
 
 /// Requests a fault: replaces the file atomically, since it is read at any time. Blocking, since the file system may be frozen.
-fn request(data: &Path, name: &str, text: &str) -> bool {
+pub(super) fn request(data: &Path, name: &str, text: &str) -> bool {
     let new = data.join(format!("{name}.new"));
     block_in_place(|| fs::write(&new, text).is_ok() && fs::rename(new, data.join(name)).is_ok())
 }
 
-fn withdraw(data: &Path, name: &str) {
+pub(super) fn withdraw(data: &Path, name: &str) {
     // It fails if another fault has moved the data directory.
     let _ = block_in_place(|| fs::remove_file(data.join(name)));
 }

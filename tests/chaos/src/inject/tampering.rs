@@ -1,0 +1,263 @@
+//! Tampers with one node's copy: it has to be found, named and healed. The fault lasts until then, and plays the operator where nodes wait for one.
+
+use super::ActiveFault;
+use super::requested::{request, withdraw};
+use crate::cluster::TestCluster;
+use crate::random::Random;
+use bytes::Bytes;
+use http::Method;
+use mareedb_testbed::http::json_u64;
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::task::block_in_place;
+
+/// The file by which a node is asked for an odd outcome, and the key that it writes then (storaged/src/state/tampering.rs).
+const ODD_REQUEST: &str = "odd-outcome";
+const ODD_KEY: &str = "~odd-outcome";
+/// storaged looks for that file once a second.
+const TAKE_LIMIT: Duration = Duration::from_secs(3);
+/// Time until a copy is healed; other faults take place meanwhile.
+const HEAL_LIMIT: Duration = Duration::from_secs(90);
+const REQUEST_LIMIT: Duration = Duration::from_secs(1);
+const LOOK_PAUSE: Duration = Duration::from_millis(200);
+/// The operator gives a seal or an order so much time.
+const ORDER_PAUSE: Duration = Duration::from_secs(4);
+/// A younger table may still be written.
+const TABLE_AGE: Duration = Duration::from_secs(2);
+
+/// What was done to a copy.
+enum Tampering {
+    Edited(PathBuf),
+    /// An odd outcome that shows in its leaf.
+    Leaf,
+    /// One that only a seal finds.
+    Pair,
+}
+
+/// The entries of a list in a status.
+fn all(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// A node's copies of all groups, in a status of TamperLock.
+fn copies<'a>(status: &'a Value, name: &'a str) -> impl Iterator<Item = &'a Value> {
+    let copies = all(&status["groups"]).flat_map(|chain| all(&chain["nodes"]));
+    copies.filter(move |copy| copy["node"] == name)
+}
+
+fn rebuilds(status: &Value, name: &str) -> Vec<Value> {
+    let rebuilds = copies(status, name).map(|copy| copy["last_rebuild"].clone());
+    rebuilds.filter(Value::is_object).collect()
+}
+
+/// Whether no copy differs or is in quarantine, and each is a witness that has computed a seal.
+fn is_whole(status: &Value) -> bool {
+    let mut copies = all(&status["groups"]).flat_map(|chain| all(&chain["nodes"]));
+    let is_witness =
+        |copy: &Value| copy["is_unconfirmed"] != true && json_u64(&copy["seal_size"]) > Some(0);
+    status["state"] == "on" && copies.all(is_witness)
+}
+
+/// The tables of a node's trees that are at least so old.
+fn tables(data: &Path, age: Duration) -> Vec<PathBuf> {
+    let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
+    let trees = entries(data.join("state"));
+    let trees = trees.filter(|tree| tree.file_name().to_string_lossy().starts_with("tree-"));
+    let tables = trees.flat_map(|tree| entries(tree.path().join("tables")));
+    let age_of = |table: &fs::DirEntry| table.metadata().ok()?.modified().ok()?.elapsed().ok();
+    let old = tables.filter(|table| age_of(table) >= Some(age));
+    old.map(|table| table.path()).collect()
+}
+
+/// Changes one byte of one of the files. `None`: there is none, or a merge has removed it.
+fn edit_one(files: &[PathBuf], random: &mut Random) -> Option<PathBuf> {
+    let path = (!files.is_empty()).then(|| random.pick(files))?;
+    let file = File::options().read(true).write(true).open(path).ok()?;
+    let bytes = file.metadata().ok().filter(|it| it.len() > 0)?.len();
+    let (at, mut byte) = (random.below(bytes), [0]);
+    file.read_exact_at(&mut byte, at).ok()?;
+    file.write_all_at(&[!byte[0]], at).ok()?;
+    Some(path.clone())
+}
+
+async fn call(
+    cluster: &TestCluster,
+    at: usize,
+    method: Method,
+    path: &str,
+) -> Option<(u16, Bytes)> {
+    let mut client = cluster.node(at).client();
+    let response = client.request(method, path, &[], Bytes::new(), REQUEST_LIMIT);
+    let response = response.await.ok()?;
+    Some((response.status.as_u16(), response.body))
+}
+
+/// Whether each node's state has an odd outcome, after a write that comes later than the request for one. `None`: the node does not say.
+async fn odd_states(cluster: &TestCluster) -> Vec<Option<bool>> {
+    let written = call(cluster, cluster.leader(), Method::PUT, "/v1/kv/tampered").await;
+    let written = written.and_then(|(_, body)| serde_json::from_slice::<Value>(&body).ok());
+    let Some(revision) = written.and_then(|it| json_u64(&it["revision"])) else {
+        return vec![None; cluster.count()];
+    };
+    let path = format!("/v1/kv/{ODD_KEY}?consistency=stale&revision={revision}&timeout_ms=300");
+    let mut states = Vec::new();
+    for at in 0..cluster.count() {
+        states.push(match call(cluster, at, Method::GET, &path).await {
+            Some((200, _)) => Some(true),
+            Some((404, _)) => Some(false),
+            _ => None,
+        });
+    }
+    states
+}
+
+impl ActiveFault<'_> {
+    /// Changes one byte of a table, while the node runs or while it is down.
+    pub(super) async fn edit_tree(&mut self) -> Option<u64> {
+        let (cluster, at) = (self.cluster, self.node);
+        let _operator = cluster.operator.try_lock().ok()?;
+        let before = self.whole_status().await?;
+        let data = cluster.node(at).data.clone();
+        // Blocking, since another fault may have frozen the file system.
+        let mut files = block_in_place(|| tables(&data, TABLE_AGE));
+        // A node that stops writes its tables.
+        let stops = files.is_empty() || self.random.percent(50);
+        if stops {
+            self.stop_and_hold_down(Signal::SIGTERM).await;
+            if cluster.node(at).pid().is_none() {
+                files = block_in_place(|| tables(&data, Duration::ZERO));
+            }
+        }
+        let edited = block_in_place(|| edit_one(&files, &mut self.random));
+        if stops {
+            cluster.release(at);
+            self.await_serving(&[at]).await;
+        }
+        let edited = Tampering::Edited(edited?);
+        self.await_healed(&edited, &before).await
+    }
+
+    /// Has the node's state machine differ in one entry.
+    pub(super) async fn odd_outcome(&mut self) -> Option<u64> {
+        let cluster = self.cluster;
+        let _operator = cluster.operator.try_lock().ok()?;
+        let before = self.whole_status().await?;
+        let data = cluster.node(self.node).data.clone();
+        let (word, tampering) = if self.random.percent(50) {
+            ("leaf", Tampering::Leaf)
+        } else {
+            ("pair", Tampering::Pair)
+        };
+        cluster.has_odd_outcome.store(true, Ordering::Relaxed);
+        request(&data, ODD_REQUEST, word);
+        let end = Instant::now() + TAKE_LIMIT;
+        while block_in_place(|| data.join(ODD_REQUEST).exists()) && Instant::now() < end {
+            tokio::time::sleep(LOOK_PAUSE).await;
+        }
+        withdraw(&data, ODD_REQUEST);
+        let victims = self.await_healed(&tampering, &before).await;
+        cluster.has_odd_outcome.store(false, Ordering::Relaxed);
+        victims
+    }
+
+    /// The node's status of TamperLock, if all is whole and a majority is left without it.
+    async fn whole_status(&self) -> Option<Value> {
+        let end = Instant::now() + TAKE_LIMIT;
+        while self.cluster.count() >= 3 && Instant::now() < end {
+            let status = self.cluster.get_json(self.node, "/v1/tamperlock").await;
+            if status.as_ref().is_some_and(is_whole) {
+                return status;
+            }
+            tokio::time::sleep(LOOK_PAUSE).await;
+        }
+        None
+    }
+
+    /// Waits until nothing is left of it. Returns the nodes that had it: a snapshot passes an odd outcome on. `None`: a merge or a crash has
+    /// undone it before anybody could notice.
+    async fn await_healed(&self, tampering: &Tampering, before: &Value) -> Option<u64> {
+        let (cluster, name) = (self.cluster, self.cluster.node(self.node).name.clone());
+        let mut victims = Self::node_bit(self.node);
+        let (began, mut next_order) = (Instant::now(), Instant::now());
+        loop {
+            let is_file_gone = match tampering {
+                Tampering::Edited(file) => !block_in_place(|| file.exists()),
+                Tampering::Leaf | Tampering::Pair => true,
+            };
+            let states = odd_states(cluster).await;
+            let odd = (0..cluster.count()).filter(|at| states[*at] == Some(true));
+            victims |= odd.map(Self::node_bit).sum::<u64>();
+            let status = cluster.get_json(self.node, "/v1/tamperlock").await;
+            let status = status.unwrap_or_default();
+            if is_file_gone && states.iter().all(|it| *it == Some(false)) && is_whole(&status) {
+                let earlier = rebuilds(before, &name);
+                let mut rebuilds = rebuilds(&status, &name).into_iter();
+                let rebuilt = rebuilds.find(|it| !earlier.contains(it));
+                if let Some(rebuilt) = rebuilt.as_ref().filter(|it| !is_named(it, tampering)) {
+                    cluster.report_violation("NAMED", format!("{name}: {rebuilt}"));
+                }
+                return (rebuilt.is_some() || victims.count_ones() > 1).then_some(victims);
+            }
+            if began.elapsed() > HEAL_LIMIT {
+                let why = format!("{name} is not healed; odd states: {states:?}; {status}");
+                cluster.report_violation("HEALED", why);
+                return Some(victims);
+            }
+            if Instant::now() >= next_order && self.operate(tampering, &states, victims).await {
+                next_order = Instant::now() + ORDER_PAUSE;
+            }
+            tokio::time::sleep(LOOK_PAUSE).await;
+        }
+    }
+
+    /// Orders the rebuilds that nodes wait for, or else asks for the seal that finds a silent difference. Returns whether it did.
+    async fn operate(&self, tampering: &Tampering, states: &[Option<bool>], victims: u64) -> bool {
+        let (cluster, names) = (self.cluster, self.cluster.names());
+        let is_honest = |at: &usize| states[*at] == Some(false);
+        // A node that serves its keys may have its copy of the members in quarantine.
+        let honest = (0..cluster.count()).filter(is_honest);
+        let Some(honest) = honest.min_by_key(|at| *at == self.node) else {
+            return false;
+        };
+        let Some(status) = cluster.get_json(honest, "/v1/tamperlock").await else {
+            return false;
+        };
+        let is_undecided = status["groups"][1]["mismatch"]["has_majority"] == false;
+        let mut paths = Vec::new();
+        for at in (0..cluster.count()).filter(|at| victims & Self::node_bit(*at) != 0) {
+            let (name, from) = (&names[at], &names[honest]);
+            let waits = |copy: &Value| copy["quarantine"]["healing"] == "needs_operator";
+            if copies(&status, name).any(waits) || is_undecided && states[at] == Some(true) {
+                paths.push(format!("/v1/tamperlock/rebuild?node={name}&from={from}"));
+            }
+        }
+        let is_silent = status["state"] == "on" && states.contains(&Some(true));
+        if is_silent && matches!(tampering, Tampering::Pair) {
+            paths.push("/v1/tamperlock/seal".into());
+        }
+        for path in &paths {
+            // If it fails, the next look shows that.
+            call(cluster, honest, Method::POST, path).await;
+        }
+        !paths.is_empty()
+    }
+}
+
+/// Whether a rebuild says what was wrong. A tree that cannot be opened is named without the file.
+fn is_named(rebuilt: &Value, tampering: &Tampering) -> bool {
+    let text = rebuilt["cause_text"].as_str().unwrap_or_default();
+    match (tampering, rebuilt["cause"].as_str()) {
+        (Tampering::Edited(table), Some("damaged")) => {
+            let tree = table.ancestors().nth(2).unwrap_or(table);
+            text.contains(&*tree.to_string_lossy())
+        }
+        // An order: other faults have left no majority to outvote it.
+        (Tampering::Leaf | Tampering::Pair, Some("outvoted" | "ordered")) => true,
+        _ => false,
+    }
+}

@@ -7,7 +7,7 @@ use crate::node::Node;
 use crate::rng::Rng;
 use crate::tamper::{is_intact, odd_since};
 use crate::{gateway, nemesis};
-use mareedb_ipc::wire::gateway::{ToConsensus, Until};
+use mareedb_ipc::wire::gateway::{AdminRequest, ToConsensus, Until};
 use mareedb_ipc::wire::lasting::command::{Command, encode_command};
 use mareedb_ipc::wire::lasting::tamperlock::{Healing, Order, RebuildOrder};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainView};
@@ -33,14 +33,18 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
         for node in cluster.nodes.iter().filter(|node| is_there(node)) {
             let views = node.gateway.borrow().chains.clone();
             for view in views {
-                let Some(rebuild) = needed_rebuild(&cluster, node, &view) else {
+                let rebuild = needed_rebuild(&cluster, node, &view);
+                let source = named_source(node, &view);
+                if rebuild.is_none() && source.is_none() {
                     continue;
-                };
+                }
                 // Only at the second look: the nodes get time to decide by themselves, rightly or not.
-                if waited.contains(&(node.number, view.group)) {
-                    order(&cluster, node, view.group, rebuild);
-                } else {
+                if !waited.contains(&(node.number, view.group)) {
                     waiting.insert((node.number, view.group));
+                } else if let Some(rebuild) = rebuild {
+                    order(&cluster, node, view.group, rebuild);
+                } else if let Some(source) = source {
+                    hand_leadership_to(&cluster, source);
                 }
             }
         }
@@ -122,6 +126,24 @@ fn order(cluster: &Cluster, node: &Node, group: GroupId, Rebuild { id, from }: R
         group,
         request: ChainCall::Order { node: id, order },
     });
+}
+
+/// The source that an order has named for a node's replica, while that is not rebuilt.
+fn named_source(node: &Node, view: &ChainView) -> Option<NodeId> {
+    let id = node.gateway.borrow().id()?;
+    let own = view.replicas.iter().find(|replica| replica.node == id)?;
+    own.standing.quarantine.as_ref()?.order?.from
+}
+
+/// TL-5: a replica whose log is too far behind needs a leader's snapshot, and takes none but that of the named source.
+fn hand_leadership_to(cluster: &Cluster, source: NodeId) {
+    cluster.world.note(|| format!("{source} is to lead"));
+    for node in 0..cluster.nodes.len() {
+        let _ = gateway::call(cluster, node, |call| ToConsensus::Admin {
+            call,
+            request: AdminRequest::TransferLeadership { to: Some(source) },
+        });
+    }
 }
 
 /// Stands in for the daily seal, while replicas differ in a way that only a seal shows and no node says so.

@@ -13,7 +13,7 @@ use std::path::Path;
 
 /// What a directory without findings shows, and what not.
 const SOUND: &str = "ok: no file is edited, cut short or rotten, and log and state fit each other.
-Somebody who has made all checksums anew is not found here. The other nodes find him: start this one, and run maree-db-cli tamperlock seal";
+An edit that has made all checksums anew shows only beside the other nodes: start this one, and run maree-db-cli tamperlock seal";
 const WAY_OUT: &str = "Nothing was changed. A node with a chain gets a damaged state anew from the others when it is started: docs/runbooks/chain-mismatch.md
 For a damaged log or manifest, or a node that is alone: docs/runbooks/lost-node.md";
 

@@ -98,7 +98,7 @@ pub(crate) fn open_log(
     let ended = |error| ended_by(log_dir, error);
     let unsealed = Unsealed::read(disk, options, beat).map_err(ended)?;
     for (group, state) in &unsealed.index().groups {
-        store.resume_unreadable(*group, state.purged);
+        store.resume(*group, state.purged)?;
     }
     consistency::check(store, unsealed.index(), log_dir)?;
     let log = unsealed.seal(disk, beat, await_room).map_err(ended)?;

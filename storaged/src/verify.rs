@@ -78,6 +78,11 @@ pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
         }
     };
     if let Ok(log) = &log {
+        for (group, state) in &log.index().groups {
+            if let Err(error) = store.resume(*group, state.purged) {
+                report.add(error);
+            }
+        }
         let fits = consistency::check(&store, log.index(), &log_dir).and_then(|()| {
             consistency::check_orphans(&store, std::iter::once(log.log()), data_dir)
         });

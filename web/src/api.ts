@@ -545,7 +545,7 @@ export interface Difference {
   leaf: number;
   /** Index of its entry in the log; absent for a seal. */
   log_index: string | null;
-  /** Its revision; absent when the leaves are pruned: then it is this leaf or one of the next 255. */
+  /** Its revision; absent when leaves are pruned or the node does not answer: then it is this leaf or a later one. */
   revision: string | null;
   /** The same for people. */
   text: string;

@@ -1,7 +1,7 @@
 //! Compares this replica's chain with the heads that others report. Where one differs, finds the first leaf that does, and asks all for theirs.
 
 use super::vote::{self, Ballot};
-use super::{Group, Member, NoRoot, majority};
+use super::{Group, Member, NoRoot, Tree, majority};
 use futures::future::join_all;
 use mareedb_ipc::wire::lasting::tamperlock::{Difference, Head};
 use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainQuery, ChainState, Mismatch};
@@ -23,6 +23,8 @@ pub struct Compared {
 pub async fn compare(group: &Group, own: &ChainState, heads: &[(NodeId, Head)]) -> Compared {
     let mut compared = Compared::default();
     let mut earliest: Option<Range<u64>> = None;
+    // Replicas that have signed another root, and answer no question: one whose log contradicts the leader's ends again and again.
+    let mut silent = Vec::new();
     for (node, head) in heads {
         let mine = if head.size == own.head.size {
             Ok(own.head)
@@ -41,15 +43,42 @@ pub async fn compare(group: &Group, own: &ChainState, heads: &[(NodeId, Head)]) 
                 earliest = Some(found);
             }
             Ok(_) => {}
-            Err(why) => tracing::debug!(group = %group.id, %node, %why, "chains are not compared"),
+            Err(why) => {
+                tracing::debug!(group = %group.id, %node, %why, "the first difference is not found");
+                silent.extend(reported_ballot(group, member, *head));
+            }
         }
     }
     if let Some(leaves) = earliest {
         let ballots = ballots(group, leaves.end).await;
         let difference = difference(group, own, &leaves).await;
         compared.mismatch = vote::mismatch(&ballots, majority(&group.members), difference);
+    } else if let Some((size, reported)) = silent.pop() {
+        let mut ballots = ballots(group, size).await;
+        if ballots.iter().all(|ballot| ballot.node != reported.node) {
+            ballots.push(reported);
+        }
+        let difference = Difference::Chain {
+            leaf: 0,
+            index: own.first_index,
+            revision: None,
+        };
+        compared.mismatch = vote::mismatch(&ballots, majority(&group.members), difference);
     }
     compared
+}
+
+/// The ballot of a replica by its newest report, with its size, if that has this head and is signed. It outvotes nobody.
+fn reported_ballot(group: &Group, member: &Member, head: Head) -> Option<(u64, Ballot)> {
+    let signed = member.sound_report()?.head.as_ref()?;
+    let is_signed = signed.head == head && group.is_signed(Tree::Chain, signed, &member.public_key);
+    let ballot = Ballot {
+        node: member.node,
+        root: head.root,
+        is_voter: member.is_voter,
+        is_unconfirmed: true,
+    };
+    is_signed.then_some((head.size, ballot))
 }
 
 async fn differs(group: &Group, other: &Member, size: u64) -> Result<bool, NoRoot> {

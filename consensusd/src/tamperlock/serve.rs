@@ -31,7 +31,7 @@ pub async fn call(group: &Group, call: ChainCall) -> Result<ChainReply, ChainErr
         }
         ChainCall::Receipt { revision } => receipt(group, revision).await,
         ChainCall::Order { node, order } => {
-            check_order(group, node, order).map_err(ChainError::Invalid)?;
+            check_order(group, node, order)?;
             let done = if node == group.me {
                 carry_out(group, order).await
             } else {
@@ -61,30 +61,35 @@ async fn receipt(group: &Group, revision: Revision) -> Result<ChainReply, ChainE
 }
 
 /// Refuses a rebuild that could not end: it would only take a copy out of service.
-fn check_order(group: &Group, node: NodeId, order: Order) -> Result<(), String> {
-    let target = group.member(node).ok_or("that node has no copy")?;
+fn check_order(group: &Group, node: NodeId, order: Order) -> Result<(), ChainError> {
+    let invalid = |why: &str| Err(ChainError::Invalid(why.into()));
+    let Some(target) = group.member(node) else {
+        return invalid("that node has no copy");
+    };
     let Order::Rebuild(order) = order else {
-        let report = target.report.as_ref();
-        if report.is_some_and(|report| report.head.is_none()) {
-            return Err("its files cannot be opened: it has to be rebuilt".into());
+        if target.report.as_ref().is_some_and(|it| it.head.is_none()) {
+            return invalid("its files cannot be opened: it has to be rebuilt");
         }
         return Ok(());
     };
-    let is_source = |member: &&Member| member.node != node && member.sound_report().is_some();
-    let mut sources = group.members.iter().filter(is_source);
-    match order.from {
-        Some(from) if from == node => Err(format!("{} cannot be its own source", target.name)),
-        Some(from) if !sources.any(|source| source.node == from) => {
-            Err("the source does not answer, or is in quarantine itself".into())
+    let others = group.members.iter().filter(|member| member.node != node);
+    let witnesses = others.clone().filter_map(Member::witness_report).count();
+    match order
+        .from
+        .map(|from| others.clone().find(|it| it.node == from))
+    {
+        _ if group.members.len() == 1 => invalid("no other node has a copy"),
+        Some(None) => invalid("the source has to be another node that has a copy"),
+        // It may just have been released.
+        Some(Some(source)) if source.sound_report().is_none() => {
+            Err(ChainError::NotReady(format!(
+                "{} does not answer, or is in quarantine itself",
+                source.name
+            )))
         }
-        None if sources.filter_map(Member::witness_report).count()
-            < super::majority(&group.members) =>
-        {
-            Err(
-                "no majority of the copies is sound besides this one: name the node to copy from"
-                    .into(),
-            )
-        }
+        None if witnesses < super::majority(&group.members) => invalid(
+            "no majority of the copies is sound besides this one: name the node to copy from",
+        ),
         _ => Ok(()),
     }
 }

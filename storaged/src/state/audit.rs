@@ -3,6 +3,7 @@
 use super::replica::Replica;
 use super::seal::Sealed;
 use super::{Store, StoreError};
+use mareedb_ipc::wire::lasting::tamperlock::CHAIN_LEVEL;
 
 impl Store {
     /// Takes one step of each seal that is being computed. Returns whether more are left. Blocks for the disk.
@@ -32,7 +33,7 @@ impl Store {
         saved
     }
 
-    /// Reads the files that are due, of replicas that others could heal, and saves the standings. To be called once a second. Blocks for the disk.
+    /// Reads the files that are due, and saves the standings. To be called once a second. Blocks for the disk.
     ///
     /// # Errors
     /// The disk.
@@ -40,9 +41,14 @@ impl Store {
         #[cfg(feature = "faults")]
         self.take_odd_request();
         for replica in self.all_replicas() {
-            if replica.standing.has_peers() && !replica.standing.is_quarantined() {
-                self.audited(&replica, replica.tree().scrub())?;
+            if replica.standing.is_quarantined() || replica.level() < CHAIN_LEVEL {
+                continue;
             }
+            let tree = replica.tree();
+            if replica.standing.has_peers() {
+                self.audited(&replica, tree.check_list())?;
+            }
+            self.audited(&replica, tree.scrub())?;
         }
         self.save_standings()
     }

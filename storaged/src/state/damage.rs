@@ -101,7 +101,11 @@ pub(super) fn open_error(error: StoreError, dir: &Path) -> StoreError {
     let StoreError::Damaged(damage) = error else {
         return error;
     };
-    StoreError::Damaged(with_table(damage, listed_tables(dir).unwrap_or_default()))
+    let tables = listed_tables(dir).unwrap_or_default();
+    match tables.iter().find(|(path, _)| !path.exists()) {
+        Some((missing, _)) => damaged(missing, "is missing"),
+        None => StoreError::Damaged(with_table(damage, tables)),
+    }
 }
 
 /// The number and the checksum of the list that `current` names.

@@ -6,11 +6,25 @@ use super::tree::Tree;
 use super::{Store, StoreError, StoreOptions, rebuild, standing, tree_dir};
 use lsm_tree::Cache;
 use mareedb_ipc::wire::{GroupId, LogPosition};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Begins the name of an empty tree that stands in for one that cannot be opened.
-const STAND_IN: &str = "stand-in-";
+fn stand_in_dir(options: &StoreOptions, group: GroupId) -> PathBuf {
+    options.dir.join(format!("stand-in-{group}"))
+}
+
+/// A replica in quarantine with an empty tree, in the place of one that is of no use for this reason.
+fn stand_in(
+    mut listed: ListedReplica,
+    why: &str,
+    cache: &Arc<Cache>,
+    options: &StoreOptions,
+) -> Result<Replica, StoreError> {
+    standing::quarantine(listed.group, &mut listed.standing, standing::damaged(why));
+    let tree = Tree::create(&stand_in_dir(options, listed.group), cache.clone())?;
+    tree.abandon();
+    Replica::new(&listed, tree, options)
+}
 
 /// Opens a replica. If its tree is damaged and others can heal it, it is in quarantine, with an empty tree in its place.
 pub(super) fn replica(
@@ -18,9 +32,9 @@ pub(super) fn replica(
     cache: &Arc<Cache>,
     options: &StoreOptions,
 ) -> Result<Replica, StoreError> {
-    let stand_in = options.dir.join(format!("{STAND_IN}{}", listed.group));
-    if stand_in.exists() {
-        std::fs::remove_dir_all(&stand_in)?;
+    let left = stand_in_dir(options, listed.group);
+    if left.exists() {
+        std::fs::remove_dir_all(&left)?;
     }
     let opened = Tree::open(&tree_dir(&options.dir, listed.tree), cache.clone())
         .and_then(|tree| Replica::new(listed, tree, options))
@@ -28,11 +42,7 @@ pub(super) fn replica(
         .and_then(|replica| replica.is_received_snapshot().map(|_| replica));
     match opened {
         Err(StoreError::Damaged(what)) if listed.standing.has_peers => {
-            let mut listed = listed.clone();
-            standing::quarantine(listed.group, &mut listed.standing, standing::damaged(&what));
-            let tree = Tree::create(&stand_in, cache.clone())?;
-            tree.abandon();
-            Replica::new(&listed, tree, options)
+            stand_in(listed.clone(), &what, cache, options)
         }
         opened => opened,
     }
@@ -62,6 +72,36 @@ pub(super) fn remove_leftovers(dir: &Path, manifest: &Manifest) -> Result<(), St
 }
 
 impl Store {
+    /// To be called at a start, with the last entry that a group's log has purged. A tree that lacks entries up to there is an older copy
+    /// (SM-10): if others can heal the replica, it goes into quarantine as one that cannot be opened.
+    ///
+    /// # Errors
+    /// The disk.
+    pub fn resume(&self, group: GroupId, purged: Option<LogPosition>) -> Result<(), StoreError> {
+        self.resume_unreadable(group, purged);
+        let (Ok(replica), Some(purged)) = (self.replica(group), purged) else {
+            return Ok(());
+        };
+        let persisted = replica.persisted().last_applied;
+        if replica.standing.has_peers() && persisted.is_none_or(|at| at.index < purged.index) {
+            let listed = ListedReplica {
+                group,
+                replica: replica.id,
+                range: replica.range.clone(),
+                tree: replica.tree_number,
+                standing: replica.standing.get(),
+            };
+            let dir = replica.tree().dir().display();
+            let why = format!(
+                "{dir}: is an older copy: it lacks entries up to {purged}, which the log has let go"
+            );
+            let empty = stand_in(listed, &why, &self.0.cache, &self.0.options)?;
+            empty.assume_applied(purged);
+            self.0.replicas.write().insert(group, Arc::new(empty));
+        }
+        Ok(())
+    }
+
     /// Has a replica whose tree could not be opened pass for one that has applied all that its log has purged, or is to purge. So its group can start, vote and
     /// store the log until it is rebuilt. Does nothing to others.
     pub fn resume_unreadable(&self, group: GroupId, purged: Option<LogPosition>) {

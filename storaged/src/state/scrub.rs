@@ -94,9 +94,8 @@ impl Tree {
     /// Reads the files that are due. Blocks for the disk.
     ///
     /// # Errors
-    /// One is damaged, or the disk.
+    /// One is damaged, or the disk. That file is due again only when it changes, or after a day.
     pub(super) fn scrub(self: &Arc<Self>) -> Result<(), StoreError> {
-        self.check_list()?;
         let files = self.files();
         let round = self.scrub_state().next_round();
         let mut read_bytes = 0;
@@ -111,13 +110,13 @@ impl Tree {
                 continue;
             };
             read_bytes += stamp.map_or(0, |stamp| stamp.bytes);
-            match self.check_file(&path, *content) {
-                // A merge has removed it meanwhile.
-                Err(_) if !self.files().contains_key(&path) => {}
-                checked => checked?,
-            }
+            let checked = self.check_file(&path, *content);
             if let Some(known) = self.scrub_state().files.get_mut(&path) {
                 *known = stamp.map(|stamp| (stamp, now()));
+            }
+            // Unless a merge has removed it meanwhile.
+            if checked.is_err() && self.files().contains_key(&path) {
+                return checked;
             }
         }
         Ok(())

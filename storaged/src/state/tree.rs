@@ -147,12 +147,17 @@ impl Tree {
         tables.chain(values).collect()
     }
 
-    /// Compares the list of files with its checksum, unless a new one is written meanwhile.
+    /// Checks that the list of files on disk is the present one, unless a new one is written meanwhile.
     pub(super) fn check_list(&self) -> Result<(), StoreError> {
         let (before, _) = self.engine().list();
-        match damage::check_list(&self.dir) {
-            Err(_) if self.engine().list().0 != before => Ok(()),
-            checked => checked,
+        let checked = damage::check_list(&self.dir).and_then(|()| damage::named(&self.dir));
+        match checked {
+            _ if self.engine().list().0 != before => Ok(()),
+            Ok((named, _)) if named < before => Err(damage::damaged(
+                &self.dir.join("current"),
+                "is an older copy",
+            )),
+            checked => checked.map(drop),
         }
     }
 

@@ -222,6 +222,10 @@ impl Host {
     pub(super) fn watch_chains(&mut self, now: u64) {
         let bootstrap = self.cluster.bootstrap();
         if bootstrap.is_none_or(|bootstrap| bootstrap.saved_level() < CHAIN_LEVEL) {
+            // A node that was removed knows nothing of the others any more.
+            if !std::mem::take(&mut self.tamperlock.sent).is_empty() {
+                self.replies.send(&FromConsensus::Chains(Vec::new()));
+            }
             return;
         }
         for (id, _) in InitialCluster::groups() {

@@ -49,7 +49,7 @@ pub enum Difference {
         leaf: u64,
         /// The index of its entry in the log.
         index: u64,
-        /// Its revision. `None`: the leaves are pruned, and it is this one or one of the next 255.
+        /// Its revision. `None`: it is this leaf or a later one, since leaves are pruned or the replica does not answer.
         revision: Option<Revision>,
     },
     /// In their states at a seal.
@@ -67,10 +67,9 @@ impl fmt::Display for Difference {
                 f,
                 "from the write of revision {revision} on (leaf {leaf}, log entry {index})"
             ),
-            Difference::Chain { leaf, index, .. } => write!(
-                f,
-                "from one of the 256 leaves after leaf {leaf} on (log entry {index})"
-            ),
+            Difference::Chain { leaf, index, .. } => {
+                write!(f, "from leaf {leaf} (log entry {index}) or a later one on")
+            }
             Difference::Seal(seal) => {
                 write!(f, "in the data at the seal of revision {}", seal.revision)
             }

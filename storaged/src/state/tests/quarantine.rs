@@ -171,3 +171,41 @@ fn a_quarantine_outlasts_a_restart_and_ends_by_an_operator() {
     store.apply(GROUP, &log(ENTRIES..400), 0).unwrap();
     assert_eq!(read_all(&store, None).unwrap().applied_index, 399);
 }
+
+/// SM-10
+#[test]
+fn an_older_copy_of_a_tree_is_found_while_the_store_is_open_and_at_its_start() {
+    let dir = TempDir::new().unwrap();
+    let store = guarded(dir.path());
+    let old = tree_files(dir.path())
+        .into_iter()
+        .map(|file| dir.path().join(file));
+    let old: Vec<_> = old
+        .map(|path| (std::fs::read(&path).unwrap(), path))
+        .collect();
+    store.apply(GROUP, &log(0..400), u64::MAX).unwrap();
+    store.flush(GROUP).unwrap();
+    for (bytes, path) in old {
+        std::fs::write(path, bytes).unwrap();
+    }
+    store.scrub().unwrap();
+    assert!(
+        damage(&store)
+            .unwrap()
+            .ends_with("current: is an older copy")
+    );
+    let release = || StandingChange::Order(Order::Release);
+    store.change_standing(GROUP, 0, release()).unwrap();
+    drop(store);
+    let store = Store::open(options(dir.path())).unwrap();
+    let purged = |index| Some(LogPosition { term: 1, index });
+    store.resume(GROUP, purged(ENTRIES - 1)).unwrap();
+    assert_eq!(damage(&store), None, "the log brings it up to date");
+    store.resume(GROUP, purged(ENTRIES)).unwrap();
+    assert!(damage(&store).unwrap().contains("tree-0: is an older copy"));
+    assert_eq!(
+        store.persisted(GROUP).unwrap().last_applied,
+        purged(ENTRIES)
+    );
+    assert!(store.change_standing(GROUP, 0, release()).is_err());
+}

@@ -10,7 +10,10 @@ const ENTRIES: u64 = 300;
 /// A store with files of each kind, which knows that it has peers.
 fn guarded(dir: &Path) -> Store {
     let store = store(dir);
-    store.apply(GROUP, &log(0..ENTRIES), u64::MAX).unwrap();
+    // Large values get files from the batch after the level on.
+    for end in [3, ENTRIES] {
+        store.apply(GROUP, &log(0..end), u64::MAX).unwrap();
+    }
     store.flush(GROUP).unwrap();
     store.chain_status(GROUP, Some(true)).unwrap();
     store.scrub().unwrap();

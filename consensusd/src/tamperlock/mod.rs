@@ -206,7 +206,7 @@ impl Group {
         }
     }
 
-    /// Asks this node's chain. Leaves that are committed elsewhere come within a round trip: so it asks again for [`APPLY_WAIT`].
+    /// Asks this node's chain. Leaves that are committed elsewhere come within a round trip: so it asks again for a moment.
     ///
     /// # Errors
     /// See [`ChainError`].

@@ -9,7 +9,7 @@ use mareedb_ipc::world::{Failpoint, World};
 use mareedb_ipc::{Role, Waiter};
 use parking_lot::Mutex;
 use std::any::Any;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::Future;
@@ -17,6 +17,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
@@ -143,6 +144,7 @@ pub struct Executor {
     bells: RefCell<BTreeMap<(usize, Waiter), Rc<Bell>>>,
     planted: Option<Failpoint>,
     steps: Cell<u64>,
+    cancelled: OnceCell<Arc<AtomicBool>>,
     /// The trace of this run.
     pub trace: Trace,
 }
@@ -169,8 +171,14 @@ impl Executor {
             bells: RefCell::default(),
             planted,
             steps: Cell::new(0),
+            cancelled: OnceCell::new(),
             trace: Trace::new(),
         })
+    }
+
+    /// Makes [`Executor::run`] fail as soon as another thread sets the flag.
+    pub fn cancel_by(&self, flag: Arc<AtomicBool>) {
+        self.cancelled.get_or_init(|| flag);
     }
 
     /// Nanoseconds since the simulation began.
@@ -326,10 +334,17 @@ impl Executor {
     /// Runs until so many nanoseconds have passed, or until `done`, which is called whenever no task is ready.
     ///
     /// # Errors
-    /// A task panicked.
+    /// A task panicked, or the run was cancelled.
     pub fn run(&self, ns: u64, done: &dyn Fn() -> bool) -> Result<(), Panicked> {
         let end = self.now.get() + ns;
+        let cancelled = self.cancelled.get();
         loop {
+            if cancelled.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
+                return Err(Panicked {
+                    process: None,
+                    message: "cancelled".to_owned(),
+                });
+            }
             self.take_woken();
             if let Some(number) = self.draw_ready() {
                 self.step(number)?;

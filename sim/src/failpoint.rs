@@ -65,7 +65,8 @@ pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
 }
 
 /// Failpoints that show in one of twenty runs, or more seldom. To look for all the others takes two minutes.
-pub const RARE: [Failpoint; 15] = [
+pub const RARE: [Failpoint; 16] = [
+    Failpoint::RedeliveryTaken,
     Failpoint::CopyCounts,
     Failpoint::FounderBegins,
     Failpoint::LeaseReads,

@@ -43,8 +43,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Deterministic simulation of clusters. The same seed gives the same run.
@@ -153,6 +153,7 @@ fn run_all(
         planted,
         verbose: arguments.verbose,
         dir: arguments.dir.clone(),
+        cancelled: Arc::default(),
     };
     let limit = arguments.limit_s.map(Duration::from_secs);
     std::thread::scope(|scope| {
@@ -168,10 +169,16 @@ fn run_all(
                     }
                     let report = run(seed, &options);
                     let mut summary = shared.summary.lock().expect("no poison");
+                    if options.cancelled.load(Ordering::Relaxed) {
+                        return;
+                    }
                     summary.add(&report);
                     let over = limit.is_some_and(|limit| summary.elapsed() > limit);
                     if !each(&report, &mut summary) || over {
                         shared.stop.store(true, Ordering::Relaxed);
+                        // With a planted fault a cluster may be busy for minutes, and nobody needs that run any more.
+                        let cancel = planted.is_some();
+                        options.cancelled.store(cancel, Ordering::Relaxed);
                     }
                 }
             });

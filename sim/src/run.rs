@@ -13,6 +13,8 @@ use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world::{self, Failpoint};
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 const SECOND: u64 = 1_000_000_000;
 /// Time limit for a cluster to form without faults.
@@ -44,6 +46,8 @@ pub struct Options {
     pub verbose: bool,
     /// Where the trees are kept; `None`: in memory, if there is a file system for that.
     pub dir: Option<PathBuf>,
+    /// Ends the run at once when it is set. Its report means nothing then.
+    pub cancelled: Arc<AtomicBool>,
 }
 
 /// The result of a run.
@@ -102,6 +106,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
         .tempdir_in(scratch(options))
         .expect("room for the trees");
     let executor = Executor::new(seed, plan.machines(), options.planted);
+    executor.cancel_by(options.cancelled.clone());
     if options.verbose {
         executor.trace.print_events();
         trace::print(0, &format!("{plan:?}"));

@@ -2,6 +2,7 @@
 
 use crate::support::{Bed, PATIENCE, bed, block_on, cli_path, healthy};
 use mareedb_testbed::cluster::{DAEMONS, Node};
+use mareedb_testbed::http::json_u64;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::fs;
@@ -141,6 +142,15 @@ fn a_receipt_is_checked_up_to_its_anchor_when_the_leaves_are_pruned() {
         auditor.run(node, "put a 1 --receipt old", 0);
         // Twice what is kept.
         grow(node, 2 * 65536 / 50).await;
+        // Leaves are pruned in the background.
+        let pruned = async {
+            let oldest = |status: Value| json_u64(&status["groups"][1]["oldest_leaf"]);
+            while oldest(node.get_json("/v1/tamperlock").await.unwrap()) < Some(512) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let pruned = tokio::time::timeout(PATIENCE, pruned).await;
+        pruned.expect("the tile of the receipt is pruned");
         let found = auditor.run(node, "tamperlock verify --receipt old", 10);
         let file = &found["files"][0];
         let size = file["size"].as_u64().unwrap();

@@ -1,7 +1,8 @@
 //! `maree-db-bench compare`: the same workloads on two executables of the server, side by side.
 //!
 //! Both clusters run all the time and are loaded in turn, for a moment only, so that a machine that gets slower is slower for both. What is reported
-//! is the median of the pairs' ratios.
+//! is the median of the pairs' ratios. With `--together` both are loaded at the same time: that halves their rates, and shows a difference of
+//! 1 % in CPU time.
 
 use crate::system::{
     Api, Figures, GrpcClient, Operation, Plan, Servers, Workload, check_value_bytes, connect, fill,
@@ -35,6 +36,9 @@ pub struct Args {
     /// Milliseconds of each measurement.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
     pub window_ms: u64,
+    /// Load both at the same time. For small differences in CPU time; take windows of seconds, so that each has its share of merges.
+    #[arg(long)]
+    pub together: bool,
     /// Bytes of a value.
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
@@ -108,15 +112,17 @@ pub async fn run(args: &Args) -> Result<(), String> {
             let mut pairs: Vec<(Figures, Figures)> = Vec::new();
             for pair in 0..=args.pairs {
                 let [of_other, of_this] = &mut connected;
-                // Each is first in every second pair.
-                let (before, now);
-                if pair % 2 == 0 {
-                    before = measure_with(of_other, &other, &workload, WARM_UP).await?;
-                    now = measure_with(of_this, &this, &workload, WARM_UP).await?;
+                let before = measure_with(of_other, &other, &workload, WARM_UP);
+                let now = measure_with(of_this, &this, &workload, WARM_UP);
+                let (before, now) = if args.together {
+                    tokio::try_join!(before, now)?
+                } else if pair % 2 == 0 {
+                    // Each is first in every second pair.
+                    (before.await?, now.await?)
                 } else {
-                    now = measure_with(of_this, &this, &workload, WARM_UP).await?;
-                    before = measure_with(of_other, &other, &workload, WARM_UP).await?;
-                }
+                    let now = now.await?;
+                    (before.await?, now)
+                };
                 // The first requests of a connection are others.
                 if pair > 0 {
                     pairs.push((before, now));
@@ -163,7 +169,7 @@ fn summary(pairs: &[(Figures, Figures)]) -> String {
     ratios.sort_by(f64::total_cmp);
     let quartile = |quarters: usize| ratios[(ratios.len() - 1) * quarters / 4];
     format!(
-        "{:>9.0} {:>9.0}  {:>9.2} {:>9.2}  {:>9.0} {:>9.0}  {:.2} ({:.2} to {:.2})",
+        "{:>9.0} {:>9.0}  {:>9.2} {:>9.2}  {:>9.0} {:>9.0}  {:.3} ({:.3} to {:.3}); of all {:.3}",
         rate.0,
         rate.1,
         p50.0,
@@ -172,8 +178,16 @@ fn summary(pairs: &[(Figures, Figures)]) -> String {
         cpu.1,
         quartile(2),
         quartile(1),
-        quartile(3)
+        quartile(3),
+        mean_cpu(pairs.iter().map(|(_, this)| this))
+            / mean_cpu(pairs.iter().map(|(other, _)| other))
     )
+}
+
+/// CPU time of an operation over all windows, which are equally long. Unlike a median it has the rare merges in it.
+fn mean_cpu<'a>(windows: impl Iterator<Item = &'a Figures> + Clone) -> f64 {
+    let cpu = windows.clone().map(|row| row.cpu_us_per_op * row.ops_per_s);
+    cpu.sum::<f64>() / windows.map(|row| row.ops_per_s).sum::<f64>()
 }
 
 #[cfg(test)]
@@ -197,7 +211,15 @@ mod tests {
             .map(|cpu| (figures(cpu), figures(cpu / 2.0)))
             .into();
         let text = summary(&pairs);
-        assert!(text.ends_with("0.50 (0.50 to 0.50)"), "{text}");
+        assert!(text.contains("0.500 (0.500 to 0.500)"), "{text}");
         assert!(text.contains("      200       100"), "{text}");
+
+        // One merge in five windows.
+        let pairs = [100.0, 100.0, 200.0, 100.0, 100.0].map(|cpu| (figures(100.0), figures(cpu)));
+        let text = summary(&pairs);
+        assert!(
+            text.ends_with("1.000 (1.000 to 1.000); of all 1.200"),
+            "{text}"
+        );
     }
 }

@@ -1,13 +1,12 @@
 //! `maree-db-bench failover`: many failures under a constant load, and the delays of clients' writes.
 
+use crate::local::LocalCluster;
 use clap::builder::RangedU64ValueParser;
-use mareedb_testbed::cluster::{Addresses, Cluster, DAEMONS, Options};
-use mareedb_testbed::directory::lock_and_empty;
+use mareedb_testbed::cluster::DAEMONS;
 use mareedb_testbed::failover::{
     Failure, Role, Round, fail_daemon, kill_leader_node, median_and_max_stall_ms, table,
 };
 use mareedb_testbed::load::{Load, Plan, check};
-use mareedb_testbed::process::sibling_executable;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -56,17 +55,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
     if args.build {
         mareedb_testbed::process::build_executables()?;
     }
-    let run_dir = lock_and_empty(&args.dir)?;
-    let addresses = Addresses::claim(3);
-    let mut cluster = Cluster::prepare(&Options {
-        server: sibling_executable("maree-db-server").map_err(to_text)?,
-        dir: run_dir.path().to_owned(),
-        hosts: addresses.hosts.clone(),
-        config: String::new(),
-    })
-    .map_err(to_text)?;
-    cluster.start_all().map_err(to_text)?;
-    cluster.await_healthy(Duration::from_secs(60)).await?;
+    let mut local = LocalCluster::start(3, &args.dir, "").await?;
+    let cluster = &mut local.cluster;
     let load = Load::start(Plan {
         targets: cluster.nodes.iter().map(|node| node.rest()).collect(),
         clients: args.clients,
@@ -82,12 +72,12 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let mut rounds: Vec<Round> = Vec::new();
     for _ in 0..args.rounds {
         if args.nodes {
-            rounds.push(kill_leader_node(&mut cluster, &load).await?);
+            rounds.push(kill_leader_node(cluster, &load).await?);
             continue;
         }
         for daemon in DAEMONS {
             for role in [Role::Leader, Role::Follower] {
-                let round = fail_daemon(&cluster, &load, daemon, role, failure).await?;
+                let round = fail_daemon(cluster, &load, daemon, role, failure).await?;
                 rounds.push(round);
             }
         }

@@ -6,6 +6,7 @@ pub mod failover;
 pub mod footprint;
 pub mod growth;
 mod http2;
+mod local;
 pub mod members;
 mod outcome;
 pub mod overload;

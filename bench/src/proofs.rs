@@ -1,12 +1,11 @@
 //! `maree-db-bench proofs`: how long TamperLock's proofs take, and a seal.
 
+use crate::local::LocalCluster;
 use bytes::Bytes;
 use http::Method;
-use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options};
-use mareedb_testbed::directory::lock_and_empty;
+use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::{Client, json_u64};
 use mareedb_testbed::load::{histogram, micros};
-use mareedb_testbed::process::sibling_executable;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -84,17 +83,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
     if args.build {
         mareedb_testbed::process::build_executables()?;
     }
-    let run_dir = lock_and_empty(&args.dir)?;
-    let addresses = Addresses::claim(3);
-    let mut cluster = Cluster::prepare(&Options {
-        server: sibling_executable("maree-db-server").map_err(to_text)?,
-        dir: run_dir.path().to_owned(),
-        hosts: addresses.hosts.clone(),
-        config: "[limits]\nqueueing_target_ms = 0\n".into(),
-    })
-    .map_err(to_text)?;
-    cluster.start_all().map_err(to_text)?;
-    cluster.await_healthy(PATIENCE).await?;
+    let mut local = LocalCluster::start(3, &args.dir, "[limits]\nqueueing_target_ms = 0\n").await?;
+    let cluster = &mut local.cluster;
     let leader = cluster.leader().await.ok_or("nobody leads")?;
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {

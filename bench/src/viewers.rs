@@ -1,10 +1,9 @@
 //! `maree-db-bench viewers`: what the console costs while people look at it.
 
+use crate::local::LocalCluster;
 use crate::usage;
 use clap::builder::RangedU64ValueParser;
-use mareedb_testbed::cluster::{Addresses, Cluster, Options};
-use mareedb_testbed::directory::lock_and_empty;
-use mareedb_testbed::process::sibling_executable;
+use mareedb_testbed::cluster::Cluster;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -50,29 +49,20 @@ pub async fn run(args: &Args) -> Result<(), String> {
     if args.build {
         mareedb_testbed::process::build_executables()?;
     }
-    let run_dir = lock_and_empty(&args.dir)?;
-    let addresses = Addresses::claim(args.nodes);
-    let mut cluster = Cluster::prepare(&Options {
-        server: sibling_executable("maree-db-server").map_err(to_text)?,
-        dir: run_dir.path().to_owned(),
-        hosts: addresses.hosts.clone(),
-        config: String::new(),
-    })
-    .map_err(to_text)?;
-    cluster.start_all().map_err(to_text)?;
-    cluster.await_healthy(Duration::from_secs(60)).await?;
+    let mut local = LocalCluster::start(args.nodes, &args.dir, "").await?;
+    let cluster = &mut local.cluster;
     let time = Duration::from_secs(args.seconds);
     let mut differences = Vec::new();
     for _ in 0..args.rounds {
         // After a look the nodes go on asking each other each second for a while.
         tokio::time::sleep(WATCHED_FOR).await;
-        let without = cores(&cluster, time).await;
+        let without = cores(cluster, time).await;
         let received = Arc::new(AtomicU64::new(0));
         let mut viewers = JoinSet::new();
         for _ in 0..args.viewers {
             viewers.spawn(view(cluster.nodes[0].rest(), received.clone()));
         }
-        let with = cores(&cluster, time).await;
+        let with = cores(cluster, time).await;
         if let Some(ended) = viewers.try_join_next() {
             return Err(format!("a viewer's stream has ended: {ended:?}"));
         }

@@ -1,0 +1,41 @@
+//! A healthy cluster of this version on addresses of this machine.
+
+use mareedb_testbed::cluster::{Addresses, Cluster, Options};
+use mareedb_testbed::directory::{RunDirectory, lock_and_empty};
+use mareedb_testbed::process::sibling_executable;
+use std::path::Path;
+use std::time::Duration;
+
+/// A cluster, with what it holds for as long as it runs.
+pub struct LocalCluster {
+    /// First, so that its nodes end before their addresses and their directory are free.
+    pub cluster: Cluster,
+    _addresses: Addresses,
+    _dir: RunDirectory,
+}
+
+impl LocalCluster {
+    /// Starts nodes in `dir`, which is made anew. `config`: lines for the configuration of each.
+    ///
+    /// # Errors
+    /// They do not start, or are not healthy within a minute.
+    pub async fn start(nodes: u8, dir: &Path, config: &str) -> Result<LocalCluster, String> {
+        let to_text = |error: std::io::Error| error.to_string();
+        let dir = lock_and_empty(dir)?;
+        let addresses = Addresses::claim(nodes);
+        let mut cluster = Cluster::prepare(&Options {
+            server: sibling_executable("maree-db-server").map_err(to_text)?,
+            dir: dir.path().to_owned(),
+            hosts: addresses.hosts.clone(),
+            config: config.into(),
+        })
+        .map_err(to_text)?;
+        cluster.start_all().map_err(to_text)?;
+        cluster.await_healthy(Duration::from_secs(60)).await?;
+        Ok(LocalCluster {
+            cluster,
+            _addresses: addresses,
+            _dir: dir,
+        })
+    }
+}

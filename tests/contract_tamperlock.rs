@@ -238,7 +238,7 @@ fn the_root_of_a_checkpoint_follows_from_its_tiles() {
         ]
         .concat();
         let entries = bundles.chunks(2 + LEAF_BYTES);
-        let leaves = entries.map(|entry| leaf_hash(&[entry.strip_prefix(&[0, 50]).unwrap()]));
+        let leaves = entries.map(|entry| leaf_hash(entry.strip_prefix(&[0, 50]).unwrap()));
         let leaves: Vec<Hash> = leaves.collect();
         assert_eq!(leaves.concat(), stored);
         assert_eq!(root_of(leaves.iter().copied()), head.root);

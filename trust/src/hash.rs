@@ -8,7 +8,7 @@ pub type Hash = [u8; 32];
 /// The root of a tree without leaves: the hash of no bytes.
 pub const EMPTY: Hash = *b"\xe3\xb0\xc4\x42\x98\xfc\x1c\x14\x9a\xfb\xf4\xc8\x99\x6f\xb9\x24\x27\xae\x41\xe4\x64\x9b\x93\x4c\xa4\x95\x99\x1b\x78\x52\xb8\x55";
 
-const LEAF_PREFIX: u8 = 0;
+pub(crate) const LEAF_PREFIX: u8 = 0;
 const NODE_PREFIX: u8 = 1;
 
 fn bytes(digest: &Digest) -> Hash {
@@ -17,29 +17,19 @@ fn bytes(digest: &Digest) -> Hash {
 
 /// SHA-256 of these parts, one after the other.
 pub fn sha256(parts: &[&[u8]]) -> Hash {
-    prefixed(&[], parts)
-}
-
-fn prefixed(prefix: &[u8], parts: &[&[u8]]) -> Hash {
-    /// Hashing so few bytes in one piece is quicker than part by part.
-    const SHORT: usize = 512;
-    let all = || std::iter::once(prefix).chain(parts.iter().copied());
-    if all().map(<[u8]>::len).sum::<usize>() <= SHORT {
-        let (mut joined, mut end) = ([0; SHORT], 0);
-        for part in all() {
-            joined[end..end + part.len()].copy_from_slice(part);
-            end += part.len();
-        }
-        return bytes(&digest(&SHA256, &joined[..end]));
+    if let [whole] = parts {
+        return bytes(&digest(&SHA256, whole));
     }
     let mut context = Context::new(&SHA256);
-    all().for_each(|part| context.update(part));
+    for part in parts {
+        context.update(part);
+    }
     bytes(&context.finish())
 }
 
-/// The hash of a leaf whose data is these parts, one after the other.
-pub fn leaf_hash(parts: &[&[u8]]) -> Hash {
-    prefixed(&[LEAF_PREFIX], parts)
+/// The hash of a leaf with this data.
+pub fn leaf_hash(data: &[u8]) -> Hash {
+    sha256(&[&[LEAF_PREFIX], data])
 }
 
 /// The hash of a node with these children.
@@ -55,13 +45,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_hashed_as_one_text_however_long() {
+    fn parts_are_hashed_as_one_text() {
         assert_eq!(sha256(&[]), EMPTY);
-        for len in [0, 510, 511, 512, 2000] {
-            let text = vec![7; len];
-            let (first, second) = text.split_at(len / 3);
-            let whole = [&[LEAF_PREFIX][..], &text].concat();
-            assert_eq!(leaf_hash(&[first, second]), bytes(&digest(&SHA256, &whole)));
-        }
+        assert_eq!(sha256(&[b"ab", b"", b"c"]), sha256(&[b"abc"]));
+        assert_eq!(leaf_hash(b"abc"), sha256(&[b"\0abc"]));
     }
 }

@@ -1,7 +1,7 @@
 //! A leaf of the chain: what one log entry did.
 
-use crate::hash::{Hash, leaf_hash};
-use crate::merkle::root_of;
+use crate::hash::{Hash, LEAF_PREFIX, sha256};
+use crate::merkle::Frontier;
 
 /// The first byte of a leaf.
 const VERSION: u8 = 1;
@@ -64,7 +64,9 @@ impl Leaf {
 
     /// Its hash in the tree.
     pub fn hash(&self) -> Hash {
-        leaf_hash(&[&self.encode()])
+        let mut prefixed = [LEAF_PREFIX; 1 + LEAF_BYTES];
+        prefixed[1..].copy_from_slice(&self.encode());
+        sha256(&[&prefixed])
     }
 }
 
@@ -83,23 +85,40 @@ impl Write<'_> {
     /// # Panics
     /// The key has 4 GiB or more.
     pub fn hash(&self) -> Hash {
+        sha256(&[&self.header(), self.key, self.value.unwrap_or_default()])
+    }
+
+    /// What SHA-256 gets before key and value, with the prefix of a leaf.
+    ///
+    /// # Panics
+    /// The key has 4 GiB or more.
+    pub fn header(&self) -> [u8; 6] {
         let len = u32::try_from(self.key.len()).expect("keys are short");
-        let operation = [u8::from(self.value.is_some())];
-        let value = self.value.unwrap_or_default();
-        leaf_hash(&[&operation, &len.to_be_bytes(), self.key, value])
+        let mut header = [LEAF_PREFIX, u8::from(self.value.is_some()), 0, 0, 0, 0];
+        header[2..].copy_from_slice(&len.to_be_bytes());
+        header
     }
 }
 
 /// The root of a tree of these writes, in the order of their keys.
 pub fn writes_root<'a>(writes: impl IntoIterator<Item = Write<'a>>) -> Hash {
-    let mut writes = writes.into_iter();
+    let mut tree = Frontier::default();
+    in_key_order(writes.into_iter(), |write| tree.push(write.hash()));
+    tree.root()
+}
+
+/// Visits the writes of an entry in the order that they have in their tree.
+pub fn in_key_order<'a>(
+    mut writes: impl Iterator<Item = Write<'a>>,
+    mut visit: impl FnMut(Write<'a>),
+) {
     match (writes.next(), writes.next()) {
         // Most entries, without an allocation.
-        (Some(only), None) => only.hash(),
+        (Some(only), None) => visit(only),
         (first, second) => {
             let mut all: Vec<Write<'a>> = first.into_iter().chain(second).chain(writes).collect();
             all.sort_by_key(|write| write.key);
-            root_of(all.iter().map(Write::hash))
+            all.into_iter().for_each(visit);
         }
     }
 }

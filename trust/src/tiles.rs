@@ -1,7 +1,7 @@
 //! Which hashes of a tree are stored: those of every eighth height, as in C2SP's tlog-tiles. All others follow from at most 256 of them.
 
 use crate::hash::Hash;
-use crate::merkle::{Frontier, root_of};
+use crate::merkle::Frontier;
 use std::ops::Range;
 
 /// Heights between two levels. Hash `n` of level `l` is the root of the leaves from `n * 256^l` on.
@@ -14,7 +14,7 @@ pub fn whole_tiles(size: u64) -> u64 {
     size - size % WIDTH
 }
 
-/// The root of a range that is a node of a tree: the tree itself, or a range of a proof. `read` gives the stored hashes of a level, by number.
+/// The root of a range that is a node of a tree: the tree itself, or a range of a proof. `read` gives the stored hashes of a level, by number: it is called once for each level.
 ///
 /// # Errors
 /// Those of `read`.
@@ -25,12 +25,13 @@ pub fn range_root<E>(
     let mut tree = Frontier::default();
     let mut start = range.start;
     while start < range.end {
-        let height = (range.end - start).ilog2();
-        let level = height / HEIGHT;
-        let first = start >> (level * HEIGHT);
-        let hashes = read(level, first..first + (1 << (height % HEIGHT)))?;
-        tree.push_subtree(height, root_of(hashes), |_, _| {});
-        start += 1 << height;
+        let level = (range.end - start).ilog2() / HEIGHT;
+        let height = level * HEIGHT;
+        let (first, count) = (start >> height, (range.end - start) >> height);
+        for hash in read(level, first..first + count)? {
+            tree.push_subtree(height, hash, |_, _| {});
+        }
+        start += count << height;
     }
     Ok(tree.root())
 }

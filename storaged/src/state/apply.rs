@@ -171,7 +171,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         Command::Seal => {
             if let Some(chain) = &mut batch.state.chain {
                 chain.seal = Some(SealMark {
-                    size: chain.tree.size() + 1,
+                    size: context.index - chain.first_index + 1,
                     revision: context.revision,
                     previous: chain.seal.map_or(0, |seal| seal.size),
                 });

@@ -1,18 +1,17 @@
 //! A batch of applied entries: reads through it see its own writes, and others see all of it or nothing.
 
 use super::StoreError;
-use super::chain::Added;
+use super::chain::{Added, Unhashed};
 use super::engine::Pair;
 use super::recent::Recent;
 use super::records::{self, Session, StateRecord};
 use super::sessions::{Changing, Sessions};
 use super::tree::{Change, Changes, Pin, change_bytes};
 use bytes::Bytes;
+use mareedb_ipc::wire::lasting::log::LogEntry;
 use mareedb_ipc::wire::{RandomId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
-use mareedb_trust::Hash;
-use mareedb_trust::hash::EMPTY;
-use mareedb_trust::leaf::{Kind, Leaf};
+use mareedb_trust::leaf::{Kind, Write};
 use serde::Serialize;
 use std::cell::RefCell;
 use std::ops::Bound;
@@ -65,12 +64,8 @@ pub(super) struct Batch<'a> {
     bytes: u64,
     outcome_bytes: u64,
     savepoint: Option<Savepoint>,
-    /// The root of what the entry at hand has written; `None`: nothing.
-    pub(super) writes_root: Option<Hash>,
-    /// Whether the entry at hand gets a wrong leaf, in tests.
-    #[cfg(any(feature = "faults", feature = "simulation"))]
-    pub(super) is_leaf_odd: bool,
-    added: Added,
+    /// The chain in `state` lacks these entries until the batch ends.
+    unhashed: Unhashed,
     pub(super) state: StateRecord,
 }
 
@@ -87,11 +82,13 @@ pub(super) struct Finished {
 }
 
 impl<'a> Batch<'a> {
+    /// `entries`: those that it is for.
     pub(super) fn new(
         base: Pin,
         sessions: &'a mut Sessions,
         recent: &'a RefCell<Recent>,
         state: StateRecord,
+        entries: &[LogEntry],
     ) -> Batch<'a> {
         Batch {
             base,
@@ -102,10 +99,7 @@ impl<'a> Batch<'a> {
             bytes: 0,
             outcome_bytes: 0,
             savepoint: None,
-            writes_root: None,
-            #[cfg(any(feature = "faults", feature = "simulation"))]
-            is_leaf_odd: false,
-            added: Added::default(),
+            unhashed: Unhashed::new(entries),
             state,
         }
     }
@@ -219,20 +213,17 @@ impl<'a> Batch<'a> {
         self.history.push((key, Some(value)));
     }
 
+    /// Notes for the chain, if there is one, what the entry at hand has written for good.
+    pub(super) fn add_writes<'w>(&mut self, writes: impl Iterator<Item = Write<'w>>) {
+        if self.state.chain.is_some() {
+            self.unhashed.add_writes(writes);
+        }
+    }
+
     /// Ends an entry with its leaf, if there is a chain (TL-1). `outcome`: of a command, or the members.
     pub(super) fn add_leaf(&mut self, kind: Kind, outcome: &[u8]) {
-        #[cfg(any(feature = "faults", feature = "simulation"))]
-        if std::mem::take(&mut self.is_leaf_odd) {
-            self.writes_root = Some(Hash::default());
-        }
-        if let Some(chain) = &mut self.state.chain {
-            let leaf = Leaf {
-                kind,
-                revision: self.state.clock.0,
-                outcome: xxhash_rust::xxh3::xxh3_64(outcome),
-                writes: self.writes_root.take().unwrap_or(EMPTY),
-            };
-            chain.push(&leaf, &mut self.added);
+        if self.state.chain.is_some() {
+            self.unhashed.end_entry(kind, self.state.clock, outcome);
         }
     }
 
@@ -338,7 +329,9 @@ impl<'a> Batch<'a> {
     }
 
     /// Ends the batch: what is to be written, and what is kept in memory from here on (SM-11).
-    pub(super) fn finish(self) -> Finished {
+    pub(super) fn finish(mut self) -> Finished {
+        let chain = self.state.chain.as_mut();
+        let added = chain.map(|chain| chain.extend(&self.unhashed));
         let mut changes = self.history;
         changes.extend(self.sessions.keep());
         let mut recent = self.recent.borrow_mut();
@@ -352,7 +345,7 @@ impl<'a> Batch<'a> {
             changes,
             state: self.state,
             outcome_bytes: self.outcome_bytes,
-            added: self.added,
+            added: added.unwrap_or_default(),
         }
     }
 }

@@ -226,7 +226,8 @@ impl Replica {
     ) -> Result<&'a [LogEntry], StoreError> {
         let state = self.state.read().clone();
         let mut applied = state.meta.last_applied;
-        let mut batch = Batch::new(self.tree.pin(), &mut writer.sessions, &writer.recent, state);
+        let (sessions, recent) = (&mut writer.sessions, &writer.recent);
+        let mut batch = Batch::new(self.tree.pin(), sessions, recent, state, entries);
         let last_seal = |state: &StateRecord| state.chain.as_ref()?.seal;
         let seal_before = last_seal(&batch.state);
         let mut changed = false;

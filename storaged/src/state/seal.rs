@@ -3,6 +3,7 @@
 
 use super::StoreError;
 use super::batch;
+use super::chain::Writes;
 use super::records::StateRecord;
 use super::replica::chunk;
 use super::totals::Totals;
@@ -57,14 +58,18 @@ impl Sealing {
     pub(super) fn step(&mut self, range: &KeyRange) -> Result<Option<Sealed>, StoreError> {
         let from = Bound::Included(std::mem::take(&mut self.next_key));
         let (pairs, next) = chunk(self.pairs.range(from, Bound::Unbounded), STEP_BYTES)?;
+        let mut sealed = Writes::default();
         for (key, value) in &pairs {
             if let Err(flaw) = self.totals.add(key, value, range) {
                 self.flaw.get_or_insert(flaw);
             }
             if is_sealed(key) {
                 let value = Some(&value[..]);
-                self.tree.push(Write { key, value }.hash());
+                sealed.push(Write { key, value });
             }
+        }
+        for hash in sealed.hashes() {
+            self.tree.push(hash);
         }
         if let Some(next) = next {
             self.next_key = next;

@@ -12,6 +12,7 @@ use super::replica::Replica;
 use super::{Store, StoreError, keys};
 use mareedb_ipc::wire::tamperlock::ChainStatus;
 use mareedb_ipc::wire::{GroupId, encode};
+use mareedb_trust::leaf::Write;
 use std::path::PathBuf;
 
 /// The key that only a replica which differs has. Its value is the index of the entry that wrote it.
@@ -38,7 +39,10 @@ impl Replica {
         }
         let value = encode(&index);
         batch.state.data_bytes += (ODD_KEY.len() + value.len()) as u64;
-        batch.is_leaf_odd = odd == OddOutcome::Leaf;
+        if odd == OddOutcome::Leaf {
+            let (key, value) = (ODD_KEY, Some(&value[..]));
+            batch.add_writes(std::iter::once(Write { key, value }));
+        }
         let version = Version {
             create: batch.state.clock,
             modified: batch.state.clock,

@@ -15,7 +15,7 @@ use mareedb_ipc::wire::lasting::command::{
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::{Revision, encode, encode_into};
 use mareedb_ipc::world::{Failpoint, failpoint};
-use mareedb_trust::leaf::{Write, writes_root};
+use mareedb_trust::leaf::Write;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
@@ -91,9 +91,7 @@ pub(super) fn transact(
         results.push(result);
     }
     batch.release_savepoint();
-    if batch.state.chain.is_some() {
-        batch.writes_root = Some(writes_root(ops.iter().zip(&results).filter_map(written)));
-    }
+    batch.add_writes(ops.iter().zip(&results).filter_map(written));
     Ok(Outcome::Done(TxnResult {
         succeeded,
         revision: context.revision,

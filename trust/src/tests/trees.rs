@@ -22,7 +22,7 @@ static LEVELS: LazyLock<[Vec<Hash>; 3]> = LazyLock::new(|| {
         let tiles = level.as_chunks::<256>().0;
         tiles.iter().copied().map(root_of).collect()
     };
-    let hash = |number: u64| leaf_hash(&[&number.to_be_bytes()]);
+    let hash = |number: u64| leaf_hash(&number.to_be_bytes());
     let leaves: Vec<Hash> = (0..LARGE).map(hash).collect();
     let tiles = above(&leaves);
     let top = above(&tiles);

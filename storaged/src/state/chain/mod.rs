@@ -3,18 +3,22 @@
 //! It follows from the log alone (TL-1). Its right edge is in the state record, and so in the digest and in each snapshot. Leaves are stored 256
 //! to a pair; the tile that is not full yet stays in memory, and is written back with the state record (SM-8).
 
+mod hashing;
 mod proofs;
 mod tiles_check;
+mod unhashed;
 
+pub(super) use hashing::Writes;
 pub(super) use proofs::ChainReader;
 pub(super) use tiles_check::TilesCheck;
+pub(super) use unhashed::Unhashed;
 
 use super::tree::{Change, Changes, Pin, after_prefix};
 use super::{StoreError, keys};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::tamperlock::{Head, SealMark};
-use mareedb_trust::leaf::{LEAF_BYTES, Leaf};
+use mareedb_trust::leaf::LEAF_BYTES;
 use mareedb_trust::merkle::Frontier;
 use mareedb_trust::tiles::{HEIGHT, WIDTH};
 use serde::{Deserialize, Serialize};
@@ -70,15 +74,24 @@ impl Chain {
         self.tree.is_valid() && last_leaf.is_some() && self.tree.size().checked_sub(1) == last_leaf
     }
 
-    pub(super) fn push(&mut self, leaf: &Leaf, added: &mut Added) {
-        let number = self.tree.size();
-        added.leaves.extend_from_slice(&leaf.encode());
-        self.tree.push_subtree(0, leaf.hash(), |height, root| {
-            if height % HEIGHT == 0 {
-                let key = keys::tile(height / HEIGHT, number >> height);
-                added.hashes.push((key, Some(Bytes::copy_from_slice(root))));
-            }
-        });
+    /// Adds the leaves of a batch.
+    pub(super) fn extend(&mut self, entries: &Unhashed) -> Added {
+        let leaves = entries.leaves();
+        let mut added = Added {
+            leaves: Vec::with_capacity(leaves.len() * LEAF_BYTES),
+            hashes: Vec::new(),
+        };
+        for leaf in leaves {
+            let number = self.tree.size();
+            added.leaves.extend_from_slice(&leaf.encode());
+            self.tree.push_subtree(0, leaf.hash(), |height, root| {
+                if height % HEIGHT == 0 {
+                    let key = keys::tile(height / HEIGHT, number >> height);
+                    added.hashes.push((key, Some(Bytes::copy_from_slice(root))));
+                }
+            });
+        }
+        added
     }
 }
 
@@ -140,7 +153,8 @@ impl Leaves {
         self.open.extend_from_slice(&added.leaves);
         let whole = self.open.len() / TILE_BYTES;
         if whole > 0 {
-            self.open = self.open.split_off(whole * TILE_BYTES);
+            self.open.drain(..whole * TILE_BYTES);
+            self.open.shrink_to(2 * TILE_BYTES);
             self.open_tile += whole as u64;
         }
     }

@@ -137,7 +137,7 @@ impl ChainReader {
         if level == 0 {
             let leaves = self.read_leaves(numbers)?;
             let leaves = leaves.chunks_exact(LEAF_BYTES);
-            return Ok(leaves.map(|leaf| leaf_hash(&[leaf])).collect());
+            return Ok(leaves.map(leaf_hash).collect());
         }
         let from = Bound::Included(keys::tile(level, numbers.start));
         let to = Bound::Excluded(keys::tile(level, numbers.end));

@@ -60,7 +60,7 @@ fn proved(store: &Store, revision: Revision) -> Result<Leaf, ChainError> {
     let ChainAnswer::Inclusion(proof) = answer else {
         panic!("{answer:?}");
     };
-    let hash = leaf_hash(&[&proof.data]);
+    let hash = leaf_hash(&proof.data);
     verify_inclusion((leaf, &hash), (size, &root), &proof.path).unwrap();
     Ok(Leaf::decode(&proof.data).unwrap())
 }

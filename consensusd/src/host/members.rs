@@ -152,8 +152,9 @@ impl Host {
         let proposals = meta.proposals().clone();
         self.events.spawn(async move {
             let written = proposals.write(txn).await;
-            if let Err(why) = &written {
-                tracing::debug!(%why, "the rows of the meta group are not written");
+            // Also after a comparison that failed: if this node reads wrong rows, the next one fails, too.
+            if written != Ok(true) {
+                tracing::debug!(?written, "the rows of the meta group are not written");
                 sleep(WRITE_PAUSE).await;
             }
             let call = call.filter(|_| written == Ok(true));

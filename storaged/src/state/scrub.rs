@@ -48,11 +48,14 @@ impl Stamp {
     }
 }
 
+/// How a file was when it was last read, and when that was. No stamp: it was missing.
+type Seen = (Option<Stamp>, Instant);
+
 /// What is known of a tree's files.
 #[derive(Default)]
 pub(super) struct Scrub {
-    /// How each was when it was last known to be right, and when that was. `None`: not since the start.
-    files: BTreeMap<PathBuf, Option<(Stamp, Instant)>>,
+    /// `None`: not read since the start.
+    files: BTreeMap<PathBuf, Option<Seen>>,
     /// The next round begins after this file.
     last: PathBuf,
 }
@@ -71,14 +74,14 @@ impl Scrub {
         self.files.retain(|path, _| files.contains_key(path));
         for path in files.keys() {
             if !self.files.contains_key(path) {
-                let known = Stamp::of(path).map(|stamp| (stamp, now()));
+                let known = Stamp::of(path).map(|stamp| (Some(stamp), now()));
                 self.files.insert(path.clone(), known);
             }
         }
     }
 
     /// The files of the next round, with what is known of them.
-    fn next_round(&mut self) -> Vec<(PathBuf, Option<(Stamp, Instant)>)> {
+    fn next_round(&mut self) -> Vec<(PathBuf, Option<Seen>)> {
         let later = self.files.iter().filter(|(path, _)| **path > self.last);
         let earlier = self.files.iter().filter(|(path, _)| **path <= self.last);
         let round = later.chain(earlier).take(ROUND_FILES);
@@ -101,7 +104,7 @@ impl Tree {
         let mut read_bytes = 0;
         for (path, known) in round {
             let stamp = Stamp::of(&path);
-            let has_changed = stamp.is_none() || known.is_some_and(|(was, _)| Some(was) != stamp);
+            let has_changed = known.map_or(stamp.is_none(), |(was, _)| was != stamp);
             let is_due = known.is_none_or(|(_, at)| now().saturating_duration_since(at) > AGAIN);
             let content = files.get(&path);
             let Some(content) =
@@ -112,7 +115,7 @@ impl Tree {
             read_bytes += stamp.map_or(0, |stamp| stamp.bytes);
             let checked = self.check_file(&path, *content);
             if let Some(known) = self.scrub_state().files.get_mut(&path) {
-                *known = stamp.map(|stamp| (stamp, now()));
+                *known = Some((stamp, now()));
             }
             // Unless a merge has removed it meanwhile.
             if checked.is_err() && self.files().contains_key(&path) {
@@ -142,6 +145,8 @@ impl Tree {
         match content {
             Content::Table(checksum) => damage::check_table(path, checksum),
             Content::Values(file) => {
+                // An editor may have put another file in its place.
+                self.values().close(file);
                 let pin = self.pin();
                 let (users, _) = self.values().users(file, pin.number())?;
                 users.iter().try_for_each(|(key, _)| pin.get(key).map(drop))

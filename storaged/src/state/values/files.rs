@@ -250,6 +250,10 @@ impl Files {
         Ok(opened)
     }
 
+    pub(super) fn close(&self, number: u64) {
+        self.state.lock().handles.remove(&number);
+    }
+
     pub(super) fn read(&self, place: &Place) -> Result<Bytes, StoreError> {
         {
             let state = self.state.lock();

@@ -179,6 +179,11 @@ impl WithValues {
         self.engine.flush(watermark)
     }
 
+    /// Has the next read of a file open it anew.
+    pub(super) fn close(&self, file: u64) {
+        self.files.close(file);
+    }
+
     /// Counts a value that no version refers to any more.
     pub(super) fn forget(&self, place: &Place) {
         self.files.forget(place);

@@ -74,15 +74,30 @@ pub enum Candidacy {
 
 /// What a replica takes from its leader. Only one in quarantine refuses something; heartbeats it always takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Intake {
-    /// Entries and snapshots.
+pub struct Intake {
+    /// Whether it takes entries: not while its log is full.
+    pub entries: bool,
+    /// Whose snapshots it takes.
+    pub snapshots: Snapshots,
+}
+
+/// Whose snapshots a replica takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Snapshots {
+    /// Those of any leader.
     All,
-    /// Entries, and snapshots of the source that an operator has named.
-    SnapshotsOf(ReplicaId),
-    /// No snapshot: its state may not be replaced now.
-    Entries,
-    /// No entries either: its log is full.
-    Nothing,
+    /// Those of the source that an operator has named.
+    Of(ReplicaId),
+    /// Its state may not be replaced now.
+    None,
+}
+
+impl Intake {
+    /// Of a replica that is not in quarantine.
+    pub const ALL: Intake = Intake {
+        entries: true,
+        snapshots: Snapshots::All,
+    };
 }
 
 impl Replica {
@@ -129,7 +144,7 @@ impl Replica {
             election_cause,
             fast_election: FastElection::default(),
             candidacy: Mutex::new(Candidacy::Yes),
-            intake: Mutex::new(Intake::All),
+            intake: Mutex::new(Intake::ALL),
             leader_hint: Mutex::new(LeaderHint::none()),
             recovered_applied: started.applied,
         }))
@@ -169,9 +184,9 @@ impl Replica {
         *self.0.candidacy.lock() = candidacy;
         self.0.raft.allow_campaigns(candidacy == Candidacy::Yes);
     }
-    /// Sets what this replica takes from its leader from now on.
-    pub fn set_intake(&self, intake: Intake) {
-        *self.0.intake.lock() = intake;
+    /// Changes what this replica takes from its leader from now on.
+    pub fn change_intake(&self, change: impl FnOnce(&mut Intake)) {
+        change(&mut self.0.intake.lock());
     }
     /// The queue of proposals.
     pub(crate) fn proposals(&self) -> &Proposals {

@@ -32,7 +32,7 @@ use crate::gateway_replies::GatewayReplies;
 use crate::log_link::LogLink;
 use crate::peer_rpc::PeerRpc;
 use crate::peers::Peers;
-use crate::replica::{Intake, Replica};
+use crate::replica::{Replica, Snapshots};
 use crate::rt;
 use admin::Waiting;
 use announce::Announcer;
@@ -215,7 +215,7 @@ impl Host {
         }
         replica.set_candidacy(self.candidacy());
         if self.tamperlock.quarantine(replica.group()).is_some() {
-            replica.set_intake(Intake::Entries);
+            replica.change_intake(|intake| intake.snapshots = Snapshots::None);
         }
         self.groups.add(replica);
         if self.cluster.is_removed() {

@@ -1,6 +1,6 @@
 //! Peers' requests to a replica: checks them, and passes them on to raft or refuses them.
 
-use super::{Candidacy, Intake, Replica};
+use super::{Candidacy, Intake, Replica, Snapshots};
 use crate::incoming::IncomingStream;
 use crate::messages::raft::AppendRequest;
 use crate::messages::{Frame, Request, Response, Route};
@@ -92,15 +92,16 @@ impl Replica {
 
     /// Why a request is beyond this replica's [`Intake`].
     fn refusal(&self, from: ReplicaId, request: &Request) -> Option<&'static str> {
-        match (*self.0.intake.lock(), request) {
-            (Intake::Entries | Intake::Nothing, Request::Snapshot { .. }) => {
+        let Intake { entries, snapshots } = *self.0.intake.lock();
+        match (snapshots, request) {
+            (Snapshots::None, Request::Snapshot { .. }) => {
                 Some("its copy is in quarantine, and may not be replaced now")
             }
-            (Intake::SnapshotsOf(source), Request::Snapshot { .. }) if source != from => {
+            (Snapshots::Of(source), Request::Snapshot { .. }) if source != from => {
                 Some("its copy is to be replaced by that of another node")
             }
-            (Intake::Nothing, Request::Append(request) | Request::Stream { request, .. })
-                if !request.entries.is_empty() =>
+            (_, Request::Append(request) | Request::Stream { request, .. })
+                if !entries && !request.entries.is_empty() =>
             {
                 Some("its copy is in quarantine, and its log is full")
             }

@@ -63,7 +63,10 @@ pub async fn compare(group: &Group, own: &ChainState, heads: &[(NodeId, Head)]) 
             index: own.first_index,
             revision: None,
         };
-        compared.mismatch = vote::mismatch(&ballots, majority(&group.members), difference);
+        let found = vote::mismatch(&ballots, majority(&group.members), difference);
+        // A quarantine keeps its cause: this replica goes into one when it has found the leaf.
+        let is_own = |it: &Mismatch| it.has_majority && it.nodes.contains(&group.me);
+        compared.mismatch = found.filter(|it| !is_own(it));
     }
     compared
 }

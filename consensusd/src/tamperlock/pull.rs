@@ -24,8 +24,12 @@ const ATTEMPT_LIMITS: [Duration; 3] = [
 ];
 /// Pause after an attempt that has failed.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
-/// How often, and with what pause, this replica's log is looked at until it has reached the copy.
-const LOG_WAIT: (u32, Duration) = (1_000, Duration::from_millis(20));
+/// So long a copy waits for this replica's log: storaged drops one that is not used for twice as long.
+const LOG_WAIT: Duration = Duration::from_secs(300);
+/// So long it waits for a log that does not grow.
+const LOG_STALL: Duration = Duration::from_secs(20);
+/// Pause between two looks at the log.
+const LOG_PAUSE: Duration = Duration::from_millis(20);
 
 /// A copy that is under way.
 pub struct Pull {
@@ -33,14 +37,15 @@ pub struct Pull {
     pub from: NodeId,
     /// The quarantine that it is to end.
     pub quarantine: Quarantine,
+    /// Id of the transfer.
+    pub install: RandomId,
     bytes: AtomicU64,
+    awaits_log: AtomicBool,
     is_cancelled: AtomicBool,
 }
 
 /// A copy that storaged has whole, and that may replace the state.
 pub struct Pulled {
-    /// Id of the transfer.
-    pub install: RandomId,
     /// What the copy holds.
     pub meta: SnapshotMeta,
 }
@@ -51,7 +56,9 @@ impl Pull {
         Arc::new(Pull {
             from,
             quarantine,
+            install: RandomId::draw(),
             bytes: AtomicU64::new(0),
+            awaits_log: AtomicBool::new(false),
             is_cancelled: AtomicBool::new(false),
         })
     }
@@ -59,6 +66,11 @@ impl Pull {
     /// Received so far.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether the copy is whole, and needs the log up to its end.
+    pub fn awaits_log(&self) -> bool {
+        self.awaits_log.load(Ordering::Relaxed)
     }
 
     /// Ends it after the part that is under way.
@@ -85,7 +97,7 @@ impl Pull {
             ChainResponse::Opened { copy, meta, size } => (copy, meta, size),
             other => return Err(unexpected(&other)),
         };
-        let install = RandomId::draw();
+        let install = self.install;
         // The roots are asked for at once: after a long copy their leaves may be pruned.
         let (received, ballots) =
             join(self.receive(group, copy, install), ballots(group, size)).await;
@@ -94,7 +106,7 @@ impl Pull {
         let _ = group.ask(self.from, close, ATTEMPT_LIMITS[0]).await;
         self.check(group, received?, &ballots)?;
         self.await_log(replica, &meta).await?;
-        Ok(Pulled { install, meta })
+        Ok(Pulled { meta })
     }
 
     /// Returns the head of the copy's chain, to which storaged has held its pairs.
@@ -178,13 +190,19 @@ impl Pull {
 
     /// Waits until this replica's log has the copy's last entry: the source may have applied it before it came here.
     async fn await_log(&self, replica: &Replica, meta: &SnapshotMeta) -> Result<(), String> {
-        let (looks, pause) = LOG_WAIT;
-        for _ in 0..looks {
+        self.awaits_log.store(true, Ordering::Relaxed);
+        let began = rt::now();
+        let (mut grown_at, mut before) = (began, None);
+        while rt::now() < (grown_at + LOG_STALL).min(began + LOG_WAIT) {
             self.check_wanted()?;
-            if replica.log().last() >= meta.last_applied {
+            let last = replica.log().last();
+            if last >= meta.last_applied {
                 return Ok(());
             }
-            rt::sleep(pause).await;
+            if last > before {
+                (grown_at, before) = (rt::now(), last);
+            }
+            rt::sleep(LOG_PAUSE).await;
         }
         Err("this node's log does not reach it. If the leader has purged what it lacks, transfer leadership to the source".into())
     }

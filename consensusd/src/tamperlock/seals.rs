@@ -46,6 +46,31 @@ pub fn is_confirmed(members: &[Member], seal: SealMark, node: NodeId) -> bool {
         || voters.all(|voter| root_of(voter.node) == Some(own))
 }
 
+/// The age of a group's last seal, by this process's monotonic clock: the wall clock may jump, and revisions need not follow it.
+#[derive(Default)]
+pub struct SealAge {
+    /// The seal's size, when it was first seen, and how old it was then.
+    seen: Option<(u64, u64, u64)>,
+}
+
+impl SealAge {
+    /// Takes the last seal. Only of the first one that a process sees, the wall clock tells the age.
+    pub fn see(&mut self, seal: SealMark, now: u64, unix_ms: u64) {
+        let age = match self.seen {
+            Some((size, ..)) if size == seal.size => return,
+            Some(_) => 0,
+            None => unix_ms.saturating_sub(seal.revision.unix_ms()),
+        };
+        self.seen = Some((seal.size, now, age));
+    }
+
+    /// Whether the next one is due by time. `interval_ms` 0: never.
+    pub fn exceeds(&self, interval_ms: u64, now: u64) -> bool {
+        let age = self.seen.map(|(_, at, age)| age + now.saturating_sub(at));
+        interval_ms > 0 && age >= Some(interval_ms)
+    }
+}
+
 /// Why a leader proposes a seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
@@ -56,30 +81,35 @@ pub enum Due {
     Again,
 }
 
-/// Whether a seal is due. `interval_ms` 0: never by time.
-pub fn due(
-    members: &[Member],
-    last: Option<SealMark>,
-    interval_ms: u64,
-    unix_ms: u64,
-) -> Option<Due> {
+/// Whether a seal is due. `is_old`: the last one is older than the interval.
+pub fn due(members: &[Member], last: Option<SealMark>, is_old: bool) -> Option<Due> {
     let Some(last) = last else {
         return Some(Due::Regular);
     };
-    let reports = members.iter().filter_map(|member| member.report.as_deref());
-    // A new seal would replace the one that is under way, or hide the mismatch at the last one for a while.
-    let has_mismatch = reports.clone().any(|report| report.mismatch.is_some());
-    if is_anybody_sealing(members) || has_mismatch {
+    // A new seal would replace the one that is under way.
+    if is_anybody_sealing(members) {
         return None;
-    }
-    if interval_ms > 0 && unix_ms.saturating_sub(last.revision.unix_ms()) >= interval_ms {
-        return Some(Due::Regular);
     }
     let mut sound = members.iter().filter_map(Member::sound_report);
     let is_missed = sound.any(|report| {
         let size = |signed: &Option<_>| signed.as_ref().map_or(0, super::signed_size);
         size(&report.head) >= last.size && size(&report.seal) < last.size
     });
+    let reports = members.iter().filter_map(|member| member.report.as_deref());
+    let mut mismatches = reports
+        .clone()
+        .filter_map(|it| it.mismatch.as_ref())
+        .peekable();
+    if mismatches.peek().is_some() {
+        // A new seal hides a mismatch at the last one for a while. That is worth it where one more root may make a majority, unless a replica in
+        // quarantine would take a copy meanwhile.
+        let is_open = |it: &Mismatch| !it.has_majority && it.difference == Difference::Seal(last);
+        let all_serve = reports.clone().all(|report| report.is_sound());
+        return (is_missed && all_serve && mismatches.all(is_open)).then_some(Due::Again);
+    }
+    if is_old {
+        return Some(Due::Regular);
+    }
     let is_outvoted = reports.filter_map(|report| report.outvoted_at()).any(
         |difference| matches!(difference, Difference::Chain { leaf, .. } if leaf >= last.size),
     );
@@ -106,6 +136,27 @@ mod tests {
         assert!(!mismatch(&members, SEAL).unwrap().has_majority);
     }
 
+    #[test]
+    fn a_seal_without_a_majority_is_repeated_for_a_replica_that_has_missed_it() {
+        let mut members = members(3);
+        let due = |members: &mut Vec<Member>| {
+            let found = mismatch(members, SEAL);
+            assert!(found.is_some());
+            change(members, 2, |it| it.mismatch = found);
+            due(members, Some(SEAL), true)
+        };
+        change(&mut members, 1, |it| it.seal = Some(signed(SEAL.size, 9)));
+        assert_eq!(due(&mut members), None, "node 1 is outvoted");
+        change(&mut members, 3, |it| it.seal = Some(signed(SEAL.size, 8)));
+        assert_eq!(due(&mut members), None, "all three differ");
+        change(&mut members, 3, |it| it.seal = None);
+        assert_eq!(due(&mut members), Some(Due::Again));
+        let mut five = super::super::testing::members(5);
+        five[..3].clone_from_slice(&members);
+        change(&mut five, 5, |it| outvoted(it, 0));
+        assert_eq!(due(&mut five), None, "node 5 could copy node 1");
+    }
+
     /// TL-3
     #[test]
     fn a_copy_is_confirmed_by_witnesses_or_by_all() {
@@ -127,16 +178,27 @@ mod tests {
     }
 
     #[test]
+    fn a_seal_grows_old_whatever_the_wall_clock_does() {
+        const YEAR_MS: u64 = 31_536_000_000;
+        let logged = SEAL.revision.unix_ms();
+        let mut age = SealAge::default();
+        age.see(SEAL, 50, logged + 400);
+        assert!(!age.exceeds(1000, 649) && age.exceeds(1000, 650));
+        assert!(!age.exceeds(0, YEAR_MS));
+        for (size, now, unix_ms) in [(1, 700, logged + YEAR_MS), (2, 1700, 0)] {
+            let size = SEAL.size + size;
+            age.see(SealMark { size, ..SEAL }, now, unix_ms);
+            age.see(SealMark { size, ..SEAL }, now + 500, unix_ms);
+            assert!(!age.exceeds(1000, now + 999) && age.exceeds(1000, now + 1000));
+        }
+    }
+
+    #[test]
     fn a_seal_is_due_by_time_and_when_a_replica_needs_one() {
-        let at = SEAL.revision.unix_ms();
         let mut members = members(3);
-        assert_eq!(due(&members, None, 0, at), Some(Due::Regular));
-        assert_eq!(due(&members, Some(SEAL), 1000, at + 999), None);
-        assert_eq!(
-            due(&members, Some(SEAL), 1000, at + 1000),
-            Some(Due::Regular)
-        );
-        let due = |members: &[Member]| due(members, Some(SEAL), 0, u64::MAX);
+        assert_eq!(due(&members, None, false), Some(Due::Regular));
+        assert_eq!(due(&members, Some(SEAL), true), Some(Due::Regular));
+        let due = |members: &[Member]| due(members, Some(SEAL), false);
         assert_eq!(due(&members), None);
         change(&mut members, 2, |it| it.seal = None);
         assert_eq!(due(&members), Some(Due::Again));

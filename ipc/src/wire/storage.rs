@@ -140,9 +140,9 @@ pub enum StorageRequest {
         /// Bytes after which the chunk ends.
         max_bytes: u32,
     },
-    /// Closes a snapshot, so that its old data can be deleted.
+    /// Closes a snapshot, so that its old data can be deleted; or drops one that is received.
     CloseSnapshot {
-        /// Handle from `OpenSnapshot`.
+        /// Handle from `OpenSnapshot`, or the id of a transfer.
         snapshot: RandomId,
     },
     /// Starts to receive a snapshot into a new tree; the id of one that was started before starts it anew.

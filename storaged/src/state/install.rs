@@ -262,9 +262,13 @@ impl Store {
         })
     }
 
-    /// Closes a snapshot.
+    /// Closes a snapshot that is sent, or drops one that is received.
     pub fn close_snapshot(&self, id: RandomId) {
         self.0.open_snapshots.lock().remove(&id);
+        let received = self.0.incoming.lock().remove(&id);
+        if let Some(received) = received {
+            received.lock().tree.abandon();
+        }
     }
 
     /// Begins to receive a snapshot under the id `install`. An earlier one for this group is dropped; one with this id goes on.

@@ -13,7 +13,7 @@ use crate::messages::Frame;
 use crate::messages::tamperlock::ChainReport;
 use crate::tamperlock::compare::{Compared, compare};
 use crate::tamperlock::pull::Pulled;
-use crate::tamperlock::seals::{self, Due};
+use crate::tamperlock::seals::{self, Due, SealAge};
 use crate::tamperlock::{Group, Member, Tree};
 use bytes::Bytes;
 use mareedb_ipc::wire::gateway::FromConsensus;
@@ -61,6 +61,7 @@ struct Chain {
     is_proposing_seal: bool,
     /// Whether a report has come since the last look.
     has_news: bool,
+    seal_age: SealAge,
     seal: Timer,
     /// Seals in a row that were due again.
     repeated_seals: u32,
@@ -293,7 +294,12 @@ impl Host {
         let was_quarantined = self.tamperlock.quarantine(id).is_some();
         let (tree, own) = (status.tree, status.chain);
         let is_quarantined = status.standing.quarantine.is_some();
-        let watch = &mut self.tamperlock.chain(id).watch;
+        let Chain {
+            watch, seal_age, ..
+        } = self.tamperlock.chain(id);
+        if let Some(seal) = own.and_then(|own| own.seal) {
+            seal_age.see(seal, now, wall_ms());
+        }
         let before = watch.status.replace(status);
         if is_quarantined || before.is_some_and(|before| before.tree != tree) {
             watch.take_comparison(&[], None, now);
@@ -426,7 +432,8 @@ impl Host {
         let chain = self.tamperlock.chain(group.id);
         // A seal that was just proposed may not show in the status yet.
         let is_settled = !chain.is_proposing_seal && !chain.is_polling && !chain.poll.is_due(now);
-        let due = seals::due(&group.members, own.seal, interval_ms, wall_ms());
+        let is_old = chain.seal_age.exceeds(interval_ms, now);
+        let due = seals::due(&group.members, own.seal, is_old);
         let Some(due) = due.filter(|_| is_settled && chain.seal.is_due(now)) else {
             return;
         };

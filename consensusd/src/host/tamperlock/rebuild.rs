@@ -4,7 +4,7 @@ use super::super::Host;
 use super::super::events::Event;
 use super::super::timer::Timer;
 use super::ChainEvent;
-use crate::replica::Intake;
+use crate::replica::{Intake, Snapshots};
 use crate::tamperlock::pull::{Pull, Pulled};
 use crate::tamperlock::{Group, healing};
 use mareedb_ipc::wire::GroupId;
@@ -40,42 +40,47 @@ impl Rebuild {
 impl Host {
     /// Takes the next step for a replica with this standing. Returns what it does about its quarantine; `None`: it is in none.
     pub(super) fn heal(&mut self, group: &Group, standing: &Standing, now: u64) -> Option<Healing> {
+        let replica = self.groups.get(group.id).cloned();
+        // A log that nothing purges must not fill the disk.
+        let has_room = replica.as_ref().is_some_and(|it| !self.is_log_full(it));
         let rebuild = &mut self.tamperlock.chain(group.id).rebuild;
         if let Some(pull) = &rebuild.pull {
             // The quarantine has ended, or an operator has named another source.
-            if Some(&pull.quarantine) != standing.quarantine.as_ref() {
+            let is_wanted = Some(&pull.quarantine) == standing.quarantine.as_ref();
+            if !is_wanted {
                 pull.cancel();
-                if let Some(replica) = self.groups.get(group.id) {
-                    replica.set_intake(Intake::Entries);
-                }
+            }
+            if let Some(replica) = replica {
+                replica.change_intake(|intake| {
+                    intake.entries = has_room || pull.awaits_log();
+                    if !is_wanted {
+                        intake.snapshots = Snapshots::None;
+                    }
+                });
             }
             let (from, bytes) = (pull.from, pull.bytes());
             let copying = Healing::Copying { from, bytes };
             return standing.quarantine.is_some().then_some(copying);
         }
-        let replica = self.groups.get(group.id).cloned();
         let Some(quarantine) = &standing.quarantine else {
             *rebuild = Rebuild::default();
-            replica?.set_intake(Intake::All);
+            replica?.change_intake(|intake| *intake = Intake::ALL);
             return None;
         };
         let Some(replica) = replica else {
             return Some(Healing::Waiting("its group starts".into()));
         };
         let sources = healing::sources(&group.members, group.me, (standing, quarantine), wall_ms());
-        // TL-5: a leader's snapshot is a copy, too. And a log that nothing purges must not fill the disk.
-        let (may_copy, is_due) = (sources.is_ok(), rebuild.retry.is_due(now));
+        // TL-5: a leader's snapshot is a copy, too. It goes on between two pulls: where the leader has purged what the log lacks, nothing else helps.
+        let snapshots = match quarantine.order.and_then(|order| order.from) {
+            _ if sources.is_err() => Snapshots::None,
+            Some(source) => Snapshots::Of(group.route_to(source).to),
+            None => Snapshots::All,
+        };
+        replica.change_intake(|intake| (intake.entries, intake.snapshots) = (has_room, snapshots));
+        let is_due = rebuild.retry.is_due(now);
         let waits = Healing::Waiting(format!("the last copy failed: {}", rebuild.failure));
         let attempt = rebuild.failures as usize;
-        replica.set_intake(match (may_copy, self.is_log_full(&replica)) {
-            (true, true) if !is_due => Intake::Nothing,
-            (true, _) => match quarantine.order.and_then(|order| order.from) {
-                Some(source) => Intake::SnapshotsOf(group.route_to(source).to),
-                None => Intake::All,
-            },
-            (false, false) => Intake::Entries,
-            (false, true) => Intake::Nothing,
-        });
         let sources = match sources {
             Ok(_) if !is_due => return Some(waits),
             Ok(sources) => sources,
@@ -102,13 +107,19 @@ impl Host {
             let replica = self.groups.remove(group);
             Ok((pulled, replica.ok_or("its group is starting")?))
         });
-        let (Pulled { install, meta }, replica) = match ended {
+        let (Pulled { meta }, replica) = match ended {
             Ok(ended) => ended,
-            Err(why) => return self.rebuild_ended(group, Err(why)),
+            Err(why) => {
+                // It takes as much room as the data.
+                let snapshot = pull.install;
+                self.link
+                    .request_later(StorageRequest::CloseSnapshot { snapshot });
+                return self.rebuild_ended(group, Err(why));
+            }
         };
         let finish = StorageRequest::FinishRebuild {
             group,
-            install,
+            install: pull.install,
             meta,
             from: pull.from,
         };

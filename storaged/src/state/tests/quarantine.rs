@@ -83,6 +83,8 @@ fn an_edit_of_any_file_is_found_and_healed_whether_the_store_was_open_or_not() {
         let mut store = guarded(dir.path());
         // The copy is older than this state.
         store.apply(GROUP, &log(0..ENTRIES + 9), u64::MAX).unwrap();
+        // Its files are open.
+        read_all(&store, None).unwrap();
         edit(&dir.path().join(file));
         if !was_open {
             drop(store);
@@ -123,6 +125,31 @@ fn damage_that_nobody_can_heal_ends_the_process_when_it_is_met_and_not_before() 
     drop(store);
     let opened = Store::open(options(dir.path()));
     assert!(matches!(opened, Err(StoreError::Damaged(_))));
+}
+
+#[test]
+fn a_missing_file_is_told_once_and_the_others_are_still_read() {
+    let dir = TempDir::new().unwrap();
+    let store = guarded(dir.path());
+    let replica = store.replica(GROUP).unwrap();
+    let files: Vec<_> = replica.tree().files().into_keys().collect();
+    std::fs::remove_file(&files[0]).unwrap();
+    edit(&files[1]);
+    for file in &files {
+        let found = replica.tree().scrub().unwrap_err().to_string();
+        assert!(found.contains(file.to_str().unwrap()), "{found}");
+    }
+    replica.tree().scrub().unwrap();
+}
+
+#[test]
+fn a_copy_that_is_closed_gives_its_room_back() {
+    let dir = TempDir::new().unwrap();
+    let (store, install) = (guarded(dir.path()), RandomId::draw());
+    store.begin_rebuild(GROUP, install).unwrap();
+    assert!(tree_dir(dir.path(), 1).exists());
+    store.close_snapshot(install);
+    assert!(!tree_dir(dir.path(), 1).exists());
 }
 
 #[test]

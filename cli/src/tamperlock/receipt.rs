@@ -75,6 +75,16 @@ impl Awaited {
             Err(Failure::Broken(why)) => Err(Failure::Broken(format!(
                 "{done}, but its receipt does not hold, and was not saved\n{why}"
             ))),
+            // There is no chain yet.
+            Err(Failure::Api(error)) if error.code == ErrorCode::PreconditionFailed => {
+                Err(Failure::Unproved(format!(
+                    "{done}, but it has no receipt\n{}",
+                    Failure::Api(error)
+                        .text()
+                        .trim_start_matches("error: ")
+                        .trim_end()
+                )))
+            }
             Err(other) => Err(Failure::Unproved(format!(
                 "{done}, but its receipt was not saved\n{}\
                  Do not write again. Get it with: maree-db-cli tamperlock receipt {file} --revision {revision} --key KEY",

@@ -102,7 +102,7 @@ fn remarks(chain: &v1::Chain) -> Vec<String> {
             seal.agreeing,
             chain.nodes.len()
         ),
-        None => "Last seal: none".into(),
+        None => "Last seal: none that this node knows of".into(),
     }];
     if chain.oldest_leaf > 0 {
         lines.push(format!("Pruned: leaves before entry {}", chain.oldest_leaf));

@@ -122,7 +122,7 @@ NODE   HISTORY      ENTRIES  ROOT          NOTES
 node1  differs      1,200    AAAAAAAAAAAA
 node2  differs      1,200    AAAAAAAAAAAA
 node3  quarantined  1,200    AAAAAAAAAAAA
-Last seal: none
+Last seal: none that this node knows of
 No majority agrees from leaf 7 on: node1, node2
   Nobody is touched. Decide whom you trust: maree-db-cli tamperlock rebuild NODE --from NODE
 node3 is in quarantine since 1970-01-01T00:00:00Z: its files are damaged

@@ -66,6 +66,10 @@ fn a_write_whose_receipt_fails_is_said_to_have_succeeded() {
     let told = ["OK revision 1003", "write succeeded", "NO_QUORUM", way_out];
     bed.says("put KEY 1 --receipt r", 13, &told);
 
+    bed.ledger().refusal = Some(ErrorCode::PreconditionFailed);
+    let told = ["write succeeded", "it has no receipt"];
+    bed.says("put KEY 1 --receipt r", 13, &told);
+
     bed.ledger().refusal = None;
     bed.ledger().falsifies = true;
     bed.says(

@@ -9,7 +9,7 @@ use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use mareedb_ipc::wire::tamperlock::ChainError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 
-/// Names the members that are down.
+/// Names the members that are down, and a quarantine that keeps this node from leading.
 pub(super) fn no_leader(view: &ClusterView, group: &GroupView) -> String {
     let down: Vec<&str> = view
         .members
@@ -17,11 +17,15 @@ pub(super) fn no_leader(view: &ClusterView, group: &GroupView) -> String {
         .filter(|member| !member.online)
         .map(|member| member.name.as_str())
         .collect();
-    if down.is_empty() {
+    let mut why = if down.is_empty() {
         format!("{} has no leader at this moment", group.id)
     } else {
         format!("{} has no leader; down: {}", group.id, down.join(", "))
+    };
+    if view.quarantine.is_some() {
+        why.push_str("; this node's copy is in quarantine, and may not lead (maree-db-cli tamperlock status)");
     }
+    why
 }
 
 pub(super) fn consensus_error(error: ConsensusError) -> AttemptError {

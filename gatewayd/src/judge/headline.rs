@@ -155,8 +155,14 @@ fn works(view: &ClusterView, judgement: &Judgement) -> Headline {
     let dying = wrong.iter().find(|reason| reason.code == "CRASH_LOOP");
     let wrong_first = dying.or(wrong_first);
     let is_tight = judgement.to_spare == 0 && view.members.len() > 2;
+    let names = view.members.iter().map(|member| &member.name);
+    let quarantined = names.filter(|name| judgement.quarantined.contains(name));
+    let quarantined: Vec<&str> = quarantined.map(String::as_str).collect();
     let what = match (down.as_slice(), wrong_first) {
         ([], None) => return well(view, online),
+        ([], Some(first)) if first.code == CHAIN_MISMATCH && quarantined.len() > 1 => {
+            format!("the copies on {} are in quarantine", list(&quarantined))
+        }
         ([], Some(first)) => lower(&first.headline),
         ([one], _) => format!("{one} is down"),
         (some, _) => format!("{} are down", list(some)),

@@ -82,6 +82,17 @@ fn a_copy_in_quarantine_is_named_with_its_cause_and_is_no_spare() {
 }
 
 #[test]
+fn the_headline_names_all_copies_in_quarantine() {
+    let world = world_with(|chain| {
+        for node in [2, 3] {
+            quarantine(chain, node, damaged(), needs_operator());
+        }
+    });
+    let title = "Works, but the copies on node2 and node3 are in quarantine";
+    assert_eq!(world.judge().1.title, title);
+}
+
+#[test]
 fn an_operator_is_offered_no_release_of_damaged_files() {
     let offered = |cause| {
         let world = world_with(|chain| quarantine(chain, 3, cause, needs_operator()));

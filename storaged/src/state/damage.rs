@@ -6,12 +6,15 @@ use lsm_tree::table::Block;
 use lsm_tree::{AbstractTree, AnyTree, CompressionType};
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Seek};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 /// The list's number u64, its XXH3-128 u128, kind of checksum u8, all little-endian.
 const CURRENT_BYTES: usize = 25;
 const XXH3: u8 = 0;
+/// A table has far fewer sections.
+const SECTIONS_MAX: u32 = 256;
 
 pub(super) fn damaged(path: &Path, what: &str) -> StoreError {
     StoreError::Damaged(format!("{}: {what}", path.display()))
@@ -94,6 +97,29 @@ pub(super) fn listed_tables(dir: &Path) -> Result<Vec<(PathBuf, u128)>, StoreErr
         }
     }
     Ok(tables)
+}
+
+/// Checks that no listed table claims too many sections. The engine takes memory for them before it looks at their checksum, and
+/// so one flipped bit would end the process at each start. All other faults it finds itself.
+///
+/// # Errors
+/// Damage, or the disk.
+pub(super) fn check_section_counts(dir: &Path) -> Result<(), StoreError> {
+    // A table ends with place and length of its list of sections, which begins with four letters and their count.
+    let is_too_large = |path: &Path| -> std::io::Result<bool> {
+        let file = fs::File::open(path)?;
+        let bytes = file.metadata()?.len();
+        let (mut place, mut count) = ([0; 8], [0; 4]);
+        file.read_exact_at(&mut place, bytes.saturating_sub(16))?;
+        file.read_exact_at(&mut count, u64::from_le_bytes(place).saturating_add(4))?;
+        Ok(u32::from_le_bytes(count) > SECTIONS_MAX)
+    };
+    for (path, checksum) in listed_tables(dir).unwrap_or_default() {
+        if is_too_large(&path).unwrap_or(false) {
+            check_table(&path, checksum)?;
+        }
+    }
+    Ok(())
 }
 
 /// Names the table for which the engine cannot open a tree: its error does not.

@@ -119,6 +119,7 @@ impl Lsm {
     /// # Errors
     /// The disk, or damage.
     pub(super) fn open(dir: &Path, cache: Arc<Cache>) -> Result<Lsm, StoreError> {
+        damage::check_section_counts(dir)?;
         let numbers = SequenceNumberCounter::new(1);
         // lsm-tree's own visible number is not used (SM-1).
         let unused = SequenceNumberCounter::default();
@@ -451,8 +452,33 @@ impl Engine for Lsm {
 mod tests {
     use super::super::merges::L0_TABLES;
     use super::*;
+    use std::os::unix::fs::FileExt;
 
     const MIB: u64 = 1 << 20;
+
+    /// DUR-2
+    #[test]
+    fn a_flipped_bit_anywhere_in_a_table_is_named_or_changes_no_answer() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(MIB)));
+        let tree = open().unwrap();
+        tree.insert(b"key".to_vec(), b"value", tree.take_number());
+        tree.rotate();
+        tree.flush(0).unwrap();
+        let (path, _) = tree.list().1.remove(0);
+        drop(tree);
+        let sound = std::fs::read(&path).unwrap();
+        let file = std::fs::File::options().write(true).open(&path).unwrap();
+        for (at, byte) in (0..).zip(sound) {
+            file.write_all_at(&[byte ^ 0x80], at).unwrap();
+            match open().and_then(|tree| tree.get(b"key", tree.next_number())) {
+                Ok(value) => assert_eq!(value.as_deref(), Some(&b"value"[..]), "byte {at}"),
+                Err(StoreError::Damaged(what)) => assert!(what.contains("tables/"), "{what}"),
+                Err(other) => panic!("byte {at}: {other}"),
+            }
+            file.write_all_at(&[byte], at).unwrap();
+        }
+    }
 
     /// lsm-tree would remove them under the lock that each read and write takes, and a disk may need seconds for that.
     #[test]

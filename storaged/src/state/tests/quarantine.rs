@@ -131,11 +131,15 @@ fn damage_that_nobody_can_heal_ends_the_process_when_it_is_met_and_not_before() 
 fn a_missing_file_is_told_once_and_the_others_are_still_read() {
     let dir = TempDir::new().unwrap();
     let store = guarded(dir.path());
+    store.apply(GROUP, &log(0..400), u64::MAX).unwrap();
+    store.flush(GROUP).unwrap();
     let replica = store.replica(GROUP).unwrap();
+    replica.tree().scrub().unwrap();
+    // Two tables come first.
     let files: Vec<_> = replica.tree().files().into_keys().collect();
     std::fs::remove_file(&files[0]).unwrap();
     edit(&files[1]);
-    for file in &files {
+    for file in &files[..2] {
         let found = replica.tree().scrub().unwrap_err().to_string();
         assert!(found.contains(file.to_str().unwrap()), "{found}");
     }

@@ -91,8 +91,10 @@ impl Chains {
         let Some(quarantine) = &status.standing.quarantine else {
             return self.check_roots(node, store, (group, &status), before.is_none());
         };
+        // The empty tree in the place of one that does not open passes for all that the log purges.
+        let is_assumed = status.chain.is_none() && store.persisted(group) == store.applied(group);
         match before.filter(|before| before.is_quarantined) {
-            Some(before) if before.applied != now.applied => {
+            Some(before) if before.applied != now.applied && !is_assumed => {
                 return Err(violation("TL-4", node, group, "applies in quarantine"));
             }
             Some(_) => return Ok(()),

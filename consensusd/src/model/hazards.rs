@@ -6,6 +6,7 @@ use crate::failpoint::Failpoint;
 use crate::messages::{Frame, Response};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::gateway::Until;
+use mareedb_ipc::wire::lasting::command::LEVEL;
 use std::time::{Duration, Instant};
 
 /// The index of the last entry on a node's disk.
@@ -16,8 +17,16 @@ fn last_of(cluster: &Cluster, node: usize) -> u64 {
     })
 }
 
+/// Waits for the entry by which a new cluster raises its level: later it would pass for a test's write.
+fn await_level(cluster: &Cluster) {
+    cluster.disk(0).wait("the level is raised", |content| {
+        (content.groups[&FIRST_DATA_GROUP].state.level == LEVEL).then_some(())
+    });
+}
+
 /// Kills a leader with an entry that its followers have and its own disk lacks. Returns the leader and its term.
 fn lose_an_entry(cluster: &mut Cluster, replace_link: bool) -> (usize, u64) {
+    await_level(cluster);
     let leader = cluster.leader();
     cluster.write(&[leader], "before", "1");
     let term = cluster.term(leader);
@@ -200,9 +209,26 @@ fn acknowledges(frame: &Frame) -> Option<u64> {
     }
 }
 
+/// An election takes up to twice the longest timeout, and a leader ends a silent stream after four times the shortest: a second is left between.
+const ROOMY: Timing = Timing {
+    heartbeat_ms: 100,
+    min_ms: 1000,
+    max_ms: 1500,
+};
+
 /// Two followers have responded to an append of a leader, and their responses are on their way while it is deposed. They arrive after a read has begun
 /// at the old leader. Returns what that read shows.
-fn read_while_old_responses_arrive(cluster: &mut Cluster) -> Result<Option<String>, String> {
+fn read_while_old_responses_arrive(planted: Option<Failpoint>) -> Result<Option<String>, String> {
+    let attempt = |_| try_old_responses(&mut Cluster::form(&ROOMY, planted));
+    (0..8)
+        .find_map(attempt)
+        .expect("an election that is in time")
+}
+
+/// `None`: votes were split, and the election has taken so long that the old leader may have ended its streams, and with them the responses.
+fn try_old_responses(cluster: &mut Cluster) -> Option<Result<Option<String>, String>> {
+    let in_time = Duration::from_millis(4 * ROOMY.min_ms - 4 * ROOMY.heartbeat_ms);
+    await_level(cluster);
     let old = cluster.leader_of_all();
     let others = [(old + 1) % 3, (old + 2) % 3];
     cluster.write(&[old], "key", "old");
@@ -219,6 +245,7 @@ fn read_while_old_responses_arrive(cluster: &mut Cluster) -> Result<Option<Strin
             waits
         });
     }
+    let began = Instant::now();
     cluster.begin_write(old, "other", "1");
     for _ in others {
         responses.recv_timeout(super::PATIENCE).expect("a response");
@@ -230,6 +257,9 @@ fn read_while_old_responses_arrive(cluster: &mut Cluster) -> Result<Option<Strin
     }
     cluster.network().slow(old, |_, _| true);
     cluster.write(&others, "key", "new");
+    if began.elapsed() > in_time {
+        return None;
+    }
     let read = cluster.begin_read(old);
     // The first response commits the entry, the second one counts for the append by which raft announces that.
     cluster.network().let_one_pass(others[0]);
@@ -238,14 +268,13 @@ fn read_while_old_responses_arrive(cluster: &mut Cluster) -> Result<Option<Strin
         state.map.contains_key("other".as_bytes()).then_some(())
     });
     cluster.network().let_one_pass(others[1]);
-    cluster.end_read(old, "key", &read)
+    Some(cluster.end_read(old, "key", &read))
 }
 
 /// LIN-1, RAFT-4: responses to appends from before a read do not confirm that the leader still leads.
 #[test]
 fn old_responses_confirm_no_read() {
-    let mut cluster = Cluster::form(&DEFAULT, None);
-    let answer = read_while_old_responses_arrive(&mut cluster);
+    let answer = read_while_old_responses_arrive(None);
     assert!(answer.is_err(), "a stale read: {answer:?}");
 }
 
@@ -254,8 +283,7 @@ fn old_responses_confirm_no_read() {
 fn with_the_librarys_read_index_old_responses_confirm_a_read() {
     let mut answers = Vec::new();
     for _ in 0..6 {
-        let mut cluster = Cluster::form(&DEFAULT, Some(Failpoint::OldAnswersConfirm));
-        let answer = read_while_old_responses_arrive(&mut cluster);
+        let answer = read_while_old_responses_arrive(Some(Failpoint::OldAnswersConfirm));
         if answer == Ok(Some("old".into())) {
             return;
         }

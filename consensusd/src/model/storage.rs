@@ -48,6 +48,8 @@ pub struct Group {
 pub struct State {
     pub meta: SnapshotMeta,
     pub map: BTreeMap<Bytes, Bytes>,
+    /// Of the last `Raise` that was applied here; no snapshot has it.
+    pub level: u32,
     outcomes: BTreeMap<u64, Bytes>,
 }
 
@@ -61,6 +63,7 @@ impl Default for State {
         State {
             meta: NOTHING,
             map: BTreeMap::new(),
+            level: 0,
             outcomes: BTreeMap::new(),
         }
     }
@@ -396,6 +399,7 @@ impl Running<'_> {
                     content.installed += 1;
                     let group = content.groups.get_mut(&group).expect("the replica exists");
                     group.state = State {
+                        level: group.state.level,
                         meta: meta.clone(),
                         map,
                         outcomes: BTreeMap::new(),
@@ -539,7 +543,10 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
                     Command::Tick => Outcome::Ticked,
                     Command::Split { .. } | Command::Seal => Outcome::Unsupported,
                     Command::Lead { .. } => Outcome::Led,
-                    Command::Raise { level } => Outcome::Raised { level },
+                    Command::Raise { level } => {
+                        state.level = level;
+                        Outcome::Raised { level }
+                    }
                 };
                 let outcome = Bytes::from(encode(&outcome));
                 state.outcomes.insert(entry.position.index, outcome);

@@ -105,13 +105,19 @@ fn a_client_over_grpc_gets_few_refusals_after_a_pause() {
         };
         client.put(request()).await.expect("it is written");
         signal_all(node, Signal::SIGSTOP);
-        tokio::time::sleep(PAUSE).await;
-        signal_all(node, Signal::SIGCONT);
+        let pause = async {
+            tokio::time::sleep(PAUSE).await;
+            signal_all(node, Signal::SIGCONT);
+        };
+        let (waited, ()) = tokio::join!(client.put(request()), pause);
+        let refusal = waited.expect_err("it has waited through the pause");
+        assert!(refusal.message().contains("has stood still"), "{refusal}");
+        // None, if the client has moved by now.
         let mut refused = 0;
         while let Err(status) = client.put(request()).await {
             refused += u32::from(status.message().contains("has stood still"));
         }
-        assert!((1..10).contains(&refused), "{refused} writes were refused");
+        assert!(refused < 10, "{refused} writes were refused");
     });
 }
 

@@ -21,7 +21,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
-use support::{Bed, PATIENCE, block_on, healthy, plain_bed_of, settle};
+use support::{Bed, PATIENCE, await_one_leader, block_on, healthy, plain_bed_of, settle};
 
 /// Names a directory with the executables of a release.
 const RELEASED: &str = "MAREEDB_RELEASED";
@@ -361,9 +361,12 @@ fn the_released_command_line_finds_in_new_nodes_what_it_knows() {
     let Some(released) = released() else {
         return;
     };
-    let run = |bed: &Bed, command: &str| {
+    // The leaders are asked: what a node says depends on its role, and any may win.
+    let run = async |bed: &Bed, command: &str| {
+        await_one_leader(bed).await;
+        let leader = bed.cluster.leader().await.unwrap_or_default();
         let output = Command::new(released.join("maree-db-cli"))
-            .args(["--endpoint", &bed.cluster.nodes[0].grpc()])
+            .args(["--endpoint", &bed.cluster.nodes[leader].grpc()])
             .args(command.split(' '))
             .env_remove("MAREEDB_ENDPOINT")
             .output();
@@ -379,7 +382,7 @@ fn the_released_command_line_finds_in_new_nodes_what_it_knows() {
             // The leader tells the lags a moment after it leads.
             let end = Instant::now() + PATIENCE;
             loop {
-                let (before, now) = (run(&old, command), run(&new, command));
+                let (before, now) = (run(&old, command).await, run(&new, command).await);
                 assert_eq!(before.0, now.0, "{command}: {now:?}");
                 let missing: Vec<&String> = before.1.difference(&now.1).collect();
                 if missing.is_empty() {

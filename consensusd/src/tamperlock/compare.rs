@@ -58,17 +58,26 @@ pub async fn compare(group: &Group, own: &ChainState, heads: &[(NodeId, Head)]) 
         if ballots.iter().all(|ballot| ballot.node != reported.node) {
             ballots.push(reported);
         }
-        let difference = Difference::Chain {
-            leaf: 0,
-            index: own.first_index,
-            revision: None,
-        };
-        let found = vote::mismatch(&ballots, majority(&group.members), difference);
-        // A quarantine keeps its cause: this replica goes into one when it has found the leaf.
-        let is_own = |it: &Mismatch| it.has_majority && it.nodes.contains(&group.me);
-        compared.mismatch = found.filter(|it| !is_own(it));
+        let majority = majority(&group.members);
+        compared.mismatch = mismatch_somewhere(&ballots, majority, group.me, own.first_index);
     }
     compared
+}
+
+/// The verdict while the first leaf that differs is not known. It is never against `me`: a quarantine keeps its cause, so that has to name the leaf.
+fn mismatch_somewhere(
+    ballots: &[Ballot],
+    majority: usize,
+    me: NodeId,
+    first_index: u64,
+) -> Option<Mismatch> {
+    let difference = Difference::Chain {
+        leaf: 0,
+        index: first_index,
+        revision: None,
+    };
+    let is_own = |it: &Mismatch| it.has_majority && it.nodes.contains(&me);
+    vote::mismatch(ballots, majority, difference).filter(|it| !is_own(it))
 }
 
 /// The ballot of a replica by its newest report, with its size, if that has this head and is signed. It outvotes nobody.
@@ -147,10 +156,22 @@ async fn difference(group: &Group, own: &ChainState, leaves: &Range<u64>) -> Dif
 
 #[cfg(test)]
 mod tests {
+    use super::super::testing;
     use super::*;
     use futures::FutureExt;
     use proptest::prelude::*;
     use std::cell::Cell;
+
+    #[test]
+    fn without_the_leaf_a_replica_names_others_but_does_not_go_into_quarantine() {
+        let named = |roots| {
+            let found = mismatch_somewhere(&testing::ballots(roots, 3), 2, NodeId(1), 0)?;
+            Some((found.nodes.len(), found.has_majority))
+        };
+        assert_eq!(named("AAB"), Some((1, true)));
+        assert_eq!(named("ABC"), Some((3, false)));
+        assert_eq!(named("BAA"), None);
+    }
 
     proptest! {
         #[test]

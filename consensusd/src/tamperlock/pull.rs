@@ -4,7 +4,7 @@ use super::compare::ballots;
 use super::vote::Ballot;
 use super::{Group, majority, unexpected};
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
-use crate::replica::Replica;
+use crate::replica::{Intake, Replica, Snapshots};
 use crate::rt;
 use bytes::Bytes;
 use futures::future::join;
@@ -44,12 +44,6 @@ pub struct Pull {
     is_cancelled: AtomicBool,
 }
 
-/// A copy that storaged has whole, and that may replace the state.
-pub struct Pulled {
-    /// What the copy holds.
-    pub meta: SnapshotMeta,
-}
-
 impl Pull {
     /// Nothing is received yet.
     pub fn new(from: NodeId, quarantine: Quarantine) -> Arc<Pull> {
@@ -68,9 +62,14 @@ impl Pull {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether the copy is whole, and needs the log up to its end.
-    pub fn awaits_log(&self) -> bool {
-        self.awaits_log.load(Ordering::Relaxed)
+    /// What the replica takes from its leader meanwhile, if it took `before` when the copy began. `has_room`: its log is not full.
+    pub fn intake(&self, before: Intake, has_room: bool) -> Intake {
+        Intake {
+            // A copy that is whole needs the log up to its end.
+            entries: has_room || self.awaits_log.load(Ordering::Relaxed),
+            // TL-5: they were allowed for a quarantine that has changed.
+            snapshots: (self.check_wanted()).map_or(Snapshots::None, |()| before.snapshots),
+        }
     }
 
     /// Ends it after the part that is under way.
@@ -87,35 +86,29 @@ impl Pull {
         Ok(())
     }
 
-    /// Gets the copy.
+    /// Gets the copy. Returns what it holds, once storaged has it whole and it may replace the state.
     ///
     /// # Errors
     /// Why there is none that may be used.
-    pub async fn run(&self, group: &Group, replica: &Replica) -> Result<Pulled, String> {
+    pub async fn run(&self, group: &Group, replica: &Replica) -> Result<SnapshotMeta, String> {
         let opened = group.ask(self.from, ChainRequest::OpenCopy, ATTEMPT_LIMITS[1]);
         let (copy, meta, size) = match opened.await? {
             ChainResponse::Opened { copy, meta, size } => (copy, meta, size),
             other => return Err(unexpected(&other)),
         };
-        let install = self.install;
         // The roots are asked for at once: after a long copy their leaves may be pruned.
-        let (received, ballots) =
-            join(self.receive(group, copy, install), ballots(group, size)).await;
+        let (received, ballots) = join(self.receive(group, copy), ballots(group, size)).await;
         // The source closes it by itself after a while.
         let close = ChainRequest::CloseCopy { copy };
         let _ = group.ask(self.from, close, ATTEMPT_LIMITS[0]).await;
-        self.check(group, received?, &ballots)?;
+        self.check(received?, &ballots, majority(&group.members))?;
         self.await_log(replica, &meta).await?;
-        Ok(Pulled { meta })
+        Ok(meta)
     }
 
     /// Returns the head of the copy's chain, to which storaged has held its pairs.
-    async fn receive(
-        &self,
-        group: &Group,
-        copy: RandomId,
-        install: RandomId,
-    ) -> Result<Head, String> {
+    async fn receive(&self, group: &Group, copy: RandomId) -> Result<Head, String> {
+        let install = self.install;
         let begin = StorageRequest::BeginRebuild {
             group: group.id,
             install,
@@ -167,7 +160,7 @@ impl Pull {
     }
 
     /// TL-5: the copy reaches beyond the difference, and a majority of the voters has its root.
-    fn check(&self, group: &Group, head: Head, ballots: &[Ballot]) -> Result<(), String> {
+    fn check(&self, head: Head, ballots: &[Ballot], majority: usize) -> Result<(), String> {
         if self.quarantine.order.is_some_and(|it| it.from.is_some()) {
             return Ok(());
         }
@@ -182,7 +175,7 @@ impl Pull {
         let agree = ballots
             .iter()
             .filter(|it| it.is_witness() && it.root == head.root);
-        if agree.count() < majority(&group.members) {
+        if agree.count() < majority {
             return Err("no majority has signed its root".into());
         }
         Ok(())
@@ -205,5 +198,60 @@ impl Pull {
             rt::sleep(LOG_PAUSE).await;
         }
         Err("this node's log does not reach it. If the leader has purged what it lacks, transfer leadership to the source".into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{SEAL, ballots, signed};
+    use super::*;
+    use mareedb_ipc::wire::lasting::tamperlock::{QuarantineCause, RebuildOrder};
+
+    fn pull(cause: QuarantineCause, order: Option<RebuildOrder>) -> Arc<Pull> {
+        let quarantine = Quarantine {
+            cause,
+            since_unix_ms: 0,
+            order,
+        };
+        Pull::new(NodeId(2), quarantine)
+    }
+
+    /// TL-5
+    #[test]
+    fn a_copy_needs_a_majority_and_must_reach_the_difference_unless_its_source_was_named() {
+        let at_leaf = Difference::Chain {
+            leaf: SEAL.size - 1,
+            index: 0,
+            revision: None,
+        };
+        for difference in [at_leaf, Difference::Seal(SEAL)] {
+            let is_taken = |order, size, roots| {
+                let pull = pull(QuarantineCause::Outvoted(difference), order);
+                let head = signed(size, b'A').head;
+                pull.check(head, &ballots(roots, 3), 2).is_ok()
+            };
+            for order in [None, Some(RebuildOrder { from: None })] {
+                assert!(is_taken(order, SEAL.size, "AA"));
+                assert!(!is_taken(order, SEAL.size - 1, "AA"));
+                for roots in ["A", "Aa", "ABB", "ABCA"] {
+                    assert!(!is_taken(order, SEAL.size, roots), "{roots}");
+                }
+            }
+            let from = Some(NodeId(2));
+            assert!(is_taken(Some(RebuildOrder { from }), 1, "ABB"));
+        }
+    }
+
+    #[test]
+    fn a_full_log_takes_entries_only_for_a_copy_that_is_whole() {
+        let pull = pull(QuarantineCause::Ordered, None);
+        let full = pull.intake(Intake::ALL, false);
+        // Where the leader has purged what the log lacks, only its snapshot helps.
+        assert_eq!((full.entries, full.snapshots), (false, Snapshots::All));
+        assert_eq!(pull.intake(full, true), Intake::ALL);
+        pull.awaits_log.store(true, Ordering::Relaxed);
+        assert_eq!(pull.intake(full, false), Intake::ALL);
+        pull.cancel();
+        assert_eq!(pull.intake(Intake::ALL, true).snapshots, Snapshots::None);
     }
 }

@@ -1,6 +1,7 @@
 //! Made-up replicas for the tests of this folder.
 
 use super::Member;
+use super::vote::Ballot;
 use crate::messages::tamperlock::ChainReport;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::tamperlock::{
@@ -21,6 +22,17 @@ pub fn signed(size: u64, root: u8) -> SignedHead {
         head: Head { size, root },
         signature: Bytes::new(),
     }
+}
+
+/// A letter a node, from node 1 on: its root. A capital one is a witness, a small one a copy that is not confirmed. The first `voters` vote.
+pub fn ballots(roots: &str, voters: usize) -> Vec<Ballot> {
+    let ballot = |(node, letter): (u64, u8)| Ballot {
+        node: NodeId(node),
+        root: [letter.to_ascii_uppercase(); 32],
+        is_voter: node <= voters as u64,
+        is_unconfirmed: letter.is_ascii_lowercase(),
+    };
+    (1..).zip(roots.bytes()).map(ballot).collect()
 }
 
 /// Voters from node 1 on that agree in everything.

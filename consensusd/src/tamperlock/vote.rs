@@ -49,23 +49,16 @@ pub fn mismatch(ballots: &[Ballot], majority: usize, difference: Difference) -> 
 
 #[cfg(test)]
 mod tests {
+    use super::super::testing::ballots;
     use super::*;
 
-    /// A letter a node: its root. A capital one is a witness, a small one a copy that is not confirmed.
     fn judged(roots: &str, voters: usize) -> Option<(Vec<u64>, bool)> {
-        let ballot = |(node, letter): (u64, u8)| Ballot {
-            node: NodeId(node),
-            root: [letter.to_ascii_uppercase(); 32],
-            is_voter: node <= voters as u64,
-            is_unconfirmed: letter.is_ascii_lowercase(),
-        };
-        let ballots: Vec<Ballot> = (1..).zip(roots.bytes()).map(ballot).collect();
         let difference = Difference::Chain {
             leaf: 0,
             index: 0,
             revision: None,
         };
-        let found = mismatch(&ballots, voters / 2 + 1, difference)?;
+        let found = mismatch(&ballots(roots, voters), voters / 2 + 1, difference)?;
         let nodes = found.nodes.iter().map(|node| node.0).collect();
         Some((nodes, found.has_majority))
     }

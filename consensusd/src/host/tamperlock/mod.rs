@@ -12,11 +12,11 @@ use crate::bootstrap::InitialCluster;
 use crate::messages::Frame;
 use crate::messages::tamperlock::ChainReport;
 use crate::tamperlock::compare::{Compared, compare};
-use crate::tamperlock::pull::Pulled;
 use crate::tamperlock::seals::{self, Due, SealAge};
 use crate::tamperlock::{Group, Member, Tree};
 use bytes::Bytes;
 use mareedb_ipc::wire::gateway::FromConsensus;
+use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Quarantine, QuarantineCause};
 use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, ChainView, Mismatch, StandingChange};
@@ -43,7 +43,7 @@ pub(super) enum ChainEvent {
     Status(Result<Box<ChainStatus>, String>),
     /// With the tree that was compared.
     Compared(u64, Compared),
-    Pulled(Result<Pulled, String>),
+    Pulled(Result<SnapshotMeta, String>),
     Finished(Result<(), String>),
     StandingChanged,
     Sealed,

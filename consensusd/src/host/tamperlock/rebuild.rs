@@ -5,9 +5,10 @@ use super::super::events::Event;
 use super::super::timer::Timer;
 use super::ChainEvent;
 use crate::replica::{Intake, Snapshots};
-use crate::tamperlock::pull::{Pull, Pulled};
+use crate::tamperlock::pull::Pull;
 use crate::tamperlock::{Group, healing};
 use mareedb_ipc::wire::GroupId;
+use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::lasting::tamperlock::Standing;
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::tamperlock::Healing;
@@ -46,17 +47,11 @@ impl Host {
         let rebuild = &mut self.tamperlock.chain(group.id).rebuild;
         if let Some(pull) = &rebuild.pull {
             // The quarantine has ended, or an operator has named another source.
-            let is_wanted = Some(&pull.quarantine) == standing.quarantine.as_ref();
-            if !is_wanted {
+            if Some(&pull.quarantine) != standing.quarantine.as_ref() {
                 pull.cancel();
             }
             if let Some(replica) = replica {
-                replica.change_intake(|intake| {
-                    intake.entries = has_room || pull.awaits_log();
-                    if !is_wanted {
-                        intake.snapshots = Snapshots::None;
-                    }
-                });
+                replica.change_intake(|intake| *intake = pull.intake(*intake, has_room));
             }
             let (from, bytes) = (pull.from, pull.bytes());
             let copying = Healing::Copying { from, bytes };
@@ -99,7 +94,7 @@ impl Host {
     }
 
     /// The state may go back, which raft does not allow: so the group ends, and starts again from what storaged has then.
-    pub(super) fn pulled(&mut self, group: GroupId, pulled: Result<Pulled, String>) {
+    pub(super) fn pulled(&mut self, group: GroupId, pulled: Result<SnapshotMeta, String>) {
         let Some(pull) = self.tamperlock.chain(group).rebuild.pull.clone() else {
             return;
         };
@@ -107,7 +102,7 @@ impl Host {
             let replica = self.groups.remove(group);
             Ok((pulled, replica.ok_or("its group is starting")?))
         });
-        let (Pulled { meta }, replica) = match ended {
+        let (meta, replica) = match ended {
             Ok(ended) => ended,
             Err(why) => {
                 // It takes as much room as the data.

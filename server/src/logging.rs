@@ -34,6 +34,8 @@ impl Level {
 /// The raft library's log target. It warns twice a second of a node that is down, which consensusd logs once; so only its errors
 /// are logged, unless the filter names it.
 const QUIET_TARGET: &str = mareedb_consensusd::raft::LOG_TARGET;
+/// The log target of storaged's executor whose only line is an error at each start: its probe of the log's disk fails, as storaged wants it to.
+const SILENT_TARGET: &str = mareedb_storaged::shard::PROBE_LOG_TARGET;
 /// Names of the processes in the log. The modules of their code are called `mareedb_*`.
 const PROCESSES: [&str; 4] = ["supervisor", "consensusd", "storaged", "gatewayd"];
 
@@ -65,8 +67,10 @@ pub fn filter(text: &str) -> Result<EnvFilter, String> {
         }
     });
     full.push_str(&parts.collect::<Vec<_>>().join(","));
-    if !text.contains(QUIET_TARGET) {
-        full = format!("{full},{QUIET_TARGET}=error");
+    for (target, level) in [(QUIET_TARGET, "error"), (SILENT_TARGET, "off")] {
+        if !text.contains(target) {
+            full = format!("{full},{target}={level}");
+        }
     }
     EnvFilter::builder().parse(full).map_err(|error| {
         format!("{text:?} is no filter such as info or info,consensusd=debug: {error}")

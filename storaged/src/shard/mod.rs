@@ -43,6 +43,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use writer::BatchWriter;
 
+/// The log target under which the executor tells that its probe of a disk has failed, and nothing else. The writer makes it fail.
+pub const PROBE_LOG_TARGET: &str = "glommio::reactor";
+
 /// What a shard is started with.
 pub struct Parts {
     /// Names its log lane.

@@ -100,13 +100,21 @@ pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
         }
     }
     for (group, ..) in store.replicas() {
-        match verify_replica(&store, group, log.as_ref().ok(), &log_dir) {
-            Ok(verified) => report.verified.push(verified),
-            Err(Ended::Failed(exit, text)) => {
-                let text = links.resolved(&text);
-                report.findings.push(Finding { exit, text });
+        let damaged = store
+            .verify_values(group)
+            .unwrap_or_else(|error| vec![error]);
+        let mut failures: Vec<Ended> = damaged.into_iter().map(Ended::from).collect();
+        if failures.is_empty() {
+            match verify_replica(&store, group, log.as_ref().ok(), &log_dir) {
+                Ok(verified) => report.verified.push(verified),
+                Err(failure) => failures.push(failure),
             }
-            Err(other) => report.add(other),
+        }
+        for failure in failures {
+            report.add(match failure {
+                Ended::Failed(exit, text) => Ended::Failed(exit, links.resolved(&text)),
+                other => other,
+            });
         }
     }
     report

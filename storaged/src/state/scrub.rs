@@ -1,7 +1,8 @@
 //! Compares a tree's files with their checksums in the background, so that damage is found before a read meets it.
 //!
 //! The files never change. So one is read at once when the file system says that it has, which shows an edit within a second. All are read after
-//! a start and once a day, which shows rot, and an edit while the node was stopped.
+//! a start and once a day, which shows rot, and an edit while the node was stopped. A file of values that was deleted then shows in one pass
+//! over the tree's pairs.
 
 use super::StoreError;
 use super::damage;
@@ -58,12 +59,15 @@ pub(super) struct Scrub {
     files: BTreeMap<PathBuf, Option<Seen>>,
     /// The next round begins after this file.
     last: PathBuf,
+    /// The key from which the look for missing files of values goes on. `None`: it has ended.
+    unsearched: Option<Vec<u8>>,
 }
 
 impl Scrub {
     /// Files that were there before this process.
     pub(super) fn of_old(files: BTreeMap<PathBuf, Content>) -> Scrub {
         Scrub {
+            unsearched: (!files.is_empty()).then(Vec::new),
             files: files.into_keys().map(|path| (path, None)).collect(),
             last: PathBuf::new(),
         }
@@ -122,6 +126,18 @@ impl Tree {
                 return checked;
             }
         }
+        self.search(ROUND_BYTES.saturating_sub(read_bytes))
+    }
+
+    /// Goes on with the look for missing files of values. It ends with the first one.
+    fn search(self: &Arc<Self>, bytes_max: u64) -> Result<(), StoreError> {
+        let Some(from) = self.scrub_state().unsearched.take() else {
+            return Ok(());
+        };
+        let pin = self.pin();
+        let (missing, next) = self.values().find_missing(from, bytes_max, pin.number())?;
+        missing.into_values().try_for_each(Err)?;
+        self.scrub_state().unsearched = next;
         Ok(())
     }
 
@@ -141,6 +157,9 @@ impl Tree {
     ) -> Result<(), StoreError> {
         if !path.try_exists()? {
             return Err(damage::damaged(path, "is missing"));
+        }
+        if path.is_dir() {
+            return Err(damage::damaged(path, "is a directory, not a file"));
         }
         match content {
             Content::Table(checksum) => damage::check_table(path, checksum),

@@ -101,6 +101,22 @@ impl Store {
         }
     }
 
+    /// Reads a replica's files of large values. Returns all that are damaged or missing.
+    ///
+    /// # Errors
+    /// A table is damaged, or the disk.
+    pub fn verify_values(&self, group: GroupId) -> Result<Vec<StoreError>, StoreError> {
+        let replica = self.replica(group)?;
+        let (tree, pin) = (replica.tree(), replica.tree().pin());
+        let files = tree.files().into_iter();
+        let files = files.filter(|(_, content)| matches!(content, Content::Values(_)));
+        let damaged = files.filter_map(|(path, content)| tree.check_file(&path, content).err());
+        let (missing, _) = tree
+            .values()
+            .find_missing(Vec::new(), u64::MAX, pin.number())?;
+        Ok(damaged.chain(missing.into_values()).collect())
+    }
+
     /// Reads all pairs of a replica, and compares them with its state record: digest, counts and the root of the chain.
     ///
     /// # Errors
@@ -108,11 +124,6 @@ impl Store {
     pub fn verify_pairs(&self, group: GroupId) -> Result<(), StoreError> {
         let replica = self.replica(group)?;
         let tree = replica.tree();
-        for (path, content) in tree.files() {
-            if matches!(content, Content::Values(_)) {
-                tree.check_file(&path, content)?;
-            }
-        }
         let (pin, state) = replica.pin();
         let mut sealing = Sealing::new(pin.hold(), state);
         loop {

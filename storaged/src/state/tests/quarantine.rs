@@ -147,6 +147,31 @@ fn a_missing_file_is_told_once_and_the_others_are_still_read() {
 }
 
 #[test]
+fn a_file_of_values_that_was_deleted_while_the_store_was_closed_is_found() {
+    // Also once a new file has its number.
+    for is_number_taken in [false, true] {
+        let dir = TempDir::new().unwrap();
+        drop(guarded(dir.path()));
+        let file = tree_dir(dir.path(), 0).join("values/1");
+        std::fs::remove_file(&file).unwrap();
+        let store = store(dir.path());
+        let tree = store.replica(GROUP).unwrap().tree().clone();
+        if is_number_taken {
+            let version = mareedb_ipc::wire::encode(&(Revision(1), Revision(1), [7_u8; 32]));
+            tree.separate_values();
+            tree.write([(keys::current(b"new"), Some(version.into()))])
+                .publish();
+            tree.flush().unwrap();
+            assert!(file.exists());
+        }
+        assert_eq!(store.verify_values(GROUP).unwrap().len(), 1);
+        let found = tree.scrub().unwrap_err().to_string();
+        assert!(found.contains(file.to_str().unwrap()), "{found}");
+        tree.scrub().unwrap();
+    }
+}
+
+#[test]
 fn a_copy_that_is_closed_gives_its_room_back() {
     let dir = TempDir::new().unwrap();
     let (store, install) = (guarded(dir.path()), RandomId::draw());

@@ -64,14 +64,14 @@ pub(super) fn write(dir: &Path, number: u64, index: &[Listed], values: &[Bytes])
 /// Damage, or the disk.
 pub(super) fn read_index(dir: &Path, number: u64) -> Result<Vec<Listed>, StoreError> {
     let path = path(dir, number);
+    let file = File::open(&path)?;
+    let all = file.metadata()?.len();
     let damaged = || {
         StoreError::Damaged(format!(
-            "{}: its index is not what was written",
+            "{}: its index, which ends at byte {all}, is not what was written: the file is edited there, cut short or extended",
             path.display()
         ))
     };
-    let file = File::open(&path)?;
-    let all = file.metadata()?.len();
     let Some(end) = all.checked_sub(TAIL_BYTES as u64) else {
         return Err(damaged());
     };

@@ -7,7 +7,7 @@ use crate::state::StoreError;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -112,6 +112,8 @@ impl State {
 /// The files of values of one tree.
 pub(super) struct Files {
     pub(super) dir: PathBuf,
+    /// The files that were there when the tree was opened.
+    pub(super) found: BTreeSet<u64>,
     pub(super) state: Mutex<State>,
 }
 
@@ -137,6 +139,7 @@ impl Files {
             }
         }
         let next = files.keys().next_back().map_or(1, |last| last + 1);
+        let found = files.keys().copied().collect();
         let state = State {
             open: Waiting::new(next),
             sealed: Vec::new(),
@@ -148,6 +151,7 @@ impl Files {
         };
         Ok(Files {
             dir,
+            found,
             state: Mutex::new(state),
         })
     }
@@ -237,7 +241,7 @@ impl Files {
         let path = file::path(&self.dir, number);
         let opened = File::open(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => {
-                StoreError::Damaged(format!("SM-13: {} is missing", path.display()))
+                StoreError::Damaged(format!("{}: is missing (SM-13)", path.display()))
             }
             _ => error.into(),
         });

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use files::Files;
 use mareedb_ipc::wire::{Revision, decode_first};
 use mareedb_ipc::world::{Failpoint, SIMULATED, failpoint};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,6 +34,9 @@ pub(super) const LARGE_BYTES: usize = if cfg!(test) {
 
 /// Keys of versions, each with the bytes of its value.
 pub(super) type Users = Vec<(Vec<u8>, u64)>;
+
+/// Files by number, each with what a read of it has failed with.
+pub(super) type Missing = BTreeMap<u64, StoreError>;
 
 /// An engine with large values beside it.
 pub(super) struct WithValues {
@@ -151,6 +155,39 @@ impl WithValues {
             key.map_or(true, &mut is_wanted)
         });
         Box::new(wanted.map(move |pair| resolved(&files, pair?)))
+    }
+
+    /// Looks for files that the tree refers to, and that were not there when it was opened: no list names them. Reads about `bytes_max` of
+    /// the pairs from the key `from` on. Returns the damage of each such file, and the key to go on from.
+    ///
+    /// # Errors
+    /// A table is damaged, or the disk.
+    pub(super) fn find_missing(
+        &self,
+        from: Vec<u8>,
+        bytes_max: u64,
+        number: u64,
+    ) -> Result<(Missing, Option<Vec<u8>>), StoreError> {
+        let (mut missing, mut bytes) = (BTreeMap::new(), 0);
+        for pair in self
+            .engine
+            .range(Bound::Included(from), Bound::Unbounded, number)
+        {
+            let (key, value) = pair?;
+            if bytes >= bytes_max {
+                return Ok((missing, Some(key)));
+            }
+            bytes += (key.len() + value.len()) as u64;
+            let place = Place::decode(&value).filter(|_| may_be_apart(&key));
+            if let Some(place) = place.filter(|place| !self.files.found.contains(&place.file)) {
+                // A file of that number may have been written since: the checksum tells whether it is the one.
+                bytes += u64::from(place.bytes);
+                if let Err(error) = self.files.read(&place) {
+                    missing.entry(place.file).or_insert(error);
+                }
+            }
+        }
+        Ok((missing, None))
     }
 
     /// [`Engine::hold`]. The files of values have to be kept, too.

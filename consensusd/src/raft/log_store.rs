@@ -230,6 +230,18 @@ impl Inner {
 }
 
 impl LogStore {
+    /// Whether the log has gone past this entry without it: it has another one at its index, or ends before it in a later term.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub async fn bypasses(&self, entry: LogPosition) -> io::Result<bool> {
+        let Some(last) = self.last().filter(|last| *last > entry) else {
+            return Ok(false);
+        };
+        let there = self.read(entry.index, entry.index + 1, 0).await?;
+        Ok(last.index < entry.index || there.iter().any(|it| position(&it.log_id) != entry))
+    }
+
     /// The entries `[from, to)` that exist, up to `bytes_max` bytes but at least one.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<EntryOf<C>>> {
         let mut entries = Vec::new();

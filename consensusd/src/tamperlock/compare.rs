@@ -49,6 +49,15 @@ pub async fn compare(group: &Group, own: &ChainState, heads: &[(NodeId, Head)]) 
             }
         }
     }
+    // A replica that applies nothing more reaches no head of the others. That one of them names it is its reason to ask.
+    let names_me = |member: &&Member| {
+        let found = member.sound_report().and_then(|it| it.mismatch.as_ref());
+        found.is_some_and(|found| found.nodes.contains(&group.me))
+    };
+    if let Some(member) = group.others().find(names_me).filter(|_| heads.is_empty()) {
+        let found = first_difference(own.head.size, |size| differs(group, member, size));
+        earliest = found.await.ok().flatten();
+    }
     if let Some(leaves) = earliest {
         let ballots = ballots(group, leaves.end).await;
         let difference = difference(group, own, &leaves).await;

@@ -30,6 +30,16 @@ pub fn sources(
     }
     let (needed, found) = (majority(members), sound.clone().count());
     if found < needed {
+        let is_copy = |it: &&Member| {
+            it.is_voter && it.sound_report().is_some() && it.witness_report().is_none()
+        };
+        let copies = others.clone().filter(is_copy).map(|member| {
+            format!(
+                "; {} only repeats what it has got from another node",
+                member.name
+            )
+        });
+        let copies: String = copies.collect();
         let silent = others.filter(|member| member.is_voter && member.report.is_none());
         let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
         return Err(if members.is_empty() {
@@ -41,7 +51,7 @@ pub fn sources(
             ))
         } else {
             Healing::NeedsOperator(format!(
-                "no majority of the copies is known to be sound ({found}, of {needed} that have to agree)"
+                "no majority of the copies is known to be sound ({found}, of {needed} that have to agree){copies}"
             ))
         });
     }
@@ -151,6 +161,7 @@ mod tests {
         members[1].report = second;
         change(&mut members, 2, |it| it.standing.is_unconfirmed = true);
         assert!(planned(&members).starts_with("NeedsOperator(\"no majority"));
+        assert!(planned(&members).contains("node2 only repeats"));
         change(&mut members, 2, |it| outvoted(it, 60));
         assert!(planned(&members).starts_with("NeedsOperator(\"no majority"));
         order(&mut members, None);

@@ -96,8 +96,12 @@ impl Pull {
             ChainResponse::Opened { copy, meta, size } => (copy, meta, size),
             other => return Err(unexpected(&other)),
         };
+        let receive = async {
+            check_history(replica, &meta).await?;
+            self.receive(group, copy).await
+        };
         // The roots are asked for at once: after a long copy their leaves may be pruned.
-        let (received, ballots) = join(self.receive(group, copy), ballots(group, size)).await;
+        let (received, ballots) = join(receive, ballots(group, size)).await;
         // The source closes it by itself after a while.
         let close = ChainRequest::CloseCopy { copy };
         let _ = group.ask(self.from, close, ATTEMPT_LIMITS[0]).await;
@@ -199,6 +203,20 @@ impl Pull {
         }
         Err("this node's log does not reach it. If the leader has purged what it lacks, transfer leadership to the source".into())
     }
+}
+
+/// Spares a copy that storaged would refuse in the end (TL-6). It passes with the leader's next append if those entries were never committed.
+async fn check_history(replica: &Replica, meta: &SnapshotMeta) -> Result<(), String> {
+    if let Some(end) = meta.last_applied
+        && (replica.log().bypasses(end).await).map_err(|error| error.to_string())?
+    {
+        return Err(format!(
+            "this node's log contradicts the source's at entry {}. If that lasts, the others were put back to an older state: \
+             keep this node's directory, and replace the node",
+            end.index
+        ));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -121,7 +121,8 @@ fn check_log_follows(
     match meta.last_applied {
         Some(end) if Some(end) >= purged && !log.index.lacks(group, end) => Ok(()),
         end => Err(StoreError::Refused(format!(
-            "the log does not go on from the copy's end, {end:?}"
+            "the log does not go on from the copy's end, entry {}",
+            end.map_or(0, |end| end.index)
         ))),
     }
 }

@@ -9,7 +9,7 @@ use crate::tamperlock::pull::Pull;
 use crate::tamperlock::{Group, healing};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
-use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use mareedb_ipc::wire::lasting::tamperlock::{Quarantine, Standing};
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::tamperlock::Healing;
 use mareedb_ipc::world::wall_ms;
@@ -17,11 +17,15 @@ use std::sync::Arc;
 
 /// The pause after a copy that has failed: it doubles from the first to the second.
 const PAUSE_MS: (u64, u64) = (1_000, 60_000);
+/// After so many copies that have failed an operator is called. The attempts go on.
+const FAILURES_MAX: u32 = 5;
 
 #[derive(Default)]
 pub(super) struct Rebuild {
     pull: Option<Arc<Pull>>,
-    /// Copies that have failed in this quarantine. Each next one comes from another node.
+    /// The quarantine of the last copy, with the operator's order in it.
+    quarantine: Option<Quarantine>,
+    /// Copies that have failed for it. Each next one comes from another node.
     failures: u32,
     /// Why the last one did.
     failure: String,
@@ -35,6 +39,26 @@ impl Rebuild {
         self.retry.start(now, pause);
         self.failures += 1;
         self.failure = why;
+    }
+
+    /// A new order begins without the failures and the pause of the one before.
+    fn follow(&mut self, quarantine: &Quarantine) {
+        if self.quarantine.as_ref() != Some(quarantine) {
+            *self = Rebuild {
+                quarantine: Some(quarantine.clone()),
+                ..Rebuild::default()
+            };
+        }
+    }
+
+    /// What it says between two copies.
+    fn pause(&self) -> Healing {
+        let (count, why) = (self.failures, &self.failure);
+        match count {
+            0 => Healing::Waiting("its new copy starts".into()),
+            1..FAILURES_MAX => Healing::Waiting(format!("the last copy failed: {why}")),
+            _ => Healing::NeedsOperator(format!("{count} copies have failed, the last one: {why}")),
+        }
     }
 }
 
@@ -73,11 +97,11 @@ impl Host {
             None => Snapshots::All,
         };
         replica.change_intake(|intake| (intake.entries, intake.snapshots) = (has_room, snapshots));
+        rebuild.follow(quarantine);
         let is_due = rebuild.retry.is_due(now);
-        let waits = Healing::Waiting(format!("the last copy failed: {}", rebuild.failure));
         let attempt = rebuild.failures as usize;
         let sources = match sources {
-            Ok(_) if !is_due => return Some(waits),
+            Ok(_) if !is_due => return Some(rebuild.pause()),
             Ok(sources) => sources,
             Err(waits) => return Some(waits),
         };
@@ -149,5 +173,32 @@ impl Host {
             Err(_) => {}
         }
         self.tamperlock.poll_at_once();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_ipc::wire::lasting::tamperlock::{QuarantineCause, RebuildOrder};
+
+    #[test]
+    fn copies_that_go_on_failing_call_an_operator_whose_order_begins_anew() {
+        let mut quarantine = Quarantine {
+            cause: QuarantineCause::Ordered,
+            since_unix_ms: 0,
+            order: None,
+        };
+        let mut rebuild = Rebuild::default();
+        for _ in 0..FAILURES_MAX {
+            rebuild.follow(&quarantine);
+            assert!(matches!(rebuild.pause(), Healing::Waiting(_)));
+            rebuild.fail("no room".into(), 0);
+        }
+        let why = "5 copies have failed, the last one: no room";
+        assert_eq!(rebuild.pause(), Healing::NeedsOperator(why.into()));
+        assert!(!rebuild.retry.is_due(0));
+        quarantine.order = Some(RebuildOrder { from: None });
+        rebuild.follow(&quarantine);
+        assert!(rebuild.failures == 0 && rebuild.retry.is_due(0));
     }
 }

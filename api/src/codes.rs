@@ -160,7 +160,7 @@ impl ErrorCode {
                 "This version does not do that; README.md lists what is not there yet."
             }
             ErrorCode::NoQuorum => {
-                "Start the members that are down (maree-db-cli cluster status names them), then try again."
+                "Start the members that are down, then try again. maree-db-cli cluster status names them, or what else keeps a majority from answering."
             }
             ErrorCode::NotReady => {
                 "Wait until the node serves (maree-db-cli cluster status says what is awaited), or ask another node."

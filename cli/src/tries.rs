@@ -8,6 +8,8 @@ use mareedb_api::{ApiError, ErrorCode};
 pub enum Repeat<'a> {
     /// It is a read: it may be sent again, and its outcome does not matter.
     Read,
+    /// It changes something, and does no harm if it takes effect twice.
+    Harmless,
     /// It is a write with this idempotency key, which takes effect once.
     Keyed(&'a str),
     /// Not if a node may have got it: it would take effect again.
@@ -130,6 +132,9 @@ fn unknown_outcome(
              It takes effect once: if it already did, you get the answer and the revision of that time. The key is kept for 5 minutes \
              from then on, or what limits.idempotency_ttl_ms says; after that, read the key to see what it holds."
         ),
+        Repeat::Harmless => {
+            "See whether a majority is up (maree-db-cli cluster status). The command can be repeated.".into()
+        }
         Repeat::Read | Repeat::Never => {
             "See who leads (maree-db-cli cluster status) before you ask again.".into()
         }

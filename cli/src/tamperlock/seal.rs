@@ -40,8 +40,7 @@ struct Tally {
 impl Seal {
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
         let before = get_status(connection).await?;
-        // It may be sent again: a second seal does no harm.
-        let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+        let asked = connection.call(Repeat::Harmless, async |channel, timeout_ms| {
             Connection::trust(channel)
                 .seal(v1::SealRequest { timeout_ms })
                 .await

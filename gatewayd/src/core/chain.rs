@@ -3,10 +3,11 @@
 use super::errors::{chain_error, consensus_error, refusal};
 use super::{AttemptError, BUSY_RETRY_DELAY, Core};
 use crate::peer::CallError;
+use crate::tamperlock::is_quarantined;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::command::{Command, Outcome, encode_command};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainQuery, ChainReply};
+use mareedb_ipc::wire::{GroupId, NodeId};
 use std::pin::pin;
 use tokio::time::{Instant, timeout_at};
 
@@ -123,6 +124,12 @@ impl Core {
     /// Whether consensusd has reported a chain of this group.
     pub(crate) fn has_chain(&self, group: GroupId) -> bool {
         self.calls.chains().iter().any(|chain| chain.group == group)
+    }
+
+    /// Whether a node has a copy in quarantine.
+    pub(super) fn is_quarantined(&self, node: NodeId) -> bool {
+        let chains = self.calls.chains();
+        chains.iter().any(|chain| is_quarantined(chain, node))
     }
 
     /// The error for a request that needs a chain, while there is none.

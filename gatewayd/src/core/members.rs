@@ -209,10 +209,10 @@ impl Core {
             let why = format!("{} does not know yet who votes", view.me.name);
             return Err(ApiError::new(ErrorCode::NotReady, why).with_remedy("Ask another node."));
         }
-        if drains && let Some(why) = why_needed(&view, id) {
+        if drains && let Some(why) = self.why_needed(&view, id) {
             return Err(
                 ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(
-                    "Start the members that are down first, undrain those that are drained, and wait for those that catch up.",
+                    "Start the members that are down first, undrain those that are drained, and wait for those that catch up or are rebuilt.",
                 ),
             );
         }
@@ -287,7 +287,7 @@ impl Core {
         deadline: Instant,
     ) -> Result<(), ApiError> {
         tokio::time::sleep(REPORTED).await;
-        let Some(why) = self.view().and_then(|now| why_needed(&now, member.id)) else {
+        let Some(why) = self.view().and_then(|now| self.why_needed(&now, member.id)) else {
             return Ok(());
         };
         let taken_back = self.set_drained(view, member, false, deadline).await;
@@ -297,32 +297,36 @@ impl Core {
         };
         Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy))
     }
-}
 
-/// Why the others cannot go on without a member; `None`: they can.
-fn why_needed(view: &ClusterView, id: NodeId) -> Option<String> {
-    let able = |node: &NodeId| {
-        let member = view.member(*node).filter(|_| *node != id);
-        member.is_some_and(|member| {
-            let has_data = member.lag_ms.is_none_or(|lag| lag <= LAGGING_MS);
-            member.online && !member.disk_stalled && !member.draining && has_data
+    /// Why the others cannot go on without a member; `None`: they can.
+    fn why_needed(&self, view: &ClusterView, id: NodeId) -> Option<String> {
+        let able = |node: &NodeId| {
+            let member = view.member(*node).filter(|_| *node != id);
+            member.is_some_and(|member| {
+                let has_data = member.lag_ms.is_none_or(|lag| lag <= LAGGING_MS);
+                member.online
+                    && !member.disk_stalled
+                    && !member.draining
+                    && has_data
+                    && !self.is_quarantined(member.id)
+            })
+        };
+        let needs = |group: &&GroupView| {
+            let voters = group.replicas.iter().filter(|(.., votes)| *votes);
+            let (there, total): (Vec<&(ReplicaId, NodeId, bool)>, usize) = (
+                voters.clone().filter(|(_, node, _)| able(node)).collect(),
+                voters.count(),
+            );
+            there.len() <= total / 2
+        };
+        view.groups.iter().find(needs).map(|group| {
+            let name = view.member(id).map_or("it", |member| member.name.as_str());
+            format!(
+                "without {name} too few members could acknowledge writes ({})",
+                group.id
+            )
         })
-    };
-    let needs = |group: &&GroupView| {
-        let voters = group.replicas.iter().filter(|(.., votes)| *votes);
-        let (there, total): (Vec<&(ReplicaId, NodeId, bool)>, usize) = (
-            voters.clone().filter(|(_, node, _)| able(node)).collect(),
-            voters.count(),
-        );
-        there.len() <= total / 2
-    };
-    view.groups.iter().find(needs).map(|group| {
-        let name = view.member(id).map_or("it", |member| member.name.as_str());
-        format!(
-            "without {name} too few members could acknowledge writes ({})",
-            group.id
-        )
-    })
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use super::errors::{consensus_error, no_leader};
 use super::members::no_member;
 use super::{AttemptError, Core, RETRY_DELAY};
 use crate::peer::frame::{Call, Reply};
-use crate::tamperlock::is_quarantined;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::gateway::AdminRequest;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
@@ -43,6 +42,10 @@ impl Core {
             return Err(ApiError::new(ErrorCode::PreconditionFailed, alone)
                 .with_remedy("No other node could lead: there is nothing to do."));
         }
+        if self.are_followers_quarantined(&view) {
+            let why = "the copies of all other voters are in quarantine, and lead nothing";
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(HEALS));
+        }
         let (view, leader, successor) = self.hand_over_to_any(deadline).await?;
         let led = view.groups.iter();
         let led = led.filter(|group| group.leader == Some(leader));
@@ -55,22 +58,22 @@ impl Core {
             .await
     }
 
+    fn are_followers_quarantined(&self, view: &ClusterView) -> bool {
+        let leader = view.group(META_GROUP).and_then(|meta| meta.leader);
+        let members = view.members.iter();
+        let mut followers = members.filter(|it| it.voter && Some(it.id) != leader);
+        followers.clone().next().is_some() && followers.all(|it| self.is_quarantined(it.id))
+    }
+
     /// As [`why_never`], for a member that has a copy in quarantine.
     fn in_quarantine(&self, member: &MemberView) -> Option<(String, String)> {
-        let chains = self.calls.chains();
-        let mut chains = chains.iter();
-        chains
-            .any(|chain| is_quarantined(chain, member.id))
-            .then(|| {
-                let why = format!(
-                    "the copy on {} is in quarantine, and leads nothing",
-                    member.name
-                );
-                (
-                    why,
-                    "maree-db-cli tamperlock status shows how it heals.".to_owned(),
-                )
-            })
+        self.is_quarantined(member.id).then(|| {
+            let why = format!(
+                "the copy on {} is in quarantine, and leads nothing",
+                member.name
+            );
+            (why, HEALS.to_owned())
+        })
     }
 
     /// Asks the meta group's leader to hand over to a member that it chooses; returns the view, that leader and the member's name. Between
@@ -238,6 +241,9 @@ fn given_up(why: AttemptError) -> ApiError {
     }
     error
 }
+
+/// Remedy of a quarantine.
+const HEALS: &str = "maree-db-cli tamperlock status shows how it heals.";
 
 /// Remedy of errors after which leadership may still move.
 const REMEDY: &str =

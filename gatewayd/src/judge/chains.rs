@@ -6,6 +6,7 @@ use super::words::{bounded, count, duration, list, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::{GroupKind, Healing, QuarantineCause, TrustState};
 use mareedb_ipc::wire::view::ClusterView;
+use std::collections::BTreeSet;
 
 /// The code of all that is wrong with a chain.
 pub(crate) const CHAIN_MISMATCH: &str = "CHAIN_MISMATCH";
@@ -203,8 +204,8 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
 /// Whether a rebuild needs no operator's word on whom to trust.
 fn has_sound_majority(chain: &v1::Chain) -> bool {
     let voters = chain.nodes.iter().filter(|copy| copy.is_voter);
-    let sound = voters.clone().filter(|copy| copy.quarantine.is_none());
-    sound.count() > voters.count() / 2
+    let is_sound = |copy: &&v1::ChainCopy| copy.quarantine.is_none() && !copy.is_unconfirmed;
+    voters.clone().filter(is_sound).count() > voters.count() / 2
 }
 
 fn look_at_machine(found: v1::Reason, node: &str) -> v1::Reason {
@@ -257,7 +258,15 @@ fn was_rebuilt(chain: &v1::Chain, node: &str, rebuilt: &v1::Rebuilt, now_ms: u64
 pub(crate) fn tamperlock(view: &ClusterView, chains: &[v1::Chain]) -> v1::Feature {
     let found = findings(view, chains);
     let least_agreed = chains.iter().min_by_key(|chain| chain.agreeing);
+    let nodes = quarantined_nodes(view, chains);
+    let nodes: Vec<&str> = BTreeSet::from_iter(nodes.iter().map(String::as_str))
+        .into_iter()
+        .collect();
     let (state, text) = match (found.first(), least_agreed) {
+        (Some(worst), _) if worst.node.is_some() && nodes.len() > 1 => (
+            TrustState::Alarm,
+            format!("The copies on {} are in quarantine.", list(&nodes)),
+        ),
         (Some(worst), _) => (TrustState::Alarm, sentence(&worst.headline)),
         (None, Some(chain)) => (TrustState::On, agreement(chain)),
         (None, None) if view.ready => {

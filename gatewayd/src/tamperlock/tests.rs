@@ -12,7 +12,7 @@ use mareedb_ipc::wire::lasting::command::{Command, Outcome};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::tamperlock::*;
 use mareedb_ipc::wire::tamperlock::*;
-use mareedb_ipc::wire::{META_GROUP, Revision, decode};
+use mareedb_ipc::wire::{META_GROUP, ReplicaId, Revision, decode};
 use mareedb_trust::leaf::LEAF_BYTES;
 use std::fmt::Debug;
 use std::pin::{Pin, pin};
@@ -417,6 +417,27 @@ async fn leadership_is_not_handed_to_a_node_in_quarantine() {
     );
     let (_node, core) = node_with(vec![data]);
     let refused = core.transfer_to("node3", later()).await.unwrap_err();
+    assert_eq!(refused.code, ErrorCode::PreconditionFailed);
+}
+
+#[tokio::test]
+async fn the_last_sound_copy_is_not_drained_and_hands_over_to_nobody() {
+    let (mut node, core) = sound_node();
+    let mut view = view(1, 1);
+    for group in &mut view.groups {
+        group.replicas = [1, 2, 3].map(|id| (ReplicaId(id), NodeId(id), true)).into();
+    }
+    node.consensus_sends(&FromConsensus::View(Box::new(view)));
+    core.drain("node1", true, true, later()).await.unwrap();
+    let mut data = sound(FIRST_DATA_GROUP);
+    for node in [2, 3] {
+        let waits = Healing::Waiting("a moment".into());
+        quarantine(&mut data, node, QuarantineCause::Ordered, waits);
+    }
+    node.consensus_sends(&FromConsensus::Chains(vec![data]));
+    let refused = core.transfer_to("", later()).await.unwrap_err();
+    assert_eq!(refused.code, ErrorCode::PreconditionFailed);
+    let refused = core.drain("node1", true, true, later()).await.unwrap_err();
     assert_eq!(refused.code, ErrorCode::PreconditionFailed);
 }
 

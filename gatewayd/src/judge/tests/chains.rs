@@ -90,6 +90,22 @@ fn the_headline_names_all_copies_in_quarantine() {
     });
     let title = "Works, but the copies on node2 and node3 are in quarantine";
     assert_eq!(world.judge().1.title, title);
+    let chains = [crate::tamperlock::tests::document(
+        &world.view,
+        &world.chains[0],
+    )];
+    let text = "The copies on node2 and node3 are in quarantine.";
+    assert_eq!(tamperlock(&world.view, &chains).text, text);
+}
+
+#[test]
+fn an_unconfirmed_copy_makes_no_majority_for_a_rebuild() {
+    let world = world_with(|chain| {
+        quarantine(chain, 2, damaged(), needs_operator());
+        chain.replicas[2].standing.is_unconfirmed = true;
+    });
+    let offered = orders(&world.judge().0.reasons[0]).join(", ");
+    assert_eq!(offered, "status, rebuild node2 --from TRUSTED");
 }
 
 #[test]

@@ -532,15 +532,15 @@ mod tests {
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotMeta};
     use mareedb_ipc::wire::{FIRST_DATA_GROUP, ReplicaId};
-    use mareedb_ipc::{Lane, Role};
+    use mareedb_ipc::{Lane, Role, Sender};
     use std::panic::AssertUnwindSafe;
 
-    #[tokio::test]
-    async fn raft_7_committed_entries_are_not_truncated() {
-        let node = NodeInProcess::small("{}");
-        let mut consensus = node.attach(Role::Consensus);
-        let sender = consensus.sender(Role::Storage, Lane::Log(0));
-        let at = |index| LogPosition { term: 1, index };
+    fn at(index: u64) -> LogPosition {
+        LogPosition { term: 1, index }
+    }
+
+    /// Entries up to 5, of which those up to 3 are committed.
+    fn recovered(sender: Sender) -> LogStore {
         let nothing = SnapshotMeta {
             last_applied: None,
             membership: None,
@@ -557,7 +557,39 @@ mod tests {
             persisted: nothing,
         };
         let link = LogLink::new(sender, Arc::default());
-        let mut log = LogStore::recovered(link, &state, 1 << 20, 1 << 20);
+        LogStore::recovered(link, &state, 1 << 20, 1 << 20)
+    }
+
+    #[tokio::test]
+    async fn a_log_bypasses_an_entry_that_it_lacks_only_if_it_has_gone_further() {
+        let node = NodeInProcess::small("{}");
+        let mut consensus = node.attach(Role::Consensus);
+        let log = recovered(consensus.sender(Role::Storage, Lane::Log(0)));
+        for (term, index) in [(1, 6), (3, 7), (3, 8)] {
+            let entry = EntryOf::<C> {
+                log_id: log_id(LogPosition { term, index }),
+                payload: EntryPayload::Blank,
+            };
+            log.inner.lock().add(log.group, entry, 1, 1 << 20);
+        }
+        for (term, index, expected) in [
+            (1, 6, false),
+            (3, 8, false),
+            (3, 9, false),
+            (4, 7, false),
+            (2, 7, true),
+            (2, 9, true),
+        ] {
+            let found = log.bypasses(LogPosition { term, index }).await;
+            assert_eq!(found.unwrap(), expected, "{index}@{term}");
+        }
+    }
+
+    #[tokio::test]
+    async fn raft_7_committed_entries_are_not_truncated() {
+        let node = NodeInProcess::small("{}");
+        let mut consensus = node.attach(Role::Consensus);
+        let mut log = recovered(consensus.sender(Role::Storage, Lane::Log(0)));
         log.truncate_after(Some(log_id(at(3)))).await.unwrap();
         assert_eq!(log.last(), Some(at(3)));
         let cut = AssertUnwindSafe(log.truncate_after(Some(log_id(at(2))))).catch_unwind();

@@ -156,7 +156,10 @@ fn a_node_whose_data_directory_is_deleted_ends() {
     block_on(async {
         let mut bed = healthy(bed(1, "")).await;
         let node = &mut bed.cluster.nodes[0];
-        fs::remove_dir_all(&node.data).expect("it is there");
+        // At one moment: half a directory is damage, which has another code.
+        let aside = node.data.with_extension("deleted");
+        fs::rename(&node.data, &aside).expect("it is there");
+        fs::remove_dir_all(aside).expect("it is there");
         let code = node.await_exit(PATIENCE).expect("it ends");
         assert_eq!(code, Some(83), "{}", node.log_tail());
         assert!(node.log_tail().contains("was deleted while the node ran"));

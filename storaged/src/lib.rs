@@ -41,7 +41,14 @@ pub fn run(inheritance: Inheritance, config: &Config) -> ExitCode {
     let board = inheritance.board();
     disk_error::show_faults_on(board.clone());
     let mut data_dir = None;
-    let ended = serve(inheritance, config, &mut data_dir).after_fault(disk_error::first_fault());
+    let ended = serve(inheritance, config, &mut data_dir);
+    // A flush may meet the deletion before the board's thread does. The next storaged would begin a new directory.
+    if let (Ended::Failed(..), Some(dir)) = (&ended, &data_dir)
+        && dir.try_exists().is_ok_and(|is_there| !is_there)
+    {
+        disk_error::record_deletion(dir);
+    }
+    let ended = ended.after_fault(disk_error::first_fault());
     report_end(&board, data_dir.as_deref(), ended)
 }
 

@@ -172,6 +172,8 @@ fn built(name: &str, arguments: &[&str]) -> PathBuf {
         // The whole workspace: alone it would be built with other features, and all it needs once more. So the node with faults has the switches of the
         // simulation, too, which nobody turns there, and the simulation needs no build of its own.
         .args(["build", "--quiet", "--locked", "--workspace", "--bin", name])
+        // With any test, here a small one, libraries get the features that tests ask for, as in the build that runs now.
+        .args(["--test", "protos"])
         .args(arguments)
         .status()
         .expect("cargo runs");

@@ -6,7 +6,8 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use std::path::PathBuf;
 
 /// Files whose messages are JSON documents of the REST API as they are.
-const DOCUMENTS: [&str; 3] = [
+const DOCUMENTS: [&str; 4] = [
+    "mareedb/v1/bft.proto",
     "mareedb/v1/reason.proto",
     "mareedb/v1/console.proto",
     "mareedb/v1/trust.proto",
@@ -27,7 +28,7 @@ fn json_form(field: &FieldDescriptorProto) -> Option<&'static str> {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let names = [
-        "kv", "cluster", "node", "reason", "console", "vitals", "trust",
+        "kv", "cluster", "node", "reason", "console", "vitals", "trust", "bft",
     ];
     let files = names.map(|name| format!("mareedb/v1/{name}.proto"));
     println!("cargo:rerun-if-changed=proto");

@@ -44,6 +44,7 @@ async fn rounds_after(before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<
         nodes: 3,
         network: Network::is_available(),
         disks: Disk::is_available(dir.path()),
+        is_bft: false,
     };
     let (cluster, _tasks): (Arc<TestCluster>, _) =
         TestCluster::start(&setup).await.expect("a cluster");

@@ -41,5 +41,7 @@ pub const SCHEMA_VERSION: u32 = 1;
 pub const REVISION_HEADER: &str = "mareedb-revision";
 /// Header with the idempotency key of a REST write, which makes it safe to repeat.
 pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
+/// Header with the client's signature of a REST write in BFT mode.
+pub const SIGNATURE_HEADER: &str = "mareedb-signature";
 /// Longest idempotency key.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;

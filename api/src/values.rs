@@ -78,6 +78,8 @@ text_values! {
         Follower = "follower",
         /// Receives its log without a vote.
         Learner = "learner",
+        /// Votes in BFT mode, where nobody leads.
+        Validator = "validator",
     }
 }
 text_values! {
@@ -230,5 +232,21 @@ mod tests {
             assert_eq!(value.as_str().parse(), Ok(*value));
         }
         assert_eq!("HEALTHY".parse::<Verdict>(), Err(UnknownValue));
+    }
+}
+
+text_values! {
+    /// A validator's state in BFT mode.
+    ValidatorState {
+        /// Its votes come.
+        Voting = "voting",
+        /// They do not.
+        Silent = "silent",
+        /// It says that it does not vote, and why.
+        Abstains = "abstains",
+        /// It has lately sent what no honest node does.
+        Faulty = "faulty",
+        /// It has signed two votes for one step.
+        Lied = "lied",
     }
 }

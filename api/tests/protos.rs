@@ -110,6 +110,7 @@ fn field_numbers_do_not_move() {
             if_absent: true,
             idempotency_key: "i".into(),
             timeout_ms: 9,
+            signature: String::new(),
         }
     );
 }

@@ -153,7 +153,7 @@ impl Connection {
     }
     /// A gRPC client for TamperLock.
     pub fn trust(channel: Channel) -> TrustClient<Channel> {
-        TrustClient::new(channel)
+        TrustClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The commands `cluster status`, `elections`, `monitor`, `transfer-leadership` and so on.
 
+use crate::bft;
 use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::members;
@@ -20,6 +21,10 @@ pub enum Command {
     Status,
     /// The last elections.
     Elections,
+    /// In BFT mode: the validators, their votes, and evidence against them. Exit codes as of status.
+    Bft,
+    /// In BFT mode: lets only signed writes change the keys with a prefix. Run it on a quorum of the validators.
+    Guard(bft::Guard),
     /// The members, refreshed until Ctrl-C, also while no node answers.
     Monitor {
         /// Time between two looks.
@@ -128,6 +133,8 @@ impl Command {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
         match self {
             Command::Status => status(&connection, format).await,
+            Command::Bft => bft::status(&connection, format).await,
+            Command::Guard(guard) => guard.run(&connection, format).await,
             Command::Elections => elections(&connection, format).await,
             Command::Monitor { interval, count } => {
                 monitor::run(&connection, interval, count, format).await
@@ -206,7 +213,8 @@ pub fn host(addr: &str) -> &str {
     addr.rsplit_once(':').map_or(addr, |(host, _)| host)
 }
 
-fn screen(status: &v1::ClusterStatusResponse) -> String {
+/// The first lines in Raft mode.
+fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
     let mut out = format!(
         "Cluster: {}\n",
         status.verdict.to_uppercase().replace('_', " ")
@@ -261,6 +269,34 @@ fn screen(status: &v1::ClusterStatusResponse) -> String {
             status.quorum, voters
         )),
     }
+    out
+}
+
+/// The first lines in BFT mode.
+fn bft_lines(status: &v1::ClusterStatusResponse, bft: &v1::BftStatus) -> String {
+    let promise = if bft.is_safe {
+        "All safety properties guaranteed."
+    } else if bft.has_quorum {
+        "Safety is in doubt: too few validators are known to be sound, or copies differ."
+    } else {
+        "Cluster not operational: writes and linearizable reads wait."
+    };
+    format!(
+        "Cluster: {} (BFT mode active)\nMembers: {}/{} online\nBFT tolerance: {} Byzantine faults\n{promise}\nQuorum: {}/{}.\n",
+        status.verdict.to_uppercase().replace('_', " "),
+        status.members_online,
+        status.members_total,
+        bft.tolerance,
+        bft.quorum,
+        bft.validators.len()
+    )
+}
+
+fn screen(status: &v1::ClusterStatusResponse) -> String {
+    let mut out = match &status.bft {
+        Some(bft) => bft_lines(status, bft),
+        None => raft_lines(status),
+    };
     for reason in &status.reasons {
         out.push_str(&with_steps(reason));
     }

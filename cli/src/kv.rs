@@ -1,8 +1,10 @@
 //! The commands `put`, `get` and `del`.
 
+use crate::attest::VerifyOption;
 use crate::client::{Connection, idempotency_key};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, readable};
+use crate::sign::{SignOption, add_conditions};
 use crate::tamperlock::ReceiptOption;
 use crate::tries::Repeat;
 use clap::Args;
@@ -10,6 +12,7 @@ use mareedb_api::rest::{Decimal, DeleteAnswer, Encoding, Item, PutAnswer};
 use mareedb_api::v1::{self, Consistency};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_trust::receipt::Written;
+use mareedb_trust::signed_write::Branch;
 use std::ffi::OsString;
 use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -38,6 +41,8 @@ pub struct Put {
     idempotency_key: Option<String>,
     #[command(flatten)]
     receipt: ReceiptOption,
+    #[command(flatten)]
+    sign: SignOption,
 }
 
 fn key_or_random(given: Option<String>) -> Result<String, Failure> {
@@ -67,7 +72,12 @@ impl Put {
             (None, value) => value.unwrap_or_default().into_vec(),
         };
         let key = key_or_random(self.idempotency_key)?;
+        let signed = self.sign.sign(&connection, &key, |text| {
+            add_conditions(text, self.key.as_bytes(), self.if_revision, self.if_absent);
+            text.put(Branch::Success, self.key.as_bytes(), &value);
+        });
         let request = v1::PutRequest {
+            signature: signed.await?,
             key: self.key.clone().into_vec().into(),
             value: value.into(),
             if_mod_revision: self.if_revision,
@@ -119,6 +129,8 @@ pub struct Get {
     revision: Option<u64>,
     #[command(flatten)]
     freshness: Freshness,
+    #[command(flatten)]
+    verify: VerifyOption,
 }
 
 /// How old the answer to a read may be.
@@ -169,15 +181,17 @@ impl Get {
             timeout_ms: 0,
             max_staleness_ms: self.freshness.max_staleness_ms(),
         };
-        let found = connection
-            .call(Repeat::Read, |channel, timeout_ms| {
+        let found = if self.verify.verify {
+            self.verify.get(&connection, request.key.into()).await?
+        } else {
+            let asked = connection.call(Repeat::Read, |channel, timeout_ms| {
                 let mut request = request.clone();
                 request.timeout_ms = timeout_ms;
                 async move { Connection::kv(channel).get(request).await }
-            })
-            .await?
-            .into_inner();
-        let Some(item) = found.item else {
+            });
+            asked.await?.into_inner().item
+        };
+        let Some(item) = found else {
             return Err(ApiError::new(
                 ErrorCode::NotFound,
                 format!("the key '{}' does not exist", readable(self.key.as_bytes())),
@@ -211,13 +225,20 @@ pub struct Del {
     idempotency_key: Option<String>,
     #[command(flatten)]
     receipt: ReceiptOption,
+    #[command(flatten)]
+    sign: SignOption,
 }
 
 impl Del {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
         let receipt = self.receipt.prepare()?;
         let key = key_or_random(self.idempotency_key)?;
+        let signed = self.sign.sign(&connection, &key, |text| {
+            add_conditions(text, self.key.as_bytes(), self.if_revision, false);
+            text.delete(Branch::Success, self.key.as_bytes());
+        });
         let request = v1::DeleteRequest {
+            signature: signed.await?,
             key: self.key.into_vec().into(),
             if_mod_revision: self.if_revision,
             idempotency_key: key.clone(),

@@ -1,5 +1,7 @@
 //! `maree-db-cli`: the command line client, which uses only the public API.
 
+mod attest;
+mod bft;
 mod client;
 mod cluster;
 mod config;
@@ -18,6 +20,7 @@ mod output;
 mod program;
 mod progress;
 mod scan;
+mod sign;
 mod table;
 mod tamperlock;
 mod tries;
@@ -87,6 +90,9 @@ enum Command {
     /// The history that nobody can rewrite unseen: status, proofs, seals, rebuilds.
     #[command(subcommand)]
     Tamperlock(tamperlock::Command),
+    /// Keys with which a client signs its writes in BFT mode.
+    #[command(subcommand)]
+    Key(sign::Command),
     /// The licence. Nothing stops or slows down without one.
     #[command(subcommand)]
     Licence(licence::Command),
@@ -208,6 +214,7 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         Command::Cluster(command) => command.run(connect()?, format).await,
         Command::Node(command) => command.run(connect()?, format).await,
         Command::Tamperlock(command) => Box::pin(command.run(connect, format)).await,
+        Command::Key(command) => command.run(format),
         Command::Licence(command) => command.run(connect()?, format).await,
         // These are for machines where something is wrong, which may be the configuration.
         Command::Doctor => {

@@ -1,5 +1,6 @@
 //! The commands that change the members: they begin a job, and follow it to its end.
 
+use crate::bft;
 use crate::client::Connection;
 use crate::cluster::{document, get_status, host};
 use crate::failure::{Exit, Failure};
@@ -19,6 +20,8 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// Looks at a status that does not show yet what was done.
 const LOOKS_MAX: u32 = 10;
 
+/// How `waits_for` of a job begins that lacks approvals.
+const APPROVALS: &str = "approvals";
 /// Requests that begin a job have the whole time at one node, which may need it to reach another one.
 const BEGIN: Repeat<'static> = Repeat::Never;
 
@@ -123,6 +126,19 @@ async fn status_after(
     unless_interrupted(look).await
 }
 
+/// In BFT mode: the status if a job waits for the approvals of other validators.
+async fn lacks_approvals(
+    connection: &Connection,
+    job: Option<&v1::Job>,
+) -> Result<Option<v1::BftStatus>, Failure> {
+    if !job.is_some_and(|job| job.waits_for.starts_with(APPROVALS)) {
+        return Ok(None);
+    }
+    // The node's status shows its approval a moment later.
+    sleep(INTERVAL).await;
+    bft::get_bft(connection).await.map(Some)
+}
+
 fn nodes(count: usize) -> String {
     format!("{count} node{}", if count == 1 { "" } else { "s" })
 }
@@ -153,21 +169,31 @@ pub async fn add(
         .clone()
         .find(|job| job.addr == request.addr)
         .or_else(|| added.next_back().filter(|_| !is_member));
+    if let Some(status) = lacks_approvals(connection, job).await? {
+        return bft::approved(&status, format);
+    }
     // It may have joined already.
     if is_table {
         output::line(&format!("Node {} joining cluster...", host(&request.addr)))?;
     }
     let began = Instant::now();
     let connection = &all;
+    let is_added = |id: u64, addr: &str| match job {
+        // In BFT mode it gets its id with the block that adds it.
+        Some(job) if job.node_id == 0 => {
+            addr == job.addr && members.iter().all(|member| member.id != id)
+        }
+        Some(job) => id == job.node_id,
+        None => addr == request.addr,
+    };
     if let Some(job) = job {
         if is_table {
             output::line(&format!("Syncing data ({})...", size(job.total_bytes)))?;
         }
         let mut shown = Progress::new();
-        let id = job.node_id;
         follow(
             connection,
-            |job| job.node_id == id && job.kind == JobKind::Add.as_str(),
+            |job| is_added(job.node_id, &job.addr) && job.kind == JobKind::Add.as_str(),
             |job| {
                 let text = if job.waits_for.is_empty() {
                     progress(job, began.elapsed())
@@ -180,10 +206,7 @@ pub async fn add(
         )
         .await?;
     }
-    let is_it = |member: &&v1::Member| match job {
-        Some(job) => member.id == job.node_id,
-        None => member.addr == request.addr,
-    };
+    let is_it = |member: &&v1::Member| is_added(member.id, &member.addr);
     let is_in_place = |status: &v1::ClusterStatusResponse| {
         // It may be leaving already.
         let not_yet = [MemberStatus::Syncing, MemberStatus::Draining].map(|status| status.as_str());
@@ -239,6 +262,14 @@ pub async fn cancel(
         })
         .await?
         .into_inner();
+    if let Some(status) = lacks_approvals(
+        connection,
+        left.jobs.iter().find(|job| is_removal(job) && !stays),
+    )
+    .await?
+    {
+        return bft::approved(&status, format);
+    }
     match format {
         Format::Json => output::json(&Jobs::from(&left)),
         Format::Table if stays => output::line(&format!("{name} is not removed.")),
@@ -273,11 +304,14 @@ pub async fn remove(
         })
         .await?
         .into_inner();
+    let removed = |job: &&v1::Job| job.kind == JobKind::Remove.as_str() && job.node == name;
+    if let Some(status) = lacks_approvals(connection, begun.jobs.iter().find(removed)).await? {
+        return bft::approved(&status, format);
+    }
     let is_table = format == Format::Table;
     if is_table && !force {
         output::line(&format!("Draining {name}... reassigning partitions..."))?;
     }
-    let removed = |job: &&v1::Job| job.kind == JobKind::Remove.as_str() && job.node == name;
     let connection = &all;
     if let Some(id) = begun.jobs.iter().find(removed).map(|job| job.node_id) {
         removed_id = Some(id);

@@ -4,6 +4,7 @@ use crate::client::{Connection, idempotency_key};
 use crate::failure::{Exit, Failure};
 use crate::kv::content;
 use crate::output::{self, Format};
+use crate::sign::{SignOption, add_txn};
 use crate::tamperlock::ReceiptOption;
 use crate::tries::Repeat;
 use clap::Args;
@@ -25,6 +26,8 @@ pub struct Txn {
     idempotency_key: Option<String>,
     #[command(flatten)]
     receipt: ReceiptOption,
+    #[command(flatten)]
+    sign: SignOption,
 }
 
 impl Txn {
@@ -45,6 +48,10 @@ impl Txn {
             .map_err(|error| usage_error(&error))?;
         let key = self.idempotency_key.map_or_else(idempotency_key, Ok)?;
         request.idempotency_key.clone_from(&key);
+        request.signature = self
+            .sign
+            .sign(&connection, &key, |text| add_txn(text, &request))
+            .await?;
         let done = connection
             .call(Repeat::Keyed(&key), |channel, timeout_ms| {
                 let mut request = request.clone();

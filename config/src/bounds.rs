@@ -21,3 +21,7 @@ pub const BATCH_BYTES_MAX: usize = 1 << 20;
 pub const RING_BYTES_MIN: u64 = 1 << 20;
 /// The largest ring.
 pub const RING_BYTES_MAX: u64 = 4 << 30;
+/// The fewest validators in BFT mode: two of them may lie.
+pub const BFT_VALIDATORS_MIN: usize = 7;
+/// The most members in BFT mode: each sends its votes to each.
+pub const BFT_VALIDATORS_MAX: usize = 64;

@@ -82,7 +82,8 @@ pub struct Cluster {
     pub consensus_port: u16,
     /// The smallest number of nodes that form a cluster; in this version each member has a replica of each partition.
     pub replication_factor: u32,
-    /// Byzantine fault tolerance; not available in this version.
+    /// Whether the cluster tolerates nodes that lie. It needs 7 nodes, is the same on all, and cannot be changed once the cluster has formed. Since
+    /// 0.2; how: [BFT mode](bft.md).
     pub bft_mode: bool,
     /// Whether nodes on one network segment find each other by multicast DNS, without `peers`. For trusted networks: whoever is on the segment can
     /// be among the nodes that form the cluster. Since 0.2; how: [discovery](discovery.md).

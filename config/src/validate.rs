@@ -1,7 +1,7 @@
 //! Checks what the types of the schema cannot: ranges, formats, and settings that depend on each other.
 
 use crate::addresses::{check_loopback, peer_problem};
-use crate::bounds;
+use crate::bounds::{self, BFT_VALIDATORS_MIN};
 use crate::level::check_level;
 use crate::schema::{Cluster, Config, Ipc, Limits, Server, Storage};
 use std::net::IpAddr;
@@ -124,11 +124,7 @@ fn is_origin(text: &str) -> bool {
 fn check_cluster(config: &Config, findings: &mut Findings) {
     let cluster = &config.cluster;
     if cluster.bft_mode {
-        add_finding(
-            findings,
-            "cluster.bft_mode",
-            "UNSUPPORTED: this version has no Byzantine fault tolerance; leave the key out",
-        );
+        check_bft(cluster, findings);
     }
     check_name(cluster.node_id.as_deref(), "cluster.node_id", findings);
     check_name(Some(&cluster.name), "cluster.name", findings);
@@ -154,6 +150,22 @@ fn check_cluster(config: &Config, findings: &mut Findings) {
         check_loopback(config, findings);
     }
     check_timing(cluster, findings);
+}
+
+fn check_bft(cluster: &Cluster, findings: &mut Findings) {
+    let (peers, others) = (cluster.peers.len(), BFT_VALIDATORS_MIN - 1);
+    let why = if !cluster.enabled {
+        "is true, and cluster.enabled is not: BFT mode needs a cluster".to_owned()
+    } else if cluster.auto_discover {
+        "is true, as cluster.auto_discover: whoever is on the network could become a validator. List the nodes in cluster.peers".to_owned()
+    } else if peers < others {
+        format!(
+            "needs at least {BFT_VALIDATORS_MIN} nodes (3f+1, so that f = 2 may lie), and cluster.peers has {peers} addresses: list {others} or more, or leave the key out"
+        )
+    } else {
+        return;
+    };
+    add_finding(findings, "cluster.bft_mode", why);
 }
 
 fn check_name(name: Option<&str>, key: &str, findings: &mut Findings) {

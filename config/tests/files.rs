@@ -22,10 +22,19 @@ fn the_guides_snippets_parse_as_they_stand() {
     }
     let bft = "[cluster]\nenabled = true\nbft_mode = true\npeers = [\n\"192.168.1.11:7001\", \"192.168.1.12:7001\"\n]\n";
     assert!(
-        problems(bft).contains("cluster.bft_mode: UNSUPPORTED"),
+        problems(bft).contains("cluster.bft_mode: needs at least 7 nodes"),
         "{}",
         problems(bft)
     );
+    let six: Vec<String> = (11..=16)
+        .map(|host| format!("\"192.168.1.{host}:7001\""))
+        .collect();
+    let bft = format!(
+        "[cluster]\nenabled = true\nbft_mode = true\npeers = [\n{}\n]\n",
+        six.join(", ")
+    );
+    assert!(parse(&bft, "x").unwrap().cluster.bft_mode);
+    assert!(problems(&format!("{bft}auto_discover = true\n")).contains("could become a validator"));
     let discover = "[cluster]\nenabled = true\nauto_discover = true\n# peers = []\n";
     assert!(parse(discover, "x").is_ok());
 }

@@ -28,6 +28,15 @@ impl Addresses {
         self.0.lock().get(&node).cloned()
     }
 
+    /// The member at an address.
+    pub fn node_at(&self, addr: &str) -> Option<NodeId> {
+        let known = self.0.lock();
+        known
+            .iter()
+            .find(|(_, at)| *at == addr)
+            .map(|(node, _)| *node)
+    }
+
     /// The address of the node that holds a replica.
     pub fn of(&self, place: &Place) -> String {
         self.get(place.node).unwrap_or_else(|| place.addr.clone())

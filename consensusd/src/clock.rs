@@ -16,6 +16,9 @@ pub trait Clock: Send + Sync {
     /// A new revision: larger than all that this clock gave before, and not before the current time.
     fn revision(&self) -> Revision;
 
+    /// The time that revisions follow, in milliseconds since 1970: the wall clock without a jump ahead that is too young.
+    fn time_ms(&self) -> u64;
+
     /// The node's wall clock, in milliseconds since 1970. It may jump.
     fn wall_ms(&self) -> u64;
 
@@ -106,6 +109,11 @@ impl HybridClock {
 }
 
 impl Clock for HybridClock {
+    fn time_ms(&self) -> u64 {
+        let (wall, now) = (self.wall_ms(), rt::now());
+        self.state.lock().follow(wall, now, self.jump_ms)
+    }
+
     fn revision(&self) -> Revision {
         let (wall, now) = (self.wall_ms(), rt::now());
         let mut state = self.state.lock();

@@ -4,6 +4,7 @@
 //! `Hello` are never answered after it.
 
 use bytes::Bytes;
+use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::gateway::{FromConsensus, WriteSteps};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::members::MembersReply;
@@ -123,6 +124,17 @@ impl GatewayReplies {
                 result,
             },
         );
+    }
+
+    /// Answers `Attest`.
+    pub fn attested(&self, call: Call, result: Result<Attested, ChainError>) {
+        let reply = |result| FromConsensus::Attested {
+            call: call.number,
+            result,
+        };
+        if let Err(refusal) = self.answer(call, &reply(result.map(Box::new))) {
+            let _ = self.answer(call, &reply(Err(ChainError::Invalid(refusal.to_string()))));
+        }
     }
 
     /// Answers `Admin`.

@@ -3,6 +3,7 @@
 //! Deliberately absent: sockets and files. All input and output passes the rings, so that a simulation can replace their other ends.
 
 pub mod addresses;
+pub mod bft;
 pub mod bootstrap;
 pub mod clock;
 pub mod command_limit;
@@ -11,6 +12,7 @@ mod failpoint;
 pub mod fast_election;
 pub mod gateway_replies;
 pub mod gone_nodes;
+pub mod group;
 pub mod host;
 pub mod incoming;
 pub mod leader_hint;
@@ -21,6 +23,7 @@ pub mod messages;
 #[expect(clippy::disallowed_methods, reason = "its time is the machine's")]
 mod model;
 pub mod offsets;
+mod outcomes;
 pub mod peer_rpc;
 pub mod peers;
 pub mod proposals;
@@ -32,6 +35,7 @@ pub mod rt;
 pub mod start;
 pub mod storage_session;
 pub mod tamperlock;
+mod tasks;
 #[cfg(test)]
 mod testing;
 pub mod view;

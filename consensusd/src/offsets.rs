@@ -60,6 +60,24 @@ impl Offsets {
         }
     }
 
+    /// Whether most other nodes' clocks are ahead of `wall_ms` by more than the limit. A slow network only makes them seem less so.
+    pub fn is_behind<'a>(
+        &self,
+        others: impl ExactSizeIterator<Item = &'a str>,
+        wall_ms: u64,
+        limit_ms: u64,
+        now: u64,
+    ) -> bool {
+        let count = others.len();
+        let times = others
+            .filter_map(|addr| self.0.get(addr)?.time)
+            .map(|(time_ms, at)| (time_ms, now.saturating_sub(at)));
+        let ahead = times.filter(|(time_ms, age)| {
+            *age < FRESH_MS && time_ms.saturating_add(*age) > wall_ms + limit_ms
+        });
+        ahead.count() > count / 2
+    }
+
     /// Compares this node's clock with a majority's. `others`: the addresses of all members but this one.
     pub fn standing<'a>(
         &self,
@@ -104,6 +122,16 @@ mod tests {
 
     fn standing(offsets: &Offsets, others: &[&str], now: u64) -> Standing {
         offsets.standing(others.iter().copied(), 500, now)
+    }
+
+    #[test]
+    fn a_clock_that_is_behind_most_others_is_found_while_they_are_heard() {
+        let offsets = measured(&[("a", -2_000), ("b", -900), ("c", 0)], 0);
+        let is_behind = |limit_ms, now| {
+            offsets.is_behind(["a", "b", "c"].into_iter(), 1_000_000 + now, limit_ms, now)
+        };
+        assert!(is_behind(500, 0) && is_behind(500, 2_000));
+        assert!(!is_behind(1_000, 0) && !is_behind(500, FRESH_MS));
     }
 
     #[test]

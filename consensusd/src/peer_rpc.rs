@@ -6,6 +6,7 @@
 //! Ordering: frames to one peer go out in the order of the calls, and its responses come in the order in which it sent them.
 
 use crate::addresses::Addresses;
+use crate::bft::links::LinkKeys;
 use crate::command_limit::CommandLimit;
 use crate::gone_nodes::GoneNodes;
 use crate::messages::{Frame, Request, Response, Route, UNANSWERED_MAX};
@@ -14,8 +15,9 @@ use crate::rt;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::hello::PeerHello;
 use mareedb_ipc::wire::peer::{PeerOut, Way};
-use mareedb_ipc::wire::{Encoded, RandomId, ReplicaId};
+use mareedb_ipc::wire::{Encoded, NodeId, RandomId, ReplicaId, encode};
 use mareedb_ipc::{Outbox, Refusal};
+use mareedb_trust::hash::{Hash, sha256};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,6 +61,8 @@ pub struct PeerRpc {
     addresses: Addresses,
     gone_nodes: GoneNodes,
     command_limit: CommandLimit,
+    /// Set in BFT mode, once this node has a configuration.
+    link_keys: Mutex<Option<LinkKeys>>,
 }
 
 struct Inner {
@@ -104,6 +108,25 @@ enum Reply {
     Stream(mpsc::Sender<Result<Response, RpcError>>),
 }
 
+impl From<Refusal> for RpcError {
+    fn from(refusal: Refusal) -> RpcError {
+        match refusal {
+            Refusal::Full => RpcError::Full,
+            Refusal::TooLarge(bytes) => RpcError::TooLarge(bytes),
+        }
+    }
+}
+
+/// A frame as gatewayd takes it.
+fn envelope(addr: &str, frame: &Frame) -> Encoded {
+    let message = PeerOut::Frame {
+        addr: addr.to_owned(),
+        // Its last field, so that entries go from where they lie into the ring.
+        frame: Bytes::new(),
+    };
+    Encoded::of(&message).with_last(Encoded::of(frame))
+}
+
 impl PeerRpc {
     /// RPC over the outboxes of the peer lane and the bulk lane.
     pub fn new(peer: Arc<Outbox>, bulk: Arc<Outbox>, command_limit: CommandLimit) -> Arc<PeerRpc> {
@@ -113,6 +136,7 @@ impl PeerRpc {
             addresses: Addresses::default(),
             gone_nodes: GoneNodes::default(),
             command_limit,
+            link_keys: Mutex::default(),
             inner: Mutex::new(Inner {
                 // Far from the numbers of the previous run, and from where numbers end.
                 last_call: u64::try_from(RandomId::draw().0 >> 65).expect("63 bits"),
@@ -136,23 +160,83 @@ impl PeerRpc {
         let _ = self.push(way, addr, frame);
     }
 
-    fn push(&self, way: Way, addr: &str, frame: &Frame) -> Result<(), RpcError> {
-        let outbox = match way {
+    /// Has the frames to members authenticated by these keys from now on.
+    pub fn set_link_keys(&self, keys: LinkKeys) {
+        *self.link_keys.lock() = Some(keys);
+    }
+
+    /// BFT-18: whether this node has sent an encoded frame.
+    pub fn is_from(&self, node: NodeId, frame: &[u8], code: &Hash) -> bool {
+        let keys = self.link_keys.lock();
+        keys.as_ref()
+            .is_some_and(|keys| keys.is_from(node, frame, code))
+    }
+
+    /// Sends an authenticated frame to some members. It is encoded and hashed once, and a full outbox drops it for all or for none.
+    pub fn send_to_members(&self, way: Way, nodes: impl Iterator<Item = NodeId>, frame: &Frame) {
+        let places = nodes.filter_map(|node| Some((node, self.addresses.get(node)?)));
+        let _ = self.push_authenticated(way, places.filter(|(_, addr)| !addr.is_empty()), frame);
+    }
+
+    /// Sends an authenticated frame to a node that is no member any more.
+    pub fn send_to_removed(&self, node: NodeId, addr: &str, frame: &Frame) {
+        let _ = self.push_authenticated(Way::Peer, [(node, addr.to_owned())].into_iter(), frame);
+    }
+
+    fn push_authenticated(
+        &self,
+        way: Way,
+        to: impl Iterator<Item = (NodeId, String)>,
+        frame: &Frame,
+    ) -> Result<(), RpcError> {
+        let frame = Bytes::from(encode(frame));
+        let hash = sha256(&[&frame]);
+        let mut is_first = true;
+        for (node, addr) in to {
+            let Some(code) = self
+                .link_keys
+                .lock()
+                .as_ref()
+                .and_then(|keys| keys.code(node, &hash))
+            else {
+                continue;
+            };
+            let message = envelope(
+                &addr,
+                &Frame::Authenticated {
+                    code,
+                    frame: frame.clone(),
+                },
+            );
+            let outbox = self.outbox(if way == Way::Bulk {
+                self.bulk_way(&addr)
+            } else {
+                way
+            });
+            if std::mem::take(&mut is_first) {
+                outbox.try_push_encoded(message)?;
+            } else {
+                outbox.push_encoded(message)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn outbox(&self, way: Way) -> &Outbox {
+        match way {
             Way::Peer => &self.peer,
             Way::Bulk => &self.bulk,
-        };
-        let message = PeerOut::Frame {
-            addr: addr.to_owned(),
-            // Its last field, so that entries go from where they lie into the ring.
-            frame: Bytes::new(),
-        };
-        let message = Encoded::of(&message).with_last(Encoded::of(frame));
-        outbox
-            .try_push_encoded(message)
-            .map_err(|refusal| match refusal {
-                Refusal::Full => RpcError::Full,
-                Refusal::TooLarge(bytes) => RpcError::TooLarge(bytes),
-            })
+        }
+    }
+
+    fn push(&self, way: Way, addr: &str, frame: &Frame) -> Result<(), RpcError> {
+        if !matches!(frame, Frame::BftBootstrap(_) | Frame::Founding(_))
+            && self.link_keys.lock().is_some()
+            && let Some(node) = self.addresses.node_at(addr)
+        {
+            return self.push_authenticated(way, [(node, addr.to_owned())].into_iter(), frame);
+        }
+        Ok(self.outbox(way).try_push_encoded(envelope(addr, frame))?)
     }
 
     /// Sends a request, and waits for its response.

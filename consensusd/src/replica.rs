@@ -7,6 +7,7 @@ use crate::election_cause::ElectionCause;
 use crate::failpoint::{Failpoint, failpoint};
 use crate::fast_election::FastElection;
 use crate::gateway_replies::{Call, GatewayReplies};
+use crate::group::{Group, GroupMember};
 use crate::incoming::IncomingStream;
 use crate::leader_hint::LeaderHint;
 use crate::log_link::LogLink;
@@ -23,6 +24,7 @@ use crate::storage_session::StorageSession;
 use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -241,11 +243,6 @@ impl Replica {
         self.0.raft.leader_node()
     }
 
-    /// Proposes the commands of one wake-up. Each call gets its reply on the client lane.
-    pub fn propose(&self, proposals: Vec<Proposal>) {
-        self.0.proposals.add(proposals);
-    }
-
     /// Starts to write this node's first entry as leader, if its term lacks it. To be called again and again.
     pub fn ensure_first_entry(&self) {
         if !self.0.proposals.lacks_first_entry() {
@@ -268,11 +265,6 @@ impl Replica {
         &self.0.fast_election
     }
 
-    /// Asks for a read index. The call gets it on the client lane.
-    pub fn read_index(&self, call: Call) {
-        self.0.reads.add(call);
-    }
-
     /// The index that has to be applied here so that nothing is missing that any leader has committed by now.
     ///
     /// # Errors
@@ -290,6 +282,42 @@ impl Replica {
         self.0.proposals.end();
         self.0.raft.shut_down().await;
         self.0.storage_session.end();
+    }
+}
+
+impl Group for Replica {
+    fn propose(&mut self, proposals: Vec<Proposal>) {
+        self.0.proposals.add(proposals);
+    }
+
+    fn read_index(&mut self, call: Call) {
+        self.0.reads.add(call);
+    }
+
+    fn members(&self) -> Vec<GroupMember> {
+        let members = self.0.raft.members();
+        let voters = members.voters();
+        let all = members.all().map(|(replica, place)| GroupMember {
+            node: place.node,
+            name: place.name.clone(),
+            is_voter: voters.contains(&replica),
+        });
+        all.collect()
+    }
+
+    fn apply_again(&self) {
+        let Some(upto) = self.applied() else {
+            return;
+        };
+        let (link, group) = (self.0.link.clone(), self.group());
+        rt::spawn(async move {
+            link.request(StorageRequest::Apply {
+                group,
+                results_from: u64::MAX,
+                upto,
+            })
+            .await;
+        });
     }
 }
 

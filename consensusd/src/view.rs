@@ -123,6 +123,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         licence: sources
             .rows
             .map_or_else(String::new, |rows| rows.licence.clone()),
+        bft: None,
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Where a checksum guards a decoder, the target adds the right one to the input.
 
+pub mod bft;
 pub mod bootstrap;
 pub mod command;
 pub mod config;
@@ -39,7 +40,8 @@ macro_rules! targets {
         pub const TARGETS: &[Target] = &[$(Target { name: stringify!($name), run: $name::run, seeds: $name::seeds }),*];
     };
 }
-targets! { command config connection grpc licence log_segments log_unit peer_frame peer_stream records rest ring snapshot trust unary wire }
+targets! {
+bft command config connection grpc licence log_segments log_unit peer_frame peer_stream records rest ring snapshot trust unary wire }
 
 /// Called at the start of a target: with `MAREE_SEEDS=DIR` it writes its seeds there and exits.
 pub fn start(name: &str) {

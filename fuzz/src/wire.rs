@@ -403,6 +403,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ];
     let view = ClusterView {
         me: identity("node1"),
+        bft: None,
         ready: true,
         forming: Some(Forming {
             message: "m".into(),

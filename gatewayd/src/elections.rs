@@ -24,7 +24,8 @@ pub async fn elections(core: &Core, deadline: Instant) -> Result<v1::ElectionsRe
     let view = core.view().filter(|view| !view.groups.is_empty());
     let view = view.ok_or_else(|| core.not_ready())?;
     let mut items = Vec::new();
-    for group in &view.groups {
+    // In BFT mode there are none.
+    for group in view.groups.iter().filter(|_| !core.is_bft()) {
         let answer = core
             .read_local(group.id, Query::Elections, deadline)
             .await?;

@@ -41,6 +41,8 @@ pub struct Gate {
     connected_at: ConnectedAt,
     /// Counts the connection's requests.
     requests: Arc<Requests>,
+    /// Whether the client is on this machine.
+    is_local: bool,
 }
 
 impl Gate {
@@ -57,13 +59,15 @@ impl Gate {
             body_limit,
             connected_at,
             requests: Arc::default(),
+            is_local: false,
         }
     }
 
-    /// The gate of a connection that was made then.
-    pub fn for_connection(&self, connected_at: ConnectedAt) -> Gate {
+    /// The gate of a connection that was made then. `is_local`: from this machine.
+    pub fn for_connection(&self, connected_at: ConnectedAt, is_local: bool) -> Gate {
         Gate {
             connected_at,
+            is_local,
             requests: Arc::default(),
             ..self.clone()
         }
@@ -166,6 +170,17 @@ impl Service<Request<Incoming>> for Gate {
         } else {
             Api::Rest
         };
+        // BFT-20: else a node could give the approvals of all others, as their client.
+        if self.core.is_bft() && !self.is_local && changes_cluster(path) {
+            let error = ApiError::new(
+                ErrorCode::Forbidden,
+                "in BFT mode a node takes orders only from its own machine; nothing was done",
+            );
+            let error = error.with_remedy("Log in there, and run the command without --endpoint.");
+            return Either::Left(ready(Ok(
+                self.with_headers(error_answer(error, api), version)
+            )));
+        }
         // In this order: looking whether it is full counts a refusal.
         if operation.is_some() && self.core.admission.is_full() {
             count_refusal(&self.core, operation);
@@ -206,13 +221,17 @@ fn has_unbounded_answer(what: &str) -> bool {
     matches!(what, "range" | "txn")
 }
 
+fn changes_cluster(path: &str) -> bool {
+    rest::changes_cluster(path) || grpc::changes_cluster(path)
+}
+
 /// What the answer to a request is about.
 fn answer_kind(operation: Option<&'static str>, path: &str) -> AnswerKind {
     match operation {
         Some("get" | "range") => AnswerKind::Read,
         Some(_) => AnswerKind::Written,
         // A transfer of leadership has an effect, though it takes no slot.
-        None if rest::changes_cluster(path) || grpc::changes_cluster(path) => AnswerKind::Written,
+        None if changes_cluster(path) => AnswerKind::Written,
         None => AnswerKind::Status,
     }
 }

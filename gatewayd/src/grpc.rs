@@ -27,7 +27,7 @@ use tonic::{Code, Request, Response, Status};
 /// Prefix of the paths of our services.
 pub const PATHS: &str = "/mareedb.v1.";
 /// Calls of the service `Cluster` that change nothing.
-const READS: [&str; 5] = ["Status", "Overview", "History", "Elections", "Jobs"];
+const READS: [&str; 6] = ["Bft", "Status", "Overview", "History", "Elections", "Jobs"];
 /// Calls of the service `Trust` that change something.
 const ORDERS: [&str; 3] = ["Seal", "Rebuild", "Release"];
 
@@ -384,6 +384,22 @@ impl Cluster for Services {
             Ok(v1::DrainNodeResponse {})
         };
         self.measure("drain_node", drained).await
+    }
+
+    async fn bft(
+        &self,
+        _request: Request<v1::BftRequest>,
+    ) -> Result<Response<v1::BftStatus>, Status> {
+        Ok(Response::new(crate::bft::status(&self.core)?))
+    }
+
+    async fn set_guard(
+        &self,
+        request: Request<v1::GuardRequest>,
+    ) -> Result<Response<v1::BftStatus>, Status> {
+        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+        self.measure("set_guard", crate::bft::set_guard(&self.core, request))
+            .await
     }
 
     async fn overview(

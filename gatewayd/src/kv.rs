@@ -6,7 +6,9 @@ use bytes::Bytes;
 use mareedb_api::v1::{self, Consistency};
 use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX};
 use mareedb_config::bounds::KEY_BYTES_MAX;
-use mareedb_ipc::wire::lasting::command::{IdempotencyKey, Item, Op, OpResult, Txn, TxnResult};
+use mareedb_ipc::wire::lasting::command::{
+    ClientSignature, IdempotencyKey, Item, Op, OpResult, Txn, TxnResult,
+};
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::{Revision, encode};
 use std::fmt::Arguments;
@@ -15,12 +17,14 @@ use tokio::time::Instant;
 
 mod condition;
 mod range;
+mod signature;
 mod txn;
 
 pub use condition::{Condition, Versions};
 
 pub(crate) use range::continue_at;
 use range::{bounds, next_key};
+use signature::Identity;
 
 /// The longest bound of a range: the first key after the longest one that any node may have stored.
 const BOUND_BYTES_MAX: u64 = KEY_BYTES_MAX as u64 + 1;
@@ -63,7 +67,7 @@ impl Core {
     }
 
     /// `at` names the key in the error.
-    fn check_key(&self, at: Arguments<'_>, key: &[u8]) -> Result<(), ApiError> {
+    pub(crate) fn check_key(&self, at: Arguments<'_>, key: &[u8]) -> Result<(), ApiError> {
         if key.is_empty() {
             return Err(ApiError::bad_request(format!("{at} is empty")));
         }
@@ -85,17 +89,37 @@ impl Core {
     async fn transact(
         &self,
         mut txn: Txn,
-        idempotency_key: &str,
+        identity: Identity<'_>,
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
-        let idempotency = new_idempotency_key(&txn, idempotency_key)?;
+        let idempotency = new_idempotency_key(&txn, identity.idempotency_key)?;
+        let signature = self.signature(identity)?;
         // After the fingerprint: a repeated request may come through a node with another limit.
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             if let Op::Range { limit, .. } = op {
-                *limit = self.page_items(u64::from(*limit));
+                let allowed = self.txn_items(*limit);
+                if std::mem::replace(limit, allowed) != allowed && signature.is_some() {
+                    let what = format!(
+                        "a range of a signed transaction needs a limit from 1 to {}",
+                        self.txn_items(0)
+                    );
+                    return Err(ApiError::bad_request(what));
+                }
             }
         }
-        self.carry_out("txn", txn, idempotency, deadline).await
+        self.carry_out("txn", txn, idempotency, signature, deadline)
+            .await
+    }
+
+    /// Most items of a range in a transaction. In BFT mode all nodes go by the cluster's limit: the fingerprint is of what the log has (BFT-11).
+    fn txn_items(&self, limit: u32) -> u32 {
+        match self
+            .view()
+            .and_then(|view| Some(view.bft.as_ref()?.page_items))
+        {
+            Some(max) => items_within(limit.into(), max),
+            None => self.page_items(limit.into()),
+        }
     }
 
     async fn carry_out(
@@ -103,11 +127,21 @@ impl Core {
         operation: &'static str,
         txn: Txn,
         idempotency: Option<IdempotencyKey>,
+        signature: Option<Box<ClientSignature>>,
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
         let slot = self.admit(Kind::Write)?;
-        let is_keyed = idempotency.is_some();
-        let done = self.write(operation, txn, idempotency, deadline).await;
+        let (is_keyed, is_signed) = (idempotency.is_some(), signature.is_some());
+        let done = self
+            .write(operation, txn, idempotency, signature, deadline)
+            .await;
+        let done = done.map_err(|error| {
+            if is_signed {
+                signature::left_open(error)
+            } else {
+                error
+            }
+        });
         let done = done.map_err(|error| ApiError {
             // It takes effect once, whatever has become of it.
             retryable: error.retryable || (is_keyed && error.code == ErrorCode::OutcomeUnknown),
@@ -123,7 +157,7 @@ impl Core {
         key: &Bytes,
         condition: &Condition,
         op: Op,
-        idempotency_key: &str,
+        identity: Identity<'_>,
         timeout_ms: u64,
     ) -> Result<TxnResult, ApiError> {
         condition.check(self)?;
@@ -138,13 +172,20 @@ impl Core {
             failure: Vec::new(),
         };
         // Before that changes: a repeated request may find another revision.
-        let idempotency = new_idempotency_key(&txn, idempotency_key)?;
+        let idempotency = new_idempotency_key(&txn, identity.idempotency_key)?;
+        let signature = self.signature(identity)?;
         if let Some(Versions::Of(revisions)) = &condition.if_match
             && revisions.len() != 1
         {
             let Some(first) = revisions.first() else {
                 return Err(condition.not_met(key));
             };
+            if self.is_bft() && idempotency.is_some() {
+                let what =
+                    "in BFT mode a write with an idempotency key takes one revision in If-Match";
+                return Err(ApiError::new(ErrorCode::Unsupported, what)
+                    .with_remedy("Name one revision, or leave the idempotency key out."));
+            }
             // A transaction can compare with one revision: the one that the key has. If that changes a moment later, the new one is none of
             // these: revisions only grow, and who lists them has seen them all.
             // Boxed, since it is rare, and would take most of this future's memory.
@@ -157,7 +198,7 @@ impl Core {
             txn.compare = one.compares(key);
         }
         let done = self
-            .carry_out(operation, txn, idempotency, deadline)
+            .carry_out(operation, txn, idempotency, signature, deadline)
             .await?;
         if !done.succeeded {
             return Err(condition.not_met(key));
@@ -203,9 +244,12 @@ impl Core {
             key: key.clone(),
             value: request.value,
         };
-        let (idempotency_key, timeout_ms) = (&request.idempotency_key, request.timeout_ms);
+        let identity = Identity {
+            idempotency_key: &request.idempotency_key,
+            signature: &request.signature,
+        };
         let done = self
-            .write_if(&key, condition, op, idempotency_key, timeout_ms)
+            .write_if(&key, condition, op, identity, request.timeout_ms)
             .await?;
         Ok(v1::PutResponse {
             revision: done.revision.0,
@@ -233,9 +277,12 @@ impl Core {
         self.check_key(format_args!("the key"), &request.key)?;
         let key = request.key;
         let op = Op::Delete { key: key.clone() };
-        let (idempotency_key, timeout_ms) = (&request.idempotency_key, request.timeout_ms);
+        let identity = Identity {
+            idempotency_key: &request.idempotency_key,
+            signature: &request.signature,
+        };
         let done = self
-            .write_if(&key, condition, op, idempotency_key, timeout_ms)
+            .write_if(&key, condition, op, identity, request.timeout_ms)
             .await?;
         let deleted = matches!(
             done.results.first(),
@@ -317,10 +364,13 @@ impl Core {
 
     /// Most items of a page for this `limit`; 0: as many as allowed.
     pub fn page_items(&self, limit: u64) -> u32 {
-        let max = self.config.limits.page_items_max;
-        let items = if limit == 0 { max } else { limit.min(max) };
-        u32::try_from(items).unwrap_or(u32::MAX)
+        items_within(limit, self.config.limits.page_items_max)
     }
+}
+
+fn items_within(limit: u64, max: u64) -> u32 {
+    let items = if limit == 0 { max } else { limit.min(max) };
+    u32::try_from(items).unwrap_or(u32::MAX)
 }
 
 /// The idempotency key with a fingerprint of the transaction; `None`: there is none.

@@ -6,6 +6,7 @@
 pub mod admission;
 pub mod answers;
 pub mod authority;
+mod bft;
 pub mod byte_budget;
 pub mod console;
 pub mod core;

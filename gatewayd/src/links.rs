@@ -2,6 +2,7 @@
 
 use crate::peer::Peers;
 use bytes::Bytes;
+use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Until, WriteSteps};
 use mareedb_ipc::wire::lasting::command::Outcome;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
@@ -158,6 +159,7 @@ enum ConsensusReply {
     Admin(Result<String, ConsensusError>),
     Members(MembersReply),
     Chain(Result<Box<ChainReply>, ChainError>),
+    Attested(Result<Box<Attested>, ChainError>),
 }
 
 impl ConsensusReply {
@@ -355,6 +357,21 @@ impl Calls {
         }
     }
 
+    /// Asks consensusd for an attested read.
+    ///
+    /// # Errors
+    /// See [`ChainError`].
+    pub async fn attest(&self, key: Bytes, nonce: String) -> Result<Attested, ChainError> {
+        match self
+            .call_consensus(|call| ToConsensus::Attest { call, key, nonce })
+            .await
+        {
+            Ok((ConsensusReply::Attested(result), _)) => result.map(|attested| *attested),
+            Err(ConsensusError::Overloaded) => Err(ChainError::Overloaded),
+            Ok(_) | Err(_) => Err(ChainError::NotReady("consensusd does not answer".into())),
+        }
+    }
+
     /// Calls one of this node's readers, which skips the call after `until`. The caller limits its own wait.
     ///
     /// # Errors
@@ -438,6 +455,9 @@ impl Calls {
             }
             FromConsensus::Chain { call, result } => {
                 self.complete(call, ConsensusReply::Chain(result));
+            }
+            FromConsensus::Attested { call, result } => {
+                self.complete(call, ConsensusReply::Attested(result));
             }
             FromConsensus::Chains(chains) => *self.chains.lock() = chains.into(),
             FromConsensus::Appends(appends) => *self.appends.lock() = appends,

@@ -116,7 +116,7 @@ pub async fn serve(context: ServerContext, listener: TcpListener, router: Router
         // Peers need no slot: one is taken once it is known that the connection is a client's.
         let (context, gate, slots) = (
             context.clone(),
-            gate.for_connection(queue.on_accepted()),
+            gate.for_connection(queue.on_accepted(), is_local(&stream)),
             slots.clone(),
         );
         connections.spawn(async move {
@@ -266,6 +266,14 @@ async fn first_bytes(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
         first.extend_from_slice(&rest);
     }
     Ok(first)
+}
+
+/// Whether a connection comes from this machine.
+fn is_local(stream: &TcpStream) -> bool {
+    let (Ok(own), Ok(peer)) = (stream.local_addr(), stream.peer_addr()) else {
+        return false;
+    };
+    peer.ip() == own.ip() || peer.ip().to_canonical().is_loopback()
 }
 
 /// Sets TCP keepalive, so that a host that vanished does not keep its slot.

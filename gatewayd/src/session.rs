@@ -4,11 +4,11 @@
 //! its outcomes with it, so that a repeated command would take effect a second time.
 
 use mareedb_ipc::wire::lasting::command::SessionRef;
-use mareedb_ipc::wire::{GroupId, RandomId};
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// Most request numbers from the lowest open one on, whose outcomes the group keeps in memory. One request that stays open for long must
 /// not make it keep all that came after it: a new session replaces the old one, which expires.
@@ -19,6 +19,8 @@ pub struct Sessions {
     groups: Mutex<BTreeMap<GroupId, Session>>,
     /// End of the last pause before they began.
     last_pause: AtomicU64,
+    /// In BFT mode this node, whose id they begin with (BFT-10).
+    owner: OnceLock<NodeId>,
     /// Held while a session is opened, for which other requests wait.
     pub(crate) opening: tokio::sync::Mutex<()>,
 }
@@ -31,9 +33,10 @@ struct Session {
 }
 
 impl Session {
-    fn new() -> Session {
+    fn new(owner: Option<&NodeId>) -> Session {
+        let id = RandomId::draw();
         Session {
-            id: RandomId::draw(),
+            id: owner.map_or(id, |node| id.owned_by(*node)),
             is_open: false,
             last: 0,
             open_numbers: BTreeSet::new(),
@@ -47,8 +50,14 @@ impl Sessions {
         Arc::new(Sessions {
             groups: Mutex::default(),
             last_pause: AtomicU64::new(0),
+            owner: OnceLock::new(),
             opening: tokio::sync::Mutex::new(()),
         })
+    }
+
+    /// Makes the sessions those of a node. To be called before the first one.
+    pub fn set_owner(&self, node: NodeId) {
+        self.owner.get_or_init(|| node);
     }
 
     /// Replaces all sessions after a pause, which is identified by its end. A machine that was restored with its memory has used their next
@@ -62,10 +71,12 @@ impl Sessions {
     /// The id of a group's session if it has to be opened first.
     pub fn session_to_open(&self, group: GroupId) -> Option<RandomId> {
         let mut groups = self.groups.lock();
-        let session = groups.entry(group).or_insert_with(Session::new);
+        let session = groups
+            .entry(group)
+            .or_insert_with(|| Session::new(self.owner.get()));
         let oldest = session.open_numbers.first().copied();
         if oldest.is_some_and(|oldest| session.last - oldest >= OPEN_NUMBERS_MAX) {
-            *session = Session::new();
+            *session = Session::new(self.owner.get());
         }
         (!session.is_open).then_some(session.id)
     }
@@ -84,14 +95,16 @@ impl Sessions {
         if let Some(session) = self.groups.lock().get_mut(&group)
             && session.id == id
         {
-            *session = Session::new();
+            *session = Session::new(self.owner.get());
         }
     }
 
     /// Starts a request with the next number. Everything below the lowest open one is answered.
     pub fn begin(self: &Arc<Self>, group: GroupId) -> Request {
         let mut groups = self.groups.lock();
-        let session = groups.entry(group).or_insert_with(Session::new);
+        let session = groups
+            .entry(group)
+            .or_insert_with(|| Session::new(self.owner.get()));
         session.last += 1;
         let sequence = session.last;
         session.open_numbers.insert(sequence);

@@ -41,7 +41,11 @@ pub(crate) fn before_view(core: &Core) -> v1::ClusterStatusResponse {
 }
 
 /// The answer to `GET /v1/cluster`.
-pub(crate) fn cluster(view: &ClusterView, judgement: Judgement) -> v1::ClusterStatusResponse {
+pub(crate) fn cluster(
+    view: &ClusterView,
+    judgement: Judgement,
+    chains: &[v1::Chain],
+) -> v1::ClusterStatusResponse {
     let meta = view.group(META_GROUP);
     let leader = meta.and_then(|meta| meta.leader);
     let online = view.members.iter().filter(|member| member.online).count();
@@ -62,7 +66,11 @@ pub(crate) fn cluster(view: &ClusterView, judgement: Judgement) -> v1::ClusterSt
         quorum: count(judgement.quorum),
         failures_tolerated: count(judgement.to_spare),
         replication_lag_ms_max: joined.filter_map(|member| member.lag_ms).max(),
-        bft_mode: false,
+        bft_mode: view.bft.is_some(),
+        bft: view
+            .bft
+            .is_some()
+            .then(|| crate::bft::document(view, chains)),
         members: view
             .members
             .iter()
@@ -87,6 +95,8 @@ fn member(
 ) -> v1::Member {
     let role = if leader == Some(member.id) {
         MemberRole::Leader
+    } else if view.bft.is_some() && member.voter {
+        MemberRole::Validator
     } else if votes(view, member) {
         MemberRole::Follower
     } else {

@@ -8,11 +8,12 @@
 mod simulated;
 #[cfg(feature = "simulation")]
 pub use simulated::{
-    Timer, World, WorldGuard, clock, current, draw, enter, failpoint, now, up_us, wall_ms,
+    Timer, World, WorldGuard, clock, current, draw, enter, failpoint, is_simulated, now, up_us,
+    wall_ms,
 };
 
 #[cfg(not(feature = "simulation"))]
-pub use machine::{draw, failpoint, now, up_us, wall_ms};
+pub use machine::{draw, failpoint, is_simulated, now, up_us, wall_ms};
 
 /// Whether this build can be simulated: never in a server that is shipped.
 pub const SIMULATED: bool = cfg!(feature = "simulation");
@@ -86,6 +87,32 @@ pub enum Failpoint {
     QuarantineServes,
     /// A replica that got its state from another one counts as a witness before a seal has confirmed it (TL-3).
     CopiesOutvote,
+    /// A validator starts without its journal, and signs a height anew (BFT-1).
+    JournalForgotten,
+    /// A vote leaves before the journal has it on disk (BFT-2).
+    SentBeforeDurable,
+    /// A validator that starts does not ask which of its votes the others hold (BFT-3).
+    NotAsked,
+    /// A snapshot is installed without a look at its root (BFT-6).
+    SnapshotBelieved,
+    /// A block that was fetched counts without a quorum of signatures (BFT-7).
+    CertificateBelieved,
+    /// A block's time is not compared with the validator's clock (BFT-8).
+    TimeBelieved,
+    /// Commands that cannot be decoded get votes (BFT-9).
+    CommandsUnread,
+    /// A node may use the sessions of others (BFT-10).
+    SessionsShared,
+    /// The fingerprint of an idempotency key is taken as a node claims it (BFT-11).
+    FingerprintBelieved,
+    /// A bundle may be in any number of blocks, however old it is (BFT-12).
+    BundlesRepeated,
+    /// The signature of a bundle is not verified (BFT-13).
+    BundlesUnsigned,
+    /// All that a validator sends ahead of its time is kept (BFT-14).
+    FloodKept,
+    /// A read waits for no quorum of answers (BFT-15).
+    ReadsAskFew,
     /// Rows are written whatever they have become meanwhile (MEM-3).
     RowsUncompared,
     /// Voters change although no majority of them could commit a write (MEM-5).
@@ -96,7 +123,7 @@ pub enum Failpoint {
 
 impl Failpoint {
     /// The failpoints that the simulation finds. The last three need a planned order of events, and show in tests of consensusd.
-    pub const ALL: [Failpoint; 33] = [
+    pub const ALL: [Failpoint; 46] = [
         Failpoint::RestoreAlways,
         Failpoint::LeaseReads,
         Failpoint::RestoredReads,
@@ -130,6 +157,19 @@ impl Failpoint {
         Failpoint::HistoryEarly,
         Failpoint::QuarantineServes,
         Failpoint::CopiesOutvote,
+        Failpoint::JournalForgotten,
+        Failpoint::SentBeforeDurable,
+        Failpoint::NotAsked,
+        Failpoint::SnapshotBelieved,
+        Failpoint::CertificateBelieved,
+        Failpoint::TimeBelieved,
+        Failpoint::CommandsUnread,
+        Failpoint::SessionsShared,
+        Failpoint::FingerprintBelieved,
+        Failpoint::BundlesRepeated,
+        Failpoint::BundlesUnsigned,
+        Failpoint::FloodKept,
+        Failpoint::ReadsAskFew,
     ];
 }
 
@@ -173,6 +213,12 @@ mod machine {
     /// The kernel's random source fails, which Linux does not do after boot.
     pub fn draw(bytes: &mut [u8]) {
         getrandom::fill(bytes).expect("getrandom(2)");
+    }
+
+    /// Whether this thread is in a simulated world: never without a simulation.
+    #[inline]
+    pub const fn is_simulated() -> bool {
+        false
     }
 
     /// Whether a failpoint is on: never without a simulation.

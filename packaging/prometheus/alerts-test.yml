@@ -342,3 +342,28 @@ tests:
     exp_samples:
     - {labels: '{alertname="MareeCopyInQuarantine",instance="waits"}', value: 1}
     - {labels: '{alertname="MareeCopyInQuarantine",instance="slow"}', value: 1}
+
+- name: in BFT mode n3 lies, accuses n1, and says that the cluster has halted. Later it has
+  interval: 1m
+  input_series:
+  - {series: 'mareedb_bft_has_quorum{job="mareedb",instance="n1"}', values: '1x20 0x5'}
+  - {series: 'mareedb_bft_has_quorum{job="mareedb",instance="n2"}', values: '1x20 0x5'}
+  - {series: 'mareedb_bft_has_quorum{job="mareedb",instance="n3"}', values: '0x26'}
+  - {series: 'mareedb_bft_evidence_total{job="mareedb",instance="n1",validator="n3",kind="double_vote"}', values: '1x26'}
+  - {series: 'mareedb_bft_evidence_total{job="mareedb",instance="n2",validator="n3",kind="double_vote"}', values: '1x26'}
+  - {series: 'mareedb_bft_evidence_total{job="mareedb",instance="n3",validator="n3",kind="double_vote"}', values: '0x26'}
+  - {series: 'mareedb_bft_evidence_total{job="mareedb",instance="n1",validator="n1",kind="double_vote"}', values: '0x26'}
+  - {series: 'mareedb_bft_evidence_total{job="mareedb",instance="n2",validator="n1",kind="double_vote"}', values: '0x26'}
+  - {series: 'mareedb_bft_evidence_total{job="mareedb",instance="n3",validator="n1",kind="double_vote"}', values: '9x26'}
+  - {series: 'mareedb_bft_voting{job="mareedb",instance="n1",validator="n3"}', values: '0x26'}
+  promql_expr_test:
+  - expr: 'count by (alertname, validator) (ALERTS{alertstate="firing"})'
+    eval_time: 10m
+    exp_samples:
+    - {labels: '{alertname="MareeValidatorLies",validator="n3"}', value: 1}
+  - expr: 'count by (alertname, validator) (ALERTS{alertstate="firing"})'
+    eval_time: 25m
+    exp_samples:
+    - {labels: '{alertname="MareeValidatorLies",validator="n3"}', value: 1}
+    - {labels: '{alertname="MareeValidatorSilent",validator="n3"}', value: 1}
+    - {labels: '{alertname="MareeBftHalted"}', value: 1}

@@ -170,3 +170,29 @@ groups:
     annotations:
       summary: "The copy of group {{ $labels.group }} on {{ $labels.instance }} was rebuilt: find out why."
       runbook: docs/runbooks/chain-mismatch.md
+
+  # BFT mode. A node that lies may say anything, so that these go by what most nodes say.
+  - alert: MareeBftHalted
+    expr: avg by (job, cluster) (mareedb_bft_has_quorum) < 0.5
+    for: 1m
+    labels: {severity: page}
+    annotations:
+      summary: "Too few validators of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} vote: reads and writes wait."
+      runbook: docs/runbooks/validator.md
+
+  - alert: MareeValidatorLies
+    expr: |
+      quantile by (job, cluster, validator, kind) (0.5, mareedb_bft_evidence_total{kind="double_vote"}) > 0
+        or quantile by (job, cluster, validator, kind) (0.5, increase(mareedb_bft_evidence_total{kind="invalid_message"}[10m])) > 0
+    labels: {severity: page}
+    annotations:
+      summary: "{{ $labels.validator }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} does what no honest node does: {{ $labels.kind }}."
+      runbook: docs/runbooks/validator.md
+
+  - alert: MareeValidatorSilent
+    expr: avg by (job, cluster, validator) (mareedb_bft_voting) < 0.5
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: "{{ $labels.validator }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} does not vote."
+      runbook: docs/runbooks/validator.md

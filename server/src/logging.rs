@@ -34,6 +34,8 @@ impl Level {
 /// The raft library's log target. It warns twice a second of a node that is down, which consensusd logs once; so only its errors
 /// are logged, unless the filter names it.
 const QUIET_TARGET: &str = mareedb_consensusd::raft::LOG_TARGET;
+/// That of the BFT library, which logs each vote.
+const VOTES_TARGET: &str = mareedb_consensusd::bft::core::LOG_TARGET;
 /// The log target of storaged's executor whose only line is an error at each start: its probe of the log's disk fails, as storaged wants it to.
 const SILENT_TARGET: &str = mareedb_storaged::shard::PROBE_LOG_TARGET;
 /// Names of the processes in the log. The modules of their code are called `mareedb_*`.
@@ -67,7 +69,11 @@ pub fn filter(text: &str) -> Result<EnvFilter, String> {
         }
     });
     full.push_str(&parts.collect::<Vec<_>>().join(","));
-    for (target, level) in [(QUIET_TARGET, "error"), (SILENT_TARGET, "off")] {
+    for (target, level) in [
+        (QUIET_TARGET, "error"),
+        (VOTES_TARGET, "off"),
+        (SILENT_TARGET, "off"),
+    ] {
         if !text.contains(target) {
             full = format!("{full},{target}={level}");
         }

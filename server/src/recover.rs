@@ -77,6 +77,9 @@ impl Survivor {
 /// What this node has, and the REST addresses where the other members may be.
 fn survivor(config: &Config) -> Result<(Survivor, BTreeSet<String>), String> {
     let survey = survey::survey(config)?;
+    if survey.groups.iter().any(|end| end.group.is_journal()) {
+        return Err("the node belongs to a cluster in BFT mode, where no single node is believed: see docs/runbooks/validator.md".into());
+    }
     let identity = survey.records.iter().find(|record| record.name == IDENTITY);
     let identity = identity.ok_or("the data directory has no identity")?;
     let (identity, _) = decode_identity(&identity.value).map_err(|error| error.to_string())?;

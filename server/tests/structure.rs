@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Libraries that only these folders may use, so that they can be replaced there.
-const ONLY_IN: [(&str, &[&str]); 3] = [
+const ONLY_IN: [(&str, &[&str]); 4] = [
+    ("malachite", &["consensusd/src/bft/core/"]),
     ("openraft", &["consensusd/src/raft/"]),
     ("glommio", &["storaged/src/shard/"]),
     (
@@ -70,6 +71,8 @@ fn the_licence_is_only_shown() {
     // Who names it, beside the crate itself, the client and tests: the row, the request, the view, and what answers requests.
     let carriers = [
         "consensusd/src/host/admin.rs",
+        "consensusd/src/host/bft/approve.rs",
+        "consensusd/src/host/bft/mod.rs",
         "consensusd/src/members/rows.rs",
         "consensusd/src/view.rs",
         "gatewayd/src/console/overview.rs",

@@ -104,7 +104,7 @@ impl Checks {
 
     /// Checks the entries of a node's log that are new since the last check.
     pub fn check_log(&mut self, node: usize, log: &Log, disk: &dyn Disk) {
-        for (id, state) in &log.index.groups {
+        for (id, state) in log.index.replicas() {
             let checked = self.checked.entry((node, *id)).or_default();
             let ends = |terms: &BTreeMap<u64, u64>| {
                 let (index, term) = terms.last_key_value()?;
@@ -234,7 +234,8 @@ impl Checks {
 
 fn hash(entry: &LogEntry) -> u64 {
     match &entry.body {
-        EntryBody::Blank => 1,
+        // The certificate in the end of a block differs from node to node.
+        EntryBody::Blank | EntryBody::Block(_) => 1,
         EntryBody::Normal(bytes) => xxhash_rust::xxh3::xxh3_64_with_seed(bytes, 2),
         EntryBody::Membership(bytes) => xxhash_rust::xxh3::xxh3_64_with_seed(bytes, 3),
     }

@@ -1,5 +1,6 @@
 //! The simulated cluster: starts, kills and checks daemons.
 
+use crate::bft::Watch;
 use crate::chains::Chains;
 use crate::checks::{Checks, Violation};
 use crate::executor::{Executor, Process};
@@ -37,6 +38,10 @@ pub struct Cluster {
     pub checks: RefCell<Checks>,
     /// Invariants of TamperLock.
     pub chains: RefCell<Chains>,
+    /// Invariants of BFT mode.
+    pub watch: RefCell<Watch>,
+    /// Whether the liars lie now.
+    pub are_lying: Cell<bool>,
     /// Operations of the clients.
     pub history: RefCell<Vec<Operation>>,
     /// Number of faults that took place.
@@ -52,7 +57,8 @@ pub struct Cluster {
     rng: RefCell<Rng>,
 }
 
-fn copy_dir(of: &Path, to: &Path) {
+/// Copies a directory with all that is in it.
+pub fn copy_dir(of: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("room for a copy");
     for entry in std::fs::read_dir(of).into_iter().flatten().flatten() {
         let (from, to) = (entry.path(), to.join(entry.file_name()));
@@ -86,6 +92,8 @@ impl Cluster {
             nodes,
             checks: RefCell::default(),
             chains: RefCell::default(),
+            watch: RefCell::default(),
+            are_lying: Cell::new(false),
             history: RefCell::default(),
             faults: Cell::new(0),
             kill_after_election: Cell::new(false),
@@ -101,6 +109,13 @@ impl Cluster {
     pub fn violated(&self, id: &'static str, what: String) {
         self.world.note(|| format!("{id}: {what}"));
         self.checks.borrow_mut().violated(id, what);
+    }
+
+    /// Reports the violation that a check has found, if any.
+    pub fn report(&self, checked: Result<(), Violation>) {
+        if let Err(Violation { id, what }) = checked {
+            self.violated(id, what);
+        }
     }
 
     /// The first violation; `None`: there is none.
@@ -182,13 +197,18 @@ impl Cluster {
     /// Whether a node joins or leaves, as the leader shows it.
     pub fn is_changing(&self) -> bool {
         let leader = nemesis::leader(self);
-        leader.is_none_or(|leader| {
-            let gateway = self.nodes[leader].gateway.borrow();
-            gateway.view.as_ref().is_none_or(|view| {
-                let changes = |member: &MemberView| member.joining || member.leaving;
-                view.members.iter().any(changes)
+        let spare = self
+            .nodes
+            .last()
+            .filter(|_| self.plan.bft.is_some() && self.plan.spares > 0);
+        spare.is_some_and(|spare| !self.is_shown(spare.number))
+            || leader.is_none_or(|leader| {
+                let gateway = self.nodes[leader].gateway.borrow();
+                gateway.view.as_ref().is_none_or(|view| {
+                    let changes = |member: &MemberView| member.joining || member.leaving;
+                    view.members.iter().any(changes)
+                })
             })
-        })
     }
 
     /// Starts a node on a copy of a member's directory, which was made while that one was stopped.
@@ -515,8 +535,16 @@ impl Cluster {
         }
     }
 
-    /// Checks the state of a node's consensusd.
-    pub fn observe_host(self: &Rc<Self>, number: usize, host: &Host) {
+    /// Checks the state of a node's consensusd, and has it lie if it is to.
+    pub fn observe_host(self: &Rc<Self>, number: usize, host: &mut Host) {
+        if let Some(validator) = host.validator_mut() {
+            validator.set_lie(self.plan.lie(number).filter(|_| self.are_lying.get()));
+            let checked =
+                self.watch
+                    .borrow_mut()
+                    .check_validator(number, validator, self.world.now_ms());
+            self.report(checked);
+        }
         for replica in host.replicas() {
             let Some(term) = replica.raft().leading_term() else {
                 continue;
@@ -558,8 +586,6 @@ impl Cluster {
     pub fn observe_chain(&self, number: usize, store: &Store, group: GroupId) {
         let node = &self.nodes[number];
         let checked = self.chains.borrow_mut().check(node, store, group);
-        if let Err(Violation { id, what }) = checked {
-            self.violated(id, what);
-        }
+        self.report(checked);
     }
 }

@@ -40,7 +40,7 @@ pub async fn run(cluster: Rc<Cluster>, number: usize) {
                 return;
             }
         };
-        cluster.observe_host(number, &host);
+        cluster.observe_host(number, &mut host);
         if cluster.kill_storage_at_start.get() == Some(number) && host.is_starting() {
             cluster.kill_storage_at_start.set(None);
             cluster.kill_and_restart(number, Role::Storage);

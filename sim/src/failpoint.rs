@@ -2,7 +2,8 @@
 //! not show that the simulation watches over that invariant.
 
 use crate::checks::Violation;
-use crate::plan::Plan;
+use crate::plan::{Kind, Plan};
+use mareedb_consensusd::bft::liar::Lie;
 use mareedb_ipc::world::Failpoint;
 
 /// Ids of the invariants that a failpoint breaks, and words of a daemon that ends or raises an alarm because of it. The table in docs/simulation.md has them, too.
@@ -46,9 +47,49 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
         Failpoint::HistoryEarly => &["LIN-2", "LIN-3"],
         Failpoint::QuarantineServes => &["TL-4"],
         Failpoint::CopiesOutvote => &["differs from the majority"],
+        // The others tell it of the vote that it has forgotten, unless it signs another one first.
+        Failpoint::JournalForgotten | Failpoint::SentBeforeDurable => &["BFT-1", "BFT-2"],
+        Failpoint::NotAsked => &["BFT-3"],
+        Failpoint::SnapshotBelieved => &["TL-1", "DET-1", "differs from the majority"],
+        Failpoint::CertificateBelieved => &["BFT-1"],
+        Failpoint::TimeBelieved => &["BFT-8"],
+        Failpoint::CommandsUnread => &["cannot decode"],
+        Failpoint::SessionsShared | Failpoint::BundlesUnsigned => &["INVENTED"],
+        // The client is answered, and its key is not written.
+        Failpoint::FingerprintBelieved => &["LIN-1", "LIN-3"],
+        Failpoint::BundlesRepeated => &["BFT-12"],
+        Failpoint::FloodKept => &["BFT-14"],
+        Failpoint::ReadsAskFew => &["LIN-1", "LIN-3"],
         // Tests of consensusd show these.
         Failpoint::RowsUncompared | Failpoint::VotersUnready | Failpoint::RowsOutdated => &[],
     }
+}
+
+/// The liar that makes use of a failpoint.
+fn exploited_by(fault: Failpoint) -> Option<Lie> {
+    Some(match fault {
+        Failpoint::SnapshotBelieved
+        | Failpoint::CertificateBelieved
+        | Failpoint::BundlesUnsigned => Lie::Forge,
+        Failpoint::TimeBelieved => Lie::Future,
+        Failpoint::CommandsUnread => Lie::Garbage,
+        Failpoint::SessionsShared => Lie::Hijack,
+        Failpoint::FingerprintBelieved => Lie::Squat,
+        Failpoint::BundlesRepeated => Lie::Replay,
+        Failpoint::FloodKept => Lie::Flood,
+        Failpoint::ReadsAskFew => Lie::Behind,
+        _ => return None,
+    })
+}
+
+/// Whether a failpoint is in the code of BFT mode.
+pub fn is_of_bft(fault: Failpoint) -> bool {
+    let of_disks = [
+        Failpoint::JournalForgotten,
+        Failpoint::SentBeforeDurable,
+        Failpoint::NotAsked,
+    ];
+    of_disks.contains(&fault) || exploited_by(fault).is_some()
 }
 
 /// Whether a run can show a failpoint: some need members that change, or replicas that are tampered with.
@@ -60,12 +101,18 @@ pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
         | Failpoint::JoinerBegins
         | Failpoint::LevelAssumed => plan.spares > 0,
         Failpoint::QuarantineServes | Failpoint::CopiesOutvote => plan.honest.is_some(),
-        _ => true,
+        Failpoint::NotAsked => plan.kinds == [Kind::OldDisk],
+        // The height has to be open still when the node is back.
+        Failpoint::SentBeforeDurable => plan.kinds.contains(&Kind::Nodes) && plan.write_us > 10_000,
+        Failpoint::ReadsAskFew => plan.kinds.contains(&Kind::Eclipse),
+        _ => exploited_by(fault)
+            .is_none_or(|lie| plan.bft.as_ref().is_some_and(|it| it.has_lie(lie))),
     }
 }
 
 /// Failpoints that show in one of twenty runs, or more seldom. To look for all the others takes two minutes.
-pub const RARE: [Failpoint; 16] = [
+pub const RARE: [Failpoint; 17] = [
+    Failpoint::SentBeforeDurable,
     Failpoint::RedeliveryTaken,
     Failpoint::CopyCounts,
     Failpoint::FounderBegins,

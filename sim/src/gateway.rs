@@ -3,6 +3,7 @@
 //! The real gatewayd is not simulated. What invariants need of it is in the code of the simulated clients: sessions with numbered requests (ONCE-1), retries,
 //! and the difference between a command that was refused and one whose outcome is unknown.
 
+use crate::bft::Watch;
 use crate::cluster::Cluster;
 use crate::discovery::Found;
 use crate::executor::yield_now;
@@ -202,6 +203,9 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
             return;
         }
         FromConsensus::View(view) => {
+            if let Some(bft) = &view.bft {
+                cluster.report(Watch::check_view(&cluster.plan, number, bft));
+            }
             gateway.view = Some((**view).clone());
             return;
         }
@@ -263,6 +267,7 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
         | FromConsensus::ReadIndex { call, .. }
         | FromConsensus::Admin { call, .. }
         | FromConsensus::Chain { call, .. }
+        | FromConsensus::Attested { call, .. }
         | FromConsensus::Members { call, .. } => *call,
     };
     if let Some(reply) = gateway.calls.remove(&call) {
@@ -435,6 +440,14 @@ pub fn deliver(cluster: &Cluster, key: ConnectionKey, from: Box<PeerHello>, fram
     if target.daemon(Role::Gateway).is_some() {
         if !names_file(&cluster.nodes[key.from], &frame) {
             cluster.world.trace.mix_bytes(&frame);
+        }
+        if cluster.plan.bft.is_some() {
+            let checked =
+                cluster
+                    .watch
+                    .borrow_mut()
+                    .check_frame(&cluster.plan, (key.from, key.to), &frame);
+            cluster.report(checked);
         }
         let gateway = &mut *target.gateway.borrow_mut();
         gateway.queue(key.bulk, PeerIn::Frame { from, frame });

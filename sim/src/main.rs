@@ -5,6 +5,7 @@
 
 #![expect(clippy::print_stdout, reason = "it is a command")]
 
+mod bft;
 mod chains;
 mod checks;
 mod client;
@@ -33,8 +34,8 @@ mod summary;
 mod tamper;
 mod trace;
 
-use crate::failpoint::{RARE, can_show, shows, signs};
-use crate::plan::Plan;
+use crate::failpoint::{RARE, can_show, is_of_bft, shows, signs};
+
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
 use clap::Parser;
@@ -54,6 +55,9 @@ struct Arguments {
     /// Seeds to run: `A..B`, without B, or one seed.
     #[arg(long, default_value = "0..100", value_parser = seeds)]
     seeds: Range<u64>,
+    /// Runs clusters of seven nodes in BFT mode, with liars. A failpoint of that mode implies it.
+    #[arg(long)]
+    bft: bool,
     /// Seeds at a time, each in a thread of its own.
     #[arg(long, default_value_t = 1)]
     jobs: u32,
@@ -151,6 +155,7 @@ fn run_all(
     };
     let options = Options {
         planted,
+        bft: arguments.bft || planted.is_some_and(is_of_bft),
         verbose: arguments.verbose,
         dir: arguments.dir.clone(),
         cancelled: Arc::default(),
@@ -164,7 +169,7 @@ fn run_all(
                     if seed >= shared.end {
                         return;
                     }
-                    if planted.is_some_and(|fault| !can_show(fault, &Plan::of(seed))) {
+                    if planted.is_some_and(|fault| !can_show(fault, &options.plan(seed))) {
                         continue;
                     }
                     let report = run(seed, &options);
@@ -193,7 +198,11 @@ fn simulate(arguments: &Arguments) -> ExitCode {
         if arguments.digest {
             println!("seed {}: digest {:016x}", report.seed, report.digest);
         }
-        if let Some(why) = unsuccessful(report, arguments.tail) {
+        if let Some(why) = unsuccessful(
+            report,
+            arguments.tail,
+            if arguments.bft { " --bft" } else { "" },
+        ) {
             failed.store(true, Ordering::Relaxed);
             println!("{why}");
             return arguments.keep_going;
@@ -212,13 +221,15 @@ fn simulate(arguments: &Arguments) -> ExitCode {
 }
 
 /// Why a run has failed: an invariant was violated, or an object is undecided. `None`: it has not.
-fn unsuccessful(report: &Report, tail: usize) -> Option<String> {
+fn unsuccessful(report: &Report, tail: usize, options: &str) -> Option<String> {
     if report.violation.is_some() {
-        return Some(failure(report, tail, ""));
+        return Some(failure(report, tail, options));
     }
     let seed = report.seed;
     let open = report.undecided.join("\n  ");
-    let text = format!("seed {seed} is undecided:\n  {open}\n  again: cargo sim --seeds {seed}\n");
+    let text = format!(
+        "seed {seed} is undecided:\n  {open}\n  again: cargo sim --seeds {seed}{options}\n"
+    );
     (!report.undecided.is_empty()).then_some(text)
 }
 
@@ -337,13 +348,13 @@ mod tests {
     #[test]
     fn an_undecided_object_is_a_failure() {
         let clean = Report::default();
-        assert_eq!(unsuccessful(&clean, 10), None);
+        assert_eq!(unsuccessful(&clean, 10, ""), None);
         let open = Report {
             seed: 7,
             undecided: vec!["register k1: no order was found".into()],
             ..clean
         };
-        let text = unsuccessful(&open, 10).expect("a failure");
+        let text = unsuccessful(&open, 10, "").expect("a failure");
         assert!(text.contains("seed 7 is undecided") && text.contains("register k1"));
     }
 }

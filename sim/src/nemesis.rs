@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::network::ConnectionKey;
 use crate::plan::Kind;
 use crate::rng::Rng;
-use crate::{client, gateway};
+use crate::{bft, client, gateway};
 use mareedb_ipc::Role;
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus};
@@ -75,7 +75,8 @@ impl Nemesis {
 
     /// The leader, or any node if there is none.
     fn leader(&mut self) -> usize {
-        leader(&self.cluster).unwrap_or_else(|| self.any())
+        let leader = leader(&self.cluster).filter(|_| self.cluster.plan.bft.is_none());
+        leader.unwrap_or_else(|| self.any())
     }
 
     fn other(&mut self, node: usize) -> usize {
@@ -104,7 +105,14 @@ impl Nemesis {
 
     /// Makes a fault, which is counted once, if a part of it takes place.
     fn strike(&mut self, kind: Kind) {
-        let node = self.victim();
+        let is_lasting = matches!(
+            kind,
+            Kind::Clock | Kind::DiskFailure | Kind::BitRot | Kind::OldDisk
+        );
+        let node = match &self.cluster.plan.bft {
+            Some(faulty) if is_lasting => faulty.any(&mut self.rng),
+            _ => self.victim(),
+        };
         self.cluster
             .world
             .note(|| format!("fault: {kind:?} at node{}", node + 1));
@@ -166,6 +174,13 @@ impl Nemesis {
                 count.part(!self.cluster.nodes[node].lost.get());
             }
             Kind::Transfer => self.transfer(node, count),
+            Kind::Eclipse => count.part(bft::eclipse(
+                &self.cluster,
+                &self.clients,
+                node,
+                self.rng.draw(),
+            )),
+            Kind::OldDisk => count.part(bft::put_disk_back(&self.cluster, node, &mut self.rng)),
             Kind::DiskStall | Kind::DiskFailure | Kind::BitRot | Kind::DiskFull => {
                 count.part(self.disk_fault(kind, node));
             }
@@ -432,8 +447,21 @@ impl Nemesis {
     }
 }
 
-/// The node that most views name as leader of the data group.
+/// The node that most views name as leader of the data group. In BFT mode: an honest one that serves.
 pub fn leader(cluster: &Cluster) -> Option<usize> {
+    if cluster.plan.bft.is_some() {
+        let is_ready = |number: &usize| {
+            cluster.nodes[*number]
+                .gateway
+                .borrow()
+                .view
+                .as_ref()
+                .is_some_and(|view| view.ready)
+        };
+        return (0..cluster.plan.nodes)
+            .filter(|number| cluster.plan.lie(*number).is_none())
+            .find(is_ready);
+    }
     let mut named = vec![0; cluster.nodes.len()];
     for node in &cluster.nodes {
         let gateway = node.gateway.borrow();

@@ -1,9 +1,11 @@
 //! The plan of a run: settings and kinds of faults, drawn from the seed, so that each seed stresses something else.
 
+use crate::bft::Faulty;
 use crate::discovery;
 use crate::early_loss::EarlyLoss;
 use crate::rng::Rng;
 use mareedb_config::Config;
+use mareedb_consensusd::bft::liar::Lie;
 use mareedb_ipc::{RingSizes, Topology};
 use std::path::Path;
 
@@ -56,6 +58,10 @@ pub enum Kind {
     BitRot,
     /// A node's disk is full for a while.
     DiskFull,
+    /// In BFT mode a node comes back on an older copy of its disk.
+    OldDisk,
+    /// In BFT mode a node hears the honest ones late, and the liars at once.
+    Eclipse,
 }
 
 /// All kinds of faults, with their weights.
@@ -88,6 +94,8 @@ const KINDS: [(Kind, u64); 23] = [
 /// Quick elections, see [`Plan::timing_ms`].
 const QUICK_MS: (u64, u64, u64) = (100, 300, 400);
 
+/// The delay of a long line: 136 ms for a round trip, on average.
+const LONG_DELAY_US: u64 = 40_000;
 /// With so short a log a follower soon needs a snapshot.
 const RETAIN_BYTES_MIN: u64 = 48 << 10;
 
@@ -178,6 +186,8 @@ pub struct Plan {
     pub proofs_bytes: u64,
     /// `storage.seal_interval_ms`.
     pub seal_interval_ms: u64,
+    /// Set in BFT mode, see [`crate::bft`].
+    pub bft: Option<Faulty>,
 }
 
 impl Plan {
@@ -215,6 +225,7 @@ impl Plan {
         let drift = if wild { 50_000 } else { 200 };
         let mut plan = Plan {
             nodes,
+            bft: None,
             spares,
             honest: chains.chance(300).then(|| chains.index(nodes)),
             proofs_bytes: *chains.pick(&[0, 64 << 20]),
@@ -237,8 +248,7 @@ impl Plan {
                 _ => (0, 500, 1000),
             },
             delay_us: match line {
-                // 136 ms for a round trip, on average.
-                Line::Long => 40_000,
+                Line::Long => LONG_DELAY_US,
                 _ => *rng.pick(&[50, 200, 1_000, 10_000]),
             },
             byte_ns: line.narrow_or(30_000, 0),
@@ -278,14 +288,20 @@ impl Plan {
         plan
     }
 
+    /// How a node lies.
+    pub fn lie(&self, node: usize) -> Option<Lie> {
+        self.bft.as_ref()?.lie(node)
+    }
+
     /// Number of all nodes, members or not.
     pub fn machines(&self) -> usize {
         self.nodes + self.spares
     }
 
-    /// Factor of all time limits: everything takes longer over a narrow line.
+    /// Factor of all time limits: everything takes longer over a narrow line, and so do three steps of votes over a long one.
     pub fn patience(&self) -> u64 {
-        if self.byte_ns > 0 { 4 } else { 1 }
+        let is_far = self.bft.is_some() && self.delay_us >= LONG_DELAY_US;
+        if self.byte_ns > 0 || is_far { 4 } else { 1 }
     }
 
     /// Number and sizes of the rings of a node.
@@ -312,6 +328,7 @@ impl Plan {
         config.server.advertise_addr = Some(host(node));
         config.server.data_dir = dir.display().to_string();
         config.cluster.enabled = true;
+        config.cluster.bft_mode = self.bft.is_some();
         config.cluster.node_id = Some(format!("node{}", node + 1));
         config.cluster.peers = (0..self.nodes).map(addr).collect();
         (

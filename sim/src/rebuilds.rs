@@ -120,7 +120,9 @@ fn order(cluster: &Cluster, node: &Node, group: GroupId, Rebuild { id, from }: R
     let note = || format!("{group}: {name} is to be rebuilt from {from}");
     cluster.world.note(note);
     node.tampered.borrow_mut().has_order = true;
-    let order = Order::Rebuild(RebuildOrder { from: Some(from) });
+    let order = Order::Rebuild(RebuildOrder {
+        from: cluster.plan.bft.is_none().then_some(from),
+    });
     let _ = gateway::call(cluster, node.number, |call| ToConsensus::Chain {
         call,
         group,

@@ -7,7 +7,7 @@ use crate::early_loss::EarlyLoss;
 use crate::executor::{Executor, Panicked};
 use crate::node::Node;
 use crate::plan::Plan;
-use crate::{nemesis, operator, panics, rebuilds, tamper, trace};
+use crate::{bft, nemesis, operator, panics, rebuilds, tamper, trace};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world::{self, Failpoint};
@@ -42,12 +42,25 @@ pub const DIR_PREFIX: &str = "mareedb-sim-";
 pub struct Options {
     /// The failpoint that is set.
     pub planted: Option<Failpoint>,
+    /// Whether the cluster is in BFT mode.
+    pub bft: bool,
     /// Whether events are printed as they come.
     pub verbose: bool,
     /// Where the trees are kept; `None`: in memory, if there is a file system for that.
     pub dir: Option<PathBuf>,
     /// Ends the run at once when it is set. Its report means nothing then.
     pub cancelled: Arc<AtomicBool>,
+}
+
+impl Options {
+    /// The plan of a seed.
+    pub fn plan(&self, seed: u64) -> Plan {
+        if self.bft {
+            bft::plan(seed)
+        } else {
+            Plan::of(seed)
+        }
+    }
 }
 
 /// The result of a run.
@@ -100,7 +113,7 @@ fn scratch(options: &Options) -> PathBuf {
 /// There is no room for the trees.
 pub fn run(seed: u64, options: &Options) -> Report {
     panics::watch();
-    let plan = Plan::of(seed);
+    let plan = options.plan(seed);
     let dir = tempfile::Builder::new()
         .prefix(DIR_PREFIX)
         .tempdir_in(scratch(options))
@@ -195,13 +208,17 @@ impl Run {
         if self.is_violated() {
             return Ok(());
         }
+        cluster.are_lying.set(true);
         for number in 0..cluster.plan.clients {
             let body = client::run(cluster.clone(), self.clients.clone(), self.seed, number);
             world.spawn(None, body);
         }
         let body = nemesis::run(cluster.clone(), self.clients.clone(), self.seed);
         world.spawn(None, body);
-        world.spawn(None, operator::run(cluster.clone(), self.seed));
+        match cluster.plan.bft {
+            Some(_) => world.spawn(None, bft::operate(cluster.clone(), self.seed)),
+            None => world.spawn(None, operator::run(cluster.clone(), self.seed)),
+        }
         world.spawn(None, tamper::run(cluster.clone(), self.seed));
         world.spawn(None, rebuilds::run(cluster.clone(), self.seed));
         world.run(cluster.plan.faulty_s * SECOND, &|| self.is_violated())?;
@@ -213,6 +230,8 @@ impl Run {
         if self.is_violated() {
             return Ok(());
         }
+        // One that is silent has fetched nothing.
+        cluster.are_lying.set(false);
         self.await_rebuilds()?;
         if self.is_violated() {
             return Ok(());
@@ -300,7 +319,10 @@ impl Run {
     /// LIVE-5: checks that another node comes to lead when no node can connect to the leader any more.
     fn check_unreachable_leader(&self) -> Result<(), Panicked> {
         let cluster = &self.cluster;
-        if cluster.plan.spares > 0 || self.usable_nodes().count() < cluster.nodes.len() {
+        if cluster.plan.bft.is_some()
+            || cluster.plan.spares > 0
+            || self.usable_nodes().count() < cluster.nodes.len()
+        {
             return Ok(());
         }
         let Some(leader) = nemesis::leader(cluster) else {

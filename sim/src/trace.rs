@@ -72,7 +72,11 @@ impl Trace {
 
 /// Prints the daemons' log lines between the events.
 pub fn print_logs() {
-    let quiet = format!("info,{}=warn", mareedb_consensusd::raft::LOG_TARGET);
+    let quiet = format!(
+        "info,{}=warn,{}=error",
+        mareedb_consensusd::raft::LOG_TARGET,
+        mareedb_consensusd::bft::core::LOG_TARGET
+    );
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(quiet));
     tracing_subscriber::fmt()

@@ -22,6 +22,12 @@ fn no_seed_breaks_a_promise() {
     simulate(&["--seeds", "0..2000", "--limit-s", "60"]);
 }
 
+/// The same with seven nodes in BFT mode, of which two lie.
+#[test]
+fn no_liar_breaks_a_promise() {
+    simulate(&["--bft", "--seeds", "0..2000", "--limit-s", "25"]);
+}
+
 /// For the rare ones there is `cargo sim --planted all`.
 #[test]
 fn planted_faults_are_found() {

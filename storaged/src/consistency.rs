@@ -27,7 +27,7 @@ pub fn incomplete(exit: ExitCode, path: &Path, what: &str) -> Ended {
 /// # Errors
 /// One of them lacks something, or the disk.
 pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), Ended> {
-    for (group, state) in &log.groups {
+    for (group, state) in log.replicas() {
         let persisted = store.persisted(*group).and_then(|meta| meta.last_applied);
         // SM-10
         if let Some(purged) = state.purged

@@ -106,7 +106,7 @@ pub(crate) fn open_log(
     for (group, replica) in &log.index.dropped {
         store.drop_replica(*group, *replica)?;
     }
-    for (group, state) in &log.index.groups {
+    for (group, state) in log.index.replicas() {
         if !store.has(*group, state.replica) && state.last.is_some() {
             tracing::warn!(%group, dir = %store.dir().display(), "its state is missing; the log has all of it, and brings it back");
         }

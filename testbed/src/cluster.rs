@@ -189,6 +189,16 @@ impl Cluster {
         Ok(())
     }
 
+    /// Sets `cluster.bft_mode` on all nodes.
+    ///
+    /// # Errors
+    /// The configurations cannot be written.
+    pub fn set_bft_mode(&self) -> io::Result<()> {
+        self.nodes
+            .iter()
+            .try_for_each(|node| node.add_setting("cluster", "bft_mode = true"))
+    }
+
     /// Starts every node that does not run.
     pub fn start_all(&mut self) -> io::Result<()> {
         for node in &mut self.nodes {

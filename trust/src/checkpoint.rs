@@ -1,9 +1,10 @@
 //! Checkpoints: the size and root of a tree as a text that nodes sign (C2SP tlog-checkpoint).
 
 use crate::hash::Hash;
+use crate::signed_write::is_signature;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
+use ed25519_dalek::{Signer, SigningKey};
 
 /// The first line of the checkpoints of a group's chain. `cluster`: the cluster's id.
 pub fn chain_origin(cluster: &str, group: u32) -> String {
@@ -47,13 +48,6 @@ impl Checkpoint {
 
     /// Whether this is its signature by that key.
     pub fn is_signed_by(&self, public_key: &[u8], signature: &[u8]) -> bool {
-        let (Ok(key), Ok(signature)) = (
-            VerifyingKey::try_from(public_key),
-            Signature::from_slice(signature),
-        ) else {
-            return false;
-        };
-        let text = self.text();
-        key.verify_strict(text.as_bytes(), &signature).is_ok()
+        is_signature(public_key, self.text().as_bytes(), signature)
     }
 }

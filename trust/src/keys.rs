@@ -105,7 +105,7 @@ impl Keys {
     }
 }
 
-fn add_distinct<'a>(keys: &mut Vec<&'a VerifierKey>, key: &'a VerifierKey) {
+pub(crate) fn add_distinct<'a>(keys: &mut Vec<&'a VerifierKey>, key: &'a VerifierKey) {
     if keys.iter().all(|has| has.public_key() != key.public_key()) {
         keys.push(key);
     }

@@ -3,6 +3,7 @@
 //! Nodes make proofs with it, and clients check them. It depends on no daemon, and does no input or output.
 //! A client begins with [`evidence::Evidence`], which is what it keeps in a file (docs/receipts.md).
 
+pub mod attested;
 mod broken;
 pub mod checkpoint;
 pub mod evidence;
@@ -13,6 +14,7 @@ pub mod leaf;
 pub mod merkle;
 pub mod note;
 pub mod receipt;
+pub mod signed_write;
 #[cfg(test)]
 mod tests;
 pub mod tiles;

@@ -93,6 +93,8 @@ export interface Overview {
   licence: string;
   /** The chains of which tamperlock tells, without keys and signed notes. */
   chains: Chain[];
+  /** The validators and their votes; absent in Raft mode. */
+  votes: BftStatus | null;
 }
 
 /** Something that takes its time. */
@@ -775,4 +777,162 @@ export interface OrderResponse {
   node: string;
   /** Numbers of the groups whose copies it is about. */
   groups: number[];
+}
+
+/** BFT mode: validators, their votes, and reads that they attest (docs/bft.md). */
+/** Over REST the answers are JSON documents with the same names: bytes are standard base64, revisions decimal strings. */
+
+/** Asks for the validators and their votes. */
+export type BftRequest = Record<string, never>;
+
+/** BFT mode as the node that answers sees it. Counts are since its consensusd started. */
+export interface BftStatus {
+  /** 1; raised when a field changes its meaning. */
+  schema_version: number;
+  /** off (Raft mode, or no genesis yet), on, or alarm (no quorum, or a validator misbehaves). */
+  state: string;
+  /** What there is to say of it. */
+  text: string;
+  /** Name of the node that answers. */
+  observed_by: string;
+  /** 32 hexadecimal digits; absent until the cluster is formed. */
+  cluster_id: string | null;
+  /** The hash of the first configuration, as 64 hexadecimal digits. It is the same on all nodes. */
+  genesis: string;
+  /** How many validators decide. */
+  quorum: number;
+  /** How many may lie. */
+  tolerance: number;
+  /** Whether blocks can be decided. */
+  has_quorum: boolean;
+  /** Whether a quorum votes against which nothing is known, and no copies differ. */
+  is_safe: boolean;
+  /** The height of the last block. */
+  height: number;
+  /** Its id, as 64 hexadecimal digits. */
+  block: string;
+  /** Its time, in milliseconds since 1970. */
+  block_unix_ms: number;
+  /** The round that has decided it, from 0. */
+  block_round: number;
+  /** The present round of the next height; absent while there is nothing to decide. */
+  round: number | null;
+  /** Name of the validator that proposes next. */
+  proposer: string | null;
+  /** Rounds that have decided nothing. */
+  rounds_failed: number;
+  /** Blocks that were decided. */
+  blocks: number;
+  /** Their commands. */
+  commands: number;
+  /** In order of their id. */
+  validators: Validator[];
+  /** In order of their prefix. */
+  guards: Guard[];
+  /** Changes that wait for approvals. */
+  pending: PendingChange[];
+}
+
+/** A member that votes. */
+export interface Validator {
+  /** Name of its node. */
+  name: string;
+  /** Its key, as in checkpoints. */
+  key: string;
+  /** voting, silent, abstains, faulty (it has sent what no honest node does) or lied (there is evidence). */
+  state: string;
+  /** The same for people, with the reason. */
+  state_text: string;
+  /** The height of its last block, by its own word. */
+  height: number;
+  /** Whether it has prevoted in the present round. */
+  has_prevoted: boolean;
+  /** Whether it has precommitted in it. */
+  has_precommitted: boolean;
+  /** Whether it has voted at each of the last 100 heights, the newest first. */
+  last_heights: boolean[];
+  /** Heights without its vote. */
+  votes_missed: number;
+  /** Messages of it that no honest node sends. */
+  faults: number;
+  /** Whether it is passed over as a proposer, since its last proposal has failed. */
+  is_passed_over: boolean;
+  /** The last proof that it has lied; absent: there is none. */
+  evidence: Evidence | null;
+}
+
+/** Two different votes that a validator has signed for one step. A block has them, so that all nodes show the same. */
+export interface Evidence {
+  /** Their height. */
+  height: number;
+  /** Their round. */
+  round: number;
+  /** proposal, prevote or precommit. */
+  step: string;
+  /** How many heights have such a proof. */
+  count: number;
+  /** Both votes with their signatures (docs/formats/bft.md). */
+  votes: string;
+}
+
+/** Keys that only signed writes may change. */
+export interface Guard {
+  /** Their beginning. */
+  prefix: string;
+  /** Ed25519 public keys, of which one has to sign. */
+  keys: string[];
+}
+
+/** A change of members, guards or settings. */
+export interface PendingChange {
+  /** What it does, for people. */
+  text: string;
+  /** Names of the validators that approve it. It takes a quorum. */
+  approved_by: string[];
+}
+
+/** Has this node approve a guard. */
+export interface GuardRequest {
+  /** The beginning of the keys, at most 256 bytes; empty: all keys. */
+  prefix: string;
+  /** Up to 16 Ed25519 public keys; none: the guard ends. */
+  keys: string[];
+  /** How long it may take; 0: 5000. */
+  timeout_ms: number;
+}
+
+/** Asks for an attested read. */
+export interface AttestRequest {
+  /** The key. */
+  key: string;
+  /** 1 to 128 bytes that the client has never used before. */
+  nonce: string;
+  /** How long it may take; 0: 5000. */
+  timeout_ms: number;
+}
+
+/** What a key holds, signed by more validators than can lie (docs/formats/bft.md). */
+export interface Attestation {
+  /** 32 hexadecimal digits. */
+  cluster_id: string;
+  /** Whether the key exists. */
+  exists: boolean;
+  /** Its value. */
+  value: string;
+  /** Revision that created it. */
+  create_revision: string;
+  /** Revision that last wrote it. */
+  mod_revision: string;
+  /** Number of writes since its creation. */
+  version: number;
+  /** All validators. */
+  validators: Attestor[];
+}
+
+/** A validator in an attestation. */
+export interface Attestor {
+  /** Its key, as in checkpoints. */
+  key: string;
+  /** Its Ed25519 signature; empty: it was not waited for. */
+  signature: string;
 }

@@ -9,6 +9,7 @@ import { Partitions } from "./partitions/panel";
 import { Slow } from "./slow/panel";
 import { Trust } from "./trust/features";
 import { LeaderChanges } from "./trust/leaders";
+import { Votes } from "./trust/votes";
 import { WritePathPanel } from "./writes/panel";
 
 interface Props {
@@ -40,6 +41,7 @@ export function Details({ overview, seen, choose }: Props) {
         {history && !takesTurns && (
           <LeaderChanges changes={history.leader_changes} names={names} now={now} hasGroups={(partitions?.items.length ?? 0) > 1} />
         )}
+        {overview.votes && <Votes votes={overview.votes} names={names} />}
         <Trust overview={overview} names={names} />
       </div>
     </>

@@ -73,6 +73,7 @@ export const overview: Overview = {
   tamperlock: { state: "on", text: "All 3 copies have the same history." },
   chains: soundChains(NAMES),
   bft: { state: "off", text: "Off. It needs 7 nodes, and this cluster has 3. Crashes are covered without it." },
+  votes: null,
   licence: "evaluation",
 };
 

@@ -6,6 +6,7 @@ import { addressOf, copy, daemon, gone, links, nameOf, node, nodeSteps, partitio
 import type { State } from "./states";
 import { overview as healthy, story as quiet } from "./three";
 import { at, NOW } from "./time";
+import { votes } from "./votes";
 
 const NAMES = ["node1", "node2", "node3"];
 const path = healthy.write_path ?? { text: "", steps: [], nodes: [] };
@@ -444,7 +445,8 @@ export const bft: State = {
     links: links(VOTERS),
     tamperlock: { state: "on", text: "The 6 copies that vote have the same history, up to write 12,004,118, 0.4 s ago." },
     chains: soundChains(VOTERS),
-    bft: { state: "on", text: "6 of 7 vote, and 5 must. Decision 1,206,944 took one round." },
+    bft: { state: "on", text: "On: 5 of 7 validators decide each block, and 2 may lie." },
+    votes: votes(VOTERS, "node6"),
   },
   story: {
     ...quiet,

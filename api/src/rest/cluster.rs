@@ -44,6 +44,9 @@ pub struct ClusterStatus {
     /// The licence; absent for a node alone, and while the cluster forms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub licence: Option<Licence>,
+    /// The validators; absent in Raft mode, and while the cluster forms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bft: Option<v1::BftStatus>,
 }
 
 /// A licence as it is shown. Nothing else depends on it.
@@ -152,6 +155,7 @@ impl ClusterStatus {
             observed_by: status.observed_by.clone(),
             notices: status.notices.clone(),
             licence: status.licence.as_ref().map(Licence::from),
+            bft: status.bft.clone(),
         })
     }
 }
@@ -332,6 +336,7 @@ mod tests {
             failures_tolerated: 0,
             replication_lag_ms_max: None,
             bft_mode: false,
+            bft: None,
             members: vec![v1::Member {
                 name: "node1".into(),
                 id: 1,

@@ -169,6 +169,7 @@ impl TxnBody {
             failure: ops(&self.failure, "failure")?,
             idempotency_key: String::new(),
             timeout_ms: 0,
+            signature: String::new(),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! `maree-db-bench system`: the same workloads on Maree-DB and etcd in turn, on the same machine and disk.
 //!
-//! Each repetition runs all workloads on a new cluster of three nodes of each system; the systems take turns in being first. Medians over the
+//! Each repetition runs all workloads on a new cluster of each system; the systems take turns in being first. Medians over the
 //! repetitions are compared. Servers and clients share the machine.
 
 mod client;
@@ -70,6 +70,12 @@ pub struct Args {
     /// Lines for the configuration of each node of Maree-DB, for example `[storage]` and, below it, `io = "threads"`.
     #[arg(long, default_value = "")]
     pub config: String,
+    /// Nodes of each cluster.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=16))]
+    pub nodes: u8,
+    /// Maree-DB runs in BFT mode, which takes `--nodes 7` or more.
+    #[arg(long)]
+    pub bft: bool,
     /// Round-trip time between the nodes in ms. Above 0 each node runs in a network namespace, which takes root.
     #[arg(long, default_value_t = 0.0)]
     pub rtt_ms: f64,
@@ -206,6 +212,8 @@ async fn repetitions(
                     cores: args.cores_per_node,
                     memory_bytes: args.memory_per_node.map(|mib| mib << 20),
                 },
+                nodes: args.nodes,
+                is_bft: args.bft,
                 ..Plan::new(system, &args.config)
             };
             let servers = Servers::start(&plan, run_dir).await?;

@@ -43,6 +43,8 @@ pub struct Plan<'a> {
     pub history: Option<Duration>,
     /// Number of nodes.
     pub nodes: u8,
+    /// Whether Maree-DB runs in BFT mode.
+    pub is_bft: bool,
     /// Command in front of each node's, for example `env`; it must exec the node, to keep the pid.
     pub launcher: Vec<OsString>,
     /// What each node may take of the machine; any limit takes root.
@@ -60,6 +62,7 @@ impl<'a> Plan<'a> {
             rtt: Duration::ZERO,
             history: None,
             nodes: 3,
+            is_bft: false,
             launcher: Vec::new(),
             limits: Limits::default(),
         }
@@ -190,6 +193,9 @@ impl Servers {
                     node.add_setting("storage", &format!("history_ms = {}", history.as_millis()))
                         .map_err(to_text)?;
                 }
+            }
+            if plan.is_bft {
+                cluster.set_bft_mode().map_err(to_text)?;
             }
             cluster.start_all().map_err(with_server)?;
             tokio::select! {

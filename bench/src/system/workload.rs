@@ -85,7 +85,7 @@ pub struct Figures {
     pub p999_ms: f64,
     /// Longest latency.
     pub max_ms: f64,
-    /// CPU time of all three nodes for each successful request.
+    /// CPU time of all nodes for each successful request.
     pub cpu_us_per_op: f64,
     /// What all nodes read from disks for each successful request.
     pub read_kib_per_op: f64,

@@ -2,7 +2,7 @@
 
 use crate::table::thousands;
 use mareedb_api::v1;
-use mareedb_api::values::GroupKind;
+use mareedb_api::values::{GroupKind, MemberStatus, ValidatorState};
 use std::time::{Duration, Instant};
 use unicode_width::UnicodeWidthStr;
 
@@ -52,9 +52,16 @@ pub fn interval_text(interval: Duration) -> String {
 pub fn rows(status: &v1::ClusterStatusResponse, rate: Option<f64>) -> Vec<[String; 5]> {
     let row = |member: &v1::Member| {
         let leads = Some(&member.name) == status.leader.as_ref();
-        let writes = rate.filter(|_| leads).map(|rate| {
+        // In BFT mode each node orders all writes.
+        let writes = rate.filter(|_| leads || status.bft.is_some()).map(|rate| {
             let rate = format!("{rate:.0}").parse().unwrap_or(0);
             thousands(rate)
+        });
+        let mut validators = status.bft.iter().flat_map(|bft| &bft.validators);
+        let unsound = validators.find(|it| {
+            it.name == member.name
+                && it.state != ValidatorState::Voting.as_str()
+                && member.status == MemberStatus::Ok.as_str()
         });
         let lag = member
             .lag_ms
@@ -65,7 +72,9 @@ pub fn rows(status: &v1::ClusterStatusResponse, rate: Option<f64>) -> Vec<[Strin
             member.role.clone(),
             lag.unwrap_or_else(|| "—".into()),
             writes.unwrap_or_else(|| "—".into()),
-            member.status.clone(),
+            unsound
+                .map_or(&member.status, |validator| &validator.state)
+                .clone(),
         ]
     };
     status.members.iter().map(row).collect()

@@ -226,8 +226,11 @@ fn partitions(overview: &v1::Overview) -> Page {
             cells: vec![
                 Cell::number(Some(partition.id as f64), |_| partition.id.to_string()),
                 Cell::text(&partition.start),
-                Cell::text(partition.leader.as_deref().unwrap_or("nobody"))
-                    .standing_out(partition.leader.is_none()),
+                match &partition.leader {
+                    Some(leader) => Cell::text(leader),
+                    None if overview.votes.is_some() => Cell::text("all in turn"),
+                    None => Cell::text("nobody").standing_out(true),
+                },
                 Cell::number(Some(whole as f64), |_| copies).standing_out(whole < all),
                 Cell::number(partition.bytes.map(|bytes| bytes as f64), |_| {
                     size(partition.bytes.unwrap_or(0))
@@ -298,7 +301,7 @@ fn leaders(hour: &v1::History) -> Page {
     };
     let rows: Vec<Row> = hour.leader_changes.iter().map(row).collect();
     let text = if rows.is_empty() {
-        "The leader has not changed within the last hour."
+        "No change of leader within the last hour."
     } else {
         ""
     };

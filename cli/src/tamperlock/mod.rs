@@ -2,7 +2,7 @@
 
 mod checkpoint;
 mod fetch;
-mod files;
+pub mod files;
 mod rebuild;
 mod receipt;
 mod report;

@@ -208,6 +208,18 @@ impl Kv for Fake {
 
 #[tonic::async_trait]
 impl Cluster for Fake {
+    async fn bft(
+        &self,
+        _request: Request<v1::BftRequest>,
+    ) -> Result<Response<v1::BftStatus>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+    async fn set_guard(
+        &self,
+        _request: Request<v1::GuardRequest>,
+    ) -> Result<Response<v1::BftStatus>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
     async fn add_node(
         &self,
         _request: Request<v1::AddNodeRequest>,

@@ -160,6 +160,10 @@ impl Trust for Node {
         not_asked()
     }
 
+    async fn attest(&self, _: Request<v1::AttestRequest>) -> Answer<v1::Attestation> {
+        not_asked()
+    }
+
     async fn seal(&self, _: Request<v1::SealRequest>) -> Answer<v1::SealResponse> {
         let seals = vec![v1::SealBegun {
             group: 1,

@@ -144,6 +144,12 @@ impl Bootstrap {
         if self.may_accept() && self.left_out().is_some() {
             return self.reject(cluster, addr);
         }
+        if self
+            .misfit(proposal.members.iter().map(|member| &member.facts))
+            .is_some()
+        {
+            return Vec::new();
+        }
         if self.may_accept() {
             return vec![self.accept(proposal, Some(addr.to_owned()))];
         }

@@ -209,9 +209,17 @@ impl Bootstrap {
                 1 => "1 node is".to_owned(),
                 count => format!("{count} nodes are"),
             };
+            let setting = if self.is_bft {
+                "bft_mode"
+            } else {
+                "replication_factor"
+            };
             return Err(waiting(format!(
-                "{count} there, and cluster.replication_factor of {name} asks for {at_least}"
+                "{count} there, and cluster.{setting} of {name} asks for {at_least}"
             )));
+        }
+        if let Some(why) = self.misfit(members.iter()) {
+            return Err(waiting(why));
         }
         for hello in self.hellos.values() {
             let sender = label(&hello.facts);
@@ -256,7 +264,8 @@ impl Bootstrap {
     pub(super) fn hello_received(&mut self, mut hello: LastHello, now: u64) -> Vec<Action> {
         let facts = hello.facts.clone();
         if facts.incarnation == self.me.incarnation {
-            if facts.addr != self.me.addr {
+            // In BFT mode anybody could say so. A true copy shows by its votes (BFT-4).
+            if facts.addr != self.me.addr && !(self.is_bft && self.formed().is_some()) {
                 self.refused = Some((
                     Reason {
                         code: "DUPLICATE_INCARNATION".into(),

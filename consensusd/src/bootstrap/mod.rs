@@ -10,13 +10,15 @@ mod accept;
 mod discovery;
 mod key;
 mod meet;
+mod mode;
 mod records;
 pub mod recovery;
 
-pub use key::{KEY, NodeKey, decode_identity, encode_identity};
+pub use key::{KEY, NodeKey, decode_identity, encode_identity, incarnation_of};
+pub use mode::{BFT_MODE, modes_differ};
 pub use records::{
     ACCEPTED, Facts, IDENTITY, Identity, InitialCluster, MEMBERS, Member, RECOVERED_WITHOUT,
-    REJECTED, REMOVED, recovered_without, removed,
+    REJECTED, REMOVED, record_damaged, recovered_without, removed,
 };
 
 use crate::members::Rows;
@@ -98,6 +100,9 @@ pub struct Bootstrap {
     /// Set with `cluster.auto_discover`.
     discovery: Option<Discovery>,
     at_least: u32,
+    is_bft: bool,
+    /// The record of the mode, until it is being written.
+    mode_record: Option<NodeRecord>,
     /// Set for a cluster of one node, which ignores others until it is formed.
     alone: bool,
     identity: Identity,
@@ -177,10 +182,7 @@ impl Bootstrap {
         mut draw: Box<dyn FnMut() -> RandomId + Send>,
     ) -> Result<Bootstrap, Reason> {
         let record = |wanted: &str| records.iter().find(|record| record.name == wanted);
-        let damaged = |what: &str| Reason {
-            code: "RECORD_DAMAGED".into(),
-            message: format!("the record '{what}' of the data directory cannot be read"),
-        };
+        let damaged = record_damaged;
         let accepted: Option<InitialCluster> = match record(ACCEPTED) {
             Some(record) => Some(decode(&record.value).map_err(|_| damaged(ACCEPTED))?),
             None => None,
@@ -232,7 +234,7 @@ impl Bootstrap {
             let cluster = decode(&record.value).map_err(|_| damaged(REMOVED))?;
             return Err(removed(cluster, &identity.name));
         }
-        let recovery = Recovery::of(records, &identity);
+        let recovery = Recovery::of(records, &identity).filter(|_| !config.cluster.bft_mode);
         if let Some(recovery) = &recovery {
             unwritten |= recovery.begin(&mut identity);
         }
@@ -252,6 +254,14 @@ impl Bootstrap {
         if accepted.as_ref().is_some_and(empty) {
             return Err(damaged(ACCEPTED));
         }
+        let key = key.unwrap_or_else(|| NodeKey::draw(if is_new { LEVEL } else { 0 }, &mut draw));
+        let is_bft = config.cluster.bft_mode;
+        let is_settled = accepted.is_some() || identity.formed.is_some();
+        let mode_record = mode::check(records, is_bft, is_settled)?;
+        if is_bft && !is_settled {
+            let own = incarnation_of(key.signing_key().verifying_key().as_bytes());
+            unwritten |= std::mem::replace(&mut identity.incarnation, own) != own;
+        }
         let me = Facts {
             name: identity.name.clone(),
             incarnation: identity.incarnation,
@@ -260,7 +270,6 @@ impl Bootstrap {
         };
         let alone = !config.cluster.enabled;
         let discovers = config.cluster.auto_discover && !alone;
-        let key = key.unwrap_or_else(|| NodeKey::draw(if is_new { LEVEL } else { 0 }, &mut draw));
         let mut bootstrap = Bootstrap {
             peers: if alone {
                 Vec::new()
@@ -268,11 +277,9 @@ impl Bootstrap {
                 config.cluster.peers.clone()
             },
             discovery: discovers.then(|| Discovery::new(&config.cluster, records)),
-            at_least: if alone {
-                1
-            } else {
-                config.cluster.replication_factor
-            },
+            at_least: mode::members_min(&config.cluster),
+            is_bft,
+            mode_record,
             alone,
             me,
             identity,
@@ -397,6 +404,14 @@ impl Bootstrap {
         }
     }
 
+    /// Notes why this node can't take part, unless its cluster is formed.
+    pub fn refuse(&mut self, reason: Reason, now: u64) {
+        // Not all members know at once that this node was added.
+        if self.identity.formed.is_none() {
+            self.refused = Some((reason, now));
+        }
+    }
+
     /// Why this node can't take part, by another node's recent message or its own checks.
     pub fn refused(&self) -> Option<&Reason> {
         self.refused.as_ref().map(|(reason, _)| reason)
@@ -452,6 +467,8 @@ impl Bootstrap {
         {
             self.addr_conflict = None;
         }
+        // The log keeps the order: who has accepted a cluster has its mode and its key on disk.
+        actions.extend(self.mode_record.take().map(Action::Save));
         actions.extend(self.save_key());
         match self.pending.get(IDENTITY) {
             Some(Pending::Unwritten) => {
@@ -510,7 +527,7 @@ impl Bootstrap {
         message: Message,
         now: u64,
     ) -> Vec<Action> {
-        if self.alone && self.formed().is_none() {
+        if self.alone && self.formed().is_none() || self.mode_record.is_some() {
             return Vec::new();
         }
         match message {
@@ -550,14 +567,13 @@ impl Bootstrap {
                     Vec::new()
                 }
             }
+            // That is the word of one node. See [`Bootstrap::welcomed`].
+            Message::Join { .. } if self.is_bft => Vec::new(),
             Message::Join { cluster, level } => self.join(cluster, level),
             // The host knows whether a member says so.
             Message::Removed(_) => Vec::new(),
             Message::Refuse(reason) => {
-                // Not all members know at once that this node was added.
-                if self.identity.formed.is_none() {
-                    self.refused = Some((reason, now));
-                }
+                self.refuse(reason, now);
                 Vec::new()
             }
         }

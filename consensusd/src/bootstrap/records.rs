@@ -32,6 +32,14 @@ pub fn recovered_without(by: &str) -> Reason {
     }
 }
 
+/// Why a node takes part in nothing whose record of this name cannot be read.
+pub fn record_damaged(name: &str) -> Reason {
+    Reason {
+        code: "RECORD_DAMAGED".into(),
+        message: format!("the record '{name}' of the data directory cannot be read"),
+    }
+}
+
 /// Why a node that was removed serves nothing.
 pub fn removed(cluster: RandomId, name: &str) -> Reason {
     Reason {

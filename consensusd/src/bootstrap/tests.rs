@@ -481,3 +481,55 @@ fn only_members_acceptances_are_remembered() {
     }
     assert!(bootstrap.acceptances.len() <= 3);
 }
+
+/// FORM-5
+#[test]
+fn in_bft_mode_one_node_that_no_file_lists_takes_part_and_two_do_not() {
+    let six: Vec<String> = (1..=6).map(addr).collect();
+    let world = |nodes| {
+        let mut world = World::new(1, &vec![six.clone(); nodes], 3);
+        for node in &mut world.nodes {
+            node.config.cluster.bft_mode = true;
+        }
+        world
+    };
+    assert!(world(7).settle());
+    let mut crowded = world(8);
+    assert!(!crowded.settle() && crowded.accepted.is_empty());
+
+    // Nor does a node accept members that a proposer has made up, or one node's word that it was added.
+    let first = crowded.nodes[0].bootstrap.as_mut().unwrap();
+    let why = first.forming().unwrap().message;
+    assert!(why.contains("lacks 10.0.0.7:7001, 10.0.0.8:7001"), "{why}");
+    let all = first
+        .hellos
+        .values()
+        .map(|hello| hello.facts.clone())
+        .chain([first.me.clone()]);
+    let members: Vec<Member> = all
+        .zip(1..)
+        .map(|(facts, id)| Member {
+            id: NodeId(id),
+            facts,
+        })
+        .collect();
+    let (sender, cluster) = (
+        members[0].facts.clone(),
+        InitialCluster {
+            cluster: RandomId(1),
+            members,
+        },
+    );
+    for message in [
+        Message::Propose(cluster.clone()),
+        Message::Join {
+            cluster,
+            level: LEVEL,
+        },
+    ] {
+        assert_eq!(
+            first.message(&sender.addr, sender.incarnation, message, 0),
+            []
+        );
+    }
+}

@@ -6,10 +6,10 @@ use crate::gateway_replies::Call;
 use crate::members::plan::{next_level, who_has_not_saved};
 use crate::members::requests::{self, Add, Newcomer};
 use crate::members::{AllSeen, NodeState, Rows, Seen, voters};
-use crate::messages::Frame;
+
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::encode;
+
 use mareedb_ipc::wire::lasting::members::{
     Job, JobKind, MembersAction, MembersError, MembersReply, MembersRequest, RefusalKind,
 };
@@ -20,17 +20,17 @@ const WAITING_MAX: usize = 64;
 
 /// A request that has no reply yet.
 pub(super) struct Waiting {
-    call: Call,
-    request: MembersRequest,
-    since: u64,
-    until: u64,
+    pub(super) call: Call,
+    pub(super) request: MembersRequest,
+    pub(super) since: u64,
+    pub(super) until: u64,
     /// Whether its change is in the rows.
     is_written: bool,
     /// Whether it was logged: it may be tried again.
     is_logged: bool,
 }
 
-fn not_ready(why: &str) -> MembersError {
+pub(super) fn not_ready(why: &str) -> MembersError {
     MembersError::new(RefusalKind::NotReady, why, "Try again in a moment.")
 }
 
@@ -140,6 +140,16 @@ impl Host {
             }
         }
         self.requests = left;
+        self.reach_for_newcomers();
+        let Some((next, call)) = changes else {
+            return false;
+        };
+        self.write_rows(next.change(rows), Some(call));
+        true
+    }
+
+    /// Dials the nodes that requests want to add.
+    pub(super) fn reach_for_newcomers(&mut self) {
         let wanted = self.requests.iter();
         let wanted = wanted.filter_map(|waiting| match &waiting.request.action {
             MembersAction::Add { addr, .. } => Some(addr.clone()),
@@ -147,11 +157,6 @@ impl Host {
         });
         let wanted: Vec<String> = wanted.collect();
         self.reach_for(&wanted);
-        let Some((next, call)) = changes else {
-            return false;
-        };
-        self.write_rows(next.change(rows), Some(call));
-        true
     }
 
     /// Notes that a request's change is in the rows.
@@ -202,6 +207,11 @@ impl Host {
                 requests::remove(rows, seen, &voters, name, *force)
             }
             MembersAction::Cancel { name } => requests::cancel(rows, &voters, name).map(Some),
+            MembersAction::Guard { .. } => Err(MembersError::new(
+                RefusalKind::Precondition,
+                "guards need BFT mode",
+                "See docs/bft.md.",
+            )),
             MembersAction::Finalize => requests::finalize(rows, seen),
             MembersAction::InstallLicence { text } => Ok((rows.licence != *text).then(|| Rows {
                 licence: text.clone(),
@@ -217,7 +227,12 @@ impl Host {
 
     /// The node at an address, once it has answered and reported its state since then: before, another one may have been there. One that cannot be
     /// added reports nothing, and is refused for what it is.
-    fn newcomer(&self, addr: &str, rows: &Rows, since: u64) -> Result<Newcomer, MembersError> {
+    pub(super) fn newcomer(
+        &self,
+        addr: &str,
+        rows: &Rows,
+        since: u64,
+    ) -> Result<Newcomer, MembersError> {
         if addr == self.cluster.addr() {
             let what = format!(
                 "the node at {addr} is a member already: {}",
@@ -272,6 +287,17 @@ impl Host {
             let remedy = "Check the network and its firewall in both directions.";
             return Err(MembersError::new(RefusalKind::Precondition, what, remedy));
         }
+        if report
+            .as_ref()
+            .is_some_and(|report| report.is_bft != self.bft.is_some())
+        {
+            let what = format!("the node at {addr} has another cluster.bft_mode than this cluster");
+            return Err(MembersError::new(
+                RefusalKind::Precondition,
+                what,
+                "Correct its file, and restart it.",
+            ));
+        }
         Ok(Newcomer { hello, report })
     }
 
@@ -283,8 +309,7 @@ impl Host {
         let hello = bootstrap.hello();
         for waiting in &self.requests {
             if let MembersAction::Add { addr, .. } = &waiting.request.action {
-                let frame = Frame::Bootstrap(encode(&hello).into());
-                self.rpc.send(addr, &frame);
+                self.rpc.send(addr, &self.bootstrap_frame(&hello));
             }
         }
     }

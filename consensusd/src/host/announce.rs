@@ -7,6 +7,7 @@ use crate::messages::{Frame, LeaderReport};
 use crate::raft::State;
 use crate::view::{Sources, lags, view};
 use mareedb_ipc::Counted;
+use mareedb_ipc::wire::bft::{ValidatorVotes, Votes};
 use mareedb_ipc::wire::gateway::{FromConsensus, Target};
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::view::ClusterView;
@@ -199,6 +200,7 @@ impl Host {
             clock_ahead: self.clocks.is_ahead(),
             now,
         });
+        self.show_validator(&mut view);
         if apart.is_some() {
             view.ready = false;
             // Members can still be added.
@@ -206,6 +208,7 @@ impl Host {
         }
         if self.recovered_without.is_some() || self.cluster.is_removed() {
             view.ready = false;
+            view.bft = None;
             view.groups.clear();
         }
         let announcer = &mut self.announcer;
@@ -279,6 +282,12 @@ fn differs(before: &ClusterView, after: &ClusterView) -> bool {
         }
         for group in &mut view.groups {
             group.local = None;
+        }
+        if let Some(bft) = &mut view.bft {
+            bft.votes = Votes::default();
+            for validator in &mut bft.validators {
+                validator.votes = ValidatorVotes::default();
+            }
         }
         view
     };

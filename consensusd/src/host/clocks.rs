@@ -104,6 +104,20 @@ impl Host {
         self.clocks.check.start(now, pause_ms);
     }
 
+    /// Whether this node's clock is so far behind that the others' blocks wait for longer than a round lasts, in BFT mode.
+    pub(super) fn is_clock_behind(&self) -> bool {
+        let (others, limit_ms) = (
+            self.member_addrs(),
+            2 * self.config.cluster.max_clock_offset_ms,
+        );
+        self.clocks.offsets.is_behind(
+            others.iter().map(String::as_str),
+            self.clock.time_ms(),
+            limit_ms,
+            self.now(),
+        )
+    }
+
     /// The new `ahead_ms`. Logs a change.
     fn compare_clock(&self, now: u64) -> Option<u64> {
         let limit = self.config.cluster.max_clock_offset_ms;

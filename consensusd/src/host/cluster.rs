@@ -4,7 +4,7 @@ use super::Host;
 use super::events::Event;
 use crate::bootstrap::{
     Action, Bootstrap, InitialCluster, MEMBERS, Member, Message, RECOVERED_WITHOUT, REMOVED,
-    removed,
+    modes_differ, record_damaged, removed,
 };
 use crate::failpoint::{Failpoint, failpoint};
 use crate::members::Rows;
@@ -222,8 +222,10 @@ impl Cluster {
 impl Host {
     pub(super) fn start_bootstrap(&mut self, records: &[NodeRecord]) {
         let found = self.reach.found();
-        self.cluster
-            .start(&self.config, records, &self.peers, found);
+        if self.cluster.refused.is_none() {
+            self.cluster
+                .start(&self.config, records, &self.peers, found);
+        }
         self.board.set(Gauge::Ready, 1);
         // Existing replicas are started in this very turn.
         self.maintenance.expire();
@@ -247,7 +249,7 @@ impl Host {
     }
 
     /// A member says that this node was removed. It ends its replicas once that is on its disk.
-    fn told_of_removal(&mut self, cluster: RandomId) {
+    pub(super) fn told_of_removal(&mut self, cluster: RandomId) {
         let formed = self.cluster.formed().map(|formed| formed.cluster);
         if formed == Some(cluster) && !std::mem::replace(&mut self.cluster.is_removed, true) {
             let value = encode(&cluster).into();
@@ -266,6 +268,11 @@ impl Host {
             let name = RECOVERED_WITHOUT.into();
             self.carry_out(vec![Action::Save(NodeRecord { name, value })]);
         }
+    }
+
+    /// Notes that a record cannot be read: this node takes part in nothing.
+    pub(super) fn record_damaged(&mut self, name: &str) {
+        self.cluster.refused = Some(record_damaged(name));
     }
 
     /// Stores where the members answer clients.
@@ -289,12 +296,14 @@ impl Host {
         self.cluster.refused = Some(reason);
         self.cluster.bootstrap = None;
         self.groups.end_all();
+        self.end_validator();
     }
 
     pub(super) fn record_saved(&mut self, name: &str) {
         if name == REMOVED {
             self.leave_cluster();
         }
+        self.bft_record_saved(name);
         if let Some(bootstrap) = &mut self.cluster.bootstrap {
             let actions = bootstrap.saved(name);
             self.carry_out(actions);
@@ -336,14 +345,33 @@ impl Host {
         self.carry_out(action.into_iter().collect());
     }
 
+    /// A message of bootstrap as this node's mode has it.
+    pub(super) fn bootstrap_frame(&self, message: &Message) -> Frame {
+        match self.bft {
+            Some(_) => Frame::BftBootstrap(encode(message).into()),
+            None => Frame::Bootstrap(encode(message).into()),
+        }
+    }
+
+    /// Takes a message of bootstrap from a node of the other mode.
+    pub(super) fn other_mode_heard(&mut self, from: &NodeIdentity, now: u64) {
+        if let Some(bootstrap) = &mut self.cluster.bootstrap {
+            bootstrap.refuse(modes_differ(from, self.bft.is_some()), now);
+        }
+    }
+
+    /// Saves a node record. [`Host::record_saved`] follows.
+    pub(super) fn save_record(&self, record: NodeRecord) {
+        self.carry_out(vec![Action::Save(record)]);
+    }
+
     fn carry_out(&self, actions: Vec<Action>) {
         for action in actions {
             match action {
                 Action::Send(addr, message) => {
                     let hello = self.peers.get(&addr).and_then(|peer| peer.hello.as_ref());
                     if message.is_old() || hello.is_some_and(|hello| hello.has_release(0, 2)) {
-                        let frame = Frame::Bootstrap(encode(&message).into());
-                        self.rpc.send(&addr, &frame);
+                        self.rpc.send(&addr, &self.bootstrap_frame(&message));
                     }
                 }
                 Action::Save(record) => {

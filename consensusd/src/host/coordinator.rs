@@ -93,6 +93,7 @@ impl Host {
             newest_node: newest.copied(),
             free_bytes: self.storage_board.get(Gauge::FreeBytes),
             is_draining: self.is_draining(),
+            is_bft: self.bft.is_some(),
         })
     }
 
@@ -184,6 +185,9 @@ impl Host {
     pub(super) fn coordinate(&mut self, now: u64) {
         if !self.coordinator.look.fires(now, LOOK_MS) {
             return;
+        }
+        if self.bft.is_some() {
+            return self.serve_approvals(now);
         }
         if !self.coordinates() {
             let leads = self.groups.led().count() == self.groups.all().count();

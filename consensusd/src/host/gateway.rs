@@ -53,8 +53,8 @@ impl Host {
                 }
                 ToConsensus::ReadIndex { call, group } => {
                     let call = self.replies.call(call);
-                    match self.groups.get(group).filter(|_| serves) {
-                        Some(replica) => replica.read_index(call),
+                    match self.group_mut(group).filter(|_| serves) {
+                        Some(group) => group.read_index(call),
                         None => self.replies.read_index(call, Err(ConsensusError::NotReady)),
                     }
                 }
@@ -76,12 +76,15 @@ impl Host {
                     group,
                     request,
                 } => self.chain_called(self.replies.call(call), group, request),
+                ToConsensus::Attest { call, key, nonce } => {
+                    self.attest(self.replies.call(call), key, nonce)
+                }
                 ToConsensus::Found { addrs, elsewhere } => self.nodes_found(addrs, elsewhere),
             }
         }
         for (group, batch) in proposals {
-            if let Some(replica) = self.groups.get(group) {
-                replica.propose(batch);
+            if let Some(group) = self.group_mut(group) {
+                group.propose(batch);
             }
         }
         Ok(drained)
@@ -89,7 +92,7 @@ impl Host {
 
     /// Not while the group's replica is in quarantine, where it has no outcomes: it hands leadership over.
     fn takes_proposals(&self, group: GroupId) -> bool {
-        self.groups.get(group).is_some()
+        self.group(group).is_some()
             && self.tamperlock.quarantine(group).is_none()
             && !self.awaits_first_leaf()
     }

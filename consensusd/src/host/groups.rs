@@ -1,23 +1,21 @@
 //! The replicas of this node: started, watched, restarted alone when they fail, their logs bounded.
 
 use super::Host;
+use super::bft::Bft;
 use super::events::Event;
 use super::timer::Timer;
+use crate::bft;
 use crate::bootstrap::{Bootstrap, InitialCluster};
+use crate::group::{ENTRIES_KEPT, ENTRIES_MAX, Group};
 use crate::peers::{EntryAges, SAMPLE_MS};
 use crate::replica::Replica;
 use crate::rt;
 use crate::start::{Start, start_replica};
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::command::Rules;
-use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A log with more entries is purged: storaged's index takes some 150 bytes an entry.
-const ENTRIES_MAX: u64 = 40_000;
-/// So many entries stay then, so that a follower that was away for a moment needs no snapshot.
-const ENTRIES_KEPT: u64 = 20_000;
 /// Times `storage.log_retain_bytes`, see [`waiting_size_max`].
 const RETAIN_FOR_MEMBERS: u64 = 32;
 /// Entries up to which a log waits for members.
@@ -130,28 +128,34 @@ fn is_full(files: u64, size: u64, entries: u64, max: u64) -> bool {
 }
 
 impl Host {
-    /// Has a restarted storaged apply what its previous run had applied: readers wait for that, and not only until the next write.
-    pub(super) fn apply_again(&self) {
-        for replica in self.groups.all() {
-            self.apply_known(replica);
+    /// This node's part in a group, in either mode.
+    pub(super) fn group(&self, id: GroupId) -> Option<&dyn Group> {
+        match self.validator() {
+            Some(validator) if id == bft::GROUP => Some(validator),
+            _ => Some(self.groups.replicas.get(&id)?),
         }
     }
 
-    /// To be called for a replica that starts, too: storaged may have restarted since its
-    /// report.
-    pub(super) fn apply_known(&self, replica: &Replica) {
-        let Some(upto) = replica.applied() else {
-            return;
-        };
-        let (link, group) = (self.link.clone(), replica.group());
-        rt::spawn(async move {
-            link.request(StorageRequest::Apply {
-                group,
-                results_from: u64::MAX,
-                upto,
-            })
-            .await;
-        });
+    /// The same, for calls.
+    pub(super) fn group_mut(&mut self, id: GroupId) -> Option<&mut dyn Group> {
+        match self.bft.as_mut().and_then(Bft::validator_mut) {
+            Some(validator) if id == bft::GROUP => Some(validator),
+            _ => Some(self.groups.replicas.get_mut(&id)?),
+        }
+    }
+
+    /// The groups that this node has, or is about to start.
+    pub(super) fn group_ids(&self) -> impl Iterator<Item = GroupId> + use<> {
+        let is_bft = self.bft.is_some();
+        let all = InitialCluster::groups().into_iter().map(|(id, _)| id);
+        all.filter(move |id| !is_bft || *id == bft::GROUP)
+    }
+
+    /// Has a restarted storaged apply what its previous run had applied: readers wait for that, and not only until the next write.
+    pub(super) fn apply_again(&self) {
+        for group in self.group_ids().filter_map(|id| self.group(id)) {
+            group.apply_again();
+        }
     }
 
     /// Samples the logs, and restarts groups whose raft has failed, alone, by the same steps as after a restart of the
@@ -201,12 +205,21 @@ impl Host {
 
     /// Whether a log is too large to wait any longer for who needs its entries.
     pub(super) fn is_log_full(&self, replica: &Replica) -> bool {
+        self.is_too_large(replica.log().size(), replica.log().entry_count())
+    }
+
+    /// The same for a log with so many bytes and entries.
+    pub(super) fn is_too_large(&self, size: u64, entries: u64) -> bool {
         let retain = self.config.storage.log_retain_bytes;
         let files = self.storage_board.get(Gauge::LogFileBytes);
         let data = self.storage_board.get(Gauge::DataBytes);
         let free = self.storage_board.get(Gauge::FreeBytes);
-        let (log, max) = (replica.log(), waiting_size_max(retain, data, files, free));
-        is_full(files, log.size(), log.entry_count(), max)
+        is_full(
+            files,
+            size,
+            entries,
+            waiting_size_max(retain, data, files, free),
+        )
     }
 
     /// Purges logs that are larger than their share of `storage.log_retain_bytes`, or have too many entries, once a snapshot covers those. The
@@ -269,7 +282,8 @@ impl Host {
 
     /// Starts all replicas, once the cluster is formed and storaged has reported its state.
     pub(super) fn start_replicas(&mut self) {
-        if self.cluster.my_id().is_none()
+        if self.bft.is_some()
+            || self.cluster.my_id().is_none()
             || !self.recovery.is_done()
             || std::mem::replace(&mut self.groups.are_started, true)
         {
@@ -288,7 +302,7 @@ impl Host {
     }
 
     /// The settings that this node logs when it leads.
-    fn rules(&self) -> Rules {
+    pub(super) fn rules(&self) -> Rules {
         let (limits, storage) = (&self.config.limits, &self.config.storage);
         Rules {
             quota_bytes: storage.quota_bytes,

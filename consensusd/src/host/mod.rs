@@ -5,6 +5,7 @@
 
 mod admin;
 mod announce;
+mod bft;
 mod clocks;
 mod cluster;
 mod coordinator;
@@ -29,18 +30,21 @@ use crate::clock::{Clock, HybridClock};
 use crate::command_limit::CommandLimit;
 use crate::failpoint::{Failpoint, failpoint};
 use crate::gateway_replies::GatewayReplies;
+use crate::group::Group;
 use crate::log_link::LogLink;
 use crate::peer_rpc::PeerRpc;
 use crate::peers::Peers;
 use crate::replica::{Replica, Snapshots};
 use crate::rt;
+use crate::tasks::Tasks;
 use admin::Waiting;
 use announce::Announcer;
+use bft::Bft;
 use clocks::ClockWatch;
 use cluster::Cluster;
 use coordinator::Coordinator;
 use disk::DiskWatch;
-use events::{Event, Events};
+use events::Event;
 use groups::Groups;
 use leadership::Leadership;
 use mareedb_config::Config;
@@ -71,11 +75,13 @@ pub struct Host {
     replies: Arc<GatewayReplies>,
     rpc: Arc<PeerRpc>,
     clock: Arc<dyn Clock>,
-    events: Events,
+    events: Tasks<Event>,
     recovery: Recovery,
     cluster: Cluster,
     peers: Peers,
     groups: Groups,
+    /// Set in BFT mode, where `groups` stays empty.
+    bft: Option<Bft>,
     rows: RowWatch,
     reach: Reach,
     coordinator: Coordinator,
@@ -122,6 +128,7 @@ impl Host {
         );
         Host {
             cluster: Cluster::new(&config, name),
+            bft: config.cluster.bft_mode.then(|| Bft::new(wake.clone())),
             config,
             started: rt::now(),
             board,
@@ -131,7 +138,7 @@ impl Host {
             replies,
             rpc,
             clock: Arc::new(clock),
-            events: Events::new(wake),
+            events: Tasks::new(wake),
             recovery: Recovery::default(),
             peers: Peers::default(),
             groups: Groups::default(),
@@ -157,7 +164,7 @@ impl Host {
 
     /// Whether replicas are being started from the state that storaged has reported.
     pub fn is_starting(&self) -> bool {
-        self.groups.are_starting()
+        self.groups.are_starting() || self.bft.as_ref().is_some_and(Bft::is_restoring)
     }
 
     /// The replicas that run.
@@ -203,6 +210,7 @@ impl Host {
                 }
                 Event::LevelRaised { group, is_raised } => self.level_raised(group, is_raised),
                 Event::Chain(group, event) => self.chain_event(group, event),
+                Event::Restored(restored) => self.validator_restored(*restored),
                 Event::StartFailed(why) => panic!("a replica cannot start: {why}"),
             }
         }
@@ -211,7 +219,7 @@ impl Host {
     fn replica_started(&mut self, replica: Replica) {
         tracing::info!(group = %replica.group(), replica = %replica.id(), "replica started");
         if !failpoint(Failpoint::StartedUnapplied) {
-            self.apply_known(&replica);
+            replica.apply_again();
         }
         replica.set_candidacy(self.candidacy());
         if self.tamperlock.quarantine(replica.group()).is_some() {
@@ -238,12 +246,14 @@ impl Host {
             self.find_members(now);
             self.send_targets(now);
             self.start_replicas();
+            self.watch_validator();
             self.watch_rows();
             self.greet_newcomers();
             self.watch_chains(now);
             self.bound_logs();
             self.follow_meta(now);
         }
+        self.turn_validator(now);
         self.coordinate(now);
         self.watch_disk(now);
         self.watch_clock(now);

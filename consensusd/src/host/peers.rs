@@ -48,7 +48,8 @@ impl Host {
             },
             PeerIn::Unsent { addr } => self.rpc.fail_calls(&addr, way),
             PeerIn::Frame { from, frame } => match decode_record::<Frame>(&frame) {
-                Ok(frame) => self.frame_received(&from, frame, now),
+                Ok(frame) if self.bft.is_some() => self.bft_frame_received(&from, frame, now),
+                Ok(frame) => self.frame_received(&from, self.sender_addr(&from), frame, now),
                 Err(error) => {
                     tracing::warn!(peer = from.identity.name, %error, "a frame is dropped");
                 }
@@ -75,7 +76,8 @@ impl Host {
         if before.is_none_or(|before| rejects(before) != rejects(why)) {
             tracing::info!(addr, ?why, "not connected");
         }
-        if why == DownReason::Recovered && self.recovered_without.is_none() {
+        // In BFT mode there is no recovery, and any node could claim one.
+        if why == DownReason::Recovered && self.recovered_without.is_none() && self.bft.is_none() {
             tracing::warn!(
                 by = addr,
                 "this node's cluster was recovered without it: it serves nothing any more"
@@ -93,8 +95,14 @@ impl Host {
         }
     }
 
-    fn frame_received(&mut self, from: &PeerHello, frame: Frame, now: u64) {
-        let member = self.sender_addr(from);
+    /// `member`: the address of the member that has sent it; `None`: nobody who counts has.
+    pub(super) fn frame_received(
+        &mut self,
+        from: &PeerHello,
+        member: Option<String>,
+        frame: Frame,
+        now: u64,
+    ) {
         let is_member = member.is_some();
         let addr = member.as_deref().unwrap_or(&from.identity.addr);
         // Before the cluster is formed any sender counts, and is shown as it presents itself.
@@ -114,7 +122,10 @@ impl Host {
             | Frame::Clock { .. }
             | Frame::Limits { .. }
             | Frame::Chain(_)
+            | Frame::Bft(_)
                 if !is_member => {}
+            Frame::Founding(_) | Frame::Authenticated { .. } => {}
+            Frame::Bft(message) => self.validator_heard(from, message, now),
             Frame::Ping { run, report } => {
                 self.rpc.set_run(addr, run);
                 if let Some(report) = report {
@@ -151,7 +162,12 @@ impl Host {
                     self.chain_reported((node, addr), &bytes, now);
                 }
             }
-            Frame::Bootstrap(bytes) => match decode::<Message>(&bytes) {
+            Frame::Bootstrap(_) if self.bft.is_some() => self.other_mode_heard(&from.identity, now),
+            Frame::BftBootstrap(_) if self.bft.is_none() => {
+                self.other_mode_heard(&from.identity, now)
+            }
+            Frame::Bootstrap(bytes) | Frame::BftBootstrap(bytes) => match decode::<Message>(&bytes)
+            {
                 Ok(message) => {
                     self.bootstrap_message(&from.identity, is_member, message, now);
                 }
@@ -171,7 +187,7 @@ impl Host {
     }
 
     fn request_received(
-        &self,
+        &mut self,
         from: &PeerHello,
         member: Option<&str>,
         route: Route,
@@ -184,6 +200,9 @@ impl Host {
         let is_heard = !is_foreign && self.recovered_without.is_none();
         if let (Request::Chain(request), Some(addr), true) = (&request, member, is_heard) {
             return self.chain_requested(addr, route, call, request.clone());
+        }
+        if let (Request::Attest(question), Some(addr), true) = (&request, member, is_heard) {
+            return self.attest_requested(addr, route, call, question.clone());
         }
         let why = match (self.groups.get(route.group), member) {
             // Whoever has not heard of it yet finds no quorum.

@@ -18,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const SILENT_MS: u64 = 5_000;
 /// A node that is no member is dialled for so long after its last frame.
 const CALLER_MS: u64 = 60_000;
+/// So many are dialled at most. Anybody can name addresses, and they must not take the places of the members among those that gatewayd dials.
+const CALLERS_MAX: usize = PEERS_MAX / 4;
 
 #[derive(Default)]
 pub(super) struct Reach {
@@ -223,7 +225,7 @@ impl Host {
     /// Notes a frame that does not count: its sender is dialled, so that it can be told why.
     pub(super) fn called_by(&mut self, sender: &NodeIdentity, now: u64) {
         let callers = &mut self.reach.callers;
-        if callers.len() < PEERS_MAX || callers.contains_key(&sender.addr) {
+        if callers.len() < CALLERS_MAX || callers.contains_key(&sender.addr) {
             callers.insert(sender.addr.clone(), now);
         }
     }

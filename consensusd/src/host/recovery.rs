@@ -100,6 +100,7 @@ impl Host {
             "storaged has reported what it holds"
         );
         if self.recovery.recovered.replace(recovered).is_none() {
+            self.read_bft_records(records);
             self.start_bootstrap(records);
             return;
         }

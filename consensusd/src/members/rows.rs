@@ -105,6 +105,15 @@ fn parse<T: DeserializeOwned>(value: &[u8]) -> Result<T, WireError> {
 }
 
 impl Rows {
+    /// Rows with these nodes, and nothing else.
+    pub fn new(cluster: ClusterRow, nodes: BTreeMap<NodeId, NodeRow>) -> Rows {
+        Rows {
+            cluster,
+            nodes,
+            licence: String::new(),
+        }
+    }
+
     /// The rows of a cluster that has just formed, or that has formed before there were rows.
     pub fn of(formed: &InitialCluster) -> Rows {
         let row = |member: &Member| NodeRow::new(member.facts.clone(), NodeState::Member);

@@ -189,6 +189,7 @@ fn frames() {
         newest_node: Some(NodeId(4)),
         free_bytes: 5,
         is_draining: true,
+        is_bft: false,
     };
     are_encoded_as(vec![
         (
@@ -242,7 +243,7 @@ fn frames() {
             "0601ac02",
         ),
         // 0.2.0
-        (Frame::Report(report.encode()), "0709016b01010101040501"),
+        (Frame::Report(report.encode()), "070a016b0101010104050100"),
     ]);
     let newer = [&report.encode()[..], b"more"].concat();
     assert_eq!(NodeReport::decode(&newer).unwrap(), report);

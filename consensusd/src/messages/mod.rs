@@ -8,6 +8,9 @@ pub mod raft;
 pub mod report;
 pub mod tamperlock;
 
+use crate::bft::attest;
+use crate::bft::genesis::SignedFounding;
+use crate::bft::messages::Message;
 use crate::offsets::ClockEcho;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
@@ -68,6 +71,20 @@ pub enum Frame {
     Report(Bytes),
     /// Sent once a second for each group: an encoded [`tamperlock::ChainReport`]. Since level 2.
     Chain(Bytes),
+    /// `Bootstrap` of a node in BFT mode, so that it forms no cluster with one in Raft mode.
+    BftBootstrap(Bytes),
+    /// To a member in BFT mode that has no configuration yet.
+    Founding(Box<SignedFounding>),
+    /// In BFT mode: any of the frames between members but those two (BFT-18).
+    Authenticated {
+        /// What proves the sender.
+        code: [u8; 32],
+        /// The encoded frame.
+        #[serde(with = "mareedb_ipc::wire::large")]
+        frame: Bytes,
+    },
+    /// A message of a validator.
+    Bft(Message),
 }
 
 /// The meta group's leader sends it to all others, so that each node can show the lags.
@@ -162,6 +179,8 @@ pub enum Request {
     },
     /// About the group's chain. Since level 2.
     Chain(ChainRequest),
+    /// Asks a validator to attest a read.
+    Attest(attest::Question),
 }
 
 /// A response to a request.
@@ -203,4 +222,6 @@ pub enum Response {
     Pending,
     /// To `Chain`.
     Chain(ChainResponse),
+    /// To `Attest`.
+    Attest(attest::Answer),
 }

@@ -21,6 +21,8 @@ pub struct NodeReport {
     pub free_bytes: u64,
     /// Whether an operator has drained it.
     pub is_draining: bool,
+    /// Whether it runs in BFT mode.
+    pub is_bft: bool,
 }
 
 impl NodeReport {

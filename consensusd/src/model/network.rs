@@ -316,6 +316,7 @@ fn take_client(node: usize, port: &mut Port, shared: &Shared) {
             FromConsensus::Proposed { call, .. }
             | FromConsensus::ReadIndex { call, .. }
             | FromConsensus::Admin { call, .. }
+            | FromConsensus::Attested { call, .. }
             | FromConsensus::Members { call, .. } => *call,
         };
         if let Some(reply) = port.open.remove(&call) {

@@ -412,6 +412,9 @@ impl Running<'_> {
             | StorageRequest::ChangeStanding { .. }
             | StorageRequest::BeginRebuild { .. }
             | StorageRequest::ReceivedHead { .. }
+            | StorageRequest::OpenSealed { .. }
+            | StorageRequest::HashSnapshot { .. }
+            | StorageRequest::BeginSealed { .. }
             | StorageRequest::FinishRebuild { .. } => failed("the model has no leaves"),
         }
     }
@@ -526,7 +529,7 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
         let state = &mut group.state;
         state.meta.last_applied = Some(entry.position);
         match entry.body {
-            EntryBody::Blank => {}
+            EntryBody::Blank | EntryBody::Block(_) => {}
             EntryBody::Membership(bytes) => state.meta.membership = Some((entry.position, bytes)),
             EntryBody::Normal(payload) => {
                 let (stamp, command) = unstamp(&payload).expect("a stamped command");
@@ -541,7 +544,9 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
                     }
                     Command::OpenSession { .. } => Outcome::SessionOpen,
                     Command::Tick => Outcome::Ticked,
-                    Command::Split { .. } | Command::Seal => Outcome::Unsupported,
+                    Command::Split { .. } | Command::Seal | Command::Signed { .. } => {
+                        Outcome::Unsupported
+                    }
                     Command::Lead { .. } => Outcome::Led,
                     Command::Raise { level } => {
                         state.level = level;

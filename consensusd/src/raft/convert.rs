@@ -100,6 +100,7 @@ pub(super) fn to_entry(entry: LogEntry) -> io::Result<EntryOf<C>> {
         EntryBody::Blank => EntryPayload::Blank,
         EntryBody::Normal(bytes) => EntryPayload::Normal(Payload(bytes)),
         EntryBody::Membership(bytes) => EntryPayload::Membership(decode_membership(&bytes)?),
+        EntryBody::Block(_) => return Err(io::Error::other("a log of BFT mode")),
     };
     Ok(openraft::Entry {
         log_id: log_id(entry.position),

@@ -3,6 +3,7 @@
 use super::convert::{from_snapshot_meta, position, to_snapshot_meta};
 use super::timeline::Timeline;
 use super::{C, Reply};
+use crate::outcomes::apply_upto;
 use crate::storage_session::StorageSession;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
@@ -96,51 +97,38 @@ impl RaftStateMachine<C> for StateMachine {
         S: Stream<Item = Result<EntryResponder<C>, io::Error>> + Unpin + OptionalSend,
     {
         let mut upto: Option<LogPosition> = None;
-        let mut waiting: BTreeMap<u64, (bool, ApplyResponder<C>)> = BTreeMap::new();
+        let (mut waiting, mut others) = (BTreeMap::new(), Vec::new());
         while let Some((entry, responder)) = entries.try_next().await? {
             upto = Some(position(&entry.log_id));
-            let normal = matches!(entry.payload, EntryPayload::Normal(_));
-            if let Some(responder) = responder {
-                waiting.insert(entry.log_id.index, (normal, responder));
+            match (responder, &entry.payload) {
+                (Some(responder), EntryPayload::Normal(_)) => {
+                    drop(waiting.insert(entry.log_id.index, responder))
+                }
+                (responder, _) => others.extend(responder),
             }
         }
         let Some(upto) = upto else { return Ok(()) };
-        let first_normal = |waiting: &BTreeMap<u64, (bool, ApplyResponder<C>)>| {
-            waiting
-                .iter()
-                .find(|(_, (normal, _))| *normal)
-                .map_or(u64::MAX, |(index, _)| *index)
-        };
-        loop {
-            let results_from = first_normal(&waiting);
-            let answer = self
-                .request(StorageRequest::Apply {
-                    group: self.group,
-                    results_from,
-                    upto,
-                })
-                .await?;
-            let StorageAnswer::Applied { outcomes, .. } = answer else {
-                return Err(unexpected(&answer));
-            };
-            self.timeline.applied(upto.index);
-            for (index, outcome) in outcomes {
-                if let Some((_, responder)) = waiting.remove(&index) {
-                    responder.send(Reply(outcome));
-                }
-            }
-            // Asks again for outcomes that did not fit the answer, as long as new ones come.
-            let missing = first_normal(&waiting);
-            if missing == u64::MAX || missing == results_from {
-                break;
-            }
+        let mut answers = Vec::new();
+        let answer = |responder: ApplyResponder<C>, outcome| answers.push((responder, outcome));
+        let applied = apply_upto(
+            &self.storage_session,
+            self.group,
+            upto,
+            &mut waiting,
+            answer,
+        )
+        .await;
+        applied.map_err(io::Error::other)?;
+        self.timeline.applied(upto.index);
+        for (responder, outcome) in answers {
+            responder.send(Reply(outcome));
         }
-        for (index, (normal, responder)) in waiting {
-            if normal {
-                // The entry is applied, and its outcome forgotten. The proposer gets `Uncertain`, and sends the command again with the same
-                // identity.
-                tracing::warn!(group = %self.group, index, "storaged gave no outcome");
-            }
+        for index in waiting.keys() {
+            // The entry is applied, and its outcome forgotten. The proposer gets `Uncertain`, and sends the command again with the same
+            // identity.
+            tracing::warn!(group = %self.group, index, "storaged gave no outcome");
+        }
+        for responder in waiting.into_values().chain(others) {
             responder.send(Reply(Bytes::new()));
         }
         Ok(())

@@ -186,7 +186,7 @@ impl Replica {
             Request::Stream { .. } | Request::Progress { .. } => {
                 Err("it belongs to a stream".into())
             }
-            Request::Chain(_) => Err("it is not for raft".into()),
+            Request::Chain(_) | Request::Attest(_) => Err("it is not for raft".into()),
         }
     }
 

@@ -77,6 +77,21 @@ pub fn sources(
     Ok(sound.iter().map(|(member, _)| member.node).collect())
 }
 
+/// In BFT mode, where others' reports may be lies and a snapshot proves itself: whether this replica is replaced now.
+///
+/// # Errors
+/// Why it waits for an operator.
+pub fn check_alone(
+    standing: &Standing,
+    quarantine: &Quarantine,
+    unix_ms: u64,
+) -> Result<(), Healing> {
+    match quarantine.order {
+        Some(_) => Ok(()),
+        None => check_needs_no_operator(std::iter::empty(), standing, quarantine, unix_ms),
+    }
+}
+
 fn ordered(members: &[Member], from: NodeId) -> Result<Vec<NodeId>, Healing> {
     let Some(source) = members.iter().find(|member| member.node == from) else {
         let why = "the node that it was to be rebuilt from has no copy any more";

@@ -96,6 +96,8 @@ pub struct Group {
     pub key: Arc<SigningKey>,
     /// All replicas, this node's too.
     pub members: Vec<Member>,
+    /// How many of them may lie; 0 in Raft mode.
+    pub liars: usize,
     /// The log lane.
     pub link: Arc<LogLink>,
     /// RPC to peers.

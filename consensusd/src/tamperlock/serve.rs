@@ -66,6 +66,14 @@ fn check_order(group: &Group, node: NodeId, order: Order) -> Result<(), ChainErr
     let Some(target) = group.member(node) else {
         return invalid("that node has no copy");
     };
+    if group.liars > 0 && node != group.me {
+        return invalid(
+            "in BFT mode a node takes orders from its own operator alone: run this on that node",
+        );
+    }
+    if group.liars > 0 && matches!(order, Order::Rebuild(order) if order.from.is_some()) {
+        return invalid("in BFT mode no single node is believed: leave the source out");
+    }
     let Order::Rebuild(order) = order else {
         if target.report.as_ref().is_some_and(|it| it.head.is_none()) {
             return invalid("its files cannot be opened: it has to be rebuilt");

@@ -74,6 +74,7 @@ pub(crate) fn history(
     hour: &SamplesByNode,
     elections: &[v1::Election],
     names: &BTreeMap<u64, String>,
+    is_bft: bool,
 ) -> v1::History {
     let (from, until) = window.bounds(now_ms);
     let told_until = told_until(window, now_ms, samples);
@@ -92,7 +93,12 @@ pub(crate) fn history(
     }
     let leader_changes = leader_changes(from, hour, elections);
     let marks = marks(from, now_ms, &told, names);
-    let leaders = leaders(from, until, &told, names);
+    // In BFT mode nobody leads, and nobody has to.
+    let leaders = if is_bft {
+        Vec::new()
+    } else {
+        leaders(from, until, &told, names)
+    };
     v1::History {
         window: window.name.into(),
         from_unix_ms: from,

@@ -187,7 +187,7 @@ impl Console {
         };
         let told = self.told.lock().clone();
         let scene = self.scene(&view, &told, wall_ms());
-        status::cluster(&view, self.judge(&scene, &view))
+        status::cluster(&view, self.judge(&scene, &view), &scene.chains)
     }
 
     /// The cluster as it is now; never fails.
@@ -254,7 +254,15 @@ impl Console {
             .map(|member| (member.id.0, member.name.clone()))
             .collect();
         let elections = self.elections.lock().clone();
-        let mut history = history::history(window, now_ms, &samples, &hour, &elections, &names);
+        let mut history = history::history(
+            window,
+            now_ms,
+            &samples,
+            &hour,
+            &elections,
+            &names,
+            self.core.is_bft(),
+        );
         history.day = Some(history::day(now_ms, &day));
         history.slow = Some(slow::slowest(&self.vitals.slow(now_ms), &names));
         Ok(history)

@@ -66,9 +66,11 @@ pub(super) fn overview(
         nodes,
         tamperlock: Some(tamperlock(view, &scene.chains)),
         chains: scene.chains.iter().cloned().map(without_notes).collect(),
-        bft: Some(off(
-            "Off: this version does not protect against hostile nodes yet. Crashes are covered without it.",
-        )),
+        bft: Some(crate::judge::bft::feature(view)),
+        votes: view
+            .bft
+            .is_some()
+            .then(|| crate::bft::document(view, &scene.chains)),
         licence: crate::licence::shown(view).map_or_else(String::new, |licence| licence.summary),
     }
 }
@@ -81,13 +83,6 @@ fn without_notes(mut chain: v1::Chain) -> v1::Chain {
         copy.signed_seal.clear();
     }
     chain
-}
-
-fn off(text: &str) -> v1::Feature {
-    v1::Feature {
-        state: "off".into(),
-        text: text.into(),
-    }
 }
 
 /// Whether a duration is far from the usual one.
@@ -225,6 +220,9 @@ fn state(
             "SLOW_LINK" => "slow link",
             CHAIN_MISMATCH => "copy differs",
             "MEMBER_BEHIND" => "behind",
+            "VALIDATOR_LIED" => "has lied",
+            "VALIDATOR_FAULTY" => "faulty",
+            "VALIDATOR_SILENT" | "VALIDATOR_ABSTAINS" | "STALE_DISK" | "CLONED" => "does not vote",
             _ => "look above",
         };
         return ("unsteady", text(word));
@@ -371,7 +369,9 @@ fn partitions(scene: &Scene<'_>, view: &ClusterView) -> v1::Partitions {
             .all(|member| member.online && !member.joining)
     };
     let number = data().count();
-    let leaderless = data().filter(|group| group.leader.is_none()).count();
+    let leaderless = data()
+        .filter(|group| group.leader.is_none() && view.bft.is_none())
+        .count();
     let whole = data().filter(|group| is_whole(group)).count();
     let keys = match number {
         0 => "This node knows no partition yet.".to_owned(),

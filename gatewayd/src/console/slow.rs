@@ -139,6 +139,7 @@ fn words(step: &str) -> &str {
         "admit" => "taken in",
         "forward" => "waited for the leader",
         "leader" => "waited for a leader",
+
         "order" => "put in order",
         "disk" => "written to disk",
         "quorum" => "waited for a majority",

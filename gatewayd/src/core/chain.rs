@@ -1,13 +1,15 @@
 //! Calls about a group's chain, and the proposal of a seal: each is repeated until its answer is final, or its deadline has come.
 
-use super::errors::{chain_error, consensus_error, refusal};
+use super::errors::{chain_error, consensus_error, quarantined, refusal};
 use super::{AttemptError, BUSY_RETRY_DELAY, Core};
 use crate::peer::CallError;
 use crate::tamperlock::is_quarantined;
+use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::lasting::command::{Command, Outcome, encode_command};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainQuery, ChainReply};
-use mareedb_ipc::wire::{GroupId, NodeId};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
 use std::pin::pin;
 use tokio::time::{Instant, timeout_at};
 
@@ -50,6 +52,21 @@ impl Core {
     ) -> Result<ChainReply, ApiError> {
         let checkpoint = |min_index| ChainCall::Checkpoint { min_index };
         let attempt = || self.call_by_read_index(group, checkpoint);
+        self.repeat(attempt, Effect::Reads, deadline).await
+    }
+
+    /// Has validators attest what a key holds.
+    pub(crate) async fn ask_attestation(
+        &self,
+        key: &Bytes,
+        nonce: &str,
+        deadline: Instant,
+    ) -> Result<Attested, ApiError> {
+        let attempt = || async move {
+            self.leader_of(FIRST_DATA_GROUP)?;
+            let attested = self.calls.attest(key.clone(), nonce.to_owned()).await;
+            attested.map_err(|error| self.chain_error(error))
+        };
         self.repeat(attempt, Effect::Reads, deadline).await
     }
 
@@ -138,6 +155,9 @@ impl Core {
     }
 
     fn chain_error(&self, error: ChainError) -> AttemptError {
+        if let (ChainError::Quarantined(cause), true) = (&error, self.is_bft()) {
+            return AttemptError::Final(quarantined(cause, true));
+        }
         // The chain of a new cluster begins in a moment.
         if error == ChainError::Off && !self.view().is_some_and(|view| view.ready) {
             return self.no_group();

@@ -48,6 +48,8 @@ pub(super) fn consensus_error(error: ConsensusError) -> AttemptError {
         ConsensusError::Refused(why) => {
             AttemptError::Final(ApiError::new(ErrorCode::Unsupported, why))
         }
+        ConsensusError::Forbidden(why) => AttemptError::Final(ApiError::new(ErrorCode::Forbidden, why).with_remedy(
+            "This attempt has written nothing. maree-db-cli cluster bft shows the guards, and --sign-key FILE signs a write.")),
         ConsensusError::TooLarge(why) => {
             AttemptError::Final(ApiError::new(ErrorCode::ValueTooLarge, why))
         }
@@ -75,11 +77,16 @@ pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
 }
 
 /// The error of a node whose copy is in quarantine, for this cause.
-pub(super) fn quarantined(cause: &str) -> ApiError {
+pub(super) fn quarantined(cause: &str, is_bft: bool) -> ApiError {
     let why = format!("this node's copy is in quarantine: {}", bounded(cause));
-    ApiError::new(ErrorCode::NotReady, why).with_remedy(
-        "Ask another node; writes and linearizable reads are forwarded by this one, too. maree-db-cli tamperlock status shows how it heals.",
-    )
+    let forwards = if is_bft {
+        ""
+    } else {
+        "; writes and linearizable reads are forwarded by this one, too"
+    };
+    ApiError::new(ErrorCode::NotReady, why).with_remedy(format!(
+        "Ask another node{forwards}. maree-db-cli tamperlock status shows how it heals."
+    ))
 }
 
 pub(super) fn chain_error(error: ChainError) -> AttemptError {
@@ -87,7 +94,7 @@ pub(super) fn chain_error(error: ChainError) -> AttemptError {
     let (code, remedy) = match error {
         ChainError::NoQuorum(_) => return AttemptError::NotProposed(ErrorCode::NoQuorum, message),
         ChainError::NotReady(_) => return AttemptError::NotProposed(ErrorCode::NotReady, message),
-        ChainError::Quarantined(cause) => return AttemptError::Final(quarantined(&cause)),
+        ChainError::Quarantined(cause) => return AttemptError::Final(quarantined(&cause, false)),
         ChainError::Off => (
             ErrorCode::PreconditionFailed,
             "Finish the upgrade when all nodes run this release: maree-db-cli cluster finalize.",

@@ -155,7 +155,12 @@ impl Core {
         deadline: Instant,
     ) -> Result<MembersReply, AttemptError> {
         let reply = async {
-            match self.leader_of(META_GROUP)? {
+            let leader = if self.is_bft() {
+                Leader::Here
+            } else {
+                self.leader_of(META_GROUP)?
+            };
+            match leader {
                 Leader::Here => Ok(self.calls.members(request.clone()).await),
                 Leader::At(_, addr) => {
                     self.check_release(&addr)?;
@@ -205,7 +210,18 @@ impl Core {
         let member = view.member_named(name).ok_or_else(|| no_member(name))?;
         let id = member.id;
         let knows_voters = |group: &GroupView| group.replicas.iter().any(|(.., votes)| *votes);
-        if drains && !(view.groups.len() > 1 && view.groups.iter().all(knows_voters)) {
+        if self.is_bft() && !dry_run && view.me.id != Some(id) {
+            let why = format!(
+                "in BFT mode a node takes orders from its own operator alone, and this is {}",
+                view.me.name
+            );
+            return Err(ApiError::new(ErrorCode::Forbidden, why)
+                .with_remedy(format!("Run the command on {name}.")));
+        }
+        if drains
+            && !((view.groups.len() > 1 || view.bft.is_some())
+                && view.groups.iter().all(knows_voters))
+        {
             let why = format!("{} does not know yet who votes", view.me.name);
             return Err(ApiError::new(ErrorCode::NotReady, why).with_remedy("Ask another node."));
         }
@@ -304,10 +320,15 @@ impl Core {
             let member = view.member(*node).filter(|_| *node != id);
             member.is_some_and(|member| {
                 let has_data = member.lag_ms.is_none_or(|lag| lag <= LAGGING_MS);
+                let is_sound = view.bft.as_ref().is_none_or(|bft| {
+                    bft.validator(member.id)
+                        .is_some_and(crate::judge::bft::is_sound)
+                });
                 member.online
                     && !member.disk_stalled
                     && !member.draining
                     && has_data
+                    && is_sound
                     && !self.is_quarantined(member.id)
             })
         };
@@ -317,7 +338,7 @@ impl Core {
                 voters.clone().filter(|(_, node, _)| able(node)).collect(),
                 voters.count(),
             );
-            there.len() <= total / 2
+            there.len() < view.bft.as_ref().map_or(total / 2 + 1, |bft| bft.quorum)
         };
         view.groups.iter().find(needs).map(|group| {
             let name = view.member(id).map_or("it", |member| member.name.as_str());

@@ -149,6 +149,9 @@ impl Core {
         sessions: Arc<Sessions>,
         config: Config,
     ) -> Arc<Core> {
+        if config.cluster.bft_mode {
+            peers.forward_nothing();
+        }
         let slots_max = usize::try_from(config.limits.requests_in_flight_max).unwrap_or(usize::MAX);
         let target = Duration::from_millis(config.limits.queueing_target_ms);
         let largest_bytes = body_bytes_max(&config);
@@ -219,6 +222,25 @@ impl Core {
         self.calls.view()
     }
 
+    /// Whether this node runs in BFT mode.
+    pub fn is_bft(&self) -> bool {
+        self.config.cluster.bft_mode
+    }
+
+    /// Refuses what only BFT mode has.
+    pub(crate) fn require_bft(&self, what: &str) -> Result<(), ApiError> {
+        if self.is_bft() {
+            return Ok(());
+        }
+        let error = ApiError::new(
+            ErrorCode::Unsupported,
+            format!("{what} need BFT mode, and this cluster is in Raft mode"),
+        );
+        Err(error.with_remedy(
+            "See docs/bft.md. In Raft mode a receipt proves a write: docs/receipts.md.",
+        ))
+    }
+
     /// A hash of the groups' leaders, to notice changes.
     pub fn leaders_hash(&self) -> u64 {
         let view = self.view();
@@ -244,7 +266,7 @@ impl Core {
     pub fn not_ready(&self) -> ApiError {
         let view = self.view();
         if let Some(cause) = view.as_ref().and_then(|view| view.quarantine.as_ref()) {
-            return errors::quarantined(cause);
+            return errors::quarantined(cause, self.is_bft());
         }
         let why = match view {
             None => "consensusd has not reported the cluster's state yet".to_owned(),
@@ -254,7 +276,12 @@ impl Core {
                 (None, None) if view.lacks_data => {
                     "this node still gets its copy of the data".to_owned()
                 }
-                (None, None) if view.groups.iter().any(|group| group.leader.is_none()) => {
+                (None, None) if let Some(bft) = view.bft.as_ref().filter(|bft| !bft.has_quorum) => {
+                    crate::judge::bft::halted(&view, bft)
+                }
+                (None, None)
+                    if !self.is_bft() && view.groups.iter().any(|group| group.leader.is_none()) =>
+                {
                     "no leader is known".to_owned()
                 }
                 (None, None) => "the replicas of this node are starting".to_owned(),
@@ -332,6 +359,19 @@ impl Core {
         let Some(state) = view.group(group) else {
             return Err(self.no_group());
         };
+        if let Some(bft) = &view.bft {
+            // BFT-10: each node serves its own clients.
+            return match bft.has_quorum {
+                _ if view.quarantine.is_some() || view.lacks_data => {
+                    Err(AttemptError::Final(self.not_ready()))
+                }
+                true => Ok(Leader::Here),
+                false => Err(AttemptError::NotProposed(
+                    ErrorCode::NoQuorum,
+                    crate::judge::bft::halted(view, bft),
+                )),
+            };
+        }
         match state.leader {
             None => Err(AttemptError::NotProposed(
                 ErrorCode::NoQuorum,

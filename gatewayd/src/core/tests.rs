@@ -177,6 +177,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         lacks_data: false,
         can_finalize: false,
         licence: String::new(),
+        bft: None,
     }
 }
 
@@ -199,7 +200,7 @@ async fn once_1_a_refusal_says_nothing_of_an_earlier_proposal() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let core = node.core.clone();
-        let write = core.write("put", put(), None, later());
+        let write = core.write("put", put(), None, None, later());
         tokio::pin!(write);
         let (mut call, _) = node.first_proposal(write.as_mut()).await;
         if let Some(before) = before {
@@ -219,7 +220,7 @@ async fn once_1_a_write_is_proposed_again_at_once_when_the_leader_changes() {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
     let core = node.core.clone();
-    let write = core.write("put", put(), None, later());
+    let write = core.write("put", put(), None, None, later());
     tokio::pin!(write);
     let (first, command) = node.first_proposal(write.as_mut()).await;
     // It is never answered: this node hands over, and leads again.
@@ -240,7 +241,7 @@ async fn traced_write(config: Config) -> v1::SlowPart {
     txn.success = vec![Op::Delete {
         key: Bytes::from_static(b"orders/17"),
     }];
-    let write = core.write("delete", txn, None, later());
+    let write = core.write("delete", txn, None, None, later());
     tokio::pin!(write);
     let (call, command) = node.first_proposal(write.as_mut()).await;
     let Ok(Command::Write { origin, .. }) = decode(&command) else {

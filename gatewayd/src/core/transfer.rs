@@ -21,6 +21,10 @@ impl Core {
     /// NOT_FOUND: no member has the name. PRECONDITION_FAILED: there is no other member, or this one never takes over. NOT_READY: no member could take over by `deadline`. NO_QUORUM:
     /// nobody leads, or the leader cannot be reached. OUTCOME_UNKNOWN: not seen by `deadline`, or one of several leaders has refused.
     pub async fn transfer_to(&self, name: &str, deadline: Instant) -> Result<String, ApiError> {
+        if self.is_bft() {
+            let why = "in BFT mode nobody leads: the validators take turns to propose";
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy("There is nothing to do. A node can be stopped after: maree-db-cli cluster drain NAME."));
+        }
         self.permit(self.pauses.connection(), deadline)
             .map_err(AttemptError::into_api_error)?;
         let view = self.view().filter(|view| !view.groups.is_empty());

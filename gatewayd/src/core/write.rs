@@ -11,7 +11,7 @@ use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::wire::lasting::command::{
-    Command, IdempotencyKey, Op, Outcome, Txn, TxnResult, encode_command,
+    ClientSignature, Command, IdempotencyKey, Op, Outcome, Txn, TxnResult, encode_command,
 };
 use mareedb_ipc::wire::{GroupId, decode};
 use std::pin::pin;
@@ -27,6 +27,7 @@ impl Core {
         operation: &'static str,
         txn: Txn,
         idempotency: Option<IdempotencyKey>,
+        signature: Option<Box<ClientSignature>>,
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
         let connected_at = self.pauses.connection();
@@ -40,11 +41,21 @@ impl Core {
                 self.open_session(group, connected_at).await?;
                 if request.as_ref().is_none_or(|(of, ..)| *of != group) {
                     let open = self.sessions.begin(group);
-                    let command = encode_command(&Command::Write {
-                        origin: open.origin,
-                        epoch,
-                        idempotency: idempotency.clone(),
-                        txn: txn.clone(),
+                    let (origin, txn) = (open.origin, txn.clone());
+                    let command = encode_command(&match (idempotency.clone(), signature.clone()) {
+                        (Some(IdempotencyKey { key, .. }), Some(signature)) => Command::Signed {
+                            origin,
+                            epoch,
+                            idempotency_key: key,
+                            txn,
+                            signature,
+                        },
+                        (idempotency, _) => Command::Write {
+                            origin,
+                            epoch,
+                            idempotency,
+                            txn,
+                        },
                     });
                     self.check_command(&command)?;
                     trace.routed(group, Some(open.origin.into()));
@@ -66,7 +77,7 @@ impl Core {
                 // Without a session nothing was proposed.
                 Err(_) => Err(AttemptError::NotProposed(
                     ErrorCode::NoQuorum,
-                    "the leader did not open the gateway's session in time".into(),
+                    "the gateway's session was not opened in time".into(),
                 )),
             };
             let why = match result {
@@ -129,6 +140,10 @@ impl Core {
         group: GroupId,
         connected_at: ConnectedAt,
     ) -> Result<(), AttemptError> {
+        if self.is_bft() {
+            let me = self.view().and_then(|view| view.me.id);
+            self.sessions.set_owner(me.ok_or_else(|| self.no_group())?);
+        }
         self.sessions.renew_after(self.pauses.last_end_us());
         if self.sessions.session_to_open(group).is_none() {
             return Ok(());

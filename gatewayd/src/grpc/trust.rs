@@ -58,6 +58,15 @@ impl Trust for Services {
         Ok(Response::new(tamperlock::tile(&self.core, request).await?))
     }
 
+    async fn attest(
+        &self,
+        request: Request<v1::AttestRequest>,
+    ) -> Result<Response<v1::Attestation>, Status> {
+        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+        self.measure("get", crate::bft::attest(&self.core, request))
+            .await
+    }
+
     async fn seal(
         &self,
         request: Request<v1::SealRequest>,

@@ -14,6 +14,7 @@ const RUNBOOK: &str = "docs/runbooks/chain-mismatch.md";
 const TAMPERLOCK: &str = "maree-db-cli tamperlock";
 /// A rebuild is told for so long.
 const REBUILT_MS: u64 = 86_400_000;
+const FROM_TRUSTED: &str = " --from TRUSTED";
 
 /// What is wrong with the chains, the worst first.
 pub(super) fn findings(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reason> {
@@ -36,7 +37,26 @@ pub(super) fn findings(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reas
         found.push(own.on(name).says(headline, sentence(&why)));
     }
     found.sort_by_key(|one| (one.level != level::BAD, one.node.is_some()));
+    if view.bft.is_some() {
+        found.iter_mut().for_each(without_trust);
+    }
     found
+}
+
+/// In BFT mode no single node's copy is trusted, and a node takes orders from its own machine only.
+fn without_trust(found: &mut v1::Reason) {
+    found.message = found.message.replace(FROM_TRUSTED, "");
+    found
+        .steps
+        .retain(|step| !step.command.ends_with(FROM_TRUSTED));
+    let is_order = |step: &&mut v1::Step| {
+        [" rebuild ", " release "]
+            .iter()
+            .any(|order| step.command.contains(order))
+    };
+    for step in found.steps.iter_mut().filter(is_order) {
+        step.text = format!("{}, on that node:", step.text.trim_end_matches(':'));
+    }
 }
 
 /// The names of the nodes that have a copy in quarantine.
@@ -117,7 +137,7 @@ fn none_serves(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> {
 fn rebuild_from_trusted(found: v1::Reason, node: &str) -> v1::Reason {
     found.run(
         "Replace a wrong copy by one that you trust:",
-        format!("{TAMPERLOCK} rebuild {node} --from TRUSTED"),
+        format!("{TAMPERLOCK} rebuild {node}{FROM_TRUSTED}"),
     )
 }
 
@@ -168,7 +188,7 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
     let next = match (needs_operator, has_sound_majority(chain)) {
         (false, _) => format!("{TAMPERLOCK} status"),
         (true, true) => rebuild.clone(),
-        (true, false) => format!("{rebuild} --from TRUSTED"),
+        (true, false) => format!("{rebuild}{FROM_TRUSTED}"),
     };
     let message =
         format!("the copy{of} on {node} is in quarantine, since {cause}; {healing} ({next})");

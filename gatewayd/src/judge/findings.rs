@@ -29,20 +29,24 @@ pub(crate) fn votes(view: &ClusterView, member: &MemberView) -> bool {
 pub(crate) struct Voters {
     pub(crate) total: usize,
     pub(crate) online: usize,
+    quorum: usize,
 }
 
 impl Voters {
     pub(crate) fn of(view: &ClusterView) -> Voters {
         let voters = view.members.iter().filter(|member| votes(view, member));
         let online = voters.clone().filter(|member| member.online);
+        let (online, total) = (online.count(), voters.count());
+        let quorum = view.bft.as_ref().map_or(total / 2 + 1, |bft| bft.quorum);
         Voters {
-            total: voters.count(),
-            online: online.count(),
+            total,
+            online,
+            quorum,
         }
     }
 
     pub(crate) fn quorum(&self) -> usize {
-        self.total / 2 + 1
+        self.quorum
     }
 }
 
@@ -90,9 +94,18 @@ pub(crate) fn verdict(scene: &Scene<'_>, view: &ClusterView) -> (Verdict, Vec<v1
         return (Verdict::NoQuorum, reasons);
     }
     let voters = Voters::of(view);
-    if let Some(why) = no_leadership(scene, view, &voters) {
+    let halted = match &view.bft {
+        Some(bft) => (!bft.has_quorum).then(|| super::bft::no_quorum(view, bft)),
+        None => no_leadership(scene, view, &voters),
+    };
+    if let Some(why) = halted {
         reasons.push(why);
-        if voters.online < voters.quorum() {
+        reasons.extend(
+            view.members
+                .iter()
+                .filter_map(|member| super::bft::problem(view, member)),
+        );
+        if voters.online < voters.quorum() || view.bft.is_some() {
             // The way out is to start them, which is quickest where the machine answers.
             let offline = view.members.iter().filter(|member| !member.online);
             let mut offline: Vec<&MemberView> = offline.collect();
@@ -135,6 +148,8 @@ fn refused(me: &NodeIdentity, why: &Reason) -> v1::Reason {
         "SINGLE_NODE_CLUSTER" => ("This node was tried alone", "docs/members.md"),
         "FOREIGN_CLUSTER" => ("The others turned this node away", LOST_NODE),
         "DUPLICATE_INCARNATION" => ("Two nodes run on copies of one data directory", LOST_NODE),
+        "MODE_CHANGED" => ("The data directory is of the other mode", "docs/bft.md"),
+        "MODE_DIFFERS" => ("The nodes are not all in one mode", "docs/bft.md"),
         "RECORD_DAMAGED" => ("A record of the data directory cannot be read", LOST_NODE),
         "MEMBER_MOVED" => (
             "This node runs where the others do not look for it",
@@ -339,6 +354,7 @@ fn problems(scene: &Scene<'_>, view: &ClusterView, member: &MemberView) -> Vec<v
         MemberStatus::Down => vec![down(scene, view, member)],
         other => vec![behind(scene, view, member, other)],
     };
+    problems.extend(super::bft::problem(view, member));
     if member.online && member.disk_stalled {
         problems.push(
             finding(

@@ -60,6 +60,11 @@ pub(crate) fn headline(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgem
             Headline::new(level::WARN, title, text).alone()
         }
         Verdict::Forming => forming(view),
+        Verdict::NoQuorum if has("NO_QUORUM") && view.bft.is_some() => {
+            let title = first.map_or("", |reason| &reason.headline);
+            let text = first.map_or("", |reason| &reason.means);
+            Headline::new(level::BAD, title, text)
+        }
         Verdict::NoQuorum if has("NO_QUORUM") => no_quorum(scene, view),
         // Others may well work.
         Verdict::NoQuorum if has("NO_LEADER") && first.is_some_and(|why| why.node.is_some()) => {

@@ -3,6 +3,7 @@
 //!
 //! A pure function of what this node knows. Non-goals: asking anybody, and remembering.
 
+pub(crate) mod bft;
 mod chains;
 mod explain;
 mod findings;
@@ -179,6 +180,11 @@ pub(crate) fn judge(
     unsteady.extend(failed.filter_map(|found| found.node.clone()));
     reasons.extend(of_chains);
     reasons.extend(full);
+    unsteady.extend(
+        bft::unsound(view)
+            .filter(|member| member.online)
+            .map(|member| member.name.clone()),
+    );
     unsteady.dedup();
     let to_spare = if verdict == Verdict::NoQuorum {
         0

@@ -383,7 +383,7 @@ fn a_node_that_joins_degrades_nothing() {
         (judgement.verdict, judgement.reasons.len()),
         (Verdict::Healthy, 0)
     );
-    let status = crate::status::cluster(&world.view, judgement);
+    let status = crate::status::cluster(&world.view, judgement, &[]);
     assert_ne!(status.replication_lag_ms_max, Some(90_000));
     world.view.members[2].joining = false;
     assert_eq!(world.judge().0.verdict, Verdict::Degraded);

@@ -1,7 +1,7 @@
 //! Transactions: translated from a request to the command that the log carries.
 
 use super::range::bounds;
-use super::{TXN_BOUND_BYTES_MAX, check_bounds, to_result};
+use super::{Identity, TXN_BOUND_BYTES_MAX, check_bounds, to_result};
 use crate::core::Core;
 use mareedb_api::v1;
 use mareedb_api::{ApiError, ErrorCode};
@@ -40,9 +40,11 @@ impl Core {
             return Err(ApiError::bad_request("the transaction is empty"));
         }
         let deadline = self.deadline(request.timeout_ms)?;
-        let done = self
-            .transact(txn, &request.idempotency_key, deadline)
-            .await?;
+        let identity = Identity {
+            idempotency_key: &request.idempotency_key,
+            signature: &request.signature,
+        };
+        let done = self.transact(txn, identity, deadline).await?;
         Ok(v1::TxnResponse {
             succeeded: done.succeeded,
             revision: done.revision.0,

@@ -10,7 +10,7 @@ use crate::metrics::Metrics;
 use crate::pauses::ConnectedAt;
 use crate::slow::{Part, WriteId};
 use bytes::Bytes;
-use futures::{SinkExt, StreamExt};
+use futures::{FutureExt, SinkExt, StreamExt};
 use mareedb_ipc::wire::gateway::{AdminRequest, Until, WriteSteps};
 use mareedb_ipc::wire::lasting::command::Command;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
@@ -74,6 +74,8 @@ pub async fn serve(core: Arc<Core>, peers: Arc<Peers>, stream: TcpStream) -> io:
     let served = async {
         match purpose.way() {
             Some(way) => serve_frames(&peers, hello, way, framed).await,
+            // BFT-10: what another node asks for would be signed by this one.
+            None if core.is_bft() => framed.for_each(async |_| {}).map(Ok).await,
             None => serve_calls(core, connected_at, framed).await,
         }
     };

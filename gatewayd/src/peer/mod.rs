@@ -59,6 +59,8 @@ struct Inner {
     recovered_from: Option<RandomId>,
     /// By address, since each frame has that.
     dialled: BTreeMap<String, BTreeMap<Purpose, DialledStream>>,
+    /// In BFT mode no call is forwarded, and no other node's clock is believed.
+    forwards_nothing: bool,
     /// There are more targets than are dialled, as was logged.
     has_too_many: bool,
     /// Why peers were turned away and when that was logged, by address.
@@ -151,6 +153,11 @@ impl Peers {
         })
     }
 
+    /// Dials no streams for calls. To be called before the first targets.
+    pub fn forward_nothing(&self) {
+        self.inner.lock().forwards_nothing = true;
+    }
+
     /// Sets the cluster that this one goes on for, since that has lost its majority.
     pub fn set_recovered_from(&self, cluster: Option<RandomId>) {
         self.inner.lock().recovered_from = cluster;
@@ -211,9 +218,10 @@ impl Peers {
             });
             !streams.is_empty()
         });
+        let calls = (!inner.forwards_nothing).then_some(Purpose::Client);
         for target in targets {
             let streams = inner.dialled.entry(target.addr.clone()).or_default();
-            for purpose in [Purpose::Peer, Purpose::Bulk, Purpose::Client] {
+            for purpose in [Purpose::Peer, Purpose::Bulk].into_iter().chain(calls) {
                 streams
                     .entry(purpose)
                     .or_insert_with(|| self.dial(target, purpose));

@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use mareedb_api::rest::{
     Decimal, DeleteAnswer, PutAnswer, RangeAnswer, TextError, TxnAnswer, TxnBody, decode_key,
 };
-use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_HEADER, REVISION_HEADER, v1};
+use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_HEADER, REVISION_HEADER, SIGNATURE_HEADER, v1};
 use prost::Message;
 
 fn not_text(error: TextError) -> ApiError {
@@ -50,6 +50,13 @@ fn idempotency_key(headers: &HeaderMap) -> Result<String, ApiError> {
     }
 }
 
+fn signature(headers: &HeaderMap) -> Result<String, ApiError> {
+    match header_text(headers, SIGNATURE_HEADER)? {
+        Some("") => Err(ApiError::bad_request("the Mareedb-Signature is empty")),
+        given => Ok(given.unwrap_or_default().to_owned()),
+    }
+}
+
 pub(super) async fn put(
     State(app): State<App>,
     uri: Uri,
@@ -64,6 +71,7 @@ pub(super) async fn put(
         let mut request = v1::PutRequest {
             key: key_of(&uri)?,
             idempotency_key: idempotency_key(&headers)?,
+            signature: signature(&headers)?,
             ..v1::PutRequest::default()
         };
         // Checked before the write: what cannot be answered is not done.
@@ -91,6 +99,17 @@ pub(super) async fn get(
         // Invalid conditions have been ignored since the first release.
         let condition = condition(&headers).unwrap_or_default();
         let key = key_of(&uri)?;
+        if let Some(nonce) = params.text("attest") {
+            params.finish()?;
+            let request = v1::AttestRequest {
+                key,
+                nonce,
+                timeout_ms: params.timeout_ms(),
+            };
+            return Ok(json(
+                &Box::pin(crate::bft::attest(&app.core, request)).await?,
+            ));
+        }
         let request = v1::GetRequest {
             key: key.clone(),
             revision: params.revision()?,
@@ -148,6 +167,7 @@ pub(super) async fn delete(
         let request = v1::DeleteRequest {
             key: key_of(&uri)?,
             idempotency_key: idempotency_key(&headers)?,
+            signature: signature(&headers)?,
             timeout_ms: params.timeout_ms(),
             ..v1::DeleteRequest::default()
         };
@@ -214,7 +234,7 @@ pub(super) async fn txn(
     let answer = async {
         let deadline = app.core.deadline(params.timeout_ms())?;
         params.finish()?;
-        let idempotency_key = idempotency_key(&headers)?;
+        let (idempotency_key, signature) = (idempotency_key(&headers)?, signature(&headers)?);
         if expected_bytes(&headers, &body)
             .is_some_and(|bytes| bytes > app.core.body_bytes_max() as u64)
         {
@@ -230,7 +250,7 @@ pub(super) async fn txn(
             request.map_err(|error| ApiError::bad_request(error.to_string()))
         });
         let mut request = request.await?;
-        request.idempotency_key = idempotency_key;
+        (request.idempotency_key, request.signature) = (idempotency_key, signature);
         // It may have waited for a thread.
         request.timeout_ms = left_ms(deadline);
         let done = app.core.txn(request).await?;

@@ -1,5 +1,6 @@
 //! `GET /metrics`, for Prometheus.
 
+mod bft;
 mod chains;
 #[cfg(test)]
 mod tests;
@@ -43,6 +44,13 @@ pub(super) fn text(core: &Core, boards: &Boards) -> String {
     let known = view.map_or_else(Vec::new, |view| tamperlock::chains(core, view));
     let me = view.map_or("", |view| &view.me.name);
     chains::chains(&mut out, &known, me, wall_ms());
+    if let Some(view) = view
+        && let Some(bft) = &view.bft
+    {
+        bft::votes(&mut out, bft, |node| {
+            crate::tamperlock::node_name(view, node)
+        });
+    }
     if let Ok(node) = status::node(core, boards) {
         daemons(&mut out, &node);
         rings(&mut out, &node);
@@ -306,7 +314,13 @@ fn groups(out: &mut Text, node: &v1::NodeStatusResponse, view: Option<&ClusterVi
     let replicas: Vec<LocalGroup<'_>> = replicas
         .map(|replica| (replica, view.is_some_and(|view| leads(view, replica))))
         .collect();
-    for (name, kind, help, value) in families {
+    // In BFT mode there are neither terms nor leaders, and a 0 would raise an alert.
+    let without = if view.is_some_and(|view| view.bft.is_some()) {
+        2
+    } else {
+        0
+    };
+    for (name, kind, help, value) in families.into_iter().skip(without) {
         out.family(name, kind, help);
         for shown in &replicas {
             if let Some(value) = value(shown) {

@@ -1,5 +1,6 @@
 //! The REST API on axum.
 
+mod bft;
 mod body;
 mod condition;
 mod console;
@@ -77,6 +78,11 @@ pub fn router(app: App) -> Router {
         .route("/v1/cluster/nodes/{name}/undrain", post(members::undrain))
         .route("/v1/cluster/finalize", post(members::finalize))
         .route("/v1/cluster/licence", put(members::install_licence))
+        .route(
+            "/v1/cluster/guards",
+            put(bft::set_guard).delete(bft::end_guard),
+        )
+        .route("/v1/bft", get(bft::status))
         .merge(tamperlock::routes())
         .route("/v1/node", get(node))
         .route("/healthz", get(async || "ok\n"))

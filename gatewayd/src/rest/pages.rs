@@ -13,7 +13,8 @@ macro_rules! manual {
 const OPENAPI: &str = include_str!("../../assets/openapi.json");
 
 /// Pages of the manual to which findings lead: whoever looks at a cluster in trouble may have no other way to them.
-const MANUAL: [(&str, &str); 13] = [
+const MANUAL: [(&str, &str); 15] = [
+    manual!("bft.md"),
     manual!("discovery.md"),
     manual!("members.md"),
     manual!("runbooks/chain-mismatch.md"),
@@ -27,6 +28,7 @@ const MANUAL: [(&str, &str); 13] = [
     manual!("runbooks/lost-node.md"),
     manual!("runbooks/no-leader.md"),
     manual!("runbooks/requests-fail.md"),
+    manual!("runbooks/validator.md"),
 ];
 
 /// A page of the manual by its path below `docs/`; `None`: the executable does not have it.

@@ -7,6 +7,7 @@ mod orders;
 mod proofs;
 mod status;
 
+pub(crate) use notes::verifier_key;
 pub(crate) use orders::{is_quarantined, rebuild, release, seal};
 pub(crate) use proofs::{checkpoint, consistency, proof, receipt, tile};
 pub(crate) use status::{chains, status};
@@ -39,7 +40,7 @@ fn group_of(view: &ClusterView, number: Option<u64>) -> Result<GroupId, ApiError
 }
 
 /// The name of a node, also of one that has left.
-fn node_name(view: &ClusterView, node: NodeId) -> String {
+pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
     match view.member(node) {
         Some(member) => bounded(&member.name),
         None if view.me.id == Some(node) => view.me.name.clone(),

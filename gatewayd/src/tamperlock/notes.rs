@@ -27,7 +27,7 @@ impl Origins {
 }
 
 /// A node's verifier key; `None`: its public key is not known.
-pub(super) fn verifier_key(view: &ClusterView, node: NodeId, key: &[u8]) -> Option<VerifierKey> {
+pub(crate) fn verifier_key(view: &ClusterView, node: NodeId, key: &[u8]) -> Option<VerifierKey> {
     let key = key.try_into().ok()?;
     Some(VerifierKey::new(&node_name(view, node), key))
 }

@@ -4,6 +4,7 @@
 //! [`super::lasting::command::SessionRef`] (the state machine makes them take effect once); after one of gatewayd, consensusd
 //! sends its view and targets.
 
+use super::bft::Attested;
 use super::lasting::forwarded::ConsensusError;
 use super::lasting::hello::NodeIdentity;
 use super::lasting::members::{MembersReply, MembersRequest};
@@ -90,6 +91,15 @@ pub enum ToConsensus {
         group: GroupId,
         /// What to do.
         request: ChainCall,
+    },
+    /// Asks for an attested read. Answered by [`FromConsensus::Attested`].
+    Attest {
+        /// Number of the call, which the answer repeats.
+        call: u64,
+        /// The key.
+        key: Bytes,
+        /// What the client has drawn, and the validators sign.
+        nonce: String,
     },
 }
 
@@ -192,6 +202,13 @@ pub enum FromConsensus {
     },
     /// The groups that have a chain, at each change. Replaces the previous list.
     Chains(Vec<ChainView>),
+    /// The answer to [`ToConsensus::Attest`].
+    Attested {
+        /// Number of the call that is answered.
+        call: u64,
+        /// The item with its signatures.
+        result: Result<Box<Attested>, ChainError>,
+    },
 }
 
 /// A peer that gatewayd keeps a connection to.

@@ -12,7 +12,20 @@ pub const META_GROUP: GroupId = GroupId(0);
 /// The first data group, which holds the whole key space until it is split.
 pub const FIRST_DATA_GROUP: GroupId = GroupId(1);
 
+/// Set in the id of a journal.
+const JOURNAL_BIT: u32 = 1 << 31;
+
 impl GroupId {
+    /// The journal of this group in BFT mode: a log without a state machine, of what this node has seen and signed.
+    pub const fn journal(self) -> GroupId {
+        GroupId(self.0 | JOURNAL_BIT)
+    }
+
+    /// Whether this is a [`GroupId::journal`].
+    pub fn is_journal(self) -> bool {
+        self.0 & JOURNAL_BIT != 0
+    }
+
     /// Whether this is the meta group.
     pub fn is_meta(self) -> bool {
         self == META_GROUP
@@ -20,6 +33,9 @@ impl GroupId {
 }
 impl fmt::Display for GroupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_journal() {
+            return write!(f, "the journal of g{}", self.0 & !JOURNAL_BIT);
+        }
         write!(f, "g{}", self.0)
     }
 }
@@ -55,6 +71,17 @@ impl RandomId {
         crate::world::draw(&mut bytes);
         RandomId(u128::from_le_bytes(bytes))
     }
+    /// The same with a node's id in its upper 32 bits. In BFT mode a node may use only such sessions (BFT-10).
+    #[must_use]
+    pub fn owned_by(self, node: NodeId) -> Self {
+        RandomId(u128::from(node.0) << 96 | self.0 >> 32)
+    }
+
+    /// The node of [`RandomId::owned_by`].
+    pub fn owner(self) -> NodeId {
+        NodeId((self.0 >> 96) as u64)
+    }
+
     /// Parses what [`fmt::Display`] prints: 32 hexadecimal digits.
     pub fn parse(text: &str) -> Option<Self> {
         if text.len() != 32 {

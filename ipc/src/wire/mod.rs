@@ -16,6 +16,7 @@
 //! | read (a reader) | gatewayd -> storaged | [`read::ReadCall`] |
 //! | read (a reader) | storaged -> gatewayd | [`read::ReadReply`] |
 
+pub mod bft;
 pub mod gateway;
 pub mod ids;
 pub mod large;

@@ -216,6 +216,25 @@ pub enum StorageRequest {
         /// Whose copy it is.
         from: NodeId,
     },
+    /// `OpenSnapshot` of the pairs that a seal covers, and of the chain: no old versions.
+    OpenSealed {
+        /// The group of the state machine.
+        group: GroupId,
+    },
+    /// Hashes the next pairs of a snapshot from `OpenSealed`.
+    HashSnapshot {
+        /// Its handle.
+        snapshot: RandomId,
+    },
+    /// `BeginInstall` for a snapshot from `OpenSealed`. Its last chunk fails unless its pairs have this root (BFT-6).
+    BeginSealed {
+        /// The group that the snapshot is for.
+        group: GroupId,
+        /// Random id of the transfer.
+        install: RandomId,
+        /// What `HashSnapshot` has given on nodes that are believed.
+        seal: Head,
+    },
 }
 
 /// What storaged sends to consensusd.
@@ -316,4 +335,6 @@ pub enum StorageAnswer {
     Chain(Result<ChainAnswer, ChainError>),
     /// Of `ReceivedHead`.
     Head(Head),
+    /// Of `HashSnapshot`: the root, and the bytes that it covers. `None`: there are more pairs.
+    Hashed(Option<(Head, u64)>),
 }

@@ -1,5 +1,6 @@
 //! What consensusd reports of the cluster to gatewayd, which needs it for routing, status and connections to peers.
 
+use super::bft::BftView;
 use super::lasting::hello::{NodeIdentity, Reason};
 use super::lasting::log::KeyRange;
 use super::{GroupId, LogPosition, NodeId, ReplicaId};
@@ -32,6 +33,8 @@ pub struct ClusterView {
     pub can_finalize: bool,
     /// The text of the licence that was installed; empty: none was.
     pub licence: String,
+    /// The validators; `None`: the cluster is in Raft mode, or has no genesis yet.
+    pub bft: Option<BftView>,
 }
 
 impl ClusterView {
@@ -73,7 +76,7 @@ pub struct MemberView {
     pub rest_addr: String,
     /// Version of its executable, as last reported; empty when unknown.
     pub version: String,
-    /// Whether it votes in the meta group.
+    /// Whether it votes in the meta group, or is a validator.
     pub voter: bool,
     /// Whether it gets its first copy of the data.
     pub joining: bool,

@@ -59,6 +59,11 @@ pub fn current() -> Option<Rc<dyn World>> {
     WORLD.with_borrow(Clone::clone)
 }
 
+/// Whether this thread is in a world.
+pub fn is_simulated() -> bool {
+    WORLD.with_borrow(Option::is_some)
+}
+
 /// Monotone time, of the world if this thread is in one.
 pub fn now() -> Instant {
     clock().unwrap_or_else(machine::now)

@@ -2,6 +2,7 @@
 
 use super::{COUNTER, Client, Clients, LAST, ONCE, STRAY, get, value_and_revision};
 use crate::cluster::Cluster;
+use mareedb_consensusd::bft::liar::INVENTED;
 use mareedb_history::{Answer, Call, Consistency, Object, Outcome};
 use mareedb_ipc::wire::lasting::command::Item;
 use std::collections::BTreeSet;
@@ -11,6 +12,14 @@ use std::rc::Rc;
 pub async fn read_all(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64) {
     let mut client = Client::new(cluster, clients.clone(), seed, LAST);
     let mut keys: BTreeSet<String> = BTreeSet::from([STRAY.to_owned(), COUNTER.to_owned()]);
+    keys.extend(
+        client
+            .cluster
+            .plan
+            .bft
+            .as_ref()
+            .map(|_| INVENTED.to_owned()),
+    );
     for operation in client.cluster.history.borrow().iter() {
         if let Object::Register(key) = operation.call.object() {
             keys.insert(key.to_owned());
@@ -30,6 +39,12 @@ fn violation(key: &str, item: &Item) -> Option<(&'static str, String)> {
     if key == STRAY {
         let what = "a write that was routed by another range epoch took effect".to_owned();
         return Some(("EPOCH", what));
+    }
+    if key == INVENTED {
+        return Some((
+            "INVENTED",
+            "a liar has written in the name of another node".into(),
+        ));
     }
     // Such a key is written once, and never deleted.
     if key.starts_with(ONCE) && item.version != 1 {

@@ -16,9 +16,9 @@ use crate::cluster::Cluster;
 use crate::rng::Rng;
 use bytes::Bytes;
 use mareedb_history::{Answer, Call, Consistency, Operation, Outcome};
-use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::{IdempotencyKey, Item, Op, Txn};
 use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::{NodeId, Revision};
 use mareedb_ipc::world::Timer;
 use request::WriteResult;
 use session::Session;
@@ -54,6 +54,9 @@ const EPOCH: u64 = 1;
 /// Revisions that a client remembers, to read the past.
 const REVISIONS_MAX: usize = 32;
 
+/// Some clients, and in BFT mode the node that they talk to.
+type Sharers = (usize, Option<NodeId>);
+
 /// State that the clients share.
 #[derive(Default)]
 pub struct Clients {
@@ -69,10 +72,19 @@ pub struct Clients {
     pub read: Cell<bool>,
     /// Whether the bank was opened, or may have been.
     opened: Cell<bool>,
-    sessions: RefCell<BTreeMap<usize, Rc<Session>>>,
+
+    sessions: RefCell<BTreeMap<Sharers, Rc<Session>>>,
 }
 
 impl Clients {
+    fn session(&self, sharers: Sharers) -> Rc<Session> {
+        let mut sessions = self.sessions.borrow_mut();
+        sessions
+            .entry(sharers)
+            .or_insert_with(|| Session::new(sharers.1))
+            .clone()
+    }
+
     /// A number for a client that writes at most two values.
     fn next_temporary(&self) -> u64 {
         self.temporary.replace(self.temporary.get() + 2)
@@ -89,6 +101,8 @@ struct Client {
     session: Rc<Session>,
     /// The node that it takes for the leader.
     leader: usize,
+    /// Whether it stays with that node, whose session it uses.
+    is_pinned: bool,
     values: u64,
     known: Vec<Option<String>>,
     /// Revisions from its last replies, in order.
@@ -169,6 +183,14 @@ pub async fn probe(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number
     }
 }
 
+/// This node, or the next one that does not lie: a plain client trusts the node that it talks to.
+fn trusted_node(cluster: &Cluster, from: usize) -> usize {
+    let mut nodes = (0..cluster.nodes.len()).cycle().skip(from);
+    nodes
+        .find(|node| cluster.plan.lie(*node).is_none())
+        .expect("most are honest")
+}
+
 fn get(key: &str, revision: Option<u64>) -> Query {
     Query::Get {
         key: Bytes::copy_from_slice(key.as_bytes()),
@@ -186,17 +208,15 @@ fn value_and_revision(items: Vec<Item>) -> (Option<String>, Option<u64>) {
 
 impl Client {
     fn new(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number: usize) -> Client {
-        let session = {
-            let mut sessions = clients.sessions.borrow_mut();
-            let shared = sessions.entry(number / cluster.plan.clients_per_session);
-            shared.or_insert_with(Session::new).clone()
-        };
+        let session = clients.session((number / cluster.plan.clients_per_session, None));
+        let leader = trusted_node(&cluster, number % cluster.nodes.len());
         Client {
             rng: Rng::new(seed, 100 + number as u64),
             number,
             process: number as u64,
             session,
-            leader: number % cluster.nodes.len(),
+            leader,
+            is_pinned: false,
             values: 0,
             known: vec![None; cluster.plan.keys],
             revisions: Vec::new(),

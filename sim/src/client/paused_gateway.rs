@@ -19,11 +19,12 @@ impl Client {
     /// Writes a key through a gateway that pauses.
     pub(super) async fn write_through_paused_gateway(&mut self, which: usize) {
         // In a session of its own: by the next request of a shared one the group would know that this request was given up.
-        let shared = std::mem::replace(&mut self.session, Session::new());
+        let own = Session::new(self.pin());
+        let shared = std::mem::replace(&mut self.session, own);
         if self.open_session().await {
             self.write_after_pause(which).await;
         }
-        self.session = shared;
+        (self.session, self.is_pinned) = (shared, false);
     }
 
     async fn write_after_pause(&mut self, which: usize) {

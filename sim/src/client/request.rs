@@ -1,6 +1,6 @@
 //! Requests of a client, with gatewayd's rules for retries and unknown outcomes.
 
-use super::{Client, EPOCH};
+use super::{Client, EPOCH, trusted_node};
 use crate::gateway;
 use bytes::Bytes;
 use futures::future::{Either, select};
@@ -88,6 +88,35 @@ impl Client {
         epoch: u64,
         key: Option<&IdempotencyKey>,
     ) -> WriteResult {
+        if self.pin().is_none() {
+            return self.send_in_session(txn, epoch, key).await;
+        }
+        let result = self.send_in_session(txn, epoch, key).await;
+        self.is_pinned = false;
+        if !matches!(result, WriteResult::Done(_)) {
+            self.try_another_node();
+            self.pause().await;
+        }
+        result
+    }
+
+    /// In BFT mode: stays with its present node, and takes a session of that one. Returns the node.
+    pub(super) fn pin(&mut self) -> Option<NodeId> {
+        self.cluster.plan.bft.as_ref()?;
+        let node = Some(NodeId(self.leader as u64 + 1));
+        self.session = self
+            .clients
+            .session((self.number / self.cluster.plan.clients_per_session, node));
+        self.is_pinned = true;
+        node
+    }
+
+    async fn send_in_session(
+        &mut self,
+        txn: Txn,
+        epoch: u64,
+        key: Option<&IdempotencyKey>,
+    ) -> WriteResult {
         if !self.open_session().await {
             return WriteResult::Refused("no session".into());
         }
@@ -132,7 +161,7 @@ impl Client {
         };
         let command = encode_command(&Command::OpenSession {
             session: id,
-            node: NodeId(self.number as u64),
+            node: session.owner.unwrap_or(NodeId(self.number as u64)),
         });
         let open = matches!(self.propose(command).await, Ok(Outcome::SessionOpen));
         if open {
@@ -175,7 +204,7 @@ impl Client {
                     self.try_another_node();
                 }
             }
-            if self.cluster.world.now_ns() > limit {
+            if self.cluster.world.now_ns() > limit || self.is_pinned && !attempts.uncertain {
                 return Err(attempts.given_up());
             }
             self.pause().await;
@@ -288,7 +317,9 @@ impl Client {
 
     /// Whether a read of the past came after its revision was collected.
     fn is_too_old(&self, error: &ReadError) -> bool {
-        self.cluster.plan.collects && matches!(error, ReadError::Compacted { .. })
+        // A sealed snapshot has no old versions.
+        (self.cluster.plan.collects || self.cluster.plan.bft.is_some())
+            && matches!(error, ReadError::Compacted { .. })
     }
 
     fn wrong_error(&self, error: &ReadError) {
@@ -330,7 +361,9 @@ impl Client {
     }
 
     pub(super) fn try_another_node(&mut self) {
-        self.leader = self.rng.index(self.cluster.nodes.len());
+        if !self.is_pinned {
+            self.leader = trusted_node(&self.cluster, self.rng.index(self.cluster.nodes.len()));
+        }
     }
 
     async fn pause(&mut self) {

@@ -1,13 +1,15 @@
 //! A session that clients share, as the requests of a gateway do (`gatewayd/src/session.rs`): the low-water mark stays below every request that is
 //! open.
 
-use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::command::SessionRef;
+use mareedb_ipc::wire::{NodeId, RandomId};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
 pub(super) struct Session {
+    /// In BFT mode the only node that takes its commands (BFT-10).
+    pub(super) owner: Option<NodeId>,
     state: RefCell<State>,
     /// Held by the client that opens the session, while the others wait.
     pub(super) opening: futures::lock::Mutex<()>,
@@ -23,9 +25,10 @@ struct State {
 }
 
 impl State {
-    fn new() -> State {
+    fn new(owner: Option<NodeId>) -> State {
+        let id = RandomId::draw();
         State {
-            id: RandomId::draw(),
+            id: owner.map_or(id, |node| id.owned_by(node)),
             open: false,
             last: 0,
             outstanding: BTreeSet::new(),
@@ -35,9 +38,10 @@ impl State {
 
 impl Session {
     /// A session that is not open yet.
-    pub(super) fn new() -> Rc<Session> {
+    pub(super) fn new(owner: Option<NodeId>) -> Rc<Session> {
         Rc::new(Session {
-            state: RefCell::new(State::new()),
+            owner,
+            state: RefCell::new(State::new(owner)),
             opening: futures::lock::Mutex::new(()),
         })
     }
@@ -58,7 +62,7 @@ impl Session {
     pub(super) fn forgotten(&self, id: RandomId) {
         let mut state = self.state.borrow_mut();
         if state.id == id {
-            *state = State::new();
+            *state = State::new(self.owner);
         }
     }
 
@@ -90,7 +94,7 @@ mod tests {
 
     #[test]
     fn the_low_water_mark_stays_below_every_open_request() {
-        let session = Session::new();
+        let session = Session::new(None);
         let (first, second) = (session.begin(), session.begin());
         assert_eq!((first.sequence, first.low_water), (1, 1));
         assert_eq!((second.sequence, second.low_water), (2, 1));
@@ -102,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_forgotten_session_is_never_opened_again() {
-        let session = Session::new();
+        let session = Session::new(None);
         let before = session.begin();
         session.opened(before.session);
         assert_eq!(session.unopened(), None);

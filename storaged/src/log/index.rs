@@ -117,6 +117,11 @@ impl Index {
         }
     }
 
+    /// The groups that have a state machine: all but journals.
+    pub fn replicas(&self) -> impl Iterator<Item = (&GroupId, &Group)> {
+        self.groups.iter().filter(|(group, _)| !group.is_journal())
+    }
+
     /// Entries of batches up to this one can be read from the disk; others stay cached, whatever the limit (LOG-8).
     pub fn set_durable(&mut self, lsn: u64) {
         self.durable = lsn;

@@ -276,6 +276,21 @@ fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageAnswer, StoreE
             store.begin_rebuild(group, install)?;
             StorageAnswer::Done
         }
+        StorageRequest::OpenSealed { group } => {
+            let (snapshot, meta) = store.open_sealed(group)?;
+            StorageAnswer::Opened { snapshot, meta }
+        }
+        StorageRequest::HashSnapshot { snapshot } => {
+            StorageAnswer::Hashed(store.hash_snapshot(snapshot)?)
+        }
+        StorageRequest::BeginSealed {
+            group,
+            install,
+            seal,
+        } => {
+            store.begin_sealed(group, install, seal)?;
+            StorageAnswer::Done
+        }
         StorageRequest::ReceivedHead { install } => {
             StorageAnswer::Head(store.received_head(install)?)
         }

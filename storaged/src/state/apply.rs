@@ -7,7 +7,7 @@ use super::chain::Chain;
 use super::{elections, once, retention};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{
-    Command, LEVEL, Outcome, Rules, Stamp, is_newer, unstamp,
+    Command, IdempotencyKey, LEVEL, Outcome, Rules, Stamp, is_newer, unstamp,
 };
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
@@ -61,6 +61,11 @@ pub(super) fn apply(
             batch.add_leaf(Kind::Blank, &[]);
             None
         }
+        EntryBody::Block(_) => {
+            batch.state.is_bft |= batch.state.chain.is_some();
+            batch.add_leaf(Kind::Blank, &[]);
+            None
+        }
         EntryBody::Membership(bytes) => {
             batch.state.meta.membership = Some((entry.position, bytes.clone()));
             batch.add_leaf(Kind::Membership, bytes);
@@ -96,7 +101,7 @@ pub(super) fn apply(
             };
             once::expire_keys(batch, &context)?;
             let kind = match command {
-                Command::Write { .. } => Kind::Write,
+                Command::Write { .. } | Command::Signed { .. } => Kind::Write,
                 _ => Kind::Other,
             };
             let outcome = run(batch, command, &context)?;
@@ -125,7 +130,9 @@ pub(super) fn repeated_outcome(
         Command::Lead { .. } => encode(&Outcome::Led).into(),
         Command::Raise { .. } => raised(batch),
         Command::Seal => sealed(batch),
-        Command::Write { origin, .. } => once::repeated_outcome(batch, origin)?,
+        Command::Write { origin, .. } | Command::Signed { origin, .. } => {
+            once::repeated_outcome(batch, origin)?
+        }
     };
     Ok(Some(outcome))
 }
@@ -183,6 +190,18 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
             epoch,
             idempotency,
             txn,
-        } => once::write(batch, origin, epoch, idempotency, &txn, context)?,
+        } => once::write(batch, origin, epoch, idempotency, false, &txn, context)?,
+        Command::Signed {
+            origin,
+            epoch,
+            idempotency_key: key,
+            txn,
+            ..
+        } => {
+            // In BFT mode the fingerprint is computed here.
+            let fingerprint = 0;
+            let idempotency = Some(IdempotencyKey { key, fingerprint });
+            once::write(batch, origin, epoch, idempotency, true, &txn, context)?
+        }
     })
 }

@@ -20,7 +20,7 @@ impl Store {
     }
 
     fn take_seal(&self, replica: &Replica, sealed: Sealed) -> Result<(), StoreError> {
-        let Sealed { head, flaw } = sealed;
+        let Sealed { head, flaw, .. } = sealed;
         let flaw = flaw.map(|flaw| format!("{}: {flaw}", replica.tree().dir().display()));
         // Before its root shows: the root of a state that is known to be wrong outvotes nobody.
         let checked = flaw.map_or(Ok(()), |what| Err(StoreError::Damaged(what)));

@@ -7,6 +7,7 @@
 use super::manifest::ListedReplica;
 use super::records::{self, StateRecord};
 use super::replica::{Replica, chunk};
+use super::sealed_snapshot::{self, Hashing, SealCheck};
 use super::totals::Totals;
 use super::tree::{Changes, Held, Tree};
 use super::{Store, StoreError, engine, keys, rebuild, tree_dir};
@@ -33,9 +34,11 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(600);
 
 /// An open snapshot.
 pub(super) struct OpenSnapshot {
-    state: Held,
+    state: Arc<Held>,
+    /// Set for a sealed snapshot.
+    pub(super) hashing: Option<Mutex<Hashing>>,
     /// Whose state it is.
-    replica: Arc<Replica>,
+    pub(super) replica: Arc<Replica>,
     /// The group's level in it.
     level: u32,
     last_used: Mutex<Instant>,
@@ -48,6 +51,8 @@ pub(super) enum Purpose {
     CatchUp,
     /// The replica is in quarantine.
     Rebuild,
+    /// In BFT mode, for either reason.
+    Sealed,
 }
 
 /// A snapshot that is being received.
@@ -61,6 +66,8 @@ pub(super) struct IncomingSnapshot {
     last_key: Vec<u8>,
     /// Totals of the received pairs.
     totals: Totals,
+    /// Set for a sealed snapshot.
+    seal: Option<SealCheck>,
     /// Whether the last chunk was received.
     complete: bool,
     bytes: u64,
@@ -126,6 +133,10 @@ impl IncomingSnapshot {
             };
             changes.insert(key.to_vec(), Some(value));
         }
+        if let Some(seal) = &mut self.seal {
+            let floor = seal.add(entries).map_err(invalid_snapshot)?;
+            changes.extend(floor);
+        }
         if !changes.is_empty() {
             let bytes = self.tree.write(changes).publish();
             self.bytes += bytes;
@@ -162,6 +173,9 @@ impl IncomingSnapshot {
         if !failpoint(Failpoint::SnapshotWithoutSessions) {
             let checked = self.totals.check(&state);
             checked.map_err(|what| invalid_snapshot(&what))?;
+        }
+        if let Some(seal) = &self.seal {
+            seal.check(&state).map_err(invalid_snapshot)?;
         }
         Ok(state)
     }
@@ -209,18 +223,38 @@ impl Store {
     /// # Errors
     /// No such replica, or it is in quarantine.
     pub fn open_snapshot(&self, group: GroupId) -> Result<(RandomId, SnapshotMeta), StoreError> {
+        self.open_for_sending(group, false)
+    }
+
+    pub(super) fn open_for_sending(
+        &self,
+        group: GroupId,
+        is_sealed: bool,
+    ) -> Result<(RandomId, SnapshotMeta), StoreError> {
         let replica = self.replica(group)?;
         replica.standing.check()?;
         let (pin, state) = replica.pin();
         let id = RandomId::draw();
+        let pairs = Arc::new(pin.hold());
         let snapshot = Arc::new(OpenSnapshot {
-            state: pin.hold(),
+            hashing: is_sealed.then(|| Mutex::new(Hashing::new(pairs.clone(), state.clone()))),
+            state: pairs,
             replica,
             level: state.level,
             last_used: Mutex::new(now()),
         });
         self.0.open_snapshots.lock().insert(id, snapshot);
         Ok((id, state.meta))
+    }
+
+    /// An open snapshot, which is kept for another while.
+    pub(super) fn use_snapshot(&self, id: RandomId) -> Result<Arc<OpenSnapshot>, StoreError> {
+        let snapshot = self.0.open_snapshots.lock().get(&id).cloned();
+        let snapshot =
+            snapshot.ok_or_else(|| StoreError::Refused(format!("snapshot {id} is not open")))?;
+        snapshot.replica.standing.check()?;
+        *snapshot.last_used.lock() = now();
+        Ok(snapshot)
     }
 
     /// Reads the chunk at `cursor`; empty: the first.
@@ -236,18 +270,13 @@ impl Store {
         if cursor.len() > engine::KEY_BYTES_MAX {
             return Err(StoreError::Refused("a cursor that no chunk gives".into()));
         }
-        let snapshot = self
-            .0
-            .open_snapshots
-            .lock()
-            .get(&id)
-            .cloned()
-            .ok_or_else(|| StoreError::Refused(format!("snapshot {id} is not open")))?;
+        let snapshot = self.use_snapshot(id)?;
         let replica = &snapshot.replica;
-        replica.standing.check()?;
-        *snapshot.last_used.lock() = now();
         let from = Bound::Included(cursor.to_vec());
-        let pairs = snapshot.state.range(from, Bound::Unbounded);
+        let pairs: Box<dyn Iterator<Item = _>> = match snapshot.hashing {
+            Some(_) => Box::new(sealed_snapshot::pairs(&snapshot.state, cursor)),
+            None => Box::new(snapshot.state.range(from, Bound::Unbounded)),
+        };
         let read = self.contain(replica, chunk(pairs, max_bytes as usize));
         let (pairs, next) = self.keep_damage(read)?;
         let mut entries = Vec::with_capacity(pairs.len() + 1);
@@ -276,7 +305,7 @@ impl Store {
     /// # Errors
     /// No such replica, or the disk.
     pub fn begin_install(&self, group: GroupId, install: RandomId) -> Result<(), StoreError> {
-        self.begin_receiving(group, install, Purpose::CatchUp)
+        self.begin_receiving(group, install, Purpose::CatchUp, None)
     }
 
     pub(super) fn begin_receiving(
@@ -284,6 +313,7 @@ impl Store {
         group: GroupId,
         install: RandomId,
         purpose: Purpose,
+        seal: Option<SealCheck>,
     ) -> Result<(), StoreError> {
         let range = self.replica(group)?.range.clone();
         if self.0.incoming.lock().contains_key(&install) {
@@ -307,6 +337,7 @@ impl Store {
             next_chunk: 0,
             last_key: Vec::new(),
             totals: Totals::default(),
+            seal,
             complete: false,
             bytes: 0,
             unflushed_bytes: 0,
@@ -335,7 +366,10 @@ impl Store {
             .get(&install)
             .cloned()
             .ok_or_else(|| not_begun(install))?;
-        match incoming.lock().add_chunk(number, chunk) {
+        let mut incoming = incoming.lock();
+        match incoming.add_chunk(number, chunk) {
+            // Its sender may lie.
+            Err(StoreError::Newer(what)) if incoming.seal.is_some() => Err(invalid_snapshot(&what)),
             newer @ Err(StoreError::Newer(_)) => self.keep_damage(newer),
             done => done,
         }
@@ -449,6 +483,10 @@ impl Store {
         }
         let earlier = old.standing.get().rebuilt;
         listed.standing = rebuild::standing_of_copy(old, replica.chain_state().0.is_some(), from);
+        if let Some(seal) = &received.seal {
+            // More nodes than can lie have computed this root.
+            (listed.standing.is_unconfirmed, listed.standing.seal) = (false, Some(seal.expected));
+        }
         let is_suspect = listed.standing.rebuilt != earlier;
         replica
             .standing

@@ -6,6 +6,7 @@
 //! | `h` | escaped user key, inverted revision, revision at which it was superseded | an older version |
 //! | `h` | escaped user key, inverted revision | one that is large or from level 0, or the deletion after it |
 //! | `g` | revision at which it was superseded, its `h` key | garbage, by when it may be removed: nothing, or that it is large |
+//! | `f` | | the oldest revision that this replica can read, if its state came without old versions |
 //! | `i` | idempotency key | fingerprint, time, first outcome |
 //! | `e` | logged time, idempotency key | nothing: what expires when |
 //! | `o` | session | its node, low-water mark, last use |
@@ -33,6 +34,8 @@ const _: () = assert!(2 * BOUND_BYTES_MAX + EXTRA_BYTES <= engine::KEY_BYTES_MAX
 
 /// Key of the state record.
 pub(super) const STATE_RECORD: &[u8] = b"s-state";
+/// Key of the oldest revision that can be read after a sealed snapshot.
+pub(super) const FLOOR: &[u8] = b"f";
 /// Key of a snapshot's first pair, before all that are in a tree.
 pub(super) const LEVEL: &[u8] = b"L";
 

@@ -36,6 +36,7 @@ mod replica;
 mod retention;
 mod scrub;
 mod seal;
+mod sealed_snapshot;
 mod sessions;
 mod standing;
 #[cfg(any(feature = "faults", feature = "simulation"))]

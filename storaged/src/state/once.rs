@@ -7,7 +7,7 @@ use super::StoreError;
 use super::apply::ApplyContext;
 use super::batch::Batch;
 use super::keys;
-use super::records::{IdempotencyRecord, NEVER, Session};
+use super::records::{IdempotencyRecord, NEVER, Session, StateRecord};
 use super::tree::after_prefix;
 use super::txn;
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use mareedb_config::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 use mareedb_ipc::wire::lasting::command::{IdempotencyKey, Outcome, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_trust::hash::sha256;
 
 /// How many expired idempotency keys one entry removes. More than one, so that keys are removed faster than added: a command is refused
 /// for too many keys only when that many are live.
@@ -22,8 +23,20 @@ const EXPIRE_AT_ONCE: usize = 64;
 /// While there is room for more keys, expired ones stay for so long, in logged time, so that one search finds many of them.
 const EXPIRY_SLACK_MS: u64 = 1_000;
 
+/// Sessions of one node in BFT mode. One more ends the one that was used least recently (BFT-14).
+const SESSIONS_PER_NODE_MAX: usize = 16;
+
 pub(super) fn open_session(batch: &mut Batch, id: RandomId, node: NodeId, context: &ApplyContext) {
     if batch.session(id).is_none() {
+        let own = batch.sessions().filter(|(_, session)| session.node == node);
+        let own: Vec<_> = own.map(|(id, session)| (session.used, id)).collect();
+        if batch.state.is_bft
+            && own.len() >= SESSIONS_PER_NODE_MAX
+            && let Some((_, oldest)) = own.into_iter().min()
+        {
+            batch.remove_outcomes(oldest, 0, None);
+            batch.set_session(oldest, None);
+        }
         let session = Session {
             node,
             low_water: 0,
@@ -48,13 +61,18 @@ pub(super) fn write(
     origin: SessionRef,
     epoch: u64,
     idempotency: Option<IdempotencyKey>,
+    is_signed: bool,
     txn: &Txn,
     context: &ApplyContext,
 ) -> Result<Bytes, StoreError> {
     if let Some(known) = check_session(batch, origin, context)? {
         return Ok(known);
     }
-    let outcome = write_by_key(batch, idempotency, epoch, txn, context)?;
+    let author = Author {
+        node: origin.session.owner(),
+        is_signed,
+    };
+    let outcome = write_by_key(batch, idempotency, author, epoch, txn, context)?;
     batch.keep_outcome(origin.session, origin.sequence, &outcome);
     Ok(outcome)
 }
@@ -129,12 +147,12 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
         last = at;
         let record = keys::idempotency(name);
         // A key that expired and was used again has a later expiry of its own.
-        if batch
+        if let Some(live) = batch
             .read::<IdempotencyRecord>(&record)?
-            .is_some_and(|live| live.at == at)
+            .filter(|live| live.at == at)
         {
             batch.remove(record)?;
-            batch.state.idempotency_keys -= 1;
+            count_key(&mut batch.state, live.fingerprint, -1);
         }
         batch.remove(key)?;
     }
@@ -147,10 +165,64 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
     Ok(())
 }
 
+/// Whose request it is, in BFT mode.
+#[derive(Clone, Copy)]
+struct Author {
+    node: NodeId,
+    is_signed: bool,
+}
+
+/// The node that has made a key's record in BFT mode.
+fn owner(fingerprint: u128) -> NodeId {
+    NodeId(u64::try_from(fingerprint & u128::from(u32::MAX)).expect("32 bits"))
+}
+
+/// Counts a record that is added or removed.
+fn count_key(state: &mut StateRecord, fingerprint: u128, by: i64) {
+    state.idempotency_keys = state.idempotency_keys.saturating_add_signed(by);
+    if state.is_bft {
+        let own = state.keys_by_node.entry(owner(fingerprint)).or_default();
+        *own = own.saturating_add_signed(by);
+        state.keys_by_node.retain(|_, own| *own > 0);
+    }
+}
+
+/// BFT-11: the name and fingerprint of a key's record in BFT mode, where a node may put another request first under a key that it has seen.
+///
+/// The fingerprint is 96 bits of SHA-256 over key and transaction, and then the node that took the request. A key is refused as reused only by
+/// that node. For any other node the request gets a record of its own, under its hash. So does one that is signed: any node could send it again.
+fn record_among_liars(
+    batch: &Batch,
+    key: &str,
+    Author { node, is_signed }: Author,
+    txn: &Txn,
+    context: &ApplyContext,
+) -> Result<(String, u128), StoreError> {
+    let hash = sha256(&[&encode(&(key, txn))]);
+    let request = u128::from_be_bytes(*hash.first_chunk().expect("32 bytes")) >> 32;
+    let own = request << 32 | u128::from(node.0);
+    let live = |name: &str| -> Result<Option<u128>, StoreError> {
+        let known = batch.read::<IdempotencyRecord>(&keys::idempotency(name))?;
+        let known = known.filter(|it| context.since(it.at) <= context.rules.idempotency_ttl_ms);
+        Ok(known.map(|known| known.fingerprint))
+    };
+    let (by_key, by_hash) = (format!("k{key}"), format!("h{request:024x}"));
+    if let Some(known) = live(&by_hash)? {
+        return Ok((by_hash, known));
+    }
+    Ok(match live(&by_key)? {
+        Some(known) if known >> 32 == request => (by_key, known),
+        Some(known) if owner(known) != node => (by_hash, own),
+        _ if is_signed => (by_hash, own),
+        _ => (by_key, own),
+    })
+}
+
 /// Carries out a request once for a client's idempotency key, whatever session it comes by.
 fn write_by_key(
     batch: &mut Batch,
     idempotency: Option<IdempotencyKey>,
+    author: Author,
     epoch: u64,
     txn: &Txn,
     context: &ApplyContext,
@@ -165,36 +237,56 @@ fn write_by_key(
         );
         return Ok(encode(&Outcome::Invalid { message }).into());
     }
-    let record = keys::idempotency(&key);
-    let known = batch.read::<IdempotencyRecord>(&record)?;
-    let expired = known.is_some();
-    if let Some(known) = known
-        && context.since(known.at) <= context.rules.idempotency_ttl_ms
+    let (key, fingerprint) = if batch.state.is_bft && !failpoint(Failpoint::FingerprintBelieved) {
+        record_among_liars(batch, &key, author, txn, context)?
+    } else {
+        (key, fingerprint)
+    };
+    let known = batch.read::<IdempotencyRecord>(&keys::idempotency(&key))?;
+    let replaced = known.as_ref().map(|known| known.fingerprint);
+    let outcome = if let Some(known) =
+        known.filter(|known| context.since(known.at) <= context.rules.idempotency_ttl_ms)
     {
-        return Ok(if known.fingerprint == fingerprint {
-            known.outcome
-        } else {
-            encode(&Outcome::IdempotencyKeyReused).into()
-        });
-    }
-    if !expired && batch.state.idempotency_keys >= context.rules.idempotency_keys_max {
-        return Ok(encode(&Outcome::IdempotencyKeysExhausted).into());
-    }
-    let outcome = txn::transact(batch, epoch, txn, context)?;
-    let encoded = Bytes::from(encode(&outcome));
-    // A request that was refused had no effect, and may be tried again with the same key.
-    if matches!(outcome, Outcome::Done(_)) {
-        let used = IdempotencyRecord {
-            fingerprint,
-            at: context.logged_ms,
-            outcome: encoded.clone(),
-        };
-        batch.put(record, &used)?;
-        batch.put(keys::expiry(context.logged_ms, &key), &())?;
-        batch.state.next_expiry = batch.state.next_expiry.min(context.logged_ms);
-        if !expired {
-            batch.state.idempotency_keys += 1;
+        if known.fingerprint != fingerprint {
+            return Ok(encode(&Outcome::IdempotencyKeyReused).into());
         }
+        // BFT-19: a repeat may have a later signature, and the record has to outlive that.
+        if !author.is_signed {
+            return Ok(known.outcome);
+        }
+        known.outcome
+    } else {
+        // BFT-14: a node's own keys count twice, so that each one leaves as much room as it takes.
+        let own = batch
+            .state
+            .keys_by_node
+            .get(&author.node)
+            .copied()
+            .unwrap_or(0);
+        if replaced.is_none()
+            && batch.state.idempotency_keys + own >= context.rules.idempotency_keys_max
+        {
+            return Ok(encode(&Outcome::IdempotencyKeysExhausted).into());
+        }
+        let outcome = txn::transact(batch, epoch, txn, context)?;
+        let encoded = Bytes::from(encode(&outcome));
+        // A request that was refused had no effect, and may be tried again with the same key.
+        if !matches!(outcome, Outcome::Done(_)) {
+            return Ok(encoded);
+        }
+        encoded
+    };
+    let used = IdempotencyRecord {
+        fingerprint,
+        at: context.logged_ms,
+        outcome,
+    };
+    batch.put(keys::idempotency(&key), &used)?;
+    batch.put(keys::expiry(context.logged_ms, &key), &())?;
+    batch.state.next_expiry = batch.state.next_expiry.min(context.logged_ms);
+    if let Some(replaced) = replaced {
+        count_key(&mut batch.state, replaced, -1);
     }
-    Ok(encoded)
+    count_key(&mut batch.state, fingerprint, 1);
+    Ok(used.outcome)
 }

@@ -55,7 +55,7 @@ impl Store {
     /// # Errors
     /// No such replica, or the disk.
     pub fn begin_rebuild(&self, group: GroupId, install: RandomId) -> Result<(), StoreError> {
-        self.begin_receiving(group, install, Purpose::Rebuild)
+        self.begin_receiving(group, install, Purpose::Rebuild, None)
     }
 
     /// The head of the chain in a copy, whose leaves and pairs fit it.

@@ -12,6 +12,7 @@ use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::lasting::tamperlock::CHAIN_LEVEL;
 use mareedb_ipc::wire::{NodeId, Revision, decode, encode_into};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The format version of all records, the first byte of the state record.
 const VERSION: u8 = 4;
@@ -19,6 +20,8 @@ const VERSION: u8 = 4;
 const VERSION_WITH_LEVEL: u8 = 5;
 /// With the level and the chain, from level 2 on.
 const VERSION_WITH_CHAIN: u8 = 6;
+/// The same of a group in BFT mode.
+const VERSION_BFT: u8 = 7;
 
 /// The value of a garbage pair for a large version, above level 0; of others it is empty.
 pub(super) const LARGE: &[u8] = &[1];
@@ -126,6 +129,12 @@ pub(super) struct StateRecord {
     /// From level 2 on. It stands behind the level.
     #[serde(skip)]
     pub(super) chain: Option<Chain>,
+    /// Whether the log has blocks, and so commands of nodes that may lie. The record's version says it.
+    #[serde(skip)]
+    pub(super) is_bft: bool,
+    /// In BFT mode: how many of the idempotency keys each node has made. It stands behind the chain.
+    #[serde(skip)]
+    pub(super) keys_by_node: BTreeMap<NodeId, u64>,
 }
 
 impl StateRecord {
@@ -150,6 +159,8 @@ impl StateRecord {
             elections: 0,
             level: 0,
             chain: None,
+            is_bft: false,
+            keys_by_node: BTreeMap::new(),
         }
     }
 
@@ -170,8 +181,15 @@ impl StateRecord {
             encode_into(&self.level, &mut out);
         }
         if let Some(chain) = &self.chain {
-            out[0] = VERSION_WITH_CHAIN;
+            out[0] = if self.is_bft {
+                VERSION_BFT
+            } else {
+                VERSION_WITH_CHAIN
+            };
             encode_into(chain, &mut out);
+        }
+        if self.is_bft {
+            encode_into(&self.keys_by_node, &mut out);
         }
         let sum = crc32c::crc32c(&out[HEAD_BYTES..]);
         out[1..HEAD_BYTES].copy_from_slice(&sum.to_le_bytes());
@@ -193,17 +211,27 @@ impl StateRecord {
                 let (state, level): (StateRecord, _) = read(body)?;
                 StateRecord { level, ..state }
             }
+            VERSION_BFT => {
+                let (state, level, chain, keys_by_node): (StateRecord, _, _, _) = read(body)?;
+                StateRecord {
+                    level,
+                    chain: Some(chain),
+                    is_bft: true,
+                    keys_by_node,
+                    ..state
+                }
+            }
             VERSION_WITH_CHAIN => {
                 let (state, level, chain): (StateRecord, _, _) = read(body)?;
                 StateRecord {
                     level,
                     chain: Some(chain),
+
                     ..state
                 }
             }
-            version if version > VERSION_WITH_CHAIN => {
-                let what =
-                    format!("a state of version {version}, this one knows {VERSION_WITH_CHAIN}");
+            version if version > VERSION_BFT => {
+                let what = format!("a state of version {version}, this one knows {VERSION_BFT}");
                 return Err(StoreError::Newer(what));
             }
             version => {
@@ -278,6 +306,7 @@ pub(super) fn is_record(key: &[u8], value: &[u8]) -> bool {
             let older = keys::parse_garbage(key).and_then(|(_, key)| keys::parse_history(key));
             older.is_some_and(|older| older.superseded.is_none()) && value.is_empty()
         }
+        Some(b'f') => key == keys::FLOOR && read::<Revision>(value).is_ok(),
         Some(b'i') => {
             std::str::from_utf8(&key[1..]).is_ok()
                 && read::<IdempotencyRecord>(value)

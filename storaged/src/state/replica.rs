@@ -45,6 +45,8 @@ pub(super) struct Replica {
     pub(super) tree_number: u64,
     pub(super) standing: SharedStanding,
     tree: Arc<Tree>,
+    /// Nothing before it can be read: the tree came as a sealed snapshot, which has no old versions.
+    floor: Revision,
     writer: Mutex<WriterState>,
     /// The state record of the last visible batch. Locked while the batch becomes visible in the tree.
     state: RwLock<StateRecord>,
@@ -117,6 +119,8 @@ impl Replica {
             needs_write_back: false,
         };
         let leaves = Leaves::read(&pin, state.chain.as_ref())?;
+        let floor = pin.get(keys::FLOOR)?.map(|floor| records::read(&floor));
+        let floor = floor.transpose()?.unwrap_or_default();
         drop(pin);
         let chain_size = state.chain.as_ref().map(|chain| chain.tree.size());
         Ok(Replica {
@@ -128,6 +132,7 @@ impl Replica {
             leaves: Mutex::new(leaves),
             seals: Mutex::default(),
             tree,
+            floor,
             writer: Mutex::new(writer),
             persisted: Mutex::new(state.meta.clone()),
             state: RwLock::new(state),
@@ -289,7 +294,8 @@ impl Replica {
             self.written.fetch_add(bytes, Ordering::AcqRel);
             if is_sealed {
                 self.write_back(writer);
-                let sealing = Sealing::new(self.tree.pin().hold(), self.state.read().clone());
+                let sealing =
+                    Sealing::new(Arc::new(self.tree.pin().hold()), self.state.read().clone());
                 self.seals.lock().next = Some(sealing);
             }
         }
@@ -432,7 +438,12 @@ impl Replica {
             if applied < request.min_index && !failpoint(Failpoint::ReadsUnapplied) {
                 return Ok(Err(ReadError::NotApplied));
             }
-            (self.tree.pin(), applied, state.clock, state.oldest)
+            (
+                self.tree.pin(),
+                applied,
+                state.clock,
+                state.oldest.max(self.floor),
+            )
         };
         if let Err(refused) = self.check(request, clock, oldest) {
             return Ok(Err(refused));

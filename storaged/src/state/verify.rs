@@ -125,7 +125,7 @@ impl Store {
         let replica = self.replica(group)?;
         let tree = replica.tree();
         let (pin, state) = replica.pin();
-        let mut sealing = Sealing::new(pin.hold(), state);
+        let mut sealing = Sealing::new(std::sync::Arc::new(pin.hold()), state);
         loop {
             if let Some(sealed) = sealing.step(&replica.range)? {
                 let flaw = sealed.flaw.map(|flaw| damage::damaged(tree.dir(), &flaw));
@@ -177,13 +177,15 @@ fn leaf_of(replica: &Replica, index: u64) -> Result<Option<(u64, Leaf)>, StoreEr
 /// Whether applying the entry can have given this leaf, in whatever state.
 fn may_be_leaf_of(leaf: &Leaf, entry: &LogEntry) -> bool {
     let payload = match &entry.body {
-        EntryBody::Blank => return (leaf.kind, leaf.writes) == (Kind::Blank, EMPTY),
+        EntryBody::Blank | EntryBody::Block(_) => {
+            return (leaf.kind, leaf.writes) == (Kind::Blank, EMPTY);
+        }
         EntryBody::Membership(_) => return (leaf.kind, leaf.writes) == (Kind::Membership, EMPTY),
         EntryBody::Normal(payload) => payload,
     };
     match unstamp(payload) {
         Ok((stamp, _)) if leaf.revision < stamp.revision.0 => false,
-        Ok((_, Command::Write { txn, .. })) => {
+        Ok((_, Command::Write { txn, .. } | Command::Signed { txn, .. })) => {
             let mut branches = [&txn.success, &txn.failure].into_iter();
             // A write that is repeated or refused writes nothing.
             leaf.kind == Kind::Write

@@ -5,6 +5,7 @@ use crate::cluster::Placement;
 use std::ffi::OsString;
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
+use std::ops::RangeInclusive;
 
 /// The interface of each host.
 const INTERFACE: &str = "eth0";
@@ -31,26 +32,46 @@ impl Segment {
     /// # Errors
     /// A permission or a tool is missing; the message names the command.
     pub fn new(count: u8) -> io::Result<Segment> {
+        let mut segment = Segment::empty()?;
+        let own = format!("{}/24", segment.address(254));
+        ip(&["addr", "add", &own, "dev", &segment.halves[0].0])?;
+        segment.add_hosts(1..=count)?;
+        Ok(segment)
+    }
+
+    /// Hosts with these addresses, which may be in use elsewhere: this machine has none among them, and reaches them by their launchers only.
+    ///
+    /// # Errors
+    /// As [`Segment::new`].
+    pub fn apart(subnet: [u8; 3], numbers: RangeInclusive<u8>) -> io::Result<Segment> {
+        let mut segment = Segment::empty()?;
+        segment.subnet = subnet;
+        segment.add_hosts(numbers)?;
+        Ok(segment)
+    }
+
+    fn empty() -> io::Result<Segment> {
         namespace::remove_stale();
         let (claim, [_, a, b, _]) = crate::cluster::claim_subnet()?;
-        let mut segment = Segment {
+        Ok(Segment {
             hosts: Vec::new(),
             halves: [Bridge::new()?, Bridge::new()?],
             subnet: [10, a, b],
             _claim: claim,
-        };
-        let own = format!("{}/24", segment.address(254));
-        ip(&["addr", "add", &own, "dev", &segment.halves[0].0])?;
-        for number in 1..=count {
-            let address = segment.address(number);
+        })
+    }
+
+    fn add_hosts(&mut self, numbers: RangeInclusive<u8>) -> io::Result<()> {
+        for number in numbers {
+            let address = self.address(number);
             let (namespace, link) = Namespace::linked(INTERFACE, address, 24)?;
-            ip(&["link", "set", &link, "master", &segment.halves[0].0])?;
+            ip(&["link", "set", &link, "master", &self.halves[0].0])?;
             ip(&["link", "set", &link, "up"])?;
             let script =
                 format!("echo host{number} > /proc/sys/kernel/hostname; exec \"$0\" \"$@\"");
             let named = ["unshare", "--uts", "sh", "-c", &script].map(OsString::from);
             let launcher = namespace.launcher().into_iter().chain(named).collect();
-            segment.hosts.push(Host {
+            self.hosts.push(Host {
                 placement: Placement {
                     host: address,
                     advertised: address,
@@ -61,7 +82,7 @@ impl Segment {
                 namespace,
             });
         }
-        Ok(segment)
+        Ok(())
     }
 
     fn address(&self, number: u8) -> Ipv4Addr {

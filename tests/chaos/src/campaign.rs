@@ -34,8 +34,11 @@ pub struct Args {
     #[arg(long)]
     pub rounds: Option<u64>,
     /// Nodes.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
+    #[arg(long, default_value_t = 3, default_value_if("bft", "true", "7"), value_parser = clap::value_parser!(u8).range(1..=9))]
     pub nodes: u8,
+    /// BFT mode, with seven nodes unless `--nodes` has more. The last two lie, in another way each round.
+    #[arg(long)]
+    pub bft: bool,
     /// Faults: all, none, or a list of names and families, for example kill,net-oneway.
     #[arg(long, default_value = "all")]
     pub faults: String,
@@ -93,6 +96,9 @@ struct Session {
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
 pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     let faults = parse_list(&args.faults)?;
+    if args.bft && args.nodes < 7 {
+        return Err("--bft needs 7 nodes or more".into());
+    }
     let network = !args.loopback && Network::is_available();
     if !network && !args.loopback {
         println!("without root's rights, ip, nsenter and /dev/net/tun: no faults of the network");
@@ -109,6 +115,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         nodes: args.nodes,
         network,
         disks,
+        is_bft: args.bft,
     };
     let mut seed = args.seed;
     if let (true, Some(path)) = (args.resume, &args.results)
@@ -201,8 +208,12 @@ fn summary_line(round: &Round) -> String {
     let line = &round.line;
     let faults: u64 = line.faults.values().sum();
     let worst = line.gaps_ms.values().flatten().max();
+    let liars = round
+        .lie
+        .map(|lie| format!("liars {lie}, "))
+        .unwrap_or_default();
     format!(
-        "seed {}: {} {faults} faults, {:?}, worst gap {} ms, healed in {} ms, undecided {}: {}",
+        "seed {}: {liars}{} {faults} faults, {:?}, worst gap {} ms, healed in {} ms, undecided {}: {}",
         line.seed,
         line.manner,
         line.ops,
@@ -248,7 +259,7 @@ fn failure_report(round: &Round, args: &Args, saved: &Path) -> String {
         .collect();
     let schedule = serde_json::to_string(&round.schedule).unwrap_or_else(|error| error.to_string());
     format!(
-        "BROKEN with seed {seed}:\n{}\nschedule: {schedule}\nkept in {}\nrepeat it: cargo chaos --seed {seed} --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}",
+        "BROKEN with seed {seed}:\n{}\nschedule: {schedule}\nkept in {}\nrepeat it: cargo chaos --seed {seed} --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{}",
         first.join("\n"),
         saved.display(),
         args.nodes,
@@ -256,6 +267,7 @@ fn failure_report(round: &Round, args: &Args, saved: &Path) -> String {
         args.load_s,
         args.rate,
         args.clients,
+        if args.bft { " --bft" } else { "" },
         seed = round.line.seed,
     )
 }

@@ -2,6 +2,7 @@
 
 use crate::disk::{Disk, unmount_stale};
 use crate::judge::{Finding, Leaders};
+use crate::liars;
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::directory::{self, RunDirectory};
 use mareedb_testbed::http::json_u64;
@@ -49,6 +50,8 @@ pub struct Setup {
     pub network: bool,
     /// Whether each node has its own file system, which disk faults need.
     pub disks: bool,
+    /// Whether the cluster is in BFT mode, with [liars](crate::liars).
+    pub is_bft: bool,
 }
 
 /// The end of a node.
@@ -108,6 +111,8 @@ pub struct TestCluster {
     pub server: PathBuf,
     /// Whether the executable has injectable faults.
     pub injects_faults: bool,
+    /// Whether it is in BFT mode.
+    pub is_bft: bool,
     /// Locked while a fault plays an operator, who works on a node's data or changes the members. A cluster of less than three has no spare node.
     pub(crate) operator: tokio::sync::Mutex<Option<Spare>>,
     /// Whether a fault has made a state machine differ, which is not healed yet.
@@ -148,7 +153,7 @@ impl TestCluster {
         let run_dir = directory::lock(&setup.dir)?;
         unmount_stale(&setup.dir);
         run_dir.empty()?;
-        let has_spare = setup.nodes >= CHANGING_MIN;
+        let has_spare = setup.nodes >= CHANGING_MIN && !setup.is_bft;
         let places = setup.nodes + if has_spare { 2 } else { 0 };
         let network = setup
             .network
@@ -177,6 +182,9 @@ impl TestCluster {
         )
         .map_err(to_text)?;
         prepared.mix_io().map_err(to_text)?;
+        if setup.is_bft {
+            prepared.set_bft_mode().map_err(to_text)?;
+        }
         for node in &prepared.nodes {
             node.set_peers(&members).map_err(to_text)?;
         }
@@ -209,6 +217,7 @@ impl TestCluster {
             dir: setup.dir.clone(),
             server: setup.server.clone(),
             injects_faults: setup.server.ends_with(SERVER_WITH_FAULTS),
+            is_bft: setup.is_bft,
             operator: tokio::sync::Mutex::new(spare),
             has_odd_outcome: AtomicBool::new(false),
             slots,
@@ -244,6 +253,11 @@ impl TestCluster {
     /// The number of nodes.
     pub fn count(&self) -> usize {
         self.slots.len()
+    }
+
+    /// The number of nodes that never lie. They are the first ones.
+    pub fn honest(&self) -> usize {
+        self.count() - if self.is_bft { liars::COUNT } else { 0 }
     }
 
     /// Locks a node. Never hold it across an await.
@@ -337,7 +351,7 @@ impl TestCluster {
             for at in 0..self.count() {
                 match self.get_json(at, "/v1/cluster").await {
                     Some(status)
-                        if status["verdict"] == "healthy"
+                        if (status["verdict"] == "healthy" || liars::explain(self, &status))
                             && status["members_online"] == self.count() => {}
                     Some(status) => unhealthy.push(format!(
                         "node{}: {} {}",
@@ -375,7 +389,7 @@ impl TestCluster {
                 node.signal_daemon(daemon, Signal::SIGCONT);
             }
             node.signal(Signal::SIGCONT);
-            for request in ["faults", "clock"] {
+            for request in ["faults", "clock", liars::FILE] {
                 // It fails if no fault was requested.
                 let _ = std::fs::remove_file(node.data.join(request));
             }

@@ -58,7 +58,7 @@ pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Durati
     let began = Instant::now();
     let finding = |why: String| Finding::new("LIVE-4", why);
     cluster.await_healthy(HEAL_LIMIT).await.map_err(finding)?;
-    for at in 0..cluster.count() {
+    for at in 0..cluster.honest() {
         let mut client = cluster.node(at).client();
         let key = format!("{label}%2Falive{at}");
         loop {
@@ -118,7 +118,8 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
         let all_equal = |indexes: &Vec<u64>| {
             indexes.len() == cluster.count() && indexes.iter().all(|index| *index == indexes[0])
         };
-        if indexes.len() >= 2 && indexes.values().all(all_equal) {
+        let groups = if cluster.is_bft { 1 } else { 2 };
+        if indexes.len() >= groups && indexes.values().all(all_equal) {
             return Ok(());
         }
         if Instant::now() > end {

@@ -16,6 +16,7 @@ pub mod fault;
 pub mod gaps;
 pub mod inject;
 pub mod judge;
+pub mod liars;
 pub mod random;
 pub mod results;
 pub mod round;

@@ -8,6 +8,7 @@ use crate::fault::Fault;
 use crate::gaps::{AckLog, InjectedFault};
 use crate::inject;
 use crate::judge::{self, Finding, LogCursors};
+use crate::liars;
 use crate::random::Random;
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
@@ -44,6 +45,8 @@ pub struct Round {
     pub line: RoundResult,
     /// The faults, as they were planned.
     pub schedule: Schedule,
+    /// How the liars have lied; `None`: there are none.
+    pub lie: Option<&'static str>,
     /// The clients' operations.
     pub history: History,
     /// The violations.
@@ -76,26 +79,27 @@ pub async fn run(
     schedule
         .injections
         .retain(|injection| inject::is_possible(cluster, injection));
+    let lie = liars::begin(cluster, plan.seed).map_err(|error| error.to_string())?;
     let recorder = Recorder::in_memory();
     let label = format!("s{}", plan.seed);
     let workload = Workload::new(
         label.clone(),
         recorder.clone(),
-        cluster.names(),
+        cluster.names()[..cluster.honest()].to_vec(),
         plan.clients,
         plan.planted_fault,
     );
-    let acks = Arc::new(AckLog::new(cluster.count()));
-    let targets = Arc::new(targets(cluster));
+    let acks = Arc::new(AckLog::new(cluster.honest()));
+    let targets = Arc::new(targets(cluster)[..cluster.honest()].to_vec());
     let root = Random::new(plan.seed);
     let new_client = |number: usize| {
-        let api = if (number / cluster.count()).is_multiple_of(2) {
+        let api = if (number / cluster.honest()).is_multiple_of(2) {
             Api::Rest
         } else {
             Api::Grpc
         };
         let random = root.fork("way", number as u64);
-        let home = number % cluster.count();
+        let home = number % cluster.honest();
         let (targets, acks) = (targets.clone(), acks.clone());
         Client::new(
             number as u64,
@@ -107,7 +111,7 @@ pub async fn run(
             random,
         )
     };
-    let clients = cluster.count() * usize::from(plan.clients);
+    let clients = cluster.honest() * usize::from(plan.clients);
     let per_s = f64::from(plan.rate) / clients as f64;
     let clients_running: Vec<_> = (0..clients)
         .map(|number| {
@@ -157,6 +161,7 @@ pub async fn run(
         }));
         findings.extend(heads.check(cluster).await.err());
         findings.extend(judge::check_leaders(cluster).await);
+        findings.extend(liars::check_invented(cluster).await);
         match contents::check_equal(cluster, &mut readers(cluster, &label), &label).await {
             Ok(keys) => kept = Some(keys),
             Err(finding) => findings.push(finding),
@@ -192,7 +197,8 @@ pub async fn run(
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &happened);
     for (at, gap_ms) in acks.gaps(&happened, end_ms) {
         line.add_gap(happened[at].kind, gap_ms);
-        findings.extend(judge::check_gap(&happened[at], gap_ms));
+        // Beside two liars one fault is too many.
+        findings.extend(judge::check_gap(&happened[at], gap_ms).filter(|_| lie.is_none()));
     }
     for (_, daemon, code) in ends {
         line.count_exit(&daemon, code);
@@ -212,6 +218,7 @@ pub async fn run(
         kept: kept.filter(|_| plan.keep_keys),
         line,
         schedule,
+        lie,
         history,
         findings,
     })

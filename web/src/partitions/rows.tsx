@@ -22,7 +22,7 @@ export function Copies({ copies }: { copies: Copy[] }) {
         ))}
       </dl>
       <p class="key">
-        <span class="leads">leads</span>
+        {copies.some((copy) => copy.state === "leads") && <span class="leads">leads</span>}
         <span class="holds">has a copy</span>
         {isPartly && <span class="partly">not up to date</span>}
       </p>

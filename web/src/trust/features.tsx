@@ -1,4 +1,4 @@
-// Protections that a cluster may have. What does not exist yet says "off".
+// Protections that a cluster may have.
 import type { ComponentChildren } from "preact";
 import type { Feature, Overview } from "../api";
 import { Icon } from "../ui/icon";

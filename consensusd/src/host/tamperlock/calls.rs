@@ -1,6 +1,7 @@
 //! Calls of gatewayd and requests of other nodes about chains. Each is a task, and their number is bounded.
 
 use super::super::Host;
+use super::TamperLock;
 use crate::gateway_replies::Call;
 use crate::messages::tamperlock::ChainRequest;
 use crate::messages::{Frame, Response, Route};
@@ -8,17 +9,36 @@ use crate::rt;
 use crate::tamperlock::{serve, way_of};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError};
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Calls of gatewayd that may be open. Other nodes may have twice as many, so that those of clients leave room for comparisons.
+/// Calls of gatewayd that may be open. Each other node may have twice as many, so that those of clients leave room for comparisons.
 pub(super) const CALLS_MAX: usize = 64;
 
+impl TamperLock {
+    /// The place of a call of gatewayd; `None`: too many are open.
+    pub(in crate::host) fn call_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.calls.clone().try_acquire_owned().ok()
+    }
+}
+
 impl Host {
+    /// The place of a request of the member at `addr`; `None`: it has too many open.
+    pub(in crate::host) fn request_permit(&mut self, addr: &str) -> Option<OwnedSemaphorePermit> {
+        let all = &mut self.tamperlock.requests;
+        all.retain(|_, permits| permits.available_permits() < 2 * CALLS_MAX);
+        let permits = all
+            .entry(addr.to_owned())
+            .or_insert_with(|| Arc::new(Semaphore::new(2 * CALLS_MAX)));
+        permits.clone().try_acquire_owned().ok()
+    }
+
     pub(in crate::host) fn chain_called(&self, call: Call, group: GroupId, request: ChainCall) {
         let Some(group) = self.chain_group(group) else {
             let why = ChainError::NotReady("this node is no member of a cluster".into());
             return self.replies.chain(call, Err(why));
         };
-        let Ok(permit) = self.tamperlock.calls.clone().try_acquire_owned() else {
+        let Some(permit) = self.tamperlock.call_permit() else {
             return self.replies.chain(call, Err(ChainError::Overloaded));
         };
         let replies = self.replies.clone();
@@ -30,7 +50,7 @@ impl Host {
 
     /// Answers a member at `addr`, also while the group restarts.
     pub(in crate::host) fn chain_requested(
-        &self,
+        &mut self,
         addr: &str,
         route: Route,
         call: u64,
@@ -40,15 +60,19 @@ impl Host {
         // FORM-2, RAFT-5
         let group = group.filter(|group| group.route_to(group.me).to == route.to);
         let group = group.filter(|group| group.cluster == route.cluster);
-        let permit = self.tamperlock.requests.clone().try_acquire_owned();
+        let permit = self.request_permit(addr);
+        #[cfg(any(feature = "faults", feature = "simulation"))]
+        let lie = self.validator().and_then(crate::bft::Validator::lie);
         let (rpc, addr) = (self.rpc.clone(), addr.to_owned());
         rt::spawn(async move {
             let way = way_of(&rpc, &addr, &request);
             let response = match (group, permit) {
-                (Some(group), Ok(_permit)) => serve::request(&group, request).await,
-                (Some(_), Err(_)) => Err("too many requests wait".into()),
+                (Some(group), Some(_permit)) => serve::request(&group, request).await,
+                (Some(_), None) => Err("too many requests wait".into()),
                 (None, _) => Err("that replica is not here".into()),
             };
+            #[cfg(any(feature = "faults", feature = "simulation"))]
+            let response = response.map(|response| crate::bft::liar::respond(lie, response));
             let response = Frame::Response {
                 route: route.back(),
                 call,

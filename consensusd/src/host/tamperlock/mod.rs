@@ -8,6 +8,7 @@ mod watch;
 use super::Host;
 use super::events::Event;
 use super::timer::Timer;
+use crate::bft::Validator;
 use crate::bootstrap::InitialCluster;
 use crate::messages::Frame;
 use crate::messages::tamperlock::ChainReport;
@@ -77,7 +78,8 @@ pub(super) struct TamperLock {
     addrs: BTreeMap<NodeId, String>,
     sent: Vec<ChainView>,
     calls: Arc<Semaphore>,
-    requests: Arc<Semaphore>,
+    /// By the member that asks, so that none keeps the others out.
+    requests: BTreeMap<String, Arc<Semaphore>>,
 }
 
 impl TamperLock {
@@ -89,7 +91,7 @@ impl TamperLock {
             addrs: BTreeMap::new(),
             sent: Vec::new(),
             calls: Arc::new(Semaphore::new(calls::CALLS_MAX)),
-            requests: Arc::new(Semaphore::new(2 * calls::CALLS_MAX)),
+            requests: BTreeMap::new(),
         }
     }
 
@@ -110,8 +112,47 @@ impl TamperLock {
 
     /// The quarantine of this node's replica of a group.
     pub(super) fn quarantine(&self, group: GroupId) -> Option<&Quarantine> {
-        let status = self.chains.get(&group)?.watch.status.as_ref()?;
-        status.standing.quarantine.as_ref()
+        self.status(group)?.standing.quarantine.as_ref()
+    }
+
+    fn status(&self, group: GroupId) -> Option<&ChainStatus> {
+        self.chains.get(&group)?.watch.status.as_ref()
+    }
+
+    /// Whether storaged has reported a chain of a group.
+    pub(super) fn has_chain(&self, group: GroupId) -> bool {
+        self.status(group)
+            .is_some_and(|status| status.chain.is_some())
+    }
+
+    /// Whether this node's replica of a group computes a seal.
+    pub(super) fn is_sealing(&self, group: GroupId) -> bool {
+        self.status(group).is_some_and(|status| status.is_sealing)
+    }
+
+    /// Whether the validator is to replace this node's replica of a group now.
+    pub(super) fn wants_copy(&self, group: GroupId) -> bool {
+        self.chains
+            .get(&group)
+            .is_some_and(|chain| chain.rebuild.wants_copy)
+    }
+
+    /// Whether a node has signed the same last seal as this one. `None`: the two are of different sizes, and the next one shows it.
+    pub(super) fn has_own_seal(&self, group: GroupId, node: NodeId) -> Option<bool> {
+        let Some(report) = self
+            .chains
+            .get(&group)?
+            .watch
+            .last_report_of(node)
+            .filter(|it| !it.is_sealing)
+        else {
+            return Some(false);
+        };
+        let (own, other) = (
+            self.status(group)?.standing.seal?,
+            report.seal.as_ref()?.head,
+        );
+        (own.size == other.size).then_some(own == other)
     }
 
     /// The first quarantine of any replica of this node.
@@ -161,13 +202,11 @@ impl Host {
         let bootstrap = self.cluster.bootstrap()?;
         let (watch, me) = (&self.tamperlock.chains.get(&id)?.watch, bootstrap.my_id()?);
         let mut nodes: BTreeMap<NodeId, (Option<String>, bool)> = BTreeMap::new();
-        if let Some(replica) = self.groups.get(id) {
-            let members = replica.raft().members();
-            let voters = members.voters();
-            for (replica, place) in members.all() {
-                let known = (Some(place.name.clone()), voters.contains(&replica));
-                nodes.insert(place.node, known);
-            }
+        if let Some(group) = self.group(id) {
+            let members = group.members().into_iter();
+            nodes.extend(members.map(|it| (it.node, (Some(it.name), it.is_voter))));
+        } else if self.bft.is_some() {
+            return None;
         }
         // The group restarts, or its tree cannot be opened.
         if nodes.is_empty() {
@@ -191,6 +230,7 @@ impl Host {
             me,
             key: bootstrap.signing_key()?,
             members: nodes.into_iter().map(member).collect(),
+            liars: self.validator().map_or(0, |it| it.config().tolerance()),
             link: self.link.clone(),
             rpc: self.rpc.clone(),
         })
@@ -229,7 +269,7 @@ impl Host {
             }
             return;
         }
-        for (id, _) in InitialCluster::groups() {
+        for id in self.group_ids() {
             let chain = self.tamperlock.chain(id);
             if !chain.is_polling && chain.poll.fires(now, POLL_MS) {
                 self.poll_chain(id);
@@ -308,16 +348,17 @@ impl Host {
             self.update_candidacy();
             self.announcer.ping_at_once();
             // One that an operator has released applies what it has left out.
-            if let Some(replica) = self.groups.get(id) {
-                self.apply_known(replica);
+            if let Some(group) = self.group(id) {
+                group.apply_again();
             }
         }
         self.look_at_chain(id, true);
+        self.tell_surroundings();
         let (Some(group), Some(own)) = (self.chain_group(id), own) else {
             return;
         };
         let chain = self.tamperlock.chain(id);
-        chain.watch.look_at(&group.members, now);
+        chain.watch.look_at(&group.members, group.liars, now);
         if is_quarantined || std::mem::replace(&mut chain.is_comparing, true) {
             return;
         }
@@ -424,16 +465,28 @@ impl Host {
 
     fn seal_if_due(&mut self, group: &Group, status: &ChainStatus, now: u64) {
         let leader = self.groups.led().find(|it| it.group() == group.id);
-        let (Some(leader), Some(own)) = (leader, status.chain) else {
+        let proposals = leader.map(|leader| leader.proposals().clone());
+        let Some(own) = status
+            .chain
+            .filter(|_| proposals.is_some() || self.bft.is_some())
+        else {
             return;
         };
-        let proposals = leader.proposals().clone();
+        let is_awaited = self
+            .close_joiners()
+            .any(|node| self.tamperlock.has_own_seal(group.id, node).is_none());
+        // A validator goes by its own needs: a liar could claim to compute a seal for ever.
+        let members = group
+            .members
+            .iter()
+            .filter(|it| proposals.is_some() || it.node == group.me);
+        let members: Vec<Member> = members.cloned().collect();
         let interval_ms = self.config.storage.seal_interval_ms;
         let chain = self.tamperlock.chain(group.id);
         // A seal that was just proposed may not show in the status yet.
         let is_settled = !chain.is_proposing_seal && !chain.is_polling && !chain.poll.is_due(now);
         let is_old = chain.seal_age.exceeds(interval_ms, now);
-        let due = seals::due(&group.members, own.seal, is_old);
+        let due = seals::due(&members, own.seal, is_old || is_awaited);
         let Some(due) = due.filter(|_| is_settled && chain.seal.is_due(now)) else {
             return;
         };
@@ -447,6 +500,9 @@ impl Host {
         let pause = (first << chain.repeated_seals.min(16)).min(longest);
         chain.seal.start(now, pause);
         chain.seal_series.start(now, 4 * pause);
+        let Some(proposals) = proposals else {
+            return self.validator_mut().map_or((), Validator::want_seal);
+        };
         chain.is_proposing_seal = true;
         let id = group.id;
         self.events.spawn(async move {

@@ -4,6 +4,7 @@ use super::super::Host;
 use super::super::events::Event;
 use super::super::timer::Timer;
 use super::ChainEvent;
+use crate::bft::Validator;
 use crate::replica::{Intake, Snapshots};
 use crate::tamperlock::pull::Pull;
 use crate::tamperlock::{Group, healing};
@@ -30,6 +31,8 @@ pub(super) struct Rebuild {
     /// Why the last one did.
     failure: String,
     retry: Timer,
+    /// In BFT mode, where the validator gets the copy: whether it is to.
+    pub(super) wants_copy: bool,
 }
 
 impl Rebuild {
@@ -65,6 +68,14 @@ impl Rebuild {
 impl Host {
     /// Takes the next step for a replica with this standing. Returns what it does about its quarantine; `None`: it is in none.
     pub(super) fn heal(&mut self, group: &Group, standing: &Standing, now: u64) -> Option<Healing> {
+        if let Some(healing) = self.validator().map(Validator::healing) {
+            let may_heal = standing
+                .quarantine
+                .as_ref()
+                .map(|it| healing::check_alone(standing, it, wall_ms()));
+            self.tamperlock.chain(group.id).rebuild.wants_copy = may_heal == Some(Ok(()));
+            return Some(may_heal?.err().unwrap_or(healing));
+        }
         let replica = self.groups.get(group.id).cloned();
         // A log that nothing purges must not fill the disk.
         let has_room = replica.as_ref().is_some_and(|it| !self.is_log_full(it));

@@ -73,7 +73,7 @@ impl Watch {
     }
 
     /// Forgets nodes that have no replica any more, and notes how far the others are.
-    pub(super) fn look_at(&mut self, members: &[Member], now: u64) {
+    pub(super) fn look_at(&mut self, members: &[Member], liars: usize, now: u64) {
         self.heard.retain(|node, heard| {
             now.saturating_sub(heard.at) <= FRESH_MS
                 || members.iter().any(|member| member.node == *node)
@@ -81,8 +81,11 @@ impl Watch {
         let heads = members
             .iter()
             .filter_map(|it| it.sound_report()?.head.as_ref());
-        let largest = heads.map(|signed| signed.head.size).max().unwrap_or(0);
-        self.sizes.push_back((now, largest));
+        let mut sizes: Vec<u64> = heads.map(|signed| signed.head.size).collect();
+        sizes.sort_unstable();
+        // The largest one that an honest replica has reached.
+        self.sizes
+            .push_back((now, sizes.into_iter().nth_back(liars).unwrap_or(0)));
         while self
             .sizes
             .get(1)
@@ -201,12 +204,15 @@ impl Watch {
     pub(super) fn view(&self, group: &Group, now: u64) -> Option<ChainView> {
         let own = self.last_report_of(group.me)?;
         // A replica that is behind, or in quarantine, cannot find it itself.
-        let mut reports = group.others().filter_map(Member::sound_report);
+        let reports = group.others().filter_map(Member::sound_report);
         let is_open = |found: &Mismatch| {
             let mut odd = found.nodes.iter().map(|node| self.last_report_of(*node));
             odd.any(|report| report.is_none_or(ChainReport::is_sound))
         };
-        let reported = reports.find_map(|report| report.mismatch.clone().filter(is_open));
+        // Liars could claim one.
+        let reported = reports
+            .filter_map(|report| report.mismatch.clone().filter(is_open))
+            .nth(group.liars);
         let mismatch = own.mismatch.clone().or(reported);
         let odd = mismatch.as_ref().map_or(&[][..], |found| &found.nodes);
         let replica = |member: &Member| {

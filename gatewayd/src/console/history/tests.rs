@@ -35,7 +35,7 @@ fn names() -> BTreeMap<u64, String> {
 }
 
 fn shown(samples: &SamplesByNode, elections: &[v1::Election]) -> v1::History {
-    history(HOUR, NOW, samples, samples, elections, &names())
+    history(HOUR, NOW, samples, samples, elections, &names(), false)
 }
 
 #[test]
@@ -217,7 +217,15 @@ fn a_clock_that_was_never_set_has_a_history() {
     let soon_after_1970 = 5_000;
     let samples = SamplesByNode::new();
     assert_eq!(day(soon_after_1970, &samples).shares.len(), 96);
-    history(HOUR, soon_after_1970, &samples, &samples, &[], &names());
+    history(
+        HOUR,
+        soon_after_1970,
+        &samples,
+        &samples,
+        &[],
+        &names(),
+        false,
+    );
 }
 
 #[test]

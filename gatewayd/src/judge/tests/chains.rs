@@ -77,7 +77,7 @@ fn a_copy_in_quarantine_is_named_with_its_cause_and_is_no_spare() {
     );
     assert_eq!(orders(found), ["status"]);
     assert!(crate::rest::pages::manual(found.runbook.trim_start_matches("docs/")).is_some());
-    let status = crate::status::cluster(&world.view, judgement);
+    let status = crate::status::cluster(&world.view, judgement, &[]);
     assert_eq!(status.members[2].status, "quarantined");
 }
 

@@ -79,6 +79,7 @@ fn a_leader_without_a_quorum_is_shown_as_none() {
         lacks_data: false,
         can_finalize: false,
         licence: String::new(),
+        bft: None,
     };
     let node = v1::NodeStatusResponse {
         groups: vec![v1::LocalReplica {
@@ -191,7 +192,13 @@ fn refused_answers_are_counted_apart_from_requests() {
 
 #[test]
 fn docs_metrics_names_every_metric_and_no_other() {
-    let page = page_of_a_new_node();
+    let mut page = Text(page_of_a_new_node());
+    bft::votes(
+        &mut page,
+        &mareedb_ipc::wire::bft::BftView::default(),
+        |node| node.to_string(),
+    );
+    let page = page.0;
     let families: BTreeMap<&str, &str> = page
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))

@@ -77,6 +77,30 @@ pub enum Command {
     },
     /// Has each replica compute the root of its state as it is after this entry. Since level 2.
     Seal,
+    /// A [`Command::Write`] that its client has signed. Validators check the signature before they vote. Only in BFT mode.
+    Signed {
+        /// Exactly-once identity of the request.
+        origin: SessionRef,
+        /// The range epoch that the gateway routed by.
+        epoch: u64,
+        /// The client's idempotency key, which keeps a node from using the signature twice.
+        idempotency_key: String,
+        /// What to do.
+        txn: Txn,
+        /// Of key and transaction.
+        signature: Box<ClientSignature>,
+    },
+}
+
+/// A client's signature of a write (docs/formats/bft.md).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientSignature {
+    /// The client's Ed25519 key.
+    pub public_key: [u8; 32],
+    /// The write is in no block that is later, in milliseconds since 1970.
+    pub expires_unix_ms: u64,
+    /// Ed25519.
+    pub signature: Bytes,
 }
 
 /// The highest level of a group's log that this version knows. What an entry does, and how a state is written, depends on the level in the
@@ -86,7 +110,7 @@ pub enum Command {
 pub const LEVEL: u32 = 2;
 
 /// How many kinds of commands this version knows; a later one has a higher number in its first byte.
-const COMMANDS: u32 = 7;
+const COMMANDS: u32 = 8;
 
 /// Whether a log entry's payload has a command that a newer version has added.
 pub fn is_newer(payload: &[u8]) -> bool {

@@ -139,4 +139,7 @@ pub enum ConsensusError {
     /// Some ring on the way to a quorum cannot carry it, with which and what to raise.
     #[error("{0}")]
     TooLarge(String),
+    /// A guard or the write's own signature forbids it. Only in BFT mode, where nothing is forwarded.
+    #[error("{0}")]
+    Forbidden(String),
 }

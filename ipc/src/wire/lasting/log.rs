@@ -13,6 +13,9 @@ pub enum EntryBody {
     Normal(#[serde(with = "crate::wire::large")] Bytes),
     /// A membership: bytes that only consensusd understands.
     Membership(Bytes),
+    /// The end of a block in BFT mode, with its certificate: bytes that only consensusd understands, and that differ from node to node.
+    /// Since level 2.
+    Block(Bytes),
 }
 
 impl EntryBody {
@@ -20,7 +23,9 @@ impl EntryBody {
     pub fn payload_bytes(&self) -> usize {
         match self {
             EntryBody::Blank => 0,
-            EntryBody::Normal(bytes) | EntryBody::Membership(bytes) => bytes.len(),
+            EntryBody::Normal(bytes) | EntryBody::Membership(bytes) | EntryBody::Block(bytes) => {
+                bytes.len()
+            }
         }
     }
 }

@@ -46,6 +46,13 @@ pub enum MembersAction {
         /// As the gateway has checked it.
         text: String,
     },
+    /// Guards the keys that begin with a prefix. Only in BFT mode, where nothing is forwarded.
+    Guard {
+        /// The prefix.
+        prefix: Vec<u8>,
+        /// Ed25519 keys of which one has to sign each write there; none: the guard ends.
+        keys: Vec<[u8; 32]>,
+    },
 }
 
 /// The changes that are under way, or those that a request has begun.

@@ -3,6 +3,7 @@
 //! Variants are only added at the end, behind a version or a level; structs never change. Each has a test of its bytes. What is not here is
 //! between daemons of one executable, and may change freely. consensusd has more of them in its `messages`, gatewayd in `peer/frame.rs`.
 
+pub mod bft;
 pub mod command;
 #[cfg(test)]
 mod format;

@@ -118,7 +118,7 @@ impl<W: BatchWriter> ShardLoop<W> {
                 group,
                 replica,
                 range,
-            } if self.store.has(group, replica) => Change::Create {
+            } if group.is_journal() || self.store.has(group, replica) => Change::Create {
                 group,
                 replica,
                 range,
@@ -160,6 +160,7 @@ impl<W: BatchWriter> ShardLoop<W> {
             ToStorage::SaveVote { group, vote } => Change::Vote { group, vote },
             ToStorage::Append { group, entries } => Change::Append { group, entries },
             ToStorage::Truncate { group, last } => Change::Truncate { group, last },
+            ToStorage::Purge { group, upto } if group.is_journal() => Change::Purge { group, upto },
             ToStorage::Purge { group, upto } => {
                 // It may be asked for by what a tree had persisted that cannot be opened any more.
                 self.store.resume_unreadable(group, Some(upto));

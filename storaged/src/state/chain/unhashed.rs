@@ -19,7 +19,7 @@ impl Unhashed {
     pub(in crate::state) fn new(entries: &[LogEntry]) -> Unhashed {
         let bytes = entries.iter().map(|entry| match &entry.body {
             EntryBody::Normal(payload) => payload.len(),
-            EntryBody::Blank | EntryBody::Membership(_) => 0,
+            EntryBody::Blank | EntryBody::Membership(_) | EntryBody::Block(_) => 0,
         });
         Unhashed {
             entries: Vec::with_capacity(entries.len()),

@@ -47,6 +47,8 @@ fn each_value_has_the_bytes_that_it_always_had() {
 fn the_state_record_has_the_bytes_that_it_always_had() {
     let at = |index| LogPosition { term: 2, index };
     let mut state = StateRecord {
+        is_bft: false,
+        keys_by_node: BTreeMap::new(),
         meta: SnapshotMeta {
             last_applied: Some(at(9)),
             membership: Some((at(3), Bytes::from_static(b"m"))),
@@ -118,7 +120,7 @@ fn a_state_of_a_newer_version_is_no_damage() {
     state.level = LEVEL + 1;
     assert!(matches!(decoded(&state), Err(StoreError::Newer(_))));
     let mut bytes = state.encode();
-    bytes[0] = 7;
+    bytes[0] = 8;
     assert!(matches!(
         StateRecord::decode(&bytes),
         Err(StoreError::Newer(_))

@@ -81,6 +81,7 @@ async fn call(
     match request.clone() {
         Request::Put(key, value, condition) => {
             let request = v1::PutRequest {
+                signature: String::new(),
                 key: key.into(),
                 value: value.into(),
                 if_mod_revision: match condition {
@@ -109,6 +110,7 @@ async fn call(
         }
         Request::Delete(key) => {
             let request = v1::DeleteRequest {
+                signature: String::new(),
                 key: key.into(),
                 if_mod_revision: None,
                 idempotency_key,
@@ -144,6 +146,7 @@ async fn call(
         }
         Request::Txn(compare, steps) => {
             let request = v1::TxnRequest {
+                signature: String::new(),
                 compare: compare.into_iter().map(comparison).collect(),
                 success: steps.into_iter().map(operation).collect(),
                 failure: Vec::new(),

@@ -53,6 +53,9 @@ fn resolve(cluster: &TestCluster, place: Place) -> usize {
 
 /// Whether a fault can be injected on this machine, into this executable.
 pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
+    if cluster.is_bft && !crate::liars::fits(injection.fault) {
+        return false;
+    }
     match injection.fault.need {
         Requirement::Nothing => true,
         Requirement::Network => cluster.network.is_some(),

@@ -124,6 +124,7 @@ impl Model {
             }
             Command::Split { .. } => Outcome::Unsupported,
             Command::Seal => unreachable!("the tests of the chain have seals"),
+            Command::Signed { .. } => unreachable!("the tests of BFT mode have signed writes"),
             Command::Raise { level } => {
                 self.level = self.level.max(*level);
                 Outcome::Raised { level: self.level }

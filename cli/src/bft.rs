@@ -1,0 +1,204 @@
+//! The commands `cluster bft` and `cluster guard`, and what other commands show of BFT mode.
+
+use crate::client::Connection;
+use crate::failure::{Exit, Failure};
+use crate::kv::base64;
+use crate::output::{self, Format, readable};
+use crate::table::{aligned, thousands};
+use crate::tries::Repeat;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use clap::Args;
+use mareedb_api::v1;
+use mareedb_api::values::{TrustState, ValidatorState};
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+
+/// Requests the validators and their votes.
+pub async fn get_bft(connection: &Connection) -> Result<v1::BftStatus, Failure> {
+    let asked = connection.call(Repeat::Read, async |channel, _| {
+        Connection::cluster(channel).bft(v1::BftRequest {}).await
+    });
+    Ok(asked.await?.into_inner())
+}
+
+/// `cluster bft`
+pub async fn status(connection: &Connection, format: Format) -> Result<Exit, Failure> {
+    let status = get_bft(connection).await?;
+    let shown = match format {
+        Format::Table => output::bytes(screen(&status).as_bytes()),
+        Format::Json => output::json(&status),
+    };
+    let is_sound = |it: &v1::Validator| it.state == ValidatorState::Voting.as_str();
+    let exit = if !status.has_quorum && status.state != TrustState::Off.as_str() {
+        Exit::NoQuorum
+    } else if status.validators.iter().all(is_sound) {
+        Exit::Done
+    } else {
+        Exit::Degraded
+    };
+    output::verdict(shown, exit)
+}
+
+fn row(status: &v1::BftStatus, validator: &v1::Validator) -> Vec<String> {
+    let mark = |has: bool| {
+        if status.round.is_none() {
+            "-"
+        } else if has {
+            "yes"
+        } else {
+            "no"
+        }
+        .to_owned()
+    };
+    let voted = validator
+        .last_heights
+        .iter()
+        .filter(|voted| **voted)
+        .count();
+    let passed_over = if validator.is_passed_over {
+        "; passed over as proposer"
+    } else {
+        ""
+    };
+    vec![
+        validator.name.clone(),
+        thousands(validator.height),
+        mark(validator.has_prevoted),
+        mark(validator.has_precommitted),
+        format!("{voted}/{}", validator.last_heights.len()),
+        thousands(validator.votes_missed),
+        format!("{}{passed_over}", validator.state_text),
+    ]
+}
+
+fn screen(status: &v1::BftStatus) -> String {
+    let mut out = format!("BFT mode. {}\n", status.text);
+    if status.validators.is_empty() {
+        return out;
+    }
+    let proposer = status.proposer.as_deref().unwrap_or("nobody");
+    let next = match status.round {
+        Some(round) => format!("round {round}, {proposer} proposes"),
+        None => format!("nothing to decide, {proposer} proposes next"),
+    };
+    out += &format!(
+        "Height {}, decided in round {}. Now: {next}.\n",
+        thousands(status.height),
+        status.block_round
+    );
+    let head = [
+        "VALIDATOR",
+        "HEIGHT",
+        "PREVOTE",
+        "PRECOMMIT",
+        "LAST HEIGHTS",
+        "MISSED",
+        "STATE",
+    ]
+    .map(str::to_owned);
+    let rows = status
+        .validators
+        .iter()
+        .map(|validator| row(status, validator));
+    out += &aligned(&[head.to_vec()].into_iter().chain(rows).collect::<Vec<_>>());
+    out += &format!(
+        "Since consensusd on {} started: {} blocks, {} commands, {} failed rounds.\nGenesis: {}\n",
+        status.observed_by,
+        thousands(status.blocks),
+        thousands(status.commands),
+        thousands(status.rounds_failed),
+        status.genesis
+    );
+    for guard in &status.guards {
+        let keys: Vec<String> = guard.keys.iter().map(|key| base64(key)).collect();
+        out += &format!(
+            "Guard of '{}': {}\n",
+            readable(&guard.prefix),
+            keys.join(" ")
+        );
+    }
+    out + &pending(status)
+}
+
+/// The changes that wait, a line each.
+fn pending(status: &v1::BftStatus) -> String {
+    let lines = status.pending.iter().map(|change| {
+        let (by, quorum) = (&change.approved_by, status.quorum);
+        format!(
+            "Waits for approvals, {} of {quorum} ({}): {}\n",
+            by.len(),
+            by.join(", "),
+            change.text
+        )
+    });
+    lines.collect::<Vec<_>>().concat()
+}
+
+/// Says that this node has approved a change that needs more approvals.
+pub fn approved(status: &v1::BftStatus, format: Format) -> Result<Exit, Failure> {
+    if format == Format::Json {
+        return output::json(status);
+    }
+    output::line(&format!(
+        "{} approves it for an hour. It takes effect when {} validators do: run the same command on the others.\n{}",
+        status.observed_by,
+        status.quorum,
+        pending(status).trim_end()
+    ))
+}
+
+/// Guards keys.
+#[derive(Args)]
+pub struct Guard {
+    /// The beginning of the keys; '' for all.
+    prefix: OsString,
+    /// A public key that may sign writes there, as 'key show' prints it; repeatable. They replace those that the guard has.
+    #[arg(long, value_name = "PUBLIC_KEY", value_parser = public_key, required_unless_present = "end")]
+    key: Vec<[u8; 32]>,
+    /// Ends the guard.
+    #[arg(long, conflicts_with = "key")]
+    end: bool,
+}
+
+fn public_key(text: &str) -> Result<[u8; 32], &'static str> {
+    let key = STANDARD
+        .decode(text.trim())
+        .ok()
+        .and_then(|key| key.try_into().ok());
+    key.ok_or("32 bytes in base64 are wanted, as from: maree-db-cli key show FILE")
+}
+
+impl Guard {
+    pub async fn run(mut self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
+        self.key.sort_unstable();
+        self.key.dedup();
+        let keys = self.key.iter().map(|key| key.to_vec().into()).collect();
+        let request = v1::GuardRequest {
+            prefix: self.prefix.into_vec().into(),
+            keys,
+            timeout_ms: 0,
+        };
+        let asked = connection.call(Repeat::Never, |channel, timeout_ms| {
+            let request = v1::GuardRequest {
+                timeout_ms,
+                ..request.clone()
+            };
+            async move { Connection::cluster(channel).set_guard(request).await }
+        });
+        let status = asked.await?.into_inner();
+        let guard = status
+            .guards
+            .iter()
+            .find(|guard| guard.prefix == request.prefix);
+        if guard.map_or(&[][..], |guard| &guard.keys) != request.keys || format == Format::Json {
+            return approved(&status, format);
+        }
+        let prefix = readable(&request.prefix);
+        output::line(&if self.end {
+            format!("The guard of '{prefix}' has ended.")
+        } else {
+            format!("Keys that begin with '{prefix}' take signed writes only.")
+        })
+    }
+}

@@ -1,0 +1,178 @@
+//! Approvals of changes. BFT-20: members, guards and settings change only when a quorum of validators has signed that very change, each because
+//! its own operator or its own file has asked for it.
+
+use super::block::Approved;
+use super::config::{Change, ClusterConfig};
+use super::keys::{Keys, Purpose, Signature};
+use super::vote::Signatures;
+use mareedb_ipc::wire::NodeId;
+use std::collections::BTreeMap;
+
+/// Changes that one validator may approve at once.
+pub const APPROVALS_MAX: usize = 8;
+/// An operator's approval lasts so long.
+const OPERATOR_MS: u64 = 3_600_000;
+/// An approval is sent again so often.
+const RESEND_MS: u64 = 500;
+/// One that was not counts no more after so long.
+const FRESH_MS: u64 = 2_000;
+
+struct Approval {
+    change: Change,
+    signature: Signature,
+    at: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Approvals {
+    /// What this node approves, and until when.
+    own: Vec<(Change, u64)>,
+    /// For the present configuration, by validator.
+    signed: BTreeMap<NodeId, Vec<Approval>>,
+    send_at: u64,
+}
+
+/// Whether a change is possible, and changes something.
+fn is_open(config: &ClusterConfig, change: &Change) -> bool {
+    let changed = config.changed(change);
+    changed.is_ok_and(|next| {
+        ClusterConfig {
+            number: config.number,
+            ..next
+        } != *config
+    })
+}
+
+impl Approvals {
+    /// Approves a change for an operator. `false`: this node approves too many.
+    pub(super) fn approve(&mut self, change: Change, now: u64) -> bool {
+        self.approve_until(change, now + OPERATOR_MS)
+    }
+
+    /// Approves a change for a moment: its reason is looked at again and again.
+    pub(super) fn renew(&mut self, change: Change, now: u64) {
+        self.approve_until(change, now + FRESH_MS);
+    }
+
+    fn approve_until(&mut self, change: Change, until: u64) -> bool {
+        if let Some((_, known)) = self.own.iter_mut().find(|(known, _)| *known == change) {
+            *known = until.max(*known);
+        } else if self.own.len() < APPROVALS_MAX {
+            self.own.push((change, until));
+            self.send_at = 0;
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Ends this node's approvals of some changes. Returns whether there was one.
+    pub(super) fn withdraw(&mut self, me: NodeId, which: impl Fn(&Change) -> bool) -> bool {
+        self.signed
+            .entry(me)
+            .or_default()
+            .retain(|it| !which(&it.change));
+        self.own.extract_if(.., |(change, _)| which(change)).count() > 0
+    }
+
+    /// This node's approvals, if they are due to be sent. It counts them itself, too.
+    pub(super) fn due(
+        &mut self,
+        me: NodeId,
+        config: &ClusterConfig,
+        keys: &Keys,
+        now: u64,
+    ) -> Vec<(Change, Signature)> {
+        if now < self.send_at {
+            return Vec::new();
+        }
+        self.send_at = now + RESEND_MS;
+        for approvals in self.signed.values_mut() {
+            approvals.retain(|approval| now < approval.at + FRESH_MS);
+        }
+        self.own.retain(|(change, until)| {
+            now < *until && config.is_validator(me) && is_open(config, change)
+        });
+        let sign = |(change, _): &(Change, u64)| {
+            (
+                change.clone(),
+                keys.sign(Purpose::Approval, &(config.number, change)),
+            )
+        };
+        let signed: Vec<_> = self.own.iter().map(sign).collect();
+        let approval = |(change, signature): (Change, Signature)| Approval {
+            change,
+            signature,
+            at: now,
+        };
+        self.signed
+            .insert(me, signed.iter().cloned().map(approval).collect());
+        signed
+    }
+
+    /// Takes a validator's approval. One with a wrong signature may be of another configuration, and is no lie.
+    pub(super) fn take(
+        &mut self,
+        from: NodeId,
+        (change, signature): (Change, Signature),
+        config: &ClusterConfig,
+        keys: &Keys,
+        now: u64,
+    ) {
+        let known = self.signed.entry(from).or_default();
+        if let Some(same) = known
+            .iter_mut()
+            .find(|it| it.change == change && it.signature == signature)
+        {
+            same.at = now;
+        } else if known.len() < APPROVALS_MAX
+            && known.iter().all(|it| it.change != change)
+            && keys.is_signed(
+                from,
+                Purpose::Approval,
+                &(config.number, &change),
+                &signature,
+            )
+            && is_open(config, &change)
+        {
+            known.push(Approval {
+                change,
+                signature,
+                at: now,
+            });
+        }
+    }
+
+    /// The changes that somebody approves, with the signatures so far.
+    pub(super) fn all(&self) -> Vec<Approved> {
+        let mut all: Vec<Approved> = Vec::new();
+        for (node, approval) in self
+            .signed
+            .iter()
+            .flat_map(|(node, own)| own.iter().map(move |it| (*node, it)))
+        {
+            let signed = (node, approval.signature);
+            match all.iter_mut().find(|known| known.change == approval.change) {
+                Some(known) => known.approvals.0.push(signed),
+                None => all.push(Approved {
+                    change: approval.change.clone(),
+                    approvals: Signatures(vec![signed]),
+                }),
+            }
+        }
+        all
+    }
+
+    /// A change that a quorum approves.
+    pub(super) fn approved(&self, config: &ClusterConfig) -> Option<Approved> {
+        self.all()
+            .into_iter()
+            .find(|it| it.approvals.0.len() >= config.quorum())
+    }
+
+    /// To be called when the configuration has changed: the signatures name the one before.
+    pub(super) fn restart(&mut self) {
+        self.signed.clear();
+        self.send_at = 0;
+    }
+}

@@ -1,0 +1,189 @@
+//! What makes a block valid, and how it is logged.
+
+use super::*;
+use crate::bft::signed_write;
+use crate::bft::tip::blocks_of;
+use mareedb_ipc::wire::lasting::command::ClientSignature;
+
+/// BFT-5
+#[test]
+fn a_block_is_whole_only_with_the_commands_that_its_header_names() {
+    let chain = Chain::new(7);
+    let mut block = chain.block(vec![chain.bundle(2, 1, &[write(2, "k")])]);
+    assert!(block.is_whole(|_, _| false));
+    block.bodies[0] = chain.bundle(2, 1, &[write(2, "other")]).body;
+    assert!(!block.is_whole(|_, _| false));
+    block.bodies.clear();
+    assert!(!block.is_whole(|_, _| true));
+}
+
+/// BFT-8
+#[test]
+fn time_never_goes_back_and_a_block_of_the_future_waits() {
+    let chain = Chain::new(7);
+    let at = |time_ms| {
+        let block = chain.block(Vec::new());
+        Block {
+            header: Header {
+                time_ms,
+                ..block.header
+            },
+            ..block
+        }
+    };
+    assert!(
+        chain
+            .refusal(&at(NOW_MS - 1))
+            .contains("older than its parent")
+    );
+    let is_early = |time_ms, clock_ms| chain.judge().is_early(&at(time_ms).header, clock_ms);
+    assert!(is_early(u64::MAX, NOW_MS) && is_early(NOW_MS + 501, NOW_MS));
+    assert!(!is_early(NOW_MS + 500, NOW_MS));
+    assert!(
+        !is_early(NOW_MS, 0),
+        "a clock that is behind takes the parent's time"
+    );
+}
+
+/// BFT-9, BFT-10
+#[test]
+fn a_node_bundles_only_what_its_own_gateway_could_have_sent() {
+    let chain = Chain::new(7);
+    let refusal = |command| chain.refusal(&chain.block(vec![chain.bundle(2, 1, &[command])]));
+    assert_eq!(refusal(write(2, "k")), "");
+    assert!(refusal("\x01 no command".into()).contains("cannot be decoded"));
+    assert!(refusal(encode_command(&Command::Raise { level: 99 })).contains("no gateway sends"));
+    assert!(refusal(write(3, "k")).contains("session of another node"));
+    let mut forged = chain.bundle(3, 1, &[write(3, "k")]);
+    forged.signed = forged.signed.head.signed(&chain.keys_of(2));
+    assert!(
+        chain
+            .refusal(&chain.block(vec![forged]))
+            .contains("has not signed")
+    );
+    let stranger = chain.bundle(8, 1, &[write(8, "k")]);
+    assert!(
+        chain
+            .refusal(&chain.block(vec![stranger]))
+            .contains("no validator")
+    );
+}
+
+/// BFT-12
+#[test]
+fn a_bundle_gets_into_one_block_and_only_in_its_time() {
+    let mut chain = Chain::new(7);
+    let bundle = chain.bundle(2, 5, &[write(2, "k")]);
+    let twice = chain.block(vec![bundle.clone(), bundle.clone()]);
+    assert!(chain.refusal(&twice).contains("repeated"));
+    let mut late = chain.block(vec![bundle.clone()]);
+    late.header.time_ms = bundle.signed.head.until_ms + 1;
+    assert!(chain.refusal(&late).contains("out of its time"));
+    chain.decide(chain.block(vec![bundle.clone()]));
+    assert!(
+        chain
+            .refusal(&chain.block(vec![bundle]))
+            .contains("repeated")
+    );
+    assert_eq!(
+        chain.refusal(&chain.block(vec![chain.bundle(2, 6, &[write(2, "k")])])),
+        ""
+    );
+}
+
+/// BFT-19
+#[test]
+fn a_guard_takes_only_what_one_of_its_keys_has_signed_for_now() {
+    let mut chain = Chain::new(7);
+    chain
+        .config
+        .guards
+        .insert("bank/".into(), vec![public_key(20)]);
+    let signed = |client, signed_key, expires_unix_ms| {
+        let text = signed_write::text(CLUSTER, "once", &put(signed_key), expires_unix_ms);
+        let signature = text.sign(&secret(client)).to_vec().into();
+        let signature = Box::new(ClientSignature {
+            public_key: public_key(client),
+            expires_unix_ms,
+            signature,
+        });
+        encode_command(&Command::Signed {
+            origin: origin(2),
+            epoch: 1,
+            idempotency_key: "once".into(),
+            txn: put("bank/a"),
+            signature,
+        })
+    };
+    let refusal = |command| chain.refusal(&chain.block(vec![chain.bundle(2, 1, &[command])]));
+    let soon = NOW_MS + 10_000;
+    assert_eq!(refusal(signed(20, "bank/a", soon)), "");
+    assert_eq!(refusal(write(2, "banks")), "");
+    assert!(refusal(write(2, "bank/a")).contains("are guarded"));
+    assert!(refusal(signed(21, "bank/a", soon)).contains("are guarded"));
+    assert!(refusal(signed(20, "bank/b", soon)).contains("not that of this write"));
+    assert!(refusal(signed(20, "bank/a", NOW_MS)).contains("has expired"));
+    assert!(refusal(signed(20, "bank/a", NOW_MS + 300_001)).contains("idempotency_ttl_ms"));
+}
+
+#[test]
+fn blocks_come_back_from_their_entries() {
+    let mut chain = Chain::new(7);
+    let (mut entries, mut blocks) = (Vec::new(), Vec::new());
+    for number in 1..=3 {
+        let bundles = [
+            chain.bundle(2, number, &[write(2, "a"), write(2, "b")]),
+            chain.bundle(3, number, &[write(3, "c")]),
+        ];
+        let mut block = chain.block(if number == 2 {
+            Vec::new()
+        } else {
+            bundles.into()
+        });
+        block.header.seals = number == 1;
+        let certificate = chain.certificate(block.header.id(), &[1, 2, 3, 4, 5]);
+        let logged = chain
+            .tip
+            .log(&chain.config, block.clone(), certificate.clone());
+        assert_eq!(
+            logged.entries.last().map(|entry| entry.position),
+            logged.tip.last()
+        );
+        entries.extend(logged.entries);
+        blocks.push((block, certificate));
+        chain.tip = logged.tip;
+    }
+    assert_eq!(blocks_of(&entries), blocks);
+    assert_eq!(blocks_of(&entries[..entries.len() - 1]), blocks[..2]);
+}
+
+#[test]
+fn proposers_that_fail_are_passed_over_but_never_more_than_may_lie() {
+    let mut chain = Chain::new(7);
+    let failed = chain.tip.proposers(&chain.config)[0];
+    let in_round = |chain: &Chain, round| {
+        let block = chain.block(Vec::new());
+        Block {
+            header: Header {
+                round,
+                ..block.header
+            },
+            ..block
+        }
+    };
+    chain.decide(in_round(&chain, 1));
+    for _ in 0..64 {
+        assert_eq!(chain.tip.proposers(&chain.config).last(), Some(&failed));
+        chain.decide(in_round(&chain, 0));
+    }
+    assert!(!chain.tip.is_passed_over(failed));
+    chain.decide(in_round(&chain, 5));
+    assert_eq!(
+        chain
+            .config
+            .validators()
+            .filter(|node| chain.tip.is_passed_over(*node))
+            .count(),
+        2
+    );
+}

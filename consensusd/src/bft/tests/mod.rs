@@ -1,0 +1,208 @@
+//! Tests of the parts, with real signatures. Whole validators run in the simulation and in `tests/bft.rs`.
+
+mod blocks;
+mod format;
+mod members;
+mod parts;
+mod votes;
+
+use super::block::{Block, Body, Bundle, BundleHead, Header};
+use super::config::{ClusterConfig, Settings};
+use super::keys::Keys;
+use super::tip::{Tip, first_block};
+use super::validate::Judge;
+use super::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
+use crate::bootstrap::{Facts, incarnation_of};
+use crate::members::{NodeRow, NodeState};
+use bytes::Bytes;
+use ed25519_dalek::SigningKey;
+use mareedb_ipc::wire::lasting::command::{Command, Op, Rules, SessionRef, Txn, encode_command};
+use mareedb_ipc::wire::{NodeId, RandomId};
+use mareedb_trust::hash::Hash;
+use std::sync::Arc;
+
+const CLUSTER: RandomId = RandomId(9);
+const NOW_MS: u64 = 1_000_000;
+
+fn secret(node: u64) -> Arc<SigningKey> {
+    Arc::new(SigningKey::from_bytes(&[u8::try_from(node).unwrap(); 32]))
+}
+
+fn public_key(node: u64) -> [u8; 32] {
+    secret(node).verifying_key().to_bytes()
+}
+
+fn facts(node: u64) -> Facts {
+    Facts {
+        name: format!("node{node}"),
+        incarnation: incarnation_of(&public_key(node)),
+        addr: format!("10.0.0.{node}:7001"),
+        rest_addr: String::new(),
+    }
+}
+
+fn settings() -> Settings {
+    let rules = Rules {
+        quota_bytes: 0,
+        idempotency_keys_max: 100,
+        idempotency_ttl_ms: 300_000,
+        session_ttl_ms: 600_000,
+        history_ms: 1_000,
+    };
+    Settings {
+        rules,
+        block_bytes: 1 << 20,
+        page_items: 1_000,
+        clock_offset_ms: 500,
+    }
+}
+
+fn put(key: &'static str) -> Txn {
+    Txn {
+        success: vec![Op::Put {
+            key: key.into(),
+            value: "v".into(),
+        }],
+        ..Txn::default()
+    }
+}
+
+fn origin(node: u64) -> SessionRef {
+    SessionRef {
+        session: RandomId(1 << 100).owned_by(NodeId(node)),
+        sequence: 1,
+        low_water: 1,
+    }
+}
+
+/// A write in a session of this node.
+fn write(node: u64, key: &'static str) -> Bytes {
+    encode_command(&Command::Write {
+        origin: origin(node),
+        epoch: 1,
+        idempotency: None,
+        txn: put(key),
+    })
+}
+
+/// The blocks that are decided so far.
+#[derive(Clone)]
+struct Chain {
+    config: ClusterConfig,
+    keys: Keys,
+    tip: Tip,
+}
+
+impl Chain {
+    /// With its first block.
+    fn new(validators: u64) -> Chain {
+        let row = |node| NodeRow {
+            public_key: public_key(node).to_vec().into(),
+            ..NodeRow::new(facts(node), NodeState::Member)
+        };
+        let nodes = (1..=validators)
+            .map(|node| (NodeId(node), row(node)))
+            .collect();
+        let config = ClusterConfig {
+            genesis: [1; 32],
+            number: 0,
+            nodes,
+            settings: settings(),
+            guards: [].into(),
+        };
+        Chain {
+            keys: Keys::new(&config, secret(1)),
+            tip: first_block(&config, NOW_MS).tip,
+            config,
+        }
+    }
+
+    fn keys_of(&self, node: u64) -> Keys {
+        Keys::new(&self.config, secret(node))
+    }
+
+    fn judge(&self) -> Judge<'_> {
+        Judge {
+            cluster: CLUSTER,
+            config: &self.config,
+            keys: &self.keys,
+            tip: &self.tip,
+        }
+    }
+
+    /// Why the next block is invalid; empty: it is valid.
+    fn refusal(&self, block: &Block) -> String {
+        self.judge()
+            .block(block, |_, _| false)
+            .err()
+            .map(|why| why.to_string())
+            .unwrap_or_default()
+    }
+
+    fn bundle(&self, author: u64, number: u64, commands: &[Bytes]) -> Bundle {
+        let body = Body::of(commands.iter().map(|command| &command[..]));
+        let commands = u32::try_from(commands.len()).unwrap();
+        let head = BundleHead {
+            author: NodeId(author),
+            number,
+            from_ms: NOW_MS,
+            until_ms: NOW_MS + 2_000,
+            commands,
+            body: body.hash(),
+        };
+        Bundle {
+            signed: head.signed(&self.keys_of(author)),
+            body,
+        }
+    }
+
+    fn block(&self, bundles: Vec<Bundle>) -> Block {
+        let (bundles, bodies) = bundles.into_iter().map(|it| (it.signed, it.body)).unzip();
+        let header = Header {
+            height: self.tip.height + 1,
+            parent: self.tip.hash(),
+            time_ms: NOW_MS + 1,
+            bundles,
+            ..Header::default()
+        };
+        Block { header, bodies }
+    }
+
+    /// A vote in the first round of the next height.
+    fn vote(&self, node: u64, step: Step, block: Option<Hash>) -> SignedVote {
+        let slot = Slot {
+            height: self.tip.height + 1,
+            round: 0,
+            step,
+            validator: NodeId(node),
+        };
+        Vote {
+            slot,
+            block,
+            valid_round: None,
+        }
+        .signed(&self.keys_of(node))
+    }
+
+    fn certificate(&self, block: Hash, nodes: &[u64]) -> Certificate {
+        let precommit = |node: &u64| {
+            (
+                NodeId(*node),
+                self.vote(*node, Step::Precommit, Some(block)).signature,
+            )
+        };
+        Certificate {
+            round: 0,
+            precommits: Signatures(nodes.iter().map(precommit).collect()),
+        }
+    }
+
+    fn decide(&mut self, block: Block) {
+        let logged = self.tip.log(&self.config, block, Certificate::default());
+        self.tip = logged.tip;
+        if let Some(config) = logged.config {
+            self.keys = Keys::new(&config, secret(1));
+            self.config = config;
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! The engine, and what votes prove.
+
+use super::*;
+use crate::bft::config::{Change, strong_key};
+use crate::bft::core::{Core, Input, Output, Signer};
+use crate::bft::keys::{Purpose, Signature};
+use crate::bft::witness::{Signing, Witness};
+
+const BLOCK: Hash = [7; 32];
+/// It proposes in no early round.
+const ME: u64 = 7;
+
+fn signing<'a>(keys: &'a Keys, witness: &'a mut Witness) -> Signing<'a> {
+    Signing {
+        me: NodeId(ME),
+        keys,
+        witness,
+        has_forgery: false,
+        has_foreign_vote: false,
+    }
+}
+
+/// What an engine makes of a journal and further inputs: its journal, its votes, and its decision.
+fn run(
+    chain: &Chain,
+    journal: Vec<Input>,
+    inputs: Vec<Input>,
+) -> (Vec<Input>, Vec<Vote>, Option<(Hash, Certificate)>) {
+    let (keys, mut witness) = (chain.keys_of(ME), Witness::default());
+    for input in &journal {
+        if let Input::Vote(signed) = input {
+            witness.keep(*signed, &keys);
+        }
+    }
+    let mut signing = signing(&keys, &mut witness);
+    let proposers: Vec<NodeId> = chain.config.validators().collect();
+    let mut core = Core::start(
+        (chain.tip.height + 1, NodeId(ME)),
+        &proposers,
+        250,
+        journal,
+        &mut signing,
+        0,
+    );
+    for input in inputs {
+        core.feed(input, &mut signing, 0);
+    }
+    let (mut journal, mut votes, mut decided) = (Vec::new(), Vec::new(), None);
+    for output in core.take_outputs() {
+        match output {
+            Output::Journal(input) => journal.push(input),
+            Output::Vote(signed) => {
+                assert!(
+                    journal.contains(&Input::Vote(signed)),
+                    "BFT-2: a vote comes before its record"
+                );
+                votes.push(signed.vote);
+            }
+            Output::Decided(id, certificate) => decided = Some((id, certificate)),
+            Output::Proof(_) => {}
+        }
+    }
+    (journal, votes, decided)
+}
+
+fn proposal(chain: &Chain, id: Hash, is_valid: bool) -> Vec<Input> {
+    vec![
+        Input::Block {
+            round: 0,
+            id,
+            is_valid,
+        },
+        Input::Vote(chain.vote(1, Step::Propose, Some(id))),
+    ]
+}
+
+fn votes(chain: &Chain, step: Step, nodes: &[u64]) -> Vec<Input> {
+    nodes
+        .iter()
+        .map(|node| Input::Vote(chain.vote(*node, step, Some(BLOCK))))
+        .collect()
+}
+
+#[test]
+fn five_of_seven_decide_and_seven_of_ten() {
+    for (validators, quorum, tolerance) in [(7, 5, 2), (8, 6, 2), (9, 7, 2), (10, 7, 3)] {
+        let chain = Chain::new(validators);
+        assert_eq!(
+            (chain.config.quorum(), chain.config.tolerance()),
+            (quorum, tolerance)
+        );
+        let others: Vec<u64> = chain
+            .config
+            .validators()
+            .map(|node| node.0)
+            .filter(|node| *node != ME)
+            .collect();
+        let with = |precommits: usize| {
+            let inputs = [
+                proposal(&chain, BLOCK, true),
+                votes(&chain, Step::Prevote, &others),
+                votes(&chain, Step::Precommit, &others[..precommits - 1]),
+            ];
+            run(&chain, Vec::new(), inputs.concat()).2
+        };
+        assert_eq!(with(quorum - 1), None);
+        let (id, certificate) = with(quorum).unwrap();
+        assert!(certificate.proves((2, id), &chain.config, |vote| vote.is_signed(&chain.keys)));
+    }
+}
+
+/// BFT-5
+#[test]
+fn a_block_that_is_not_here_or_invalid_gets_no_vote() {
+    let chain = Chain::new(7);
+    let prevotes = votes(&chain, Step::Prevote, &[1, 2, 3, 4, 5]);
+    for proposal in [
+        proposal(&chain, BLOCK, true).split_off(1),
+        proposal(&chain, BLOCK, false),
+    ] {
+        let (_, votes, _) = run(&chain, Vec::new(), [proposal, prevotes.clone()].concat());
+        assert!(votes.iter().all(|vote| vote.block.is_none()), "{votes:?}");
+    }
+}
+
+/// BFT-1, BFT-2
+#[test]
+fn after_a_crash_at_any_record_a_second_proposal_gets_no_second_vote() {
+    let chain = Chain::new(7);
+    let inputs = [
+        proposal(&chain, BLOCK, true),
+        votes(&chain, Step::Prevote, &[1, 2, 3, 4]),
+    ]
+    .concat();
+    let (journal, sent, _) = run(&chain, Vec::new(), inputs);
+    assert_eq!(sent.len(), 2);
+    let other = proposal(&chain, [8; 32], true);
+    assert_eq!(
+        run(&chain, Vec::new(), other.clone()).1[0].block,
+        Some([8; 32])
+    );
+    let first = journal
+        .iter()
+        .position(|input| input.slot() == Some(sent[0].slot))
+        .unwrap();
+    for end in first + 1..=journal.len() {
+        let (_, again, _) = run(&chain, journal[..end].to_vec(), other.clone());
+        assert!(
+            !again.is_empty() && sent.starts_with(&again),
+            "{again:?} after {end} records"
+        );
+    }
+}
+
+#[test]
+#[should_panic(expected = "BFT-1")]
+fn a_second_vote_for_a_slot_is_never_signed() {
+    let chain = Chain::new(7);
+    let (keys, mut witness) = (chain.keys_of(ME), Witness::default());
+    for block in [Some(BLOCK), None] {
+        signing(&keys, &mut witness).sign(chain.vote(ME, Step::Prevote, block).vote);
+    }
+}
+
+/// BFT-1
+#[test]
+fn two_votes_for_a_slot_are_evidence_once_and_a_forged_one_is_none() {
+    let (mut chain, mut witness) = (Chain::new(7), Witness::default());
+    let [one, other] = [Some(BLOCK), None].map(|block| chain.vote(3, Step::Prevote, block));
+    assert!(witness.note(one, &chain.tip, &chain.keys));
+    assert!(!witness.compare(&other.vote.signed(&chain.keys_of(4)), &chain.keys));
+    assert_eq!(witness.evidence().count(), 0);
+    assert!(witness.compare(&other, &chain.keys));
+    let with_evidence = |chain: &Chain| {
+        let mut block = chain.block(Vec::new());
+        block.header.evidence = witness.evidence().next().cloned().map(Box::new);
+        block
+    };
+    chain.decide(chain.block(Vec::new()));
+    assert_eq!(chain.refusal(&with_evidence(&chain)), "");
+    chain.decide(with_evidence(&chain));
+    assert_eq!(chain.tip.offences[&NodeId(3)].count, 1);
+    assert!(
+        chain
+            .refusal(&with_evidence(&chain))
+            .contains("nothing new")
+    );
+}
+
+/// BFT-4
+#[test]
+fn a_vote_by_a_copy_of_this_nodes_key_is_noticed_and_not_counted() {
+    let chain = Chain::new(7);
+    let (keys, mut witness) = (chain.keys_of(ME), Witness::default());
+    let mut signing = signing(&keys, &mut witness);
+    let own = signing.sign(chain.vote(ME, Step::Prevote, None).vote);
+    assert!(signing.is_signed(&own));
+    let of_copy = chain.vote(ME, Step::Precommit, Some(BLOCK));
+    assert!(!signing.is_signed(&of_copy.vote.signed(&chain.keys_of(1))));
+    assert!(!signing.has_foreign_vote, "anybody could have made that");
+    assert!(!signing.is_signed(&of_copy) && signing.has_foreign_vote);
+}
+
+/// BFT-7
+#[test]
+fn a_certificate_counts_for_its_block_height_cluster_and_validators() {
+    let chain = Chain::new(12);
+    let proves = |certificate: &Certificate, of, chain: &Chain| {
+        certificate.proves(of, &chain.config, |vote| vote.is_signed(&chain.keys))
+    };
+    let certificate = chain.certificate(BLOCK, &[1, 2, 3, 4, 5, 6, 7, 8, 9]);
+    assert!(proves(&certificate, (2, BLOCK), &chain));
+    assert!(
+        !proves(&certificate, (3, BLOCK), &chain) && !proves(&certificate, (2, [8; 32]), &chain)
+    );
+    assert!(!proves(
+        &chain.certificate(BLOCK, &[1, 2, 3, 4, 5, 6, 7, 8, 8]),
+        (2, BLOCK),
+        &chain
+    ));
+
+    let mut elsewhere = chain.clone();
+    elsewhere.config.genesis = [2; 32];
+    elsewhere.keys = elsewhere.keys_of(1);
+    assert!(!proves(&certificate, (2, BLOCK), &elsewhere));
+
+    let mut smaller = chain.clone();
+    for node in 1..=5 {
+        smaller.config = smaller
+            .config
+            .changed(&Change::Remove(NodeId(node)))
+            .unwrap();
+    }
+    assert!(!proves(
+        &chain.certificate(BLOCK, &[1, 2, 3, 4, 5]),
+        (2, BLOCK),
+        &smaller
+    ));
+    assert!(proves(
+        &chain.certificate(BLOCK, &[6, 7, 8, 9, 10]),
+        (2, BLOCK),
+        &smaller
+    ));
+}
+
+/// BFT-13
+#[test]
+fn a_signature_has_one_form_and_one_purpose_and_a_weak_key_none() {
+    // The order of the base point, from RFC 8032. Who adds it to `s` gets a signature that careless verifiers take.
+    const ORDER: [u128; 2] = [27_742_317_777_372_353_535_851_937_790_883_648_493, 1 << 124];
+    let chain = Chain::new(7);
+    let is_signed =
+        |purpose, signature: &Signature| chain.keys.is_signed(NodeId(1), purpose, &5_u8, signature);
+    let signature @ Signature([r, s]) = chain.keys.sign(Purpose::Vote, &5_u8);
+    assert!(is_signed(Purpose::Vote, &signature) && !is_signed(Purpose::Bundle, &signature));
+    let [low, high] =
+        [&s[..16], &s[16..]].map(|half| u128::from_le_bytes(half.try_into().unwrap()));
+    let (low, carry) = low.overflowing_add(ORDER[0]);
+    let larger = [
+        low.to_le_bytes(),
+        (high + ORDER[1] + u128::from(carry)).to_le_bytes(),
+    ]
+    .concat();
+    assert!(!is_signed(
+        Purpose::Vote,
+        &Signature([r, larger.try_into().unwrap()])
+    ));
+
+    let mut neutral = [0; 32];
+    neutral[0] = 1;
+    assert!(strong_key(&neutral).is_none() && strong_key(&[0; 32]).is_none());
+    let add = Change::Add {
+        facts: facts(8),
+        public_key: neutral,
+        replaces: None,
+    };
+    assert_eq!(
+        chain.config.changed(&add),
+        Err("its key is not valid".into())
+    );
+}

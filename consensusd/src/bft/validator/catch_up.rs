@@ -1,0 +1,292 @@
+//! Gets what this node has missed, and gives others what they have: blocks with their certificates, or else a snapshot.
+
+use super::{Event, Validator};
+use crate::bft::block::{Block, room};
+use crate::bft::messages::Message;
+use crate::bft::tip::blocks_of;
+use crate::bft::transfer::Transfer;
+use crate::bft::vote::{Certificate, SignedVote};
+use crate::bft::{GROUP, To};
+use crate::group::Group;
+use mareedb_ipc::wire::lasting::log::{LogEntry, SnapshotMeta};
+use mareedb_ipc::wire::lasting::tamperlock::Healing;
+use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::{NodeId, encode};
+use std::sync::atomic::Ordering;
+
+/// Bytes of the blocks in one answer, unless the first one is larger.
+const ANSWER_BYTES: usize = 512 << 10;
+/// Blocks of one answer: their signatures are verified in one turn of the main loop.
+const ANSWER_BLOCKS: usize = 64;
+/// Blocks count as being decided if a validator has voted within so long.
+const MOVING_MS: u64 = 200;
+/// After so many transfers that have failed an operator is called. The attempts go on.
+const FAILURES_MAX: u64 = 10;
+
+impl Validator {
+    /// Reads the blocks after so many entries for a member. BFT-14: one request of each at a time.
+    pub(super) fn serve_blocks(&mut self, node: NodeId, from: u64) {
+        if from < self.retention.first || self.tip.height == 0 {
+            return self.send(To::One(node), Message::Blocks(from, None));
+        }
+        if from >= self.tip.entries || !self.serving.insert(node) {
+            return;
+        }
+        let (end, largest) = (
+            self.tip.entries,
+            usize::try_from(self.config.settings.block_bytes).unwrap_or(usize::MAX),
+        );
+        let (some, link) = (
+            self.storage.read(from, end, ANSWER_BYTES.min(largest / 2)),
+            self.io.link.clone(),
+        );
+        self.tasks.spawn(async move {
+            let mut entries = some.await;
+            if crate::bft::tip::block_end(&entries).is_none() {
+                entries = crate::bft::storage::read_log(&link, GROUP, from..end, largest).await;
+            }
+            Event::Read(node, from, entries)
+        });
+    }
+
+    pub(super) fn blocks_read(&mut self, node: NodeId, from: u64, entries: &[LogEntry]) {
+        self.serving.remove(&node);
+        let mut left = room(&self.config).min(ANSWER_BYTES);
+        let mut blocks = Vec::new();
+        for block in blocks_of(entries).into_iter().take(ANSWER_BLOCKS) {
+            let bytes = encode(&(&block.0.header, &block.1)).len()
+                + block
+                    .0
+                    .bodies
+                    .iter()
+                    .map(|body| body.0.len() + 8)
+                    .sum::<usize>();
+            if bytes > left && !blocks.is_empty() {
+                break;
+            }
+            left = left.saturating_sub(bytes);
+            blocks.push(block);
+        }
+        let blocks = (from >= self.retention.first).then_some(blocks);
+        self.send(To::One(node), Message::Blocks(from, blocks));
+    }
+
+    /// Takes the answer to a request for the blocks after so many entries. Some of them may have come by votes meanwhile.
+    pub(super) fn blocks_fetched(
+        &mut self,
+        node: NodeId,
+        from: u64,
+        blocks: Option<Vec<(Block, Certificate)>>,
+    ) {
+        // To a request of the run before, whose last blocks had not reached the disk.
+        if from > self.tip.entries {
+            return;
+        }
+        let Some(blocks) = blocks.filter(|blocks| !blocks.is_empty()) else {
+            if self.config.is_validator(node) {
+                self.fetch.purged.insert(node);
+            }
+            return self.fetch.failed(node, self.now);
+        };
+        let before = self.tip.height;
+        for (block, certificate) in blocks.into_iter().take(ANSWER_BLOCKS) {
+            if block.header.height <= self.tip.height || !self.takes_blocks() || self.is_removed {
+                continue;
+            }
+            if let Err(what) = self.check_fetched(&block, &certificate) {
+                self.blame(node, what);
+                return self.fetch.failed(node, self.now);
+            }
+            self.commit(block, certificate);
+        }
+        if self.tip.height > before || from < self.tip.entries {
+            self.fetch.served(node);
+            self.catch_up();
+        }
+    }
+
+    /// BFT-7: a block counts if it follows this node's tip, and a quorum of the validators there has precommitted it. Honest ones among them
+    /// have checked the rest.
+    fn check_fetched(
+        &mut self,
+        block: &Block,
+        certificate: &Certificate,
+    ) -> Result<(), &'static str> {
+        let header = &block.header;
+        if header.height != self.tip.height + 1 || header.parent != self.tip.hash() {
+            return Err("a block that does not follow the last one");
+        }
+        // This node's own vote may be from before its disk was put back.
+        let is_signed = |signed: &SignedVote| match signed.slot().validator == self.me {
+            true => signed.is_signed(&self.keys),
+            false => self.witness.verify(signed, &self.keys),
+        };
+        if !certificate.proves((header.height, header.id()), &self.config, is_signed) {
+            return Err("a block with a certificate that is forged");
+        }
+        let is_whole = block.is_whole(|signed, body| self.pool.has(signed, body));
+        is_whole
+            .then_some(())
+            .ok_or("a block with other commands than its header names")
+    }
+
+    /// Asks for blocks or a snapshot, if this node needs them. BFT-16: a copy in quarantine is replaced by a snapshot, too.
+    pub(super) fn catch_up(&mut self) {
+        self.offers.expire(self.now);
+        let is_far = self.is_far_behind() || self.abstention().is_some();
+        if self.takes_blocks()
+            && let Some(node) = self
+                .fetch
+                .next(self.tip.height, &self.peers, is_far, self.now)
+        {
+            self.send(To::One(node), Message::Fetch(self.tip.entries));
+        }
+        let certain = self.peers.certain_height(&self.config, self.now);
+        if certain <= self.tip.height {
+            self.fetch.purged.clear();
+        }
+        let is_passed = self.tip.height == 0 || self.fetch.purged.len() > self.config.tolerance();
+        if !is_passed && !self.surroundings.wants_copy && self.transfer.receiving.is_none() {
+            self.transfer = Transfer::default();
+            return;
+        }
+        let height = certain.max(self.tip.height);
+        let has_voted = |node| {
+            self.peers
+                .get(node)
+                .and_then(|peer| peer.voted_at)
+                .is_some_and(|at| self.now < at + MOVING_MS)
+        };
+        // While too few vote, the same votes are sent again and again.
+        let is_moving = self
+            .config
+            .validators()
+            .filter(|node| has_voted(*node))
+            .count()
+            + usize::from(!is_passed)
+            >= self.config.quorum();
+        if let Some(height) = self
+            .transfer
+            .wish(height, is_moving, &self.config, self.now)
+        {
+            self.send(To::All, Message::WantSnapshot(height));
+        }
+        if let Some(receive) = self.transfer.begin(self.me, &self.config, &self.io) {
+            self.tasks
+                .spawn(async move { Event::Received(receive.await) });
+        }
+    }
+
+    pub(super) fn snapshot_wanted(&mut self, node: NodeId, height: u64) {
+        if let Some(offered) = self.offers.wanted(node, height, &self.tip, self.now) {
+            self.send(To::One(node), Message::Snapshot(height, offered));
+        }
+        self.pin_snapshots();
+    }
+
+    /// Pins the state for the members that wait for this tip.
+    pub(super) fn pin_snapshots(&mut self) {
+        while !self.is_installing
+            && let Some((node, hash)) =
+                self.offers
+                    .pin((&self.tip, &self.config), &self.storage, self.now)
+        {
+            self.tasks
+                .spawn(async move { Event::Hashed(node, hash.await) });
+        }
+    }
+
+    /// storaged has a whole snapshot with the right root, or not. One that ends within the log replaces only a copy in quarantine (TL-6).
+    pub(super) fn snapshot_received(&mut self, result: Result<(), String>) {
+        let Some(receiving) = self.transfer.receiving.clone() else {
+            return;
+        };
+        let (install, offer) = (receiving.install, &receiving.offer);
+        let is_ahead = offer.tip.height > self.tip.height;
+        if result.is_err() || !is_ahead && !self.surroundings.wants_copy {
+            self.io
+                .link
+                .request_later(StorageRequest::CloseSnapshot { snapshot: install });
+            return self.snapshot_installed(result, false);
+        }
+        let meta = SnapshotMeta {
+            last_applied: offer.tip.last(),
+            membership: None,
+        };
+        let request = if is_ahead {
+            self.is_installing = true;
+            self.save_anchors(None);
+            StorageRequest::FinishInstall {
+                group: GROUP,
+                install,
+                meta,
+            }
+        } else {
+            StorageRequest::FinishRebuild {
+                group: GROUP,
+                install,
+                meta,
+                from: receiving.from,
+            }
+        };
+        let finished = self.storage.between_blocks(request);
+        self.tasks.spawn(async move {
+            let result = match finished.await {
+                Some(StorageAnswer::Snapshot(_)) => Ok(()),
+                Some(StorageAnswer::Failed { message }) => Err(message),
+                _ => Err("storaged has not installed it".into()),
+            };
+            Event::Installed(result, is_ahead)
+        });
+    }
+
+    pub(super) fn snapshot_installed(&mut self, result: Result<(), String>, is_ahead: bool) {
+        self.is_installing = false;
+        let Some(receiving) = self.transfer.receiving.clone() else {
+            return;
+        };
+        let (from, offer) = (self.config.name(receiving.from), &receiving.offer);
+        match result {
+            Ok(()) => {
+                self.transfer = Transfer::default();
+                // Until the main loop knows that the quarantine is over.
+                self.surroundings.wants_copy = false;
+                if is_ahead {
+                    tracing::info!(from, height = offer.tip.height, "a snapshot is installed");
+                    self.journal.end_height(&mut self.storage);
+                    self.author.lose_track();
+                    self.fetch.purged.clear();
+                    self.retention.first = offer.tip.entries;
+                    let config = Some(offer.config.clone()).filter(|config| *config != self.config);
+                    self.move_to(offer.tip.clone(), config);
+                }
+            }
+            Err(why) => {
+                tracing::warn!(from, why, "a snapshot has failed; another one follows");
+                self.transfer.fail(format!("{why} ({from})"), self.now);
+            }
+        }
+        self.apply_again();
+    }
+
+    /// What this node does to replace its copy.
+    pub fn healing(&self) -> Healing {
+        match (&self.transfer.receiving, &self.transfer.failure) {
+            (Some(receiving), _) => Healing::Copying {
+                from: receiving.from,
+                bytes: receiving.bytes.load(Ordering::Relaxed),
+            },
+            (None, Some(why)) if self.transfer.failures() >= FAILURES_MAX => {
+                Healing::NeedsOperator(format!(
+                    "{} copies have failed, the last one: {why}",
+                    self.transfer.failures()
+                ))
+            }
+            (None, Some(why)) => Healing::Waiting(format!("the last copy failed: {why}")),
+            (None, None) => Healing::Waiting(format!(
+                "{} validators have to offer a snapshot with one root",
+                self.config.tolerance() + 1
+            )),
+        }
+    }
+}

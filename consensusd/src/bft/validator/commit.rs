@@ -1,0 +1,236 @@
+//! Logs a decided block, and purges the log.
+
+use super::{Event, Validator};
+use crate::bft::block::Block;
+use crate::bft::config::ClusterConfig;
+use crate::bft::keys::Keys;
+use crate::bft::links::LinkKeys;
+use crate::bft::messages::Message;
+use crate::bft::record::Anchors;
+use crate::bft::tip::{Logged, Tip};
+use crate::bft::vote::Certificate;
+use crate::bft::{GROUP, To};
+use crate::group::{ENTRIES_KEPT, ENTRIES_MAX};
+use crate::rt;
+use mareedb_ipc::wire::LogPosition;
+use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest, ToStorage};
+
+/// The log is looked at so often.
+const PURGE_MS: u64 = 500;
+
+/// Where the log begins.
+pub(super) struct Retention {
+    /// Its first index.
+    pub(super) first: u64,
+    /// Where the last block begins, or an earlier index. That block is never purged: perhaps no other node has decided it, and a snapshot needs
+    /// several. A start reads the tip from it, too.
+    last_block: u64,
+    is_purging: bool,
+    look_at: u64,
+}
+
+impl Retention {
+    pub(super) fn new(first: u64) -> Retention {
+        Retention {
+            first,
+            last_block: first,
+            is_purging: false,
+            look_at: 0,
+        }
+    }
+}
+
+impl Validator {
+    /// Queues the entries of the next block, has them applied, and goes on from it.
+    pub(super) fn commit(&mut self, block: Block, certificate: Certificate) {
+        let (header, round) = (block.header.clone(), certificate.round);
+        let Logged {
+            tip,
+            config,
+            entries,
+        } = self.tip.log(&self.config, block, certificate);
+        self.journal.end_height(&mut self.storage);
+        if let Some(config) = &config {
+            self.save_anchors(Some((&tip, config)));
+        }
+        self.storage.write(ToStorage::Append {
+            group: GROUP,
+            entries,
+        });
+        self.retention.last_block = self.tip.entries;
+        let last = tip.last().expect("a block has an entry");
+        let mut calls = self.author.decided(&header, self.tip.entries, &tip);
+        if header.seals {
+            self.is_seal_wanted = false;
+            // It has one outcome. Other calls get the next seal.
+            calls.extend(self.seal_calls.pop().map(|call| (last.index, call)));
+        }
+        self.storage.apply(last, calls);
+        self.journal.purge(tip.height, &mut self.storage);
+        let took = self
+            .height
+            .as_ref()
+            .map(|height| rt::now().saturating_duration_since(height.began));
+        self.tally.decided(
+            (tip.height, round),
+            header.commands(),
+            took,
+            self.config.validators(),
+        );
+        let dissent = self
+            .witness
+            .dissent((tip.height, round), tip.block, self.me, &self.keys);
+        if !dissent.is_empty() {
+            self.send(To::All, Message::Dissent(dissent));
+        }
+        if let Some(slot) = header.evidence.as_ref().map(|evidence| evidence.slot()) {
+            if !self.tip.offences.contains_key(&slot.validator) {
+                let node = self.config.name(slot.validator);
+                tracing::error!(
+                    node,
+                    slot.height,
+                    slot.round,
+                    "VALIDATOR_LIED: it has signed two different votes for one step"
+                );
+            }
+            // This process never does that.
+            if slot.validator == self.me
+                && self.first_voted.is_some_and(|first| first <= slot.height)
+            {
+                self.stop_as_clone();
+            }
+        }
+        self.move_to(tip, config);
+    }
+
+    pub(super) fn lies(&self) -> bool {
+        #[cfg(any(feature = "faults", feature = "simulation"))]
+        return self.liar.is_some();
+        #[cfg(not(any(feature = "faults", feature = "simulation")))]
+        false
+    }
+
+    /// Takes a later tip, and the configuration there if that is another one.
+    pub(super) fn move_to(&mut self, tip: Tip, config: Option<ClusterConfig>) {
+        (self.tip, self.tip_at, self.height) = (tip, self.now, None);
+        self.restored.clear();
+        if let Some(config) = config {
+            self.set_config(config);
+        }
+        self.witness
+            .advance(&self.tip, |node| self.config.is_validator(node));
+        self.pool.advance(&self.tip, self.now);
+        self.fetch.advanced();
+        self.tally.reached(self.tip.height, self.now);
+        self.pin_snapshots();
+    }
+
+    fn set_config(&mut self, config: ClusterConfig) {
+        tracing::info!(
+            number = config.number,
+            validators = config.validators().count(),
+            "the configuration has changed"
+        );
+        self.keys = Keys::new(&config, self.keys.secret().clone());
+        self.io
+            .rpc
+            .set_link_keys(LinkKeys::new(self.me, &self.keys));
+
+        self.config = config;
+        self.approvals.restart();
+        self.removed_by.clear();
+        self.doubt.count(&self.config);
+        let mut pool = std::mem::take(&mut self.pool);
+        pool.retain(|bundle| self.judge().bundle(&bundle.signed, &bundle.body).is_ok());
+        self.pool = pool;
+    }
+
+    /// Queues the record from which a start goes on: with the present tip, and with the one that is about to follow.
+    pub(super) fn save_anchors(&mut self, next: Option<(&Tip, &ClusterConfig)>) {
+        let installing = self
+            .transfer
+            .receiving
+            .as_ref()
+            .filter(|_| self.is_installing);
+        let next = next.or(installing.map(|it| (&it.offer.tip, &it.offer.config)));
+        let both = [(&self.tip, &self.config)].into_iter().chain(next);
+        let (tips, configs) = both
+            .map(|(tip, config)| (tip.clone(), config.clone()))
+            .unzip();
+        let anchors = Anchors {
+            configs,
+            tips,
+            abstains_until: self.doubt.abstains_until,
+        };
+        self.storage.write(anchors.save());
+    }
+
+    /// How many entries the log has.
+    pub fn log_entries(&self) -> u64 {
+        self.tip.entries - self.retention.first
+    }
+
+    /// Purges a log that is too large. What members need to catch up stays, within bounds (ADR 21).
+    pub(super) fn purge_log(&mut self) {
+        // TL-6: a copy in quarantine applies nothing, and its next state needs the log.
+        if self.now < self.retention.look_at
+            || self.retention.is_purging
+            || self.surroundings.is_quarantined
+        {
+            return;
+        }
+        self.retention.look_at = self.now + PURGE_MS;
+        let entries = self.log_entries();
+        let kept = if entries > ENTRIES_MAX {
+            ENTRIES_KEPT
+        } else {
+            entries
+        };
+        let kept = kept.min(entries * self.surroundings.log_share / 1000);
+        let heard = self
+            .peers
+            .heard(self.now)
+            .map(|(.., status)| status.entries);
+        let needed = heard
+            .filter(|needed| *needed >= self.retention.first)
+            .chain(self.offers.needed());
+        let needed = needed.min().filter(|_| !self.surroundings.is_log_full);
+        let applied = self.storage.applied().map_or(0, |at| at.index + 1);
+        let first = self
+            .tip
+            .entries
+            .saturating_sub(kept)
+            .min(self.retention.last_block)
+            .min(needed.unwrap_or(u64::MAX))
+            .min(applied);
+        if first <= self.retention.first {
+            return;
+        }
+        self.retention.is_purging = true;
+        let (last, link) = (self.storage.read(first - 1, first, 1), self.io.link.clone());
+        self.tasks.spawn(async move {
+            let last = last.await.first().map(|entry| entry.position);
+            let persisted = async |request| match link.request(request).await {
+                StorageAnswer::Snapshot(meta) | StorageAnswer::MaybeSnapshot(Some(meta)) => {
+                    meta.last_applied
+                }
+                _ => None,
+            };
+            // STO-PURGE
+            let is_persisted = persisted(StorageRequest::CurrentSnapshot { group: GROUP }).await
+                >= last
+                || persisted(StorageRequest::BuildSnapshot { group: GROUP }).await >= last;
+            Event::Purgeable(last.filter(|_| is_persisted))
+        });
+    }
+
+    pub(super) fn purge_upto(&mut self, upto: Option<LogPosition>) {
+        self.retention.is_purging = false;
+        // A rebuild may take the state back.
+        let is_free = !self.surroundings.is_quarantined && self.transfer.receiving.is_none();
+        if let Some(upto) = upto.filter(|upto| is_free && upto.index >= self.retention.first) {
+            self.retention.first = upto.index + 1;
+            self.storage.write(ToStorage::Purge { group: GROUP, upto });
+        }
+    }
+}

@@ -1,0 +1,518 @@
+//! Works on the height after the tip: begins it when there is a reason, feeds the engine, proposes, and checks what others propose.
+
+use super::Validator;
+use crate::bft::To;
+use crate::bft::block::{Block, Header, room};
+use crate::bft::core::{Core, Input, Output};
+use crate::bft::journal::Entry;
+use crate::bft::messages::Message;
+use crate::bft::validate::SEAL_GAP_MS;
+use crate::bft::vote::{SignedVote, Slot, Step};
+use crate::bft::witness::Signing;
+use mareedb_ipc::wire::NodeId;
+use mareedb_trust::hash::Hash;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+/// Without commands a block is decided so often, so that the votes show who takes part.
+const IDLE_MS: u64 = 10_000;
+/// When the proposal has not come after so long, the others are told that this node waits: the proposer may know of no reason for a block.
+const REMIND_MS: u64 = 20;
+/// Round trips that a proposer gets beside the configured time: it may decide later than this node, and a large block needs some.
+const ROUND_TRIPS: u64 = 4;
+/// A node that is further behind fetches blocks, and votes for none of them.
+const BEHIND_MAX: u64 = 4;
+/// Proposals of one round that are checked. The second one is evidence, and may still be the one that is decided (BFT-14).
+const PROPOSALS_MAX: usize = 2;
+
+/// A height that is being decided.
+pub(super) struct Height {
+    pub(super) core: Core,
+    /// The blocks that were proposed; `None`: it is invalid.
+    blocks: BTreeMap<Hash, Option<Block>>,
+    /// Those that the engine has taken. It refuses a third one of a round, which may be proposed again in a later one.
+    taken: BTreeSet<Hash>,
+    /// The proposals that the engine has got.
+    proposals: Vec<SignedVote>,
+    pub(super) began: Instant,
+    /// The present round, and since when it is that.
+    pub(super) round: (u32, u64),
+    has_reminded: bool,
+}
+
+/// Whether the engine has come to each vote that the journal has of this node. If not, it may have lost its lock.
+fn is_replayed(me: NodeId, journal: &[Input], outputs: &[Output]) -> bool {
+    let mut own = journal
+        .iter()
+        .filter_map(Input::slot)
+        .filter(|slot| slot.validator == me);
+    own.all(|slot| {
+        outputs.iter().any(|output| match output {
+            Output::Vote(signed) => signed.slot() == slot,
+            // A new proposal follows from nothing: it is an input.
+            Output::Journal(input) => slot.step == Step::Propose && input.slot() == Some(slot),
+            _ => false,
+        })
+    })
+}
+
+impl Validator {
+    /// Whether an honest validator is so far ahead that votes would be of no use.
+    pub(super) fn is_far_behind(&self) -> bool {
+        self.peers.certain_height(&self.config, self.now) > self.tip.height + BEHIND_MAX
+    }
+
+    /// How long the first round of a height waits for its proposal.
+    pub(super) fn propose_ms(&self) -> u64 {
+        self.propose_ms + ROUND_TRIPS * self.surroundings.round_trip_ms
+    }
+
+    /// Whether a block of this time may have a seal. One that is being computed would be lost by the next.
+    fn may_seal(&self, time_ms: u64) -> bool {
+        !self.surroundings.is_sealing && time_ms >= self.tip.sealed_ms + SEAL_GAP_MS
+    }
+
+    /// The time of a block that this node would propose now.
+    fn block_time(&self) -> u64 {
+        self.io.clock.time_ms().max(self.tip.time_ms)
+    }
+
+    fn wants_block(&self) -> bool {
+        // A node that has started shows that it votes again.
+        let is_new = self.first_voted.is_none();
+        is_new
+            || !self.pool.is_empty()
+            || !self.restored.is_empty()
+            || self.early.has(self.tip.height + 1)
+            || self.offers.awaits_blocks()
+            || self.now >= self.tip_at + IDLE_MS
+            || self.is_seal_wanted && self.may_seal(self.block_time())
+            || self.approvals.approved(&self.config).is_some()
+    }
+
+    /// Begins the next height, unless it has begun or this node does not vote.
+    pub(super) fn begin_height(&mut self) {
+        if self.height.is_some() || self.abstention().is_some() || self.is_far_behind() {
+            return;
+        }
+        let (mut blocks, mut inputs) = (BTreeMap::new(), Vec::new());
+        for entry in std::mem::take(&mut self.restored) {
+            inputs.push(match entry {
+                Entry::Input(input) => input,
+                Entry::Block(round, block) => {
+                    let id = block.header.id();
+                    blocks.insert(id, Some(*block));
+                    Input::Block {
+                        round,
+                        id,
+                        is_valid: true,
+                    }
+                }
+            });
+        }
+        let (height, proposers) = (self.tip.height + 1, self.tip.proposers(&self.config));
+        let propose_ms = self.propose_ms();
+        let mut signing = Signing {
+            me: self.me,
+            keys: &self.keys,
+            witness: &mut self.witness,
+            has_forgery: false,
+            has_foreign_vote: false,
+        };
+        let mut core = Core::start(
+            (height, self.me),
+            &proposers,
+            propose_ms,
+            inputs.clone(),
+            &mut signing,
+            self.now,
+        );
+        let mut outputs = core.take_outputs();
+        if !is_replayed(self.me, &inputs, &outputs) {
+            tracing::error!(
+                height,
+                "BFT-2: the journal does not lead to the votes in it. This node votes again after that height"
+            );
+            self.doubt.abstains_until = height;
+            return self.save_anchors(None);
+        }
+        let taken = outputs.iter().filter_map(|output| match output {
+            Output::Journal(Input::Block { id, .. }) => Some(*id),
+            _ => None,
+        });
+        let taken = taken.collect();
+        // A vote that the crash came before is new.
+        outputs
+            .retain(|output| !matches!(output, Output::Journal(input) if inputs.contains(input)));
+        // The crash may have come before its proposal was sent.
+        let proposal = Slot {
+            height,
+            round: core.round(),
+            step: Step::Propose,
+            validator: self.me,
+        };
+        let proposed = self
+            .witness
+            .of_round(height, proposal.round)
+            .find(|signed| signed.slot() == proposal);
+        outputs.splice(..0, proposed.copied().map(Output::Vote));
+        let round = (core.round(), self.now);
+        let began = crate::rt::now();
+        self.height = Some(Box::new(Height {
+            core,
+            blocks,
+            taken,
+            proposals: Vec::new(),
+            began,
+            round,
+            has_reminded: false,
+        }));
+        self.first_voted.get_or_insert(height);
+        self.carry_out(outputs);
+        self.take_early();
+    }
+
+    /// Takes the messages again that were too early.
+    fn take_early(&mut self) {
+        for (from, message) in self.early.take(self.tip.height + 1) {
+            self.consider(from, message);
+        }
+    }
+
+    /// To be called in every turn: begins heights, and proposes.
+    pub(super) fn work_on_height(&mut self) {
+        loop {
+            let tip = self.tip.height;
+            if self.height.is_none() && self.wants_block() {
+                self.begin_height();
+            }
+            if let Some(height) = &mut self.height
+                && height.core.round() != height.round.0
+            {
+                height.round = (height.core.round(), self.now);
+                self.take_early();
+            }
+            if self.abstention().is_none()
+                && let Some(round) = self
+                    .height
+                    .as_mut()
+                    .and_then(|height| height.core.take_turn())
+            {
+                self.propose_block(round);
+            }
+            if self.tip.height == tip {
+                return;
+            }
+            if !self.wants_block() {
+                // No vote for the next height tells a node that has missed this one.
+                self.status_at = 0;
+            }
+        }
+    }
+
+    /// To be called every few milliseconds: timeouts, and proposals whose time may have come.
+    pub(super) fn look_at_height(&mut self) {
+        while self.abstention().is_none()
+            && let Some(timeout) = self
+                .height
+                .as_mut()
+                .and_then(|height| height.core.take_timeout(self.now))
+        {
+            self.feed(timeout, None);
+        }
+        let Some(height) = &mut self.height else {
+            return;
+        };
+        if height.proposals.is_empty()
+            && self.now >= height.round.1 + REMIND_MS
+            && !std::mem::replace(&mut height.has_reminded, true)
+        {
+            self.status_at = 0;
+        }
+        if self.early.has(self.tip.height + 1) {
+            self.take_early();
+        }
+    }
+
+    fn propose_block(&mut self, round: u32) {
+        self.send_bundle();
+        let time_ms = self.block_time();
+        let change = self.approvals.approved(&self.config).map(Box::new);
+        let bundles = if change.is_some() {
+            Vec::new()
+        } else {
+            self.pool
+                .choose(self.me, &self.tip, time_ms, room(&self.config))
+        };
+        let mut evidence = self
+            .witness
+            .evidence()
+            .filter(|it| self.tip.lacks(it) && self.config.is_validator(it.slot().validator));
+        let header = Header {
+            height: self.tip.height + 1,
+            round,
+            parent: self.tip.hash(),
+            time_ms,
+            bundles: bundles.iter().map(|bundle| bundle.signed).collect(),
+            seals: self.is_seal_wanted && self.may_seal(time_ms),
+            evidence: evidence.next().cloned().map(Box::new),
+            change,
+        };
+        drop(evidence);
+        let (id, bodies) = (
+            header.id(),
+            bundles.iter().map(|bundle| bundle.body.clone()).collect(),
+        );
+        let Some(height) = &mut self.height else {
+            return;
+        };
+        height.blocks.insert(id, Some(Block { header, bodies }));
+        height.has_reminded = true;
+        let mut signing = Signing {
+            me: self.me,
+            keys: &self.keys,
+            witness: &mut self.witness,
+            has_forgery: false,
+            has_foreign_vote: false,
+        };
+        height.core.propose(id, &mut signing, self.now);
+        let outputs = height.core.take_outputs();
+        self.carry_out(outputs);
+    }
+
+    /// Takes a vote, a proposal or a proof as it comes.
+    pub(super) fn vote_heard(&mut self, from: NodeId, message: Message) {
+        let Some(height) = message.height() else {
+            return;
+        };
+        let peer = self.peers.of(from);
+        peer.height = peer.height.max(height.saturating_sub(1));
+        if let Message::Vote(signed) | Message::Proposal(signed, _) = &message {
+            let is_proposal = signed.slot().step == Step::Propose;
+            if is_proposal != matches!(message, Message::Proposal(..))
+                || !is_proposal && signed.slot().validator != from
+            {
+                return self.blame(from, "a vote that is not its own");
+            }
+            if signed.slot().validator == from {
+                peer.voted(*signed);
+                peer.voted_at = Some(self.now);
+                self.tally.voted(from, height, self.tip.height);
+                if !self.witness.note(*signed, &self.tip, &self.keys) {
+                    return self.blame(from, "a vote with a wrong signature");
+                }
+            }
+        }
+        self.consider(from, message);
+    }
+
+    /// Passes such a message on to the engine, keeps it for later, or drops it.
+    fn consider(&mut self, from: NodeId, message: Message) {
+        let (next, height) = (self.tip.height + 1, message.height().unwrap_or(0));
+        if height < next || height == next && !self.config.is_validator(from) {
+            return;
+        }
+        if height > next || self.height.is_none() || self.abstention().is_some() {
+            return self.early.push(from, message);
+        }
+        match message {
+            Message::Vote(signed) if self.is_surplus(&signed) => {}
+            Message::Vote(signed) => self.feed(Input::Vote(signed), Some(from)),
+            Message::Proof(proof) => self.feed(Input::Proof(proof), Some(from)),
+            Message::Proposal(signed, block) => {
+                if let Err(what) = self.consider_proposal(from, signed, block) {
+                    self.blame(from, what);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether this is a prevote of a round in which this node has precommitted a block: its signature is not worth verifying.
+    fn is_surplus(&self, signed: &SignedVote) -> bool {
+        let Slot {
+            height,
+            round,
+            step,
+            ..
+        } = signed.slot();
+        let is_own = |it: &SignedVote| {
+            it.slot().validator == self.me
+                && it.slot().step == Step::Precommit
+                && it.vote.block.is_some()
+        };
+        step == Step::Prevote && self.witness.of_round(height, round).any(is_own)
+    }
+
+    /// # Errors
+    /// What the sender has done that no honest node does.
+    fn consider_proposal(
+        &mut self,
+        from: NodeId,
+        signed: SignedVote,
+        block: Box<Block>,
+    ) -> Result<(), &'static str> {
+        let Some(height) = &self.height else {
+            return Ok(());
+        };
+        let (slot, header, id) = (signed.slot(), &block.header, block.header.id());
+        // A block names the round of its first proposal, by which others are passed over.
+        let is_of_its_round = signed
+            .vote
+            .valid_round
+            .map_or(header.round == slot.round, |valid| {
+                (header.round..slot.round).contains(&valid)
+            });
+        if signed.vote.block != Some(id)
+            || slot.validator != height.core.proposer(slot.round)
+            || !is_of_its_round
+        {
+            return Err("a proposal that is not in its turn, or not of its block");
+        }
+        // BFT-2: the engine keeps two blocks of a round. If forged ones took these places, it would drop this node's own when the journal is replayed.
+        if slot.validator == self.me {
+            if !self.witness.has(&signed.vote) && signed.is_signed(&self.keys) {
+                self.stop_as_clone();
+            }
+            return Ok(());
+        }
+        let of_round = height
+            .proposals
+            .iter()
+            .filter(|known| known.slot().round == slot.round);
+        if of_round.clone().any(|known| known.vote == signed.vote)
+            || of_round.count() >= PROPOSALS_MAX
+        {
+            return Ok(());
+        }
+        let is_new = !height.taken.contains(&id);
+        let must_wait = self.judge().is_early(header, self.io.clock.time_ms())
+            || header.seals && self.surroundings.is_sealing;
+        if slot.round > height.core.round() || is_new && must_wait {
+            self.early.push(from, Message::Proposal(signed, block));
+            return Ok(());
+        }
+        if !self.witness.verify(&signed, &self.keys) {
+            return Err("a proposal with a wrong signature");
+        }
+        if is_new {
+            let is_known = |signed: &_, body: &_| self.pool.has(signed, body);
+            // BFT-5
+            if !block.is_whole(is_known) {
+                return Err("a block with other commands than its header names");
+            }
+            let checked = self.judge().block(&block, is_known);
+            if let Err(why) = &checked {
+                self.blame(slot.validator, &format!("the proposal of {why}"));
+            }
+            if let Some(height) = &mut self.height {
+                height.blocks.insert(id, checked.is_ok().then_some(*block));
+            }
+            self.feed(
+                Input::Block {
+                    round: slot.round,
+                    id,
+                    is_valid: checked.is_ok(),
+                },
+                None,
+            );
+        }
+        if let Some(height) = self
+            .height
+            .as_mut()
+            .filter(|_| self.tip.height < slot.height)
+        {
+            height.proposals.push(signed);
+            self.feed(Input::Vote(signed), Some(from));
+        }
+        Ok(())
+    }
+
+    /// Gives the engine an input of a sender, and does what follows.
+    fn feed(&mut self, input: Input, from: Option<NodeId>) {
+        let Some(height) = &mut self.height else {
+            return;
+        };
+        let mut signing = Signing {
+            me: self.me,
+            keys: &self.keys,
+            witness: &mut self.witness,
+            has_forgery: false,
+            has_foreign_vote: false,
+        };
+        height.core.feed(input, &mut signing, self.now);
+        let (
+            outputs,
+            Signing {
+                has_forgery,
+                has_foreign_vote,
+                ..
+            },
+        ) = (height.core.take_outputs(), signing);
+        if has_foreign_vote {
+            self.stop_as_clone();
+        }
+        if let Some(from) = from.filter(|_| has_forgery) {
+            self.blame(from, "a vote with a wrong signature");
+        }
+        self.carry_out(outputs);
+    }
+
+    /// BFT-4: this node signs nothing more, until its process starts again.
+    pub(super) fn stop_as_clone(&mut self) {
+        if !self.lies() && !std::mem::replace(&mut self.is_cloned, true) {
+            tracing::error!(
+                "CLONED: a vote that this node has not signed has its signature. It votes no more: see docs/runbooks/validator.md"
+            );
+        }
+    }
+
+    fn carry_out(&mut self, outputs: Vec<Output>) {
+        let number = self.tip.height + 1;
+        let mut decided = None;
+        for output in outputs {
+            if let (Output::Journal(Input::Block { id, .. }), Some(height)) =
+                (&output, &mut self.height)
+            {
+                height.taken.insert(*id);
+            }
+            let block = |id: Option<Hash>| self.height.as_ref()?.blocks.get(&id?)?.clone();
+            match output {
+                Output::Journal(Input::Block {
+                    round,
+                    id,
+                    is_valid: true,
+                }) => {
+                    let block =
+                        block(Some(id)).expect("BFT-5: the engine knows only blocks that are here");
+                    self.journal
+                        .record(number, Entry::Block(round, Box::new(block)));
+                }
+                Output::Journal(input) => {
+                    if let Input::Vote(signed) = &input {
+                        self.remember(*signed);
+                    }
+                    self.journal.record(number, Entry::Input(input));
+                }
+                Output::Vote(signed) if signed.slot().step == Step::Propose => {
+                    if let Some(block) = block(signed.vote.block) {
+                        self.journal
+                            .hold(To::All, Message::Proposal(signed, Box::new(block)));
+                    }
+                }
+                Output::Vote(signed) => self.journal.hold(To::All, Message::Vote(signed)),
+                Output::Proof(proof) => self.journal.hold(To::All, Message::Proof(proof)),
+                // The engine tells of its own precommit after the decision that this has completed.
+                Output::Decided(id, certificate) => {
+                    decided = decided.or(Some((block(Some(id)), certificate)))
+                }
+            }
+        }
+        if let Some((block, certificate)) = decided {
+            self.commit(
+                block.expect("BFT-5: the engine decides only blocks that are here"),
+                certificate,
+            );
+        }
+    }
+}

@@ -1,0 +1,670 @@
+//! This node's validator: takes messages, calls and the passing of time, and never waits. What does is a task, which reports back by an event.
+//!
+//! `height.rs` decides the next block, `commit.rs` logs it, `catch_up.rs` gets what this node has missed, `view.rs` tells of all that.
+
+mod catch_up;
+mod changes;
+mod commit;
+mod height;
+mod view;
+
+use super::approvals::Approvals;
+use super::attest::Attester;
+use super::author::Author;
+use super::block::Bundle;
+use super::config::ClusterConfig;
+use super::core::Input;
+use super::doubt::Doubt;
+use super::early::Early;
+use super::fetch::Fetch;
+use super::journal::{Entry, Journal};
+use super::keys::Keys;
+use super::links::LinkKeys;
+use super::messages::{Message, Status};
+use super::offers::{Hashed, Offers};
+use super::peers::Peers;
+use super::pool::Pool;
+use super::reads::{Reader, Reads};
+use super::record::Restored;
+use super::storage::Storage;
+use super::tally::Tally;
+use super::tip::Tip;
+use super::transfer::Transfer;
+use super::validate::Judge;
+use super::vote::{SignedVote, Step};
+use super::witness::{DISSENT_MAX, Witness};
+use super::{Io, To};
+use crate::gateway_replies::Call;
+use crate::group::{Group, GroupMember};
+use crate::messages::Frame;
+use crate::proposals::Proposal;
+use crate::tasks::Tasks;
+use commit::Retention;
+use ed25519_dalek::SigningKey;
+use height::Height;
+use mareedb_ipc::wire::lasting::bft::Abstention;
+use mareedb_ipc::wire::lasting::command::{Command, encode_command};
+use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::lasting::log::LogEntry;
+use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::wire::{LogPosition, NodeId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// What is due by time is looked at so often.
+const TICK_MS: u64 = 10;
+/// The status is sent so often.
+const STATUS_MS: u64 = 250;
+/// Commands wait at most so long for the precommit with which their bundle would leave.
+const BUNDLE_WAIT_MS: u64 = 25;
+/// Calls that may wait for a seal.
+const SEAL_CALLS_MAX: usize = 64;
+
+/// What the main loop knows of this node, and the validator goes by.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Surroundings {
+    /// Whether storaged computes a seal.
+    pub is_sealing: bool,
+    /// Whether the copy is in quarantine.
+    pub is_quarantined: bool,
+    /// Whether it is to be replaced now.
+    pub wants_copy: bool,
+    /// Whether the log is too large to wait for members.
+    pub is_log_full: bool,
+    /// The share of its entries that the log may keep by their bytes, in thousandths.
+    pub log_share: u64,
+    /// The median of the round trips to the other members, which no liar can move beyond that of an honest one.
+    pub round_trip_ms: u64,
+    /// Whether this node's clock is far behind most others'.
+    pub is_clock_behind: bool,
+}
+
+/// The result of a task.
+enum Event {
+    /// Entries from an index on, for a member that lacks them.
+    Read(NodeId, u64, Vec<LogEntry>),
+    Hashed(NodeId, Hashed),
+    Received(Result<(), String>),
+    /// With whether the snapshot lies ahead of the log.
+    Installed(Result<(), String>, bool),
+    /// The last entry that may be purged.
+    Purgeable(Option<LogPosition>),
+}
+
+/// The state of this node in BFT mode. Times are milliseconds of the main loop's clock.
+pub struct Validator {
+    me: NodeId,
+    io: Io,
+    /// How long the first round of a height waits for its proposal, where round trips take no time.
+    propose_ms: u64,
+    now: u64,
+    surroundings: Surroundings,
+    config: ClusterConfig,
+    keys: Keys,
+    tip: Tip,
+    /// When the tip was reached.
+    tip_at: u64,
+    /// The height after the tip, while this node works on it.
+    height: Option<Box<Height>>,
+    /// The journal of that height as it was found at the start, until it is replayed.
+    restored: Vec<Entry>,
+    /// The highest height at which this node has precommitted a block.
+    precommitted: u64,
+    /// The first height at which this process has voted.
+    first_voted: Option<u64>,
+    /// BFT-4: somebody else has signed with this node's key.
+    is_cloned: bool,
+    /// Whether the log is about to be replaced by a snapshot, and takes no block.
+    is_installing: bool,
+    /// Whether more validators have said so than can lie. Until then they may need its last votes and blocks.
+    is_removed: bool,
+    /// Whether a member has asked for a seal.
+    is_seal_wanted: bool,
+    seal_calls: Vec<Call>,
+    /// Members for whom entries are being read.
+    serving: BTreeSet<NodeId>,
+    /// Validators that say that this node was removed.
+    removed_by: BTreeSet<NodeId>,
+    tick_at: u64,
+    status_at: u64,
+    storage: Storage,
+    journal: Journal,
+    tasks: Tasks<Event>,
+    witness: Witness,
+    doubt: Doubt,
+    early: Early,
+    pool: Pool,
+    author: Author,
+    reads: Reads,
+    peers: Peers,
+    fetch: Fetch,
+    offers: Offers,
+    transfer: Transfer,
+    approvals: Approvals,
+    retention: Retention,
+    tally: Tally,
+    #[cfg(any(feature = "faults", feature = "simulation"))]
+    liar: Option<super::liar::Liar>,
+}
+
+impl Validator {
+    /// A validator that goes on from what its disk holds. It votes once the others have answered it (BFT-3).
+    pub fn new(
+        restored: Restored,
+        secret: Arc<SigningKey>,
+        io: Io,
+        propose_ms: u64,
+        now: u64,
+    ) -> Validator {
+        let Restored {
+            me, config, tip, ..
+        } = restored;
+        let mut validator = Validator {
+            me,
+            propose_ms,
+            now,
+            surroundings: Surroundings::default(),
+            keys: Keys::new(&config, secret),
+            tip_at: now,
+            height: None,
+            restored: Vec::new(),
+            precommitted: 0,
+            first_voted: None,
+            is_cloned: false,
+            is_installing: false,
+            is_removed: false,
+            is_seal_wanted: false,
+            seal_calls: Vec::new(),
+            serving: BTreeSet::new(),
+            removed_by: BTreeSet::new(),
+            tick_at: 0,
+            status_at: 0,
+            storage: Storage::start(&io),
+            journal: Journal::new(restored.journal_last, io.link.message_max() / 2),
+            tasks: Tasks::new(io.wake.clone()),
+            witness: Witness::default(),
+            doubt: Doubt::new(me, restored.abstains_until),
+            early: Early::default(),
+            pool: Pool::default(),
+            author: Author::new(me, io.replies.clone()),
+            reads: Reads::new(),
+            peers: Peers::default(),
+            fetch: Fetch::default(),
+            offers: Offers::new(io.link.clone()),
+            transfer: Transfer::default(),
+            approvals: Approvals::default(),
+            retention: Retention::new(restored.first),
+            tally: Tally::default(),
+            #[cfg(any(feature = "faults", feature = "simulation"))]
+            liar: None,
+            config,
+            tip,
+            io,
+        };
+        // Before any answer: others that start, and reads, rest on these votes.
+        for entry in &restored.journal {
+            match entry {
+                Entry::Input(Input::Vote(signed)) => validator.remember(*signed),
+                Entry::Input(Input::Proof(proof)) => proof
+                    .votes
+                    .iter()
+                    .for_each(|signed| validator.remember(*signed)),
+                _ => {}
+            }
+        }
+        validator.restored = restored.journal;
+        validator
+            .io
+            .rpc
+            .set_link_keys(LinkKeys::new(me, &validator.keys));
+        validator.apply_again();
+        validator
+    }
+
+    /// Takes a vote whose signature is right, and that the journal has or gets.
+    fn remember(&mut self, signed: SignedVote) {
+        let slot = signed.slot();
+        self.witness.keep(signed, &self.keys);
+        self.tally
+            .voted(slot.validator, slot.height, self.tip.height);
+        if slot.validator != self.me {
+            self.peers.of(slot.validator).voted(signed);
+        } else if slot.step == Step::Precommit && signed.vote.block.is_some() {
+            self.precommitted = slot.height;
+        }
+    }
+
+    /// The configuration of the next block.
+    pub fn config(&self) -> &ClusterConfig {
+        &self.config
+    }
+
+    /// The state of consensus after the last block.
+    pub fn tip(&self) -> &Tip {
+        &self.tip
+    }
+
+    /// Whether this node is no member any more.
+    pub fn is_removed(&self) -> bool {
+        self.is_removed
+    }
+
+    /// The most that one other node has waiting here, as a share of what it may have, in percent (BFT-14).
+    pub fn fullness(&self) -> usize {
+        let bundles = |node| {
+            self.pool
+                .bundles()
+                .filter(|it| it.signed.head.author == node)
+                .count()
+        };
+        let bundles = self.config.members().map(bundles).max().unwrap_or(0);
+        (100 * bundles / super::pool::AUTHOR_BUNDLES_MAX)
+            .max(100 * self.early.longest() / super::early::MESSAGES_MAX)
+    }
+
+    /// How this node lies.
+    #[cfg(any(feature = "faults", feature = "simulation"))]
+    pub fn lie(&self) -> Option<super::liar::Lie> {
+        self.liar.as_ref().map(|liar| liar.lie)
+    }
+
+    /// Has this node lie in this way from now on, or stop to.
+    #[cfg(any(feature = "faults", feature = "simulation"))]
+    pub fn set_lie(&mut self, lie: Option<super::liar::Lie>) {
+        if self.lie() != lie {
+            tracing::warn!(?lie, "this node lies from now on, for a test");
+            self.liar = lie.map(|lie| super::liar::Liar::new(lie, self.me));
+        }
+    }
+
+    fn judge(&self) -> Judge<'_> {
+        Judge {
+            cluster: self.io.cluster,
+            config: &self.config,
+            keys: &self.keys,
+            tip: &self.tip,
+        }
+    }
+
+    /// Sends a message at once. Votes take the way through the journal.
+    fn send(&mut self, to: To, message: Message) {
+        #[cfg(any(feature = "faults", feature = "simulation"))]
+        if let Some(mut liar) = self.liar.take() {
+            for (to, message) in liar.instead_of(to, message, self.judge()) {
+                self.send(to, message);
+            }
+            self.liar = Some(liar);
+            return;
+        }
+        let way = if matches!(message, Message::Blocks(..)) {
+            Way::Bulk
+        } else {
+            Way::Peer
+        };
+        let is_receiver =
+            |node: &NodeId| *node != self.me && (to == To::All || to == To::One(*node));
+        self.io.rpc.send_to_members(
+            way,
+            self.config.members().filter(is_receiver),
+            &Frame::Bft(message),
+        );
+    }
+
+    /// Notes that a member has sent what no honest one does, and does not listen to it for a while.
+    fn blame(&mut self, node: NodeId, what: &str) {
+        let peer = self.peers.of(node);
+        if peer.fault(self.now).is_none() {
+            tracing::error!(
+                node = self.config.name(node),
+                "VALIDATOR_FAULTY: it has sent {what}"
+            );
+        }
+        peer.set_fault(what.to_owned(), self.now);
+    }
+
+    /// Takes a message whose link has proved its sender.
+    pub fn heard(&mut self, from: NodeId, message: Message, now: u64) {
+        self.now = now;
+        if self.is_removed || self.peers.of(from).is_muted(now) {
+            return;
+        }
+        #[cfg(any(feature = "faults", feature = "simulation"))]
+        if let Some(liar) = &mut self.liar {
+            liar.overhear(&message);
+        }
+        let is_validator = self.config.is_validator(from);
+        match message {
+            Message::Status(status) => self.status_heard(from, status),
+            Message::Fetch(entries) => self.serve_blocks(from, entries),
+            Message::Blocks(entries, blocks) => self.blocks_fetched(from, entries, blocks),
+            Message::WantSnapshot(height) => self.snapshot_wanted(from, height),
+            Message::AskHeight(number) => {
+                if let Some(height) = self.claim() {
+                    self.send(To::One(from), Message::Height(number, height));
+                }
+            }
+            Message::AskLastVote(number) => {
+                let last = self.peers.of(from).last_vote;
+                self.send(To::One(from), Message::LastVote(number, last));
+            }
+            Message::LastVote(number, vote) => self.last_vote_told(from, number, vote),
+            Message::Height(number, height) => self.reads.answered(from, number, height),
+            // Also of one that is a validator at the next height only.
+            Message::Vote(..) | Message::Proposal(..) | Message::Proof(..) => {
+                self.vote_heard(from, message)
+            }
+            _ if !is_validator => {}
+            Message::Bundle(bundle) => self.bundle_heard(from, *bundle),
+            Message::Dissent(votes) => {
+                let mut votes = votes.iter().take(DISSENT_MAX);
+                if !votes.all(|signed| self.witness.compare(signed, &self.keys)) {
+                    self.blame(from, "a vote with a wrong signature");
+                }
+            }
+            Message::Snapshot(height, offered) => self.transfer.offered(from, height, offered, now),
+            Message::WantSeal => self.is_seal_wanted = true,
+            Message::Approval(change, signature) => {
+                self.approvals
+                    .take(from, (*change, signature), &self.config, &self.keys, now)
+            }
+            Message::Removed => {
+                self.removed_by.insert(from);
+                self.is_removed = self.removed_by.len() > self.config.tolerance();
+            }
+        }
+    }
+
+    fn status_heard(&mut self, from: NodeId, status: Status) {
+        self.peers.of(from).set_status(status, self.now);
+        if let Some(number) = self.doubt.question_for(from) {
+            self.send(To::One(from), Message::AskLastVote(number));
+        }
+        if status.is_deciding && status.height == self.tip.height && self.config.is_validator(from)
+        {
+            self.begin_height();
+        }
+    }
+
+    /// BFT-3: takes the last vote that a member has of this node.
+    fn last_vote_told(&mut self, from: NodeId, number: u64, vote: Option<SignedVote>) {
+        if !self.doubt.answered(from, number) {
+            return;
+        }
+        let is_open = |signed: &SignedVote| {
+            signed.slot().validator == self.me && signed.slot().height > self.tip.height
+        };
+        if let Some(signed) =
+            vote.filter(|signed| is_open(signed) && !self.witness.has(&signed.vote))
+            && signed.slot().height > self.doubt.abstains_until
+            && signed.is_signed(&self.keys)
+            && !self.lies()
+        {
+            let height = signed.slot().height;
+            tracing::error!(
+                height,
+                "STALE_DISK: {} has a vote of this node that its journal lacks: its data directory is an older copy. It votes again after that height",
+                self.config.name(from)
+            );
+            self.doubt.abstains_until = height;
+            self.save_anchors(None);
+        }
+        self.doubt.count(&self.config);
+        self.status_at = 0;
+    }
+
+    /// BFT-15: the height that this node names for a read; `None`: it does not know yet what it has signed.
+    fn claim(&self) -> Option<u64> {
+        let highest = self
+            .tip
+            .height
+            .max(self.precommitted)
+            .max(self.doubt.abstains_until);
+        (self.doubt.is_cleared() && !self.is_cloned).then_some(highest)
+    }
+
+    fn bundle_heard(&mut self, from: NodeId, bundle: Bundle) {
+        let Bundle { signed, body } = &bundle;
+        let (clock_ms, offset_ms) = (
+            self.io.clock.time_ms().max(self.tip.time_ms),
+            self.config.settings.clock_offset_ms,
+        );
+        if signed.head.author != from {
+            return self.blame(from, "a bundle of another author");
+        }
+        if signed.head.from_ms > clock_ms + offset_ms || !self.pool.wants(signed, &self.tip) {
+            return;
+        }
+        if body.hash() != signed.head.body {
+            return self.blame(from, "a bundle with other commands than it names");
+        }
+        match self.judge().bundle(signed, body) {
+            Ok(()) => self.pool.add(bundle, self.now),
+            Err(super::validate::Refusal::Malformed(what))
+                if self.peers.of(from).height == self.tip.height =>
+            {
+                self.blame(from, what)
+            }
+            // It may go by another configuration.
+            Err(why) => tracing::debug!(%from, %why, "a bundle is dropped"),
+        }
+    }
+
+    /// Makes a bundle of the commands that wait, and sends it to all.
+    fn send_bundle(&mut self) {
+        if self.author.waiting_since().is_none() {
+            return;
+        }
+        let judge = Judge {
+            cluster: self.io.cluster,
+            config: &self.config,
+            keys: &self.keys,
+            tip: &self.tip,
+        };
+        if let Some(bundle) = self.author.bundle(judge, self.io.clock.time_ms(), self.now) {
+            self.offer_bundle(bundle);
+        }
+    }
+
+    fn offer_bundle(&mut self, bundle: Bundle) {
+        if self.pool.wants(&bundle.signed, &self.tip) {
+            self.pool.add(bundle.clone(), self.now);
+        }
+        self.send(To::All, Message::Bundle(Box::new(bundle)));
+    }
+
+    /// Why this node does not vote at the next height; `None`: it does.
+    fn abstention(&self) -> Option<Abstention> {
+        if !self.config.is_validator(self.me) {
+            Some(Abstention::Joining)
+        } else if self.is_cloned {
+            Some(Abstention::Cloned)
+        } else if !self.doubt.is_cleared() {
+            Some(Abstention::Asking)
+        } else if self.doubt.abstains_until > self.tip.height {
+            Some(Abstention::StaleDisk)
+        } else if self.config.settings.block_bytes > self.io.rpc.command_limit().own() as u64 {
+            Some(Abstention::SmallRings)
+        } else if !self.takes_blocks() {
+            Some(Abstention::Disk)
+        } else {
+            None
+        }
+    }
+
+    /// Whether the log takes another block now.
+    fn takes_blocks(&self) -> bool {
+        // In quarantine nothing is purged, and the log must not fill the disk.
+        let has_room = !(self.surroundings.is_quarantined && self.surroundings.is_log_full);
+        let fits = self.config.settings.block_bytes <= self.io.link.message_max() as u64;
+        has_room
+            && fits
+            && self.tip.height > 0
+            && !self.is_installing
+            && !self.storage.is_congested()
+    }
+
+    fn send_status(&mut self) {
+        self.status_at = self.now + STATUS_MS;
+        let status = Status {
+            height: self.tip.height,
+            entries: self.tip.entries,
+            is_deciding: self.height.is_some(),
+            abstains: self.shown_abstention(),
+        };
+        self.send(To::All, Message::Status(status));
+    }
+
+    /// Asks all for a block with a seal.
+    pub fn want_seal(&mut self) {
+        self.is_seal_wanted = true;
+        self.send(To::All, Message::WantSeal);
+    }
+
+    /// What attested reads need.
+    pub fn attester(&self) -> Attester {
+        Attester {
+            me: self.me,
+            keys: self.keys.clone(),
+            validators: self.config.validators().collect(),
+            io: self.io.clone(),
+        }
+    }
+
+    /// Sets what the main loop knows.
+    pub fn set_surroundings(&mut self, surroundings: Surroundings) {
+        self.surroundings = surroundings;
+    }
+
+    /// An index that covers all writes that were acknowledged before this call (LIN-1).
+    pub fn confirmed_index(&mut self) -> impl Future<Output = Result<u64, ConsensusError>> + use<> {
+        let (reply, index) = oneshot::channel();
+        self.read(Box::new(|index| drop(reply.send(index))));
+        async move { index.await.unwrap_or(Err(ConsensusError::NotReady)) }
+    }
+
+    fn read(&mut self, reader: Reader) {
+        if self.is_removed || !self.has_quorum() {
+            return reader(Err(ConsensusError::NoQuorum));
+        }
+        self.reads.add(reader);
+    }
+
+    /// Does what is due. To be called in every turn of the main loop, after the messages.
+    pub fn turn(&mut self, now: u64) {
+        self.now = now;
+        while let Some(event) = self.tasks.next() {
+            self.take_event(event);
+        }
+        if self.is_removed {
+            return self.author.lose_track();
+        }
+        while let Some((to, message)) = self.journal.release(&self.storage) {
+            // With the precommit it reaches the next proposer just in time, and has all commands that have come until then.
+            if matches!(message, Message::Vote(signed) if signed.slot().step == Step::Precommit) {
+                self.send_bundle();
+            }
+            self.send(to, message);
+        }
+        if now >= self.tick_at {
+            self.tick_at = now + TICK_MS;
+            self.tick();
+        }
+        if self
+            .author
+            .waiting_since()
+            .is_some_and(|since| self.height.is_none() || now >= since + BUNDLE_WAIT_MS)
+        {
+            self.send_bundle();
+        }
+        self.work_on_height();
+        self.journal.flush(&mut self.storage);
+        while let Some(number) = self.reads.next_question(&self.config, now) {
+            if let Some(height) = self.claim() {
+                self.reads.answered(self.me, number, height);
+            }
+            self.send(To::All, Message::AskHeight(number));
+        }
+        self.reads.serve(&self.config, &self.tip, now);
+        if now >= self.status_at {
+            self.send_status();
+        }
+    }
+
+    fn tick(&mut self) {
+        self.pool.advance(&self.tip, self.now);
+        for bundle in self.author.tick(self.now) {
+            self.offer_bundle(bundle);
+        }
+        if !self.seal_calls.is_empty() && self.now >= self.status_at {
+            self.want_seal();
+        }
+        self.send_approvals();
+        self.look_at_height();
+        self.catch_up();
+        self.purge_log();
+    }
+
+    fn take_event(&mut self, event: Event) {
+        match event {
+            Event::Read(node, from, entries) => self.blocks_read(node, from, &entries),
+            Event::Hashed(node, hashed) => {
+                if let Some((height, offered)) = self.offers.hashed(node, hashed, self.now) {
+                    self.send(To::One(node), Message::Snapshot(height, offered));
+                }
+            }
+            Event::Received(result) => self.snapshot_received(result),
+            Event::Installed(result, is_ahead) => self.snapshot_installed(result, is_ahead),
+            Event::Purgeable(upto) => self.purge_upto(upto),
+        }
+    }
+}
+
+impl Group for Validator {
+    fn propose(&mut self, proposals: Vec<Proposal>) {
+        let refusal = if self.abstention() == Some(Abstention::Joining)
+            || self.is_far_behind()
+            || self.is_removed
+        {
+            Some(ConsensusError::NotReady)
+        } else {
+            (!self.has_quorum()).then_some(ConsensusError::NoQuorum)
+        };
+        let seal = encode_command(&Command::Seal);
+        for proposal in proposals {
+            if let Some(why) = &refusal {
+                self.io.replies.proposed(proposal.call, Err(why.clone()));
+            } else if proposal.command != seal {
+                self.author.add(proposal, self.now);
+            } else if self.seal_calls.len() < SEAL_CALLS_MAX {
+                self.seal_calls.push(proposal.call);
+                self.want_seal();
+            } else {
+                self.io
+                    .replies
+                    .proposed(proposal.call, Err(ConsensusError::Overloaded));
+            }
+        }
+    }
+
+    fn read_index(&mut self, call: Call) {
+        let replies = self.io.replies.clone();
+
+        self.read(Box::new(move |index| replies.read_index(call, index)));
+    }
+
+    fn members(&self) -> Vec<GroupMember> {
+        let member = |node| GroupMember {
+            node,
+            name: self.config.name(node),
+            is_voter: self.config.is_validator(node),
+        };
+        self.config.members().map(member).collect()
+    }
+
+    fn apply_again(&self) {
+        if let Some(last) = self.tip.last() {
+            self.storage.apply(last, Vec::new());
+        }
+    }
+}

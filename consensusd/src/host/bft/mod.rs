@@ -1,0 +1,350 @@
+//! BFT mode in the main loop: makes the genesis, starts the validator ([`crate::bft`]), and connects it with the rest of the node.
+
+mod approve;
+mod attest;
+mod founding;
+mod frames;
+
+use super::Host;
+use super::events::Event;
+use crate::bft::config::{ClusterConfig, Settings, median};
+use crate::bft::genesis::{Founder, GENESIS, Saved, Terms};
+use crate::bft::record::{ANCHORS, Anchors, Restored, Start};
+use crate::bft::{GROUP, Io, JOURNAL, Surroundings, Validator};
+
+use mareedb_ipc::Gauge;
+use mareedb_ipc::wire::lasting::command::LEVEL;
+use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::view::{ClusterView, Forming};
+use mareedb_ipc::wire::{RandomId, decode};
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+/// How far the validator is.
+#[derive(Default)]
+enum Stage {
+    /// It has no configuration.
+    #[default]
+    Waiting,
+    Restoring,
+    Running(Box<Validator>),
+    /// This node was removed.
+    Ended,
+}
+
+/// The main loop's state in BFT mode.
+#[derive(Default)]
+pub(super) struct Bft {
+    wake: Arc<Notify>,
+    stage: Stage,
+    /// The records as they were at the start, until they are used.
+    saved: Option<Saved>,
+    anchors: Option<Anchors>,
+    /// Of a node that has formed the cluster. It stays, for members that lack signatures.
+    founder: Option<Founder>,
+    /// Of a node that was added: the cluster and its configuration by each member's word, by the id of that one's data directory.
+    welcomes: BTreeMap<RandomId, (RandomId, ClusterConfig)>,
+    /// The number of the configuration that the rows show.
+    shown: Option<u64>,
+    /// The text of the licence. Each node keeps its own.
+    licence: String,
+}
+
+impl Bft {
+    pub(super) fn new(wake: Arc<Notify>) -> Bft {
+        Bft {
+            wake,
+            ..Bft::default()
+        }
+    }
+
+    pub(super) fn is_restoring(&self) -> bool {
+        matches!(self.stage, Stage::Restoring)
+    }
+
+    pub(super) fn validator_mut(&mut self) -> Option<&mut Validator> {
+        match &mut self.stage {
+            Stage::Running(validator) => Some(validator),
+            _ => None,
+        }
+    }
+}
+
+/// The record of this name. `Err`: its name, if it cannot be read.
+fn read_record<T: DeserializeOwned>(
+    records: &[NodeRecord],
+    name: &'static str,
+) -> Result<Option<T>, &'static str> {
+    let record = records.iter().find(|record| record.name == name);
+    record
+        .map(|record| decode(&record.value).map_err(|_| name))
+        .transpose()
+}
+
+impl Host {
+    /// This node's validator, while it runs.
+    pub fn validator(&self) -> Option<&Validator> {
+        match &self.bft.as_ref()?.stage {
+            Stage::Running(validator) => Some(validator),
+            _ => None,
+        }
+    }
+
+    /// The same, to be changed.
+    pub fn validator_mut(&mut self) -> Option<&mut Validator> {
+        self.bft.as_mut()?.validator_mut()
+    }
+
+    pub(super) fn read_bft_records(&mut self, records: &[NodeRecord]) {
+        let Some(bft) = &mut self.bft else {
+            return;
+        };
+        let mut read = || {
+            bft.saved = read_record(records, GENESIS)?;
+            bft.anchors = read_record(records, ANCHORS)?;
+            Ok(())
+        };
+        let read = read();
+        bft.licence = read_record(records, approve::LICENCE)
+            .unwrap_or_default()
+            .unwrap_or_default();
+        if let Err(name) = read {
+            self.record_damaged(name);
+        }
+    }
+
+    pub(super) fn bft_record_saved(&mut self, name: &str) {
+        if let Some(founder) = self
+            .bft
+            .as_mut()
+            .and_then(|bft| bft.founder.as_mut())
+            .filter(|_| name == GENESIS)
+        {
+            founder.saved();
+        }
+    }
+
+    /// The settings that this node's file asks for.
+    fn own_settings(&self) -> Settings {
+        Settings::of(&self.config, self.rules(), self.rpc.command_limit().own())
+    }
+
+    /// Takes the next step toward a validator that runs, or looks after that one.
+    pub(super) fn watch_validator(&mut self) {
+        match self.bft.as_ref().map(|bft| &bft.stage) {
+            Some(Stage::Waiting) => self.start_validator(),
+            Some(Stage::Running(_)) => {
+                #[cfg(feature = "faults")]
+                self.read_lie();
+                self.tell_surroundings();
+                self.welcome_joiners();
+                self.approve_by_itself();
+            }
+            _ => {}
+        }
+    }
+
+    fn start_validator(&mut self) {
+        let Some(bootstrap) = self.cluster.bootstrap() else {
+            return;
+        };
+        let (Some(formed), Some(me), Some(secret)) = (
+            bootstrap.formed(),
+            bootstrap.my_id(),
+            bootstrap.signing_key(),
+        ) else {
+            return;
+        };
+        // MEM-6
+        if bootstrap.saved_level() < LEVEL {
+            return self.save_in_bootstrap(|bootstrap| bootstrap.save_level(LEVEL));
+        }
+        let terms = Terms {
+            public_key: secret.verifying_key().to_bytes(),
+            settings: self.own_settings(),
+            time_ms: self.clock.time_ms(),
+        };
+        let welcomed = self.welcomed().map(|(_, config)| config.clone());
+        let Some(bft) = &mut self.bft else {
+            return;
+        };
+        if bootstrap.is_first_member() && bft.founder.is_none() {
+            bft.founder = Some(Founder::new(
+                me,
+                formed.clone(),
+                secret,
+                bft.saved.take(),
+                terms,
+            ));
+        }
+        let genesis = bft.founder.as_ref().and_then(Founder::genesis).cloned();
+        let first = genesis
+            .as_ref()
+            .map(|genesis| genesis.config.clone())
+            .or(welcomed);
+        let Some(anchors) = bft.anchors.take().or(first.map(Anchors::first)) else {
+            return self.continue_founding();
+        };
+        bft.stage = Stage::Restoring;
+        let state = |group| self.recovery.state_of(group)?.1;
+        let start = Start {
+            me,
+            anchors,
+            genesis,
+            log: state(GROUP),
+            journal: state(JOURNAL),
+            link: self.link.clone(),
+        };
+        self.events.spawn(async move {
+            match start.restore().await {
+                Ok(restored) => Event::Restored(Box::new(restored)),
+                Err(why) => Event::StartFailed(why),
+            }
+        });
+    }
+
+    pub(super) fn validator_restored(&mut self, restored: Restored) {
+        let (now, bootstrap) = (self.now(), self.cluster.bootstrap());
+        let (Some(formed), Some(secret)) = (
+            self.cluster.formed(),
+            bootstrap.and_then(|it| it.signing_key()),
+        ) else {
+            return;
+        };
+        let Some(bft) = self.bft.as_mut().filter(|bft| bft.is_restoring()) else {
+            return;
+        };
+        let io = Io {
+            cluster: formed.cluster,
+            link: self.link.clone(),
+            rpc: self.rpc.clone(),
+            replies: self.replies.clone(),
+            clock: self.clock.clone(),
+            wake: bft.wake.clone(),
+        };
+        let validator = Validator::new(
+            restored,
+            secret,
+            io,
+            self.config.cluster.election_timeout_min_ms / 2,
+            now,
+        );
+        tracing::info!(height = validator.tip().height, "the validator has started");
+        bft.stage = Stage::Running(Box::new(validator));
+        self.show_config();
+        self.tamperlock.poll_at_once();
+        self.maintenance.expire();
+    }
+
+    pub(super) fn end_validator(&mut self) {
+        if let Some(bft) = &mut self.bft {
+            bft.stage = Stage::Ended;
+        }
+    }
+
+    pub(super) fn turn_validator(&mut self, now: u64) {
+        let Some(validator) = self.validator_mut() else {
+            return;
+        };
+        validator.turn(now);
+        if validator.is_removed()
+            && let Some(formed) = self.cluster.formed()
+        {
+            self.told_of_removal(formed.cluster);
+        }
+        self.show_config();
+    }
+
+    /// Makes the members of the validator's configuration those of the main loop.
+    fn show_config(&mut self) {
+        let Some(Bft {
+            stage: Stage::Running(validator),
+            shown,
+            ..
+        }) = &mut self.bft
+        else {
+            return;
+        };
+        let config = validator.config();
+        if shown.replace(config.number) != Some(config.number) {
+            self.cluster.set_rows(Some(config.rows()));
+            self.forget_addresses();
+            self.announcer.ping_at_once();
+            self.maintenance.expire();
+        }
+    }
+
+    pub(super) fn tell_surroundings(&mut self) {
+        let Some(validator) = self.validator() else {
+            return;
+        };
+        let (retain, files) = (
+            self.config.storage.log_retain_bytes,
+            self.storage_board.get(Gauge::LogFileBytes),
+        );
+        let addrs = self.member_addrs();
+        let round_trips = addrs
+            .iter()
+            .map(|addr| self.clocks.round_trips().shortest(addr).unwrap_or(0));
+        let surroundings = Surroundings {
+            round_trip_ms: median(round_trips),
+            is_clock_behind: self.is_clock_behind(),
+            is_sealing: self.tamperlock.is_sealing(GROUP),
+            is_quarantined: self.tamperlock.quarantine(GROUP).is_some(),
+            wants_copy: self.tamperlock.wants_copy(GROUP),
+            is_log_full: self.is_too_large(0, validator.log_entries()),
+            log_share: retain
+                .saturating_mul(1000)
+                .checked_div(files)
+                .unwrap_or(1000)
+                .min(1000),
+        };
+        if let Some(validator) = self.validator_mut() {
+            validator.set_surroundings(surroundings);
+        }
+    }
+
+    /// The file `liar` in the data directory names how this node lies.
+    #[cfg(feature = "faults")]
+    fn read_lie(&mut self) {
+        let file = std::path::Path::new(&self.config.server.data_dir).join("liar");
+        let name = std::fs::read_to_string(file).unwrap_or_default();
+        if let Some(validator) = self
+            .validator_mut()
+            .filter(|_| !mareedb_ipc::world::is_simulated())
+        {
+            validator.set_lie(crate::bft::liar::Lie::named(name.trim()));
+        }
+    }
+
+    /// Adds to a view what the validator knows.
+    pub(super) fn show_validator(&self, view: &mut ClusterView) {
+        let Some(bft) = &self.bft else {
+            return;
+        };
+        view.licence.clone_from(&bft.licence);
+        view.can_finalize = false;
+        let Some(validator) = self.validator() else {
+            if let Some((message, awaited)) = bft.founder.as_ref().and_then(Founder::awaited) {
+                view.forming = Some(Forming { message, awaited });
+            }
+            return;
+        };
+        for member in &mut view.members {
+            member.voter = validator.config().is_validator(member.id);
+            member.lag_ms = validator.lag_ms(member.id);
+            // Rounds wait longer by themselves.
+            member.slow_round_trip_ms = None;
+        }
+        view.ready =
+            validator.is_ready() && view.quarantine.is_none() && self.tamperlock.has_chain(GROUP);
+        view.lacks_data = view
+            .me
+            .id
+            .is_none_or(|me| !validator.config().is_validator(me));
+        view.groups = vec![validator.group_view()];
+        view.bft = Some(validator.view());
+    }
+}

@@ -1,0 +1,37 @@
+//! Tasks of a loop that never waits itself. Each reports back by an event.
+
+use crate::rt;
+use std::sync::Arc;
+use tokio::sync::{Notify, mpsc};
+
+/// The events of tasks that have ended.
+pub(crate) struct Tasks<E> {
+    wake: Arc<Notify>,
+    sender: mpsc::UnboundedSender<E>,
+    receiver: mpsc::UnboundedReceiver<E>,
+}
+
+impl<E: Send + 'static> Tasks<E> {
+    /// `wake` is notified of each event.
+    pub(crate) fn new(wake: Arc<Notify>) -> Tasks<E> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Tasks {
+            wake,
+            sender,
+            receiver,
+        }
+    }
+
+    /// Runs a task whose result comes back as an event.
+    pub(crate) fn spawn(&self, task: impl Future<Output = E> + Send + 'static) {
+        let (sender, wake) = (self.sender.clone(), self.wake.clone());
+        rt::spawn(async move {
+            let _ = sender.send(task.await);
+            wake.notify_one();
+        });
+    }
+
+    pub(crate) fn next(&mut self) -> Option<E> {
+        self.receiver.try_recv().ok()
+    }
+}

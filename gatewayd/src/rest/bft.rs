@@ -1,0 +1,54 @@
+//! BFT mode over REST.
+
+use super::App;
+use super::members::NoBody;
+use super::query::Params;
+use super::reply::{Failure, json};
+use crate::bft;
+use axum::extract::State;
+use axum::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use mareedb_api::{ApiError, v1};
+
+pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+    params.finish()?;
+    Ok(json(&bft::status(&app.core)?))
+}
+
+async fn approve(app: &App, params: &Params, keys: Vec<Bytes>) -> Result<Response, Failure> {
+    let prefix = params.bytes("prefix");
+    params.finish()?;
+    let prefix = prefix.ok_or_else(|| {
+        ApiError::bad_request("parameter prefix is missing; an empty one means all keys")
+    })?;
+    let request = v1::GuardRequest {
+        prefix,
+        keys,
+        timeout_ms: params.timeout_ms(),
+    };
+    Ok(json(&bft::set_guard(&app.core, request).await?))
+}
+
+pub(super) async fn set_guard(
+    State(app): State<App>,
+    NoBody(params): NoBody,
+) -> Result<Response, Failure> {
+    // A plus of base64 that was not percent-encoded has become a space.
+    let keys = params.text("keys").unwrap_or_default().replace(' ', "+");
+    let keys = keys
+        .split(',')
+        .map(|key| STANDARD.decode(key).map(Bytes::from));
+    let keys = keys.collect::<Result<_, _>>().map_err(|_| {
+        ApiError::bad_request("keys are public keys in base64, with commas between them")
+    })?;
+    approve(&app, &params, keys).await
+}
+
+pub(super) async fn end_guard(
+    State(app): State<App>,
+    NoBody(params): NoBody,
+) -> Result<Response, Failure> {
+    approve(&app, &params, Vec::new()).await
+}

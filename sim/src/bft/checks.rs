@@ -1,0 +1,160 @@
+//! Invariants of BFT mode (docs/invariants.md), by what validators decide, send and show.
+
+use crate::checks::Violation;
+use crate::plan::{Kind, Plan};
+use bytes::Bytes;
+use mareedb_consensusd::bft::Validator;
+use mareedb_consensusd::bft::messages::Message;
+use mareedb_consensusd::bft::vote::{Slot, Vote};
+use mareedb_consensusd::messages::Frame;
+use mareedb_ipc::wire::bft::BftView;
+use mareedb_ipc::wire::lasting::bft::Abstention;
+use mareedb_ipc::wire::lasting::tamperlock::Hash;
+use mareedb_ipc::wire::{NodeId, decode_record};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A block's time may be so far ahead of the true one.
+const AHEAD_MS_MAX: u64 = 5_000;
+/// So many validators hold a vote that one of any quorum's answers has it (BFT-3).
+const HOLDERS: usize = 3;
+
+/// What is kept of a decided block.
+struct Decided {
+    block: Hash,
+    numbers: BTreeMap<NodeId, u64>,
+}
+
+/// What was seen so far.
+#[derive(Default)]
+pub struct Watch {
+    blocks: BTreeMap<u64, Decided>,
+    /// The time of the first block, less the time of the run then.
+    epoch_ms: Option<u64>,
+    /// The first vote of each slot, and who has got it.
+    votes: BTreeMap<Slot, (Vote, BTreeSet<usize>)>,
+}
+
+fn require(holds: bool, id: &'static str, what: impl FnOnce() -> String) -> Result<(), Violation> {
+    holds
+        .then_some(())
+        .ok_or_else(|| Violation { id, what: what() })
+}
+
+/// Nodes get their ids in the order of their names.
+fn number_of(node: NodeId) -> usize {
+    usize::try_from(node.0).expect("a few") - 1
+}
+
+fn has_old_disk(plan: &Plan) -> bool {
+    plan.kinds == [Kind::OldDisk]
+}
+
+impl Watch {
+    /// Checks the last block of a node, and what waits in its memory.
+    pub fn check_validator(
+        &mut self,
+        number: usize,
+        validator: &Validator,
+        now_ms: u64,
+    ) -> Result<(), Violation> {
+        let (tip, node) = (validator.tip(), number + 1);
+        require(validator.fullness() <= 100, "BFT-14", || {
+            format!("node{node} keeps more of another node than it may")
+        })?;
+        if let Some(known) = self.blocks.get(&tip.height) {
+            return require(known.block == tip.block, "BFT-1", || {
+                format!(
+                    "a fork: node{node} has another block at height {}",
+                    tip.height
+                )
+            });
+        }
+        if tip.height == 0 {
+            return Ok(());
+        }
+        let true_ms = *self.epoch_ms.get_or_insert(tip.time_ms - now_ms) + now_ms;
+        require(tip.time_ms <= true_ms + AHEAD_MS_MAX, "BFT-8", || {
+            format!("block {} is {} ms ahead", tip.height, tip.time_ms - true_ms)
+        })?;
+        let before = self
+            .blocks
+            .get(&(tip.height - 1))
+            .into_iter()
+            .flat_map(|it| &it.numbers);
+        let grows =
+            |(author, last): (&NodeId, &u64)| tip.numbers.get(author).is_none_or(|now| now >= last);
+        require({ before }.all(grows), "BFT-12", || {
+            format!("block {} has a bundle again", tip.height)
+        })?;
+        self.blocks.insert(
+            tip.height,
+            Decided {
+                block: tip.block,
+                numbers: tip.numbers.clone(),
+            },
+        );
+        Ok(())
+    }
+
+    /// Checks a frame that arrives: an honest node has one vote for each slot.
+    pub fn check_frame(
+        &mut self,
+        plan: &Plan,
+        (from, to): (usize, usize),
+        frame: &Bytes,
+    ) -> Result<(), Violation> {
+        if plan.lie(from).is_some() {
+            return Ok(());
+        }
+        let Ok(Frame::Authenticated { frame, .. }) = decode_record(frame) else {
+            return Ok(());
+        };
+        let Ok(Frame::Bft(Message::Vote(signed) | Message::Proposal(signed, _))) =
+            decode_record(&frame)
+        else {
+            return Ok(());
+        };
+        if number_of(signed.slot().validator) != from {
+            return Ok(());
+        }
+        let (first, holders) = self
+            .votes
+            .entry(signed.slot())
+            .or_insert((signed.vote, BTreeSet::new()));
+        if *first == signed.vote {
+            holders.insert(to);
+            return Ok(());
+        }
+        let id = if has_old_disk(plan) { "BFT-3" } else { "BFT-1" };
+        require(has_old_disk(plan) && holders.len() < HOLDERS, id, || {
+            format!("node{} has signed twice for {:?}", from + 1, signed.slot())
+        })
+    }
+
+    /// Checks what an honest node shows: it accuses no honest one, and none has forgotten a vote.
+    pub fn check_view(plan: &Plan, number: usize, view: &BftView) -> Result<(), Violation> {
+        let is_checked = plan.lie(number).is_none() && !has_old_disk(plan);
+        for validator in view
+            .validators
+            .iter()
+            .filter(|it| is_checked && plan.lie(number_of(it.node)).is_none())
+        {
+            let (by, of) = (number + 1, validator.node.0);
+            let is_accused = validator.has_lied
+                || validator.fault.is_some()
+                || validator.abstains == Some(Abstention::Cloned);
+            require(!is_accused, "ALARM", || {
+                format!(
+                    "node{by} accuses node{of}, which is honest: {:?}, {:?}",
+                    validator.fault, validator.abstains
+                )
+            })?;
+            require(
+                validator.abstains != Some(Abstention::StaleDisk),
+                "BFT-2",
+                || format!("node{of} has sent a vote that its journal lacks"),
+            )?;
+        }
+        Ok(())
+    }
+}

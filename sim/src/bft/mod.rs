@@ -1,0 +1,95 @@
+//! Runs in BFT mode: seven validators, of which up to two are faulty, beside the faults that all runs have.
+
+mod checks;
+mod eclipse;
+mod old_disk;
+mod operator;
+
+pub use checks::Watch;
+pub use eclipse::strike as eclipse;
+pub use old_disk::strike as put_disk_back;
+pub use operator::run as operate;
+
+use crate::plan::{Kind, Plan};
+use crate::rng::Rng;
+use mareedb_consensusd::bft::liar::Lie;
+
+/// The validators of a new cluster.
+const NODES: usize = 7;
+
+/// The nodes that may do anything: only they lie, lose their disks, or have wrong clocks.
+#[derive(Clone, Debug)]
+pub struct Faulty(Vec<(usize, Option<Lie>)>);
+
+impl Faulty {
+    /// How a node lies.
+    pub fn lie(&self, node: usize) -> Option<Lie> {
+        self.0.iter().find(|(number, _)| *number == node)?.1
+    }
+
+    /// Whether some node lies in this way.
+    pub fn has_lie(&self, lie: Lie) -> bool {
+        self.0.iter().any(|(_, own)| *own == Some(lie))
+    }
+
+    /// One of them.
+    pub fn any(&self, rng: &mut Rng) -> usize {
+        rng.pick(&self.0).0
+    }
+}
+
+/// Draws the plan of a seed in BFT mode. Its runs are short: seven nodes have seven times the links of three.
+pub fn plan(seed: u64) -> Plan {
+    let mut rng = Rng::new(seed, 20);
+    let raft = Plan::of(seed);
+    let first = rng.index(NODES);
+    let second = (first + 1 + rng.index(NODES - 1)) % NODES;
+    let one = *rng.pick(&Lie::ALL);
+    let other = if rng.chance(600) {
+        one
+    } else {
+        *rng.pick(&Lie::ALL)
+    };
+    let mut faulty = vec![
+        (first, Some(one)),
+        (second, rng.chance(850).then_some(other)),
+    ];
+    let mut kinds = raft.kinds.clone();
+    let needs_leader = [Kind::LateResponses, Kind::AfterElection, Kind::Transfer];
+    kinds.retain(|kind| !needs_leader.contains(kind));
+    if kinds.is_empty() {
+        kinds = vec![Kind::Node, Kind::Slow, Kind::Partition];
+    }
+    if faulty.iter().all(|(_, lie)| *lie == Some(Lie::Behind)) {
+        kinds.resize(2 * kinds.len(), Kind::Eclipse);
+    }
+    // Alone, so that the others remember the votes that it forgets.
+    if rng.chance(50) {
+        (kinds, faulty) = (vec![Kind::OldDisk], vec![(first, None)]);
+    }
+    let has_old_disk = kinds == [Kind::OldDisk];
+    let spares = usize::from(!has_old_disk && rng.chance(100));
+    let honest = (0..NODES).find(|node| ![first, second].contains(node));
+    Plan {
+        nodes: NODES,
+        spares,
+        honest: honest.filter(|_| !raft.calm && !has_old_disk && spares == 0 && rng.chance(60)),
+        faulty_s: rng.within(3..10),
+        gap_ms: *rng.pick(&[200, 500, 1_500]),
+        kinds,
+        think_ms: *rng.pick(&[60, 200, 500]),
+        value_bytes: *rng.pick(&[0, 100, 2_000]),
+        byte_ns: 0,
+        old: vec![false; NODES + spares],
+        drift_ppm: (0..NODES)
+            .map(|_| rng.below(401).cast_signed() - 200)
+            .collect(),
+        // A block has to fit.
+        ring_bytes: 256 << 10,
+        seal_interval_ms: *rng.pick(&[0, 3_000, 86_400_000]),
+        loss: None,
+        joins_ns: None,
+        bft: Some(Faulty(faulty)),
+        ..raft
+    }
+}

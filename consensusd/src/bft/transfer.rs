@@ -24,7 +24,7 @@ use std::time::Duration;
 const RESEND_MS: u64 = 250;
 /// Another height is named when too few validators have taken this one up within so long.
 const LIMIT_MS: u64 = 2_000;
-/// While blocks are decided, the first wish is so many heights ahead. That doubles with each attempt.
+/// While blocks are decided, the first wish is so many heights ahead. That doubles each time that it has come too late.
 const AHEAD_MIN: u64 = 8;
 /// Time limits of the attempts at one part: a response is lost with its connection.
 const PART_LIMITS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(6)];
@@ -47,8 +47,12 @@ pub(super) struct Receiving {
 pub(super) struct Transfer {
     /// The height that is named, and since when.
     wish: Option<(u64, u64)>,
-    /// Heights that were named before.
+    /// The newest decided height at the last look.
+    seen: u64,
+    /// Wishes that too few have answered in time.
     attempts: u32,
+    /// Wishes that came too late.
+    refusals: u32,
     sent_at: u64,
     offers: BTreeMap<NodeId, (Offered, u64)>,
     /// Senders that have failed at this height.
@@ -70,23 +74,27 @@ impl Transfer {
         now: u64,
     ) -> Option<u64> {
         self.offers.retain(|_, (_, at)| now < *at + LIMIT_MS);
-        if let Some((_, since)) = self.wish.filter(|_| self.receiving.is_none()) {
+        let seen = std::mem::replace(&mut self.seen, height);
+        if let Some((wished, since)) = self.wish.filter(|_| self.receiving.is_none()) {
             let count = |which: fn(&Offered) -> bool| {
                 self.offers.values().filter(|(it, _)| which(it)).count()
             };
             let is_refused = count(|it| *it == Offered::No)
                 > config.validators().count() - config.tolerance() - 2;
             // Liars alone cannot keep it waiting.
-            let is_under_way = count(|it| *it == Offered::Hashing) > config.tolerance();
+            let is_under_way = count(|it| *it == Offered::Hashing) > config.tolerance()
+                || seen < height.min(wished);
             if is_under_way {
                 self.wish = self.wish.map(|(height, _)| (height, now));
-            } else if is_refused || now > since + (LIMIT_MS << (self.attempts / 4).min(8)) {
+            } else if is_refused {
+                (self.wish, self.refusals) = (None, self.refusals + 1);
+            } else if now > since + (LIMIT_MS << (self.attempts / 4).min(8)) {
                 (self.wish, self.attempts) = (None, self.attempts + 1);
             }
         }
         if self.wish.is_none() && height > 0 && now >= self.sent_at + RESEND_MS / 5 {
             let ahead = if is_moving {
-                (AHEAD_MIN << self.attempts.min(8)).min(AHEAD_MAX / 2)
+                (AHEAD_MIN << self.refusals.min(8)).min(AHEAD_MAX / 2)
             } else {
                 0
             };

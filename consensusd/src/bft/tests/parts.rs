@@ -7,6 +7,7 @@ use crate::bft::links::LinkKeys;
 use crate::bft::messages::Message;
 use crate::bft::pool::{AUTHOR_BUNDLES_MAX, Pool};
 use crate::bft::reads::Reads;
+use crate::bft::transfer::Transfer;
 use mareedb_trust::hash::sha256;
 use std::sync::mpsc;
 
@@ -127,4 +128,17 @@ fn liars_that_fill_their_room_keep_no_other_author_out_of_a_block() {
         chain.refusal(&chain.block(chosen.into_iter().cloned().collect())),
         ""
     );
+}
+
+#[test]
+fn a_wish_for_a_snapshot_stands_while_slow_blocks_come_closer_to_it() {
+    let (config, mut transfer) = (Chain::new(7).config, Transfer::default());
+    for second in 1..=8 {
+        assert_eq!(
+            transfer.wish(99 + second, true, &config, second * 1_000),
+            Some(108)
+        );
+    }
+    // They have stopped.
+    assert_eq!(transfer.wish(107, false, &config, 11_000), Some(107));
 }

@@ -58,6 +58,7 @@ fn services_are_those_of_the_contract() {
         methods,
         [
             "Cluster.AddNode",
+            "Cluster.Bft",
             "Cluster.CancelJob",
             "Cluster.DrainNode",
             "Cluster.Elections",
@@ -67,6 +68,7 @@ fn services_are_those_of_the_contract() {
             "Cluster.Jobs",
             "Cluster.Overview",
             "Cluster.RemoveNode",
+            "Cluster.SetGuard",
             "Cluster.Status",
             "Cluster.TransferLeadership",
             "Kv.Delete",
@@ -75,6 +77,7 @@ fn services_are_those_of_the_contract() {
             "Kv.Range stream",
             "Kv.Txn",
             "Node.Status",
+            "Trust.Attest",
             "Trust.Checkpoint",
             "Trust.Consistency",
             "Trust.Proof",

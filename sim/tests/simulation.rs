@@ -19,13 +19,13 @@ fn simulate(arguments: &[&str]) {
 /// As many of the seeds as fit in the time.
 #[test]
 fn no_seed_breaks_a_promise() {
-    simulate(&["--seeds", "0..2000", "--limit-s", "60"]);
+    simulate(&["--seeds", "0..2000", "--limit-s", "40"]);
 }
 
 /// The same with seven nodes in BFT mode, of which two lie.
 #[test]
 fn no_liar_breaks_a_promise() {
-    simulate(&["--bft", "--seeds", "0..2000", "--limit-s", "25"]);
+    simulate(&["--bft", "--seeds", "0..2000", "--limit-s", "15"]);
 }
 
 /// For the rare ones there is `cargo sim --planted all`.

@@ -50,7 +50,7 @@ pub struct Setup {
     pub network: bool,
     /// Whether each node has its own file system, which disk faults need.
     pub disks: bool,
-    /// Whether the cluster is in BFT mode, with [liars](crate::liars).
+    /// Whether the cluster is in BFT mode, with [`liars`].
     pub is_bft: bool,
 }
 

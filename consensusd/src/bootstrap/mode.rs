@@ -80,8 +80,8 @@ impl Bootstrap {
             .any(|node| node.incarnation == incarnation)
     }
 
-    /// FORM-5: why these nodes are no cluster in BFT mode by this node's file. Else one node could make up as many members as it likes. One that
-    /// is not listed may take part, so that all files can be the same.
+    /// FORM-5: why these nodes are no cluster in BFT mode by this node's file. Else one node could make up as many members as it likes. A seventh
+    /// one need not be listed, as in the guide.
     pub(super) fn misfit<'a>(
         &self,
         members: impl Iterator<Item = &'a Facts> + Clone,
@@ -109,8 +109,9 @@ impl Bootstrap {
             member.incarnation != self.me.incarnation && !self.is_peer(member.incarnation)
         });
         let unlisted: Vec<&str> = unlisted.map(|member| member.addr.as_str()).collect();
-        (self.is_bft && unlisted.len() > 1).then(|| {
-            format!("cluster.peers of {} lacks {}: in BFT mode it may lack one node at most. List them, or stop them", self.me.name, unlisted.join(", "))
+        let allowed = usize::from(members.count() <= BFT_VALIDATORS_MIN);
+        (self.is_bft && unlisted.len() > allowed).then(|| {
+            format!("cluster.peers of {} lacks {}: in BFT mode it may lack one of seven nodes, and none of more. List all that are to take part, and stop the others", self.me.name, unlisted.join(", "))
         })
     }
 

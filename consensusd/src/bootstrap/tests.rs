@@ -494,6 +494,11 @@ fn in_bft_mode_one_node_that_no_file_lists_takes_part_and_two_do_not() {
         world
     };
     assert!(world(7).settle());
+    let mut listed = world(8);
+    for node in &mut listed.nodes {
+        node.config.cluster.peers.push(addr(7));
+    }
+    assert!(!listed.settle() && listed.accepted.is_empty());
     let mut crowded = world(8);
     assert!(!crowded.settle() && crowded.accepted.is_empty());
 

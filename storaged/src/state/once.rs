@@ -263,9 +263,8 @@ fn write_by_key(
             .get(&author.node)
             .copied()
             .unwrap_or(0);
-        if replaced.is_none()
-            && batch.state.idempotency_keys + own >= context.rules.idempotency_keys_max
-        {
+        let takes_room = replaced.is_none_or(|old| batch.state.is_bft && owner(old) != author.node);
+        if takes_room && batch.state.idempotency_keys + own >= context.rules.idempotency_keys_max {
             return Ok(encode(&Outcome::IdempotencyKeysExhausted).into());
         }
         let outcome = txn::transact(batch, epoch, txn, context)?;

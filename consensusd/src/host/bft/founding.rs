@@ -89,11 +89,24 @@ impl Host {
             (Some(Founding::Welcome(cluster, config)), None, _)
                 if matches!(bft.stage, Stage::Waiting) =>
             {
+                // Anybody can pass on a welcome, also an older one or that of another node.
+                let own = bootstrap.incarnation();
+                let is_older = bft
+                    .welcomes
+                    .get(&sender)
+                    .is_some_and(|known| known.1.number > config.number);
+                if is_older
+                    || config
+                        .nodes
+                        .values()
+                        .all(|row| row.facts.incarnation != own)
+                {
+                    return;
+                }
                 // One node may be at an address after another one, with a new key each time.
                 bft.welcomes
                     .retain(|sender, _| bootstrap.formed().is_some() || bootstrap.is_peer(*sender));
                 bft.welcomes.insert(sender, (cluster, config));
-                let own = bootstrap.incarnation();
                 let invitation = self.welcomed().and_then(|(cluster, config)| {
                     let rows = config.rows();
                     Some(rows.invitation(*cluster, rows.with_directory(own)?.0))

@@ -249,3 +249,20 @@ fn a_signed_write_is_never_refused_for_its_key_and_each_repeat_is_remembered_ane
         pass(&store, TTL_MS - 1);
     }
 }
+
+/// BFT-14
+#[test]
+fn the_expired_key_of_another_node_is_no_way_past_the_limit() {
+    let dir = TempDir::new().unwrap();
+    let store = store_with_block(&dir);
+    let [liar, honest] = [1, 2].map(|node| open(&store, node));
+    write_in(&store, honest, Some("old"), b"");
+    pass(&store, TTL_MS + 1);
+    for number in 0..10 {
+        write_in(&store, liar, Some(&number.to_string()), b"");
+    }
+    assert_eq!(
+        write_in(&store, liar, Some("old"), b""),
+        Outcome::IdempotencyKeysExhausted
+    );
+}

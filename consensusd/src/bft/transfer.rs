@@ -49,6 +49,8 @@ pub(super) struct Transfer {
     wish: Option<(u64, u64)>,
     /// The newest decided height at the last look.
     seen: u64,
+    /// When that last grew.
+    grown_at: u64,
     /// Wishes that too few have answered in time.
     attempts: u32,
     /// Wishes that came too late.
@@ -75,6 +77,9 @@ impl Transfer {
     ) -> Option<u64> {
         self.offers.retain(|_, (_, at)| now < *at + LIMIT_MS);
         let seen = std::mem::replace(&mut self.seen, height);
+        if seen < height {
+            self.grown_at = now;
+        }
         if let Some((wished, since)) = self.wish.filter(|_| self.receiving.is_none()) {
             let count = |which: fn(&Offered) -> bool| {
                 self.offers.values().filter(|(it, _)| which(it)).count()
@@ -93,7 +98,8 @@ impl Transfer {
             }
         }
         if self.wish.is_none() && height > 0 && now >= self.sent_at + RESEND_MS / 5 {
-            let ahead = if is_moving {
+            // Votes are sent again while nothing is decided, perhaps for lack of this very node.
+            let ahead = if is_moving && now < self.grown_at + LIMIT_MS {
                 (AHEAD_MIN << self.refusals.min(8)).min(AHEAD_MAX / 2)
             } else {
                 0

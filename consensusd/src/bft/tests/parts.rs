@@ -139,6 +139,6 @@ fn a_wish_for_a_snapshot_stands_while_slow_blocks_come_closer_to_it() {
             Some(108)
         );
     }
-    // They have stopped.
-    assert_eq!(transfer.wish(107, false, &config, 11_000), Some(107));
+    // They have stopped, though votes still come.
+    assert_eq!(transfer.wish(107, true, &config, 11_000), Some(107));
 }

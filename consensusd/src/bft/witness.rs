@@ -173,6 +173,18 @@ pub(super) struct Signing<'a> {
     pub(super) has_foreign_vote: bool,
 }
 
+impl<'a> Signing<'a> {
+    pub(super) fn new(me: NodeId, keys: &'a Keys, witness: &'a mut Witness) -> Signing<'a> {
+        Signing {
+            me,
+            keys,
+            witness,
+            has_forgery: false,
+            has_foreign_vote: false,
+        }
+    }
+}
+
 impl Signer for Signing<'_> {
     fn sign(&mut self, vote: Vote) -> SignedVote {
         if let Some(kept) = self.witness.votes.get(&vote.slot) {

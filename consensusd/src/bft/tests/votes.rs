@@ -11,13 +11,7 @@ const BLOCK: Hash = [7; 32];
 const ME: u64 = 7;
 
 fn signing<'a>(keys: &'a Keys, witness: &'a mut Witness) -> Signing<'a> {
-    Signing {
-        me: NodeId(ME),
-        keys,
-        witness,
-        has_forgery: false,
-        has_foreign_vote: false,
-    }
+    Signing::new(NodeId(ME), keys, witness)
 }
 
 /// What an engine makes of a journal and further inputs: its journal, its votes, and its decision.

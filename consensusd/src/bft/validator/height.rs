@@ -112,13 +112,7 @@ impl Validator {
         }
         let (height, proposers) = (self.tip.height + 1, self.tip.proposers(&self.config));
         let propose_ms = self.propose_ms();
-        let mut signing = Signing {
-            me: self.me,
-            keys: &self.keys,
-            witness: &mut self.witness,
-            has_forgery: false,
-            has_foreign_vote: false,
-        };
+        let mut signing = Signing::new(self.me, &self.keys, &mut self.witness);
         let mut core = Core::start(
             (height, self.me),
             &proposers,
@@ -268,13 +262,7 @@ impl Validator {
         };
         height.blocks.insert(id, Some(Block { header, bodies }));
         height.has_reminded = true;
-        let mut signing = Signing {
-            me: self.me,
-            keys: &self.keys,
-            witness: &mut self.witness,
-            has_forgery: false,
-            has_foreign_vote: false,
-        };
+        let mut signing = Signing::new(self.me, &self.keys, &mut self.witness);
         height.core.propose(id, &mut signing, self.now);
         let outputs = height.core.take_outputs();
         self.carry_out(outputs);
@@ -433,13 +421,7 @@ impl Validator {
         let Some(height) = &mut self.height else {
             return;
         };
-        let mut signing = Signing {
-            me: self.me,
-            keys: &self.keys,
-            witness: &mut self.witness,
-            has_forgery: false,
-            has_foreign_vote: false,
-        };
+        let mut signing = Signing::new(self.me, &self.keys, &mut self.witness);
         height.core.feed(input, &mut signing, self.now);
         let (
             outputs,

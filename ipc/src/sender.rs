@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 /// would cost its whole capacity for ever once it has wrapped around.
 const GIVE_BACK_BYTES: u64 = 512 << 10;
 /// Who writes so many in a shorter time needs the memory again at once: each page would cost two page faults a lap.
-const FAST: Duration = Duration::from_millis(250);
+const FAST: Duration = Duration::from_secs(1);
 /// The memory that was kept is returned when the ring is slower for so long.
-const KEEP: Duration = Duration::from_secs(1);
+const KEEP: Duration = Duration::from_millis(1_500);
 
 /// The producing end; one a ring, in one process at a time.
 ///

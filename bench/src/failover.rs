@@ -2,9 +2,10 @@
 
 use crate::local::LocalCluster;
 use clap::builder::RangedU64ValueParser;
-use mareedb_testbed::cluster::DAEMONS;
+use mareedb_testbed::cluster::{Cluster, DAEMONS};
 use mareedb_testbed::failover::{
-    Failure, Role, Round, fail_daemon, kill_leader_node, median_and_max_stall_ms, table,
+    BftRound, Failure, Role, Round, fail_daemon, fail_validator, kill_leader_node,
+    median_and_max_ms, median_and_max_stall_ms, table,
 };
 use mareedb_testbed::load::{Load, Plan, check};
 use std::path::PathBuf;
@@ -16,8 +17,8 @@ pub struct Args {
     /// Rounds; each kills every daemon once on the leader and once on a follower.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
-    /// Writes a second.
-    #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Writes a second; with `--bft` 100.
+    #[arg(long, default_value_t = 400, default_value_if("bft", "true", "100"), value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
     /// Clients, spread over the nodes; each needs a write in ten seconds.
     #[arg(long, default_value_t = 12, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
@@ -28,6 +29,9 @@ pub struct Args {
     /// Kills the leader's whole node in each round, instead of daemons.
     #[arg(long)]
     pub nodes: bool,
+    /// Seven nodes in BFT mode. Each round kills every daemon once, and the failed rounds of votes are counted.
+    #[arg(long, conflicts_with = "nodes")]
+    pub bft: bool,
     /// Build the executables of the nodes first.
     #[arg(long, hide = true)]
     pub build: bool,
@@ -39,52 +43,26 @@ pub struct Args {
     pub json: Option<PathBuf>,
 }
 
-/// Runs the rounds, prints the table and the figures.
-///
-/// # Errors
-/// A daemon did not come back, or a write was lost, applied twice or failed.
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
-pub async fn run(args: &Args) -> Result<(), String> {
-    let to_text = |error: std::io::Error| error.to_string();
-    if u64::from(args.rate) * 10 < args.clients as u64 {
-        return Err(format!(
-            "--rate {} is less than a write in ten seconds for each of {} clients, and a round waits for writes of all",
-            args.rate, args.clients
-        ));
-    }
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
-    let mut local = LocalCluster::start(3, &args.dir, "").await?;
-    let cluster = &mut local.cluster;
-    let load = Load::start(Plan {
-        targets: cluster.nodes.iter().map(|node| node.rest()).collect(),
-        clients: args.clients,
-        rate: args.rate,
-        value_bytes: 128,
-        prefix: "failover-".into(),
-    });
-    let failure = if args.stop {
-        Failure::Hang
-    } else {
-        Failure::Crash
-    };
+async fn raft_rounds(
+    args: &Args,
+    cluster: &mut Cluster,
+    load: &Load,
+    failure: Failure,
+) -> Result<Vec<Round>, String> {
     let mut rounds: Vec<Round> = Vec::new();
     for _ in 0..args.rounds {
         if args.nodes {
-            rounds.push(kill_leader_node(cluster, &load).await?);
+            rounds.push(kill_leader_node(cluster, load).await?);
             continue;
         }
         for daemon in DAEMONS {
             for role in [Role::Leader, Role::Follower] {
-                let round = fail_daemon(cluster, &load, daemon, role, failure).await?;
+                let round = fail_daemon(cluster, load, daemon, role, failure).await?;
                 rounds.push(round);
             }
         }
     }
-    let plan = load.plan().clone();
-    let summary = load.stop().await;
-    let verdict = check(&plan, &summary, cluster.nodes[0].rest()).await?;
     println!("{}", table(&rounds));
     for daemon in DAEMONS.into_iter().chain(["the node"]) {
         for role in [Role::Leader, Role::Follower] {
@@ -105,6 +83,82 @@ pub async fn run(args: &Args) -> Result<(), String> {
             );
         }
     }
+    Ok(rounds)
+}
+
+/// The nodes take turns. Each is struck at any moment, whoever proposes.
+#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+async fn bft_rounds(
+    args: &Args,
+    cluster: &Cluster,
+    load: &Load,
+    failure: Failure,
+) -> Result<Vec<BftRound>, String> {
+    let mut rounds = Vec::new();
+    for daemon in DAEMONS {
+        let first = rounds.len();
+        for at in (0..cluster.nodes.len()).cycle().take(args.rounds as usize) {
+            rounds.push(fail_validator(cluster, load, daemon, at, failure).await?);
+        }
+        let own = &rounds[first..];
+        let costing = |which: fn(u64) -> bool| {
+            own.iter()
+                .filter(|round| which(round.rounds_failed))
+                .count()
+        };
+        let (median, maximum) = median_and_max_ms(own.iter().flat_map(|round| &round.stalls_us));
+        println!(
+            "{daemon:<11} cost no round {} times, one {}, more {}; longest delay a client: median {median:.1} ms, maximum {maximum:.1} ms",
+            costing(|rounds| rounds == 0),
+            costing(|rounds| rounds == 1),
+            costing(|rounds| rounds > 1),
+        );
+    }
+    Ok(rounds)
+}
+
+/// Runs the rounds, prints the table and the figures.
+///
+/// # Errors
+/// A daemon did not come back, or a write was lost, applied twice or failed.
+#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+pub async fn run(args: &Args) -> Result<(), String> {
+    let to_text = |error: std::io::Error| error.to_string();
+    if u64::from(args.rate) * 10 < args.clients as u64 {
+        return Err(format!(
+            "--rate {} is less than a write in ten seconds for each of {} clients, and a round waits for writes of all",
+            args.rate, args.clients
+        ));
+    }
+    if args.build {
+        mareedb_testbed::process::build_executables()?;
+    }
+    let mut local = if args.bft {
+        LocalCluster::start_bft(&args.dir).await?
+    } else {
+        LocalCluster::start(3, &args.dir, "").await?
+    };
+    let cluster = &mut local.cluster;
+    let load = Load::start(Plan {
+        targets: cluster.nodes.iter().map(|node| node.rest()).collect(),
+        clients: args.clients,
+        rate: args.rate,
+        value_bytes: 128,
+        prefix: "failover-".into(),
+    });
+    let failure = if args.stop {
+        Failure::Hang
+    } else {
+        Failure::Crash
+    };
+    let json = if args.bft {
+        serde_json::to_string_pretty(&bft_rounds(args, cluster, &load, failure).await?)
+    } else {
+        serde_json::to_string_pretty(&raft_rounds(args, cluster, &load, failure).await?)
+    };
+    let plan = load.plan().clone();
+    let summary = load.stop().await;
+    let verdict = check(&plan, &summary, cluster.nodes[0].rest()).await?;
     println!(
         "all: {} acknowledged, {} read back, {} lost, {} applied twice, {} failed, {} repeats after a broken \
          connection; latency p50 {:.1} ms, p99 {:.1} ms",
@@ -118,7 +172,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         summary.latency_us.value_at_quantile(0.99) as f64 / 1000.0,
     );
     if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&rounds).map_err(|error| error.to_string())?;
+        let text = json.map_err(|error| error.to_string())?;
         std::fs::write(path, text).map_err(to_text)?;
     }
     cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;

@@ -20,6 +20,23 @@ impl LocalCluster {
     /// # Errors
     /// They do not start, or are not healthy within a minute.
     pub async fn start(nodes: u8, dir: &Path, config: &str) -> Result<LocalCluster, String> {
+        LocalCluster::start_in(nodes, dir, config, false).await
+    }
+
+    /// Starts seven nodes in BFT mode.
+    ///
+    /// # Errors
+    /// As [`LocalCluster::start`].
+    pub async fn start_bft(dir: &Path) -> Result<LocalCluster, String> {
+        LocalCluster::start_in(7, dir, "", true).await
+    }
+
+    async fn start_in(
+        nodes: u8,
+        dir: &Path,
+        config: &str,
+        is_bft: bool,
+    ) -> Result<LocalCluster, String> {
         let to_text = |error: std::io::Error| error.to_string();
         let dir = lock_and_empty(dir)?;
         let addresses = Addresses::claim(nodes);
@@ -30,6 +47,9 @@ impl LocalCluster {
             config: config.into(),
         })
         .map_err(to_text)?;
+        if is_bft {
+            cluster.set_bft_mode().map_err(to_text)?;
+        }
         cluster.start_all().map_err(to_text)?;
         cluster.await_healthy(Duration::from_secs(60)).await?;
         Ok(LocalCluster {

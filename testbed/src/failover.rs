@@ -1,6 +1,6 @@
 //! Failures of a daemon or a node under load, and how long they delay clients' writes.
 
-use crate::cluster::{Cluster, DaemonName};
+use crate::cluster::{Cluster, DaemonName, Node};
 use crate::http::json_u64;
 use crate::load::{Load, Plan, micros};
 use nix::sys::signal::Signal;
@@ -72,6 +72,10 @@ async fn await_steady_state(cluster: &Cluster, load: &Load, limit: Duration) -> 
         })
     };
     cluster.await_status(limit, one_leader).await?;
+    await_quick_writes(load, limit).await
+}
+
+async fn await_quick_writes(load: &Load, limit: Duration) -> Result<(), String> {
     let caught_up = Duration::from_millis(200);
     let began = Instant::now();
     loop {
@@ -127,6 +131,84 @@ fn all_advanced(
     })
 }
 
+/// Lets a daemon fail, and waits until it and the writes are back. Returns the milliseconds until its restart, and each client's longest delay.
+async fn strike(
+    node: &Node,
+    load: &Load,
+    daemon: DaemonName,
+    failure: Failure,
+    limit: Duration,
+) -> Result<(u64, Vec<u64>), String> {
+    load.take_longest_delays();
+    let signal = match failure {
+        Failure::Crash => Signal::SIGKILL,
+        Failure::Hang => Signal::SIGSTOP,
+    };
+    let failed_at = Instant::now();
+    let pid = node
+        .signal_daemon(daemon, signal)
+        .ok_or_else(|| format!("{}: {daemon} does not run", node.name))?;
+    node.await_restart(daemon, pid, limit).await?;
+    let restart_ms = u64::try_from(failed_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+    // The round lasts at least 700 ms.
+    if !writes_resume(load, failed_at + limit, |_| true).await {
+        return Err(format!(
+            "writes of all clients do not flow {limit:?} after {daemon} of {} was struck\n{}",
+            node.name,
+            node.log_tail()
+        ));
+    }
+    tokio::time::sleep_until((failed_at + Duration::from_millis(700)).into()).await;
+    let stalls_us = load.take_longest_delays().into_iter().map(micros).collect();
+    Ok((restart_ms, stalls_us))
+}
+
+/// What one failure did to a cluster in BFT mode.
+#[derive(Clone, Debug, Serialize)]
+pub struct BftRound {
+    /// The daemon that failed.
+    pub daemon: DaemonName,
+    /// Name of its node.
+    pub node: String,
+    /// Longest delay of a write for each client, in microseconds.
+    pub stalls_us: Vec<u64>,
+    /// Rounds of votes that decided no block, as the next node has counted them.
+    pub rounds_failed: u64,
+}
+
+/// As [`fail_daemon`], for the validator at this place of a cluster in BFT mode.
+///
+/// # Errors
+/// The daemon did not come back, or the cluster did not become healthy again, in 30 s.
+pub async fn fail_validator(
+    cluster: &Cluster,
+    load: &Load,
+    daemon: DaemonName,
+    at: usize,
+    failure: Failure,
+) -> Result<BftRound, String> {
+    let limit = Duration::from_secs(30);
+    let (node, watcher) = (
+        &cluster.nodes[at],
+        &cluster.nodes[(at + 1) % cluster.nodes.len()],
+    );
+    let rounds_failed = async || {
+        cluster.await_healthy(limit).await?;
+        await_quick_writes(load, limit).await?;
+        let status = watcher.get_json("/v1/bft").await?;
+        json_u64(&status["rounds_failed"])
+            .ok_or_else(|| format!("{}: no rounds_failed in /v1/bft: {status}", watcher.name))
+    };
+    let before = rounds_failed().await?;
+    let (_, stalls_us) = strike(node, load, daemon, failure, limit).await?;
+    Ok(BftRound {
+        daemon,
+        node: node.name.clone(),
+        stalls_us,
+        rounds_failed: rounds_failed().await?.saturating_sub(before),
+    })
+}
+
 /// Lets a daemon fail under `load`, and waits until it and all clients' writes work again.
 ///
 /// # Errors
@@ -150,27 +232,7 @@ pub async fn fail_daemon(
     let watcher = &cluster.nodes[(at + 1) % cluster.nodes.len()];
     let before = watcher.get_json("/v1/cluster").await?;
     let failed_before = load.failed();
-    load.take_longest_delays();
-    let signal = match failure {
-        Failure::Crash => Signal::SIGKILL,
-        Failure::Hang => Signal::SIGSTOP,
-    };
-    let failed_at = Instant::now();
-    let pid = node
-        .signal_daemon(daemon, signal)
-        .ok_or_else(|| format!("{}: {daemon} does not run", node.name))?;
-    node.await_restart(daemon, pid, limit).await?;
-    let restart_ms = u64::try_from(failed_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-    // The round lasts at least 700 ms.
-    if !writes_resume(load, failed_at + limit, |_| true).await {
-        return Err(format!(
-            "writes of all clients do not flow {limit:?} after {daemon} of {} was struck\n{}",
-            node.name,
-            node.log_tail()
-        ));
-    }
-    tokio::time::sleep_until((failed_at + Duration::from_millis(700)).into()).await;
-    let stalls_us = load.take_longest_delays().into_iter().map(micros).collect();
+    let (restart_ms, stalls_us) = strike(node, load, daemon, failure, limit).await?;
     cluster.await_healthy(limit).await?;
     let after = watcher.get_json("/v1/cluster").await?;
     let status = node.get_json("/v1/node").await?;
@@ -276,10 +338,12 @@ pub fn table(rounds: &[Round]) -> String {
 
 /// Median and maximum, in milliseconds, of the clients' longest delays in these rounds.
 pub fn median_and_max_stall_ms(rounds: &[&Round]) -> (f64, f64) {
-    let mut all: Vec<u64> = rounds
-        .iter()
-        .flat_map(|round| round.stalls_us.iter().copied())
-        .collect();
+    median_and_max_ms(rounds.iter().flat_map(|round| &round.stalls_us))
+}
+
+/// The same of any delays in microseconds.
+pub fn median_and_max_ms<'a>(delays_us: impl Iterator<Item = &'a u64>) -> (f64, f64) {
+    let mut all: Vec<u64> = delays_us.copied().collect();
     all.sort_unstable();
     let ms = |us: Option<&u64>| us.map_or(0.0, |us| *us as f64 / 1000.0);
     (ms(all.get(all.len() / 2)), ms(all.last()))

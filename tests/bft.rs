@@ -113,6 +113,18 @@ async fn seven(bed: Bed) -> Bed {
     healthy(bed).await
 }
 
+/// Lets the files of eight nodes list the first seven, and takes the eighth out of the bed.
+fn first_seven(bed: &mut Bed) -> Node {
+    let hosts: Vec<_> = bed.cluster.nodes[..7]
+        .iter()
+        .map(|node| node.advertised)
+        .collect();
+    for node in &bed.cluster.nodes {
+        node.set_peers(&hosts).expect("a configuration");
+    }
+    bed.cluster.nodes.pop().expect("eight")
+}
+
 /// Runs the client on a host, as its operator would.
 fn on_host(host: &Placement, arguments: &[&str]) -> Output {
     let mut command = Command::new(&host.launcher[0]);
@@ -221,19 +233,21 @@ fn two_liars_of_each_kind_fork_nothing_invent_nothing_and_stop_no_write() {
             for liar in liars {
                 put_file(liar, FILE, lie);
             }
-            let lies = |liar: &Node| {
-                fs::read_to_string(&liar.log)
-                    .is_ok_and(|log| log.contains("this node lies from now on"))
-            };
+            let load = load_on(honest);
             until(nodes, async || {
+                // Some lie only to who asks for a read.
+                let _ = honest[0].client().get("/v1/kv/any").await;
+                let has_lied = |liar: &Node| {
+                    fs::read_to_string(&liar.log)
+                        .is_ok_and(|log| log.contains("has sent its first lie"))
+                };
                 liars
                     .iter()
-                    .all(lies)
+                    .all(has_lied)
                     .then_some(())
                     .ok_or("they do not lie".into())
             })
             .await;
-            let load = load_on(honest);
             await_blocks(nodes, 21).await;
             let status = shown(nodes, "/v1/bft", |status| {
                 (QUORUM..7).all(|at| is_noticed(lie, &status["validators"][at]))
@@ -335,6 +349,55 @@ fn killed_daemons_a_late_clock_and_a_copy_that_differs_cost_no_write() {
             run(&bed.cluster.nodes[6], &["get", "last"], 0).trim_end(),
             "1"
         );
+    });
+}
+
+/// MEM-1: nobody listens to it, so that it never gets to sign what BFT-4 would notice.
+#[test]
+fn a_second_node_on_a_copy_of_a_validators_directory_does_not_vote() {
+    let _alone = alone();
+    block_on(async {
+        let mut bed = bed(8, "");
+        bed.cluster.set_bft_mode().expect("configurations");
+        let mut clone = first_seven(&mut bed);
+        let mut bed = healthy(bed).await;
+        let original = &mut bed.cluster.nodes[6];
+        original.kill9().expect("it dies");
+        let _ = fs::remove_dir(&clone.data);
+        let copied = Command::new("cp")
+            .arg("-a")
+            .args([&original.data, &clone.data])
+            .status();
+        assert!(copied.expect("cp runs").success());
+        let file = fs::read_to_string(&clone.config).expect("a configuration");
+        fs::write(
+            &clone.config,
+            file.replace("node_id = \"node8\"", "node_id = \"node7\""),
+        )
+        .expect("a configuration");
+        original.start().expect("it starts");
+        clone.start().expect("it starts");
+        let bed = healthy(bed).await;
+        let load = load_on(&bed.cluster.nodes);
+        shown(std::slice::from_ref(&clone), "/v1/bft", |status| {
+            status["validators"][6]["state"] == "abstains"
+        })
+        .await;
+        await_blocks(&bed.cluster.nodes, 21).await;
+        let refused = text(&cli(
+            &clone.grpc(),
+            &["--timeout", "1s", "put", "cloned", "1"],
+        ));
+        assert!(
+            refused.contains("NO_QUORUM") || refused.contains("NOT_READY"),
+            "{refused}"
+        );
+        let status = shown(&bed.cluster.nodes, "/v1/bft", |status| {
+            status["validators"][6]["state"] == "voting"
+        })
+        .await;
+        assert!(status["validators"][6]["evidence"].is_null(), "{status}");
+        settle(&bed, load).await;
     });
 }
 
@@ -452,6 +515,16 @@ fn a_guard_takes_signed_writes_only_and_reads_are_attested() {
             );
         }
         assert!(!metrics.contains("mareedb_raft_leader"));
+        let has_all_steps = |overview: &Value| {
+            let (path, has_time) = (&overview["write_path"], |step: &Value| {
+                !step["us"].is_null()
+            });
+            path["steps"][1]["title"] == "Decided and applied"
+                && path["nodes"][1]["steps"]
+                    .as_array()
+                    .is_some_and(|steps| steps.iter().all(has_time))
+        };
+        shown(&nodes[1..], "/v1/cluster/overview", has_all_steps).await;
         let screen = text(&cli(&nodes[0].grpc(), &["cluster", "bft"]));
         assert!(
             screen.starts_with("BFT mode. On: 5 of 7 validators decide each block, and 2 may lie.")
@@ -469,15 +542,33 @@ fn a_node_joins_by_a_snapshot_beside_a_forger_and_another_one_leaves() {
     block_on(async {
         let mut bed = bed_of(server, 8, "");
         bed.cluster.set_bft_mode().expect("configurations");
-        let hosts: Vec<_> = bed.cluster.nodes[..7]
-            .iter()
-            .map(|node| node.advertised)
-            .collect();
-        for node in &bed.cluster.nodes {
-            node.set_peers(&hosts).expect("a configuration");
-        }
-        let new = bed.cluster.nodes.pop().expect("eight");
+        let mut new = first_seven(&mut bed);
         let mut bed = healthy(bed).await;
+        let file = fs::read_to_string(&new.config).expect("a configuration");
+        for (mode, code, wanted) in [
+            (false, "MODE_DIFFERS", "one value on all nodes"),
+            (
+                true,
+                "WAITING_FOR_ADD_NODE",
+                "run on a quorum of the members",
+            ),
+        ] {
+            fs::write(
+                &new.config,
+                file.replace("bft_mode = true", &format!("bft_mode = {mode}")),
+            )
+            .expect("a configuration");
+            new.start().expect("it starts");
+            shown(std::slice::from_ref(&new), "/v1/cluster", |status| {
+                let reason = &status["reasons"][0];
+                reason["code"] == code
+                    && reason["message"]
+                        .as_str()
+                        .is_some_and(|text| text.contains(wanted))
+            })
+            .await;
+            new.kill9().expect("it dies");
+        }
         let load = load_on(&bed.cluster.nodes[1..6]);
         assert!(
             text(&cli(

@@ -133,7 +133,7 @@ fn unknown_outcome(
              from then on, or what limits.idempotency_ttl_ms says; after that, read the key to see what it holds."
         ),
         Repeat::Harmless => {
-            "See whether a majority is up (maree-db-cli cluster status). The command can be repeated.".into()
+            "See whether enough nodes are up (maree-db-cli cluster status). The command can be repeated.".into()
         }
         Repeat::Read | Repeat::Never => {
             "See who leads (maree-db-cli cluster status) before you ask again.".into()

@@ -5,6 +5,8 @@
 //!
 //! Ordering: frames to one peer go out in the order of the calls, and its responses come in the order in which it sent them.
 
+mod authenticated;
+
 use crate::addresses::Addresses;
 use crate::bft::links::LinkKeys;
 use crate::command_limit::CommandLimit;
@@ -15,9 +17,8 @@ use crate::rt;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::hello::PeerHello;
 use mareedb_ipc::wire::peer::{PeerOut, Way};
-use mareedb_ipc::wire::{Encoded, NodeId, RandomId, ReplicaId, encode};
+use mareedb_ipc::wire::{Encoded, RandomId, ReplicaId};
 use mareedb_ipc::{Outbox, Refusal};
-use mareedb_trust::hash::{Hash, sha256};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -158,68 +159,6 @@ impl PeerRpc {
     /// [`PeerRpc::send`] on this lane.
     pub fn send_on(&self, way: Way, addr: &str, frame: &Frame) {
         let _ = self.push(way, addr, frame);
-    }
-
-    /// Has the frames to members authenticated by these keys from now on.
-    pub fn set_link_keys(&self, keys: LinkKeys) {
-        *self.link_keys.lock() = Some(keys);
-    }
-
-    /// BFT-18: whether this node has sent an encoded frame.
-    pub fn is_from(&self, node: NodeId, frame: &[u8], code: &Hash) -> bool {
-        let keys = self.link_keys.lock();
-        keys.as_ref()
-            .is_some_and(|keys| keys.is_from(node, frame, code))
-    }
-
-    /// Sends an authenticated frame to some members. It is encoded and hashed once, and a full outbox drops it for all or for none.
-    pub fn send_to_members(&self, way: Way, nodes: impl Iterator<Item = NodeId>, frame: &Frame) {
-        let places = nodes.filter_map(|node| Some((node, self.addresses.get(node)?)));
-        let _ = self.push_authenticated(way, places.filter(|(_, addr)| !addr.is_empty()), frame);
-    }
-
-    /// Sends an authenticated frame to a node that is no member any more.
-    pub fn send_to_removed(&self, node: NodeId, addr: &str, frame: &Frame) {
-        let _ = self.push_authenticated(Way::Peer, [(node, addr.to_owned())].into_iter(), frame);
-    }
-
-    fn push_authenticated(
-        &self,
-        way: Way,
-        to: impl Iterator<Item = (NodeId, String)>,
-        frame: &Frame,
-    ) -> Result<(), RpcError> {
-        let frame = Bytes::from(encode(frame));
-        let hash = sha256(&[&frame]);
-        let mut is_first = true;
-        for (node, addr) in to {
-            let Some(code) = self
-                .link_keys
-                .lock()
-                .as_ref()
-                .and_then(|keys| keys.code(node, &hash))
-            else {
-                continue;
-            };
-            let message = envelope(
-                &addr,
-                &Frame::Authenticated {
-                    code,
-                    frame: frame.clone(),
-                },
-            );
-            let outbox = self.outbox(if way == Way::Bulk {
-                self.bulk_way(&addr)
-            } else {
-                way
-            });
-            if std::mem::take(&mut is_first) {
-                outbox.try_push_encoded(message)?;
-            } else {
-                outbox.push_encoded(message)?;
-            }
-        }
-        Ok(())
     }
 
     fn outbox(&self, way: Way) -> &Outbox {

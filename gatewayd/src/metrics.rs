@@ -128,13 +128,14 @@ impl Metrics {
     }
 
     /// What the steps of writes took: admit, forward, order, disk and apply. That of the disk is on storaged's board, and empty here. Each
-    /// gateway counts the writes that pass it: admit and forward as the node that a client asked, order and apply as the leader's.
-    pub fn steps(&self) -> [Counted; 5] {
+    /// gateway counts the writes that pass it: admit and forward as the node that a client asked, order and apply as the leader's. In BFT mode order is all that
+    /// consensusd takes.
+    pub fn steps(&self, is_bft: bool) -> [Counted; 5] {
         let hop = |hop: Hop| self.hops[hop as usize].counted();
         [
             hop(Hop::Admit),
             self.forwarded_writes.counted(),
-            hop(Hop::Order),
+            hop(if is_bft { Hop::Propose } else { Hop::Order }),
             Counted::default(),
             hop(Hop::Apply),
         ]
@@ -217,6 +218,6 @@ mod tests {
         let (writes, reads) = (metrics.writes(), metrics.reads());
         assert_eq!((writes.count(), writes.sum_us), (3, 2_730_000));
         assert_eq!((reads.count(), reads.sum_us), (2, 696_320_000));
-        assert!(metrics.steps().iter().all(|step| step.count() == 0));
+        assert!(metrics.steps(false).iter().all(|step| step.count() == 0));
     }
 }

@@ -227,7 +227,7 @@ fn unreachable(called: &Called) -> Option<Finding> {
         Unreachable::Refused => (
             Level::Warn,
             format!("the machine of {peer} answers, and no node listens there"),
-            "A cluster forms, and writes are acknowledged, with a majority of its nodes.",
+            "A cluster forms, and writes are acknowledged, with a majority of its nodes; in BFT mode with more than two thirds.",
             "Start it there: systemctl start mareedb. Or correct the port in cluster.peers".into(),
         ),
         Unreachable::Silent(error) => (

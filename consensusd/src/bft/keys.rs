@@ -59,7 +59,7 @@ impl Keys {
         &self.public
     }
 
-    fn text(&self, purpose: Purpose, content: &impl Serialize) -> Vec<u8> {
+    pub(super) fn text(&self, purpose: Purpose, content: &impl Serialize) -> Vec<u8> {
         let purpose = match purpose {
             Purpose::Genesis => "maree-db/bft/genesis\n",
             Purpose::Vote => "maree-db/bft/vote\n",

@@ -93,6 +93,7 @@ pub(super) struct Liar {
     old_votes: VecDeque<SignedVote>,
     /// Its last honest block, and the one that it has proposed in its place.
     swapped: Option<(Hash, Hash)>,
+    has_lied: bool,
 }
 
 fn put(key: &'static str) -> Txn {
@@ -132,6 +133,7 @@ impl Liar {
             old: Vec::new(),
             old_votes: VecDeque::new(),
             swapped: None,
+            has_lied: false,
         }
     }
 
@@ -149,13 +151,29 @@ impl Liar {
         }
     }
 
-    /// What is sent in the place of a message.
+    /// What is sent in the place of a message. Its first lie is logged, so that a test knows that there was one.
     pub(super) fn instead_of(
         &mut self,
         to: To,
         message: Message,
         judge: Judge<'_>,
     ) -> Vec<(To, Message)> {
+        let honest = (!self.has_lied).then(|| (to, message.clone()));
+        let sent = self.lies_for(to, message, judge);
+        let is_withheld = sent.len() + 1 < judge.config.members().count()
+            && sent.iter().all(|(to, _)| *to != To::All);
+        if honest.is_some_and(|(to, honest)| {
+            sent.is_empty()
+                || to == To::All && is_withheld
+                || sent.iter().any(|(_, sent)| *sent != honest)
+        }) {
+            self.has_lied = true;
+            tracing::warn!(lie = ?self.lie, "this node has sent its first lie");
+        }
+        sent
+    }
+
+    fn lies_for(&mut self, to: To, message: Message, judge: Judge<'_>) -> Vec<(To, Message)> {
         let me = self.me;
         let others = judge
             .config

@@ -36,6 +36,7 @@ mod transfer;
 pub mod validate;
 mod validator;
 pub mod vote;
+pub mod welcomes;
 mod witness;
 
 pub use validator::{Surroundings, Validator};

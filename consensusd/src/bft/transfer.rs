@@ -22,17 +22,25 @@ use std::time::Duration;
 
 /// The wish is sent again so often.
 const RESEND_MS: u64 = 250;
-/// Another height is named when too few validators have taken this one up within so long.
+/// Another height is named when too few validators have taken this one up within so long, or up to four times that.
 const LIMIT_MS: u64 = 2_000;
 /// While blocks are decided, the first wish is so many heights ahead. That doubles each time that it has come too late.
 const AHEAD_MIN: u64 = 8;
 /// Time limits of the attempts at one part: a response is lost with its connection.
 const PART_LIMITS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(6)];
-/// A sender has so long, and a millisecond for each [`BYTES_PER_MS`]: one that is slow on purpose is given up. Both are more after a failure.
+/// A sender has so long, beside the time for its bytes.
 const GRACE_MS: u64 = 8_000;
-const BYTES_PER_MS: u64 = 64;
+/// The rate that a sender has to keep up at first, and the lowest one, in bytes a millisecond.
+const BYTES_PER_MS: (u64, u64) = (8_192, 64);
 /// What an entry adds to a snapshot beside the sealed pairs, at most: its leaf, and the hashes above it.
 const CHAIN_BYTES_PER_ENTRY: u64 = 64;
+
+/// How long a sender that has failed so often may take for so many bytes. Each failure quarters its rate. The senders take turns, so that a liar
+/// may be slow only when the honest ones are.
+pub(super) fn time_allowed(bytes: u64, failures: u64) -> Duration {
+    let rate = (BYTES_PER_MS.0 >> (2 * failures.min(8))).max(BYTES_PER_MS.1);
+    Duration::from_millis((1 + failures) * (GRACE_MS + bytes / rate))
+}
 
 /// A snapshot that is being received.
 pub(super) struct Receiving {
@@ -93,8 +101,10 @@ impl Transfer {
                 self.wish = self.wish.map(|(height, _)| (height, now));
             } else if is_refused {
                 (self.wish, self.refusals) = (None, self.refusals + 1);
-            } else if now > since + (LIMIT_MS << (self.attempts / 4).min(8)) {
+            } else if now > since + (LIMIT_MS << (self.attempts / 4).min(2)) {
                 (self.wish, self.attempts) = (None, self.attempts + 1);
+                // Liars need not say that it came too late.
+                self.refusals += u32::from(height > wished);
             }
         }
         if self.wish.is_none() && height > 0 && now >= self.sent_at + RESEND_MS / 5 {
@@ -144,7 +154,7 @@ impl Transfer {
         });
         let failures = |node: &NodeId| self.failures.get(node).copied().unwrap_or(0);
         let (from, handle, offer) = senders.min_by_key(|(node, ..)| failures(node))?;
-        let patience = 1 + failures(&from);
+        let failures = failures(&from);
         let receiving = Arc::new(Receiving {
             from,
             install: RandomId::draw(),
@@ -153,7 +163,7 @@ impl Transfer {
         });
         self.receiving = Some(receiving.clone());
         let (route, io) = (io.route(me, from), io.clone());
-        Some(async move { receiving.receive(&io, route, handle, patience).await })
+        Some(async move { receiving.receive(&io, route, handle, failures).await })
     }
 
     /// The sender has failed. The next one that has offered the same is tried.
@@ -178,7 +188,7 @@ impl Receiving {
         io: &Io,
         route: Route,
         handle: RandomId,
-        patience: u64,
+        failures: u64,
     ) -> Result<(), String> {
         let store = async |request| match io.link.request(request).await {
             StorageAnswer::Failed { message } => Err(message),
@@ -204,9 +214,7 @@ impl Receiving {
             if bytes > bytes_max {
                 return Err("it is larger than the validators have said".into());
             }
-            if rt::now()
-                > began + Duration::from_millis(patience * (GRACE_MS + bytes / BYTES_PER_MS))
-            {
+            if rt::now() > began + time_allowed(bytes, failures) {
                 return Err("its sender is too slow".into());
             }
             cursor = chunk.next.clone();

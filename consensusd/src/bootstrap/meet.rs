@@ -1,6 +1,7 @@
 //! Hellos: which nodes have met each other, and whether they can form a cluster.
 
 use super::Facts;
+use super::mode::deciders;
 use super::{Action, Bootstrap, LastHello, Message};
 use crate::members::{NodeState, Rows};
 use crate::peers::PEERS_MAX;
@@ -17,12 +18,12 @@ fn waiting(message: String) -> Forming {
     }
 }
 
-fn not_a_member(cluster: RandomId, node: &Facts) -> Reason {
-    let (name, addr) = (&node.name, &node.addr);
+fn not_a_member(cluster: RandomId, node: &Facts, is_bft: bool) -> Reason {
+    let (name, addr, deciders) = (&node.name, &node.addr, deciders(is_bft));
     Reason {
         code: "WAITING_FOR_ADD_NODE".into(),
         message: format!(
-            "cluster {cluster} exists without '{name}'. To add it, run on any member: maree-db-cli cluster add-node {addr}. If it was to form a \
+            "cluster {cluster} exists without '{name}'. To add it, run on {deciders}: maree-db-cli cluster add-node {addr}. If it was to form a \
              cluster of its own, correct its cluster.peers, or its cluster.name where nodes are discovered"
         ),
     }
@@ -80,7 +81,7 @@ impl Bootstrap {
         let present = self.left_out_of();
         let absent = || Some(absent_cluster(self.left_out()?, &self.me));
         present
-            .map(|cluster| not_a_member(cluster, node))
+            .map(|cluster| not_a_member(cluster, node, self.is_bft))
             .or_else(absent)
     }
 
@@ -313,12 +314,16 @@ impl Bootstrap {
                 (_, Some(_)) => refuse(Reason {
                     code: "EMPTY_DIRECTORY".into(),
                     message: format!(
-                        "'{}' is a member of cluster {} with another data directory: bring that very directory back. If it is lost for good, run on any \
-                         member: maree-db-cli cluster add-node {} --replace {}. If two nodes were given one name: change cluster.node_id here",
-                        facts.name, formed.cluster, facts.addr, facts.name
+                        "'{}' is a member of cluster {} with another data directory: bring that very directory back. If it is lost for good, run on \
+                         {}: maree-db-cli cluster add-node {} --replace {}. If two nodes were given one name: change cluster.node_id here",
+                        facts.name,
+                        formed.cluster,
+                        deciders(self.is_bft),
+                        facts.addr,
+                        facts.name
                     ),
                 }),
-                (_, None) => refuse(not_a_member(formed.cluster, &facts)),
+                (_, None) => refuse(not_a_member(formed.cluster, &facts, self.is_bft)),
             };
         }
         if self.is_elsewhere(&facts.addr) {

@@ -232,7 +232,7 @@ impl Bootstrap {
         };
         if let Some(record) = record(REMOVED) {
             let cluster = decode(&record.value).map_err(|_| damaged(REMOVED))?;
-            return Err(removed(cluster, &identity.name));
+            return Err(removed(cluster, &identity.name, config.cluster.bft_mode));
         }
         let recovery = Recovery::of(records, &identity).filter(|_| !config.cluster.bft_mode);
         if let Some(recovery) = &recovery {

@@ -25,6 +25,15 @@ fn name(is_bft: bool) -> &'static str {
     if is_bft { "BFT mode" } else { "Raft mode" }
 }
 
+/// Where an operator runs a command that changes the members.
+pub(super) fn deciders(is_bft: bool) -> &'static str {
+    if is_bft {
+        "a quorum of the members"
+    } else {
+        "any member"
+    }
+}
+
 /// Returns the record to save, if the mode is another one than the directory's. `is_settled`: it has accepted a cluster.
 ///
 /// # Errors

@@ -41,12 +41,13 @@ pub fn record_damaged(name: &str) -> Reason {
 }
 
 /// Why a node that was removed serves nothing.
-pub fn removed(cluster: RandomId, name: &str) -> Reason {
+pub fn removed(cluster: RandomId, name: &str, is_bft: bool) -> Reason {
+    let deciders = super::mode::deciders(is_bft);
     Reason {
         code: "REMOVED".into(),
         message: format!(
             "'{name}' was removed from cluster {cluster} and serves nothing any more; its files are kept. To add it again as a new node: stop it, empty \
-             its data directory, start it, and run on any member: maree-db-cli cluster add-node ADDR"
+             its data directory, start it, and run on {deciders}: maree-db-cli cluster add-node ADDR"
         ),
     }
 }

@@ -291,7 +291,11 @@ impl Host {
         let Some(formed) = self.cluster.formed() else {
             return;
         };
-        let reason = removed(formed.cluster, &self.cluster.identity().name);
+        let reason = removed(
+            formed.cluster,
+            &self.cluster.identity().name,
+            self.bft.is_some(),
+        );
         tracing::warn!(code = reason.code, "{}", reason.message);
         self.cluster.refused = Some(reason);
         self.cluster.bootstrap = None;
@@ -357,6 +361,11 @@ impl Host {
     pub(super) fn other_mode_heard(&mut self, from: &NodeIdentity, now: u64) {
         if let Some(bootstrap) = &mut self.cluster.bootstrap {
             bootstrap.refuse(modes_differ(from, self.bft.is_some()), now);
+            // A hello in this mode tells it the same. It has no cluster, and so does not answer in turn.
+            if bootstrap.formed().is_some() && from.cluster.is_none() {
+                let hello = Action::Send(from.addr.clone(), bootstrap.hello());
+                self.carry_out(vec![hello]);
+            }
         }
     }
 

@@ -326,6 +326,25 @@ mod tests {
         assert_eq!(host.sender_addr(&newer), None);
     }
 
+    #[tokio::test]
+    async fn strangers_do_not_take_the_places_of_members_among_the_dialled() {
+        let node = NodeInProcess::small("{}");
+        let mut host = node1(&node, "10.0.0.2:7001");
+        let stranger = |number| member(9, 7, &format!("10.1.0.1:{number}")).identity;
+        for number in 0..2 * PEERS_MAX {
+            host.called_by(&stranger(number), 0);
+        }
+        let targets = host.targets(0);
+        assert!(targets.len() < PEERS_MAX / 2 && targets.contains_key("10.0.0.2:7001"));
+        // Who calls again keeps its place, and the others give theirs up.
+        host.called_by(&stranger(0), CALLER_MS - 1);
+        host.find_members(CALLER_MS);
+        assert_eq!(
+            host.reach.callers.keys().collect::<Vec<_>>(),
+            ["10.1.0.1:0"]
+        );
+    }
+
     /// It applies the log from its beginning, when another node had the address of a member.
     #[tokio::test]
     async fn a_node_that_was_added_does_not_look_for_earlier_members() {

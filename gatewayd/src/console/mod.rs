@@ -153,6 +153,7 @@ impl Console {
             told,
             restarts: self.vitals.restarts(now_ms),
             chains: tamperlock::chains(&self.core, view),
+            is_bft: self.core.is_bft(),
         }
     }
 

@@ -28,6 +28,13 @@ const WRITE_STEPS: [(&str, &str, &str); STEPS] = [
     ("apply", "Applied", "storaged"),
 ];
 
+/// Those that BFT mode has, by their place among these. Nothing is forwarded, and a block is decided and applied in one step.
+const BFT_WRITE_STEPS: [(usize, &str, &str); 3] = [
+    (0, "Taken in", "gatewayd"),
+    (2, "Decided and applied", "a quorum of validators"),
+    (DISK, "One write to disk, of three", "storaged"),
+];
+
 /// The document for a cluster that this node has a view of.
 pub(super) fn overview(
     scene: &Scene<'_>,
@@ -296,8 +303,17 @@ fn disk_room(scene: &Scene<'_>, view: &ClusterView) -> Option<v1::DiskRoom> {
 }
 
 fn write_path(scene: &Scene<'_>, view: &ClusterView) -> v1::WritePath {
-    let steps = WRITE_STEPS.map(|(name, title, place)| v1::WriteStep {
-        name: name.into(),
+    let shown: Vec<(usize, &str, &str)> = if scene.is_bft {
+        BFT_WRITE_STEPS.into()
+    } else {
+        WRITE_STEPS
+            .iter()
+            .enumerate()
+            .map(|(at, (_, title, place))| (at, *title, *place))
+            .collect()
+    };
+    let steps = shown.iter().map(|&(at, title, place)| v1::WriteStep {
+        name: WRITE_STEPS[at].0.into(),
         title: title.into(),
         place: place.into(),
     });
@@ -325,7 +341,7 @@ fn write_path(scene: &Scene<'_>, view: &ClusterView) -> v1::WritePath {
         };
         Some(v1::NodeSteps {
             node: member.name.clone(),
-            steps: (0..STEPS).map(step).collect(),
+            steps: shown.iter().map(|(at, ..)| *at).map(step).collect(),
             write_us: told(vitals.write_us),
             read_us: told(vitals.read_us),
         })
@@ -339,7 +355,7 @@ fn write_path(scene: &Scene<'_>, view: &ClusterView) -> v1::WritePath {
     };
     v1::WritePath {
         text,
-        steps: steps.into(),
+        steps: steps.collect(),
         nodes,
     }
 }
@@ -560,6 +576,7 @@ mod tests {
             told: &told,
             restarts: BTreeMap::new(),
             chains: Vec::new(),
+            is_bft: false,
         };
         let view = crate::core::tests::view(1, 1);
         let judgement = judge(&scene, &view, Vec::new());

@@ -69,7 +69,7 @@ pub(crate) fn verdict(scene: &Scene<'_>, view: &ClusterView) -> (Verdict, Vec<v1
     let mut reasons: Vec<v1::Reason> = view
         .refused
         .iter()
-        .map(|why| refused(&view.me, why))
+        .map(|why| refused(scene, &view.me, why))
         .collect();
     if let Some(forming) = &view.forming {
         // It may wait for something else than others.
@@ -137,7 +137,7 @@ fn starting() -> v1::Reason {
 }
 
 /// Why this node takes part in no cluster, as consensusd says it.
-fn refused(me: &NodeIdentity, why: &Reason) -> v1::Reason {
+fn refused(scene: &Scene<'_>, me: &NodeIdentity, why: &Reason) -> v1::Reason {
     let (headline, page) = match why.code.as_str() {
         "NAME_TAKEN" => ("Two nodes have one name", ""),
         "NAME_CHANGED" => ("The data directory belongs to a node of another name", ""),
@@ -163,7 +163,12 @@ fn refused(me: &NodeIdentity, why: &Reason) -> v1::Reason {
         .see(page);
     if why.code == "WAITING_FOR_ADD_NODE" {
         let add = format!("maree-db-cli cluster add-node {}", me.addr);
-        return found.run("On any member:", add);
+        let place = if scene.is_bft {
+            "On a quorum of the members:"
+        } else {
+            "On any member:"
+        };
+        return found.run(place, add);
     }
     found
 }

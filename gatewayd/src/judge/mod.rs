@@ -37,6 +37,8 @@ pub(crate) struct Scene<'a> {
     pub(crate) restarts: BTreeMap<String, [u32; 3]>,
     /// The groups that have a chain.
     pub(crate) chains: Vec<v1::Chain>,
+    /// Whether this node is in BFT mode.
+    pub(crate) is_bft: bool,
 }
 
 /// Who was not heard for so long is silent.

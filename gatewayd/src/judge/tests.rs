@@ -42,6 +42,7 @@ impl World {
             told: &self.told,
             restarts: self.restarts.clone(),
             chains: self.chains.iter().map(document).collect(),
+            is_bft: self.view.bft.is_some(),
         };
         let by_vitals = by_vitals(&scene, &self.view);
         let judgement = judge(&scene, &self.view, by_vitals);

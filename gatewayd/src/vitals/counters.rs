@@ -41,7 +41,7 @@ impl Counters {
         let mut counters = Counters {
             write_times: core.metrics.writes(),
             read_times: core.metrics.reads(),
-            steps: core.metrics.steps(),
+            steps: core.metrics.steps(core.is_bft()),
             ..Counters::default()
         };
         counters.steps[DISK] = boards.storage.read(Cell::LogWrites).unwrap_or_default();

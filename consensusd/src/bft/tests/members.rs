@@ -215,3 +215,39 @@ fn a_welcome_is_of_the_node_that_has_signed_it() {
     let forged = [&encode(&welcome(8))[..], &bytes[message.len()..]].concat();
     assert_eq!(decode::<SignedFounding>(&forged).unwrap().verified(), None);
 }
+
+/// BFT-18
+#[test]
+fn a_node_that_joins_believes_the_newest_welcomes_of_more_than_can_lie() {
+    let (me, config) = (facts(8).incarnation, Chain::new(8).config);
+    let welcome = |number| {
+        (
+            CLUSTER,
+            ClusterConfig {
+                number,
+                ..config.clone()
+            },
+        )
+    };
+    let mut welcomes = crate::bft::welcomes::Welcomes::default();
+    for sender in [1, 2] {
+        welcomes.take(me, RandomId(sender), welcome(2));
+        // A liar passes on what that node has sent earlier, and to another node.
+        welcomes.take(me, RandomId(sender), welcome(1));
+        welcomes.take(
+            me,
+            RandomId(sender),
+            (
+                CLUSTER,
+                ClusterConfig {
+                    number: 3,
+                    ..Chain::new(7).config
+                },
+            ),
+        );
+    }
+    assert_eq!(welcomes.believed(7), None);
+    welcomes.take(me, RandomId(3), welcome(2));
+    assert_eq!(welcomes.believed(7), Some(&welcome(2)));
+    assert_eq!(welcomes.believed(9), None, "of ten nodes three may lie");
+}

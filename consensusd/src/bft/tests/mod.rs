@@ -1,4 +1,4 @@
-//! Tests of the parts, with real signatures. Whole validators run in the simulation and in `tests/bft.rs`.
+//! Tests of the parts, with real signatures. Whole validators run in `validator/tests.rs`, in the simulation and in `tests/bft.rs`.
 
 mod blocks;
 mod format;
@@ -21,10 +21,10 @@ use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_trust::hash::Hash;
 use std::sync::Arc;
 
-const CLUSTER: RandomId = RandomId(9);
+pub(super) const CLUSTER: RandomId = RandomId(9);
 const NOW_MS: u64 = 1_000_000;
 
-fn secret(node: u64) -> Arc<SigningKey> {
+pub(super) fn secret(node: u64) -> Arc<SigningKey> {
     Arc::new(SigningKey::from_bytes(&[u8::try_from(node).unwrap(); 32]))
 }
 
@@ -87,15 +87,15 @@ fn write(node: u64, key: &'static str) -> Bytes {
 
 /// The blocks that are decided so far.
 #[derive(Clone)]
-struct Chain {
-    config: ClusterConfig,
+pub(super) struct Chain {
+    pub(super) config: ClusterConfig,
     keys: Keys,
-    tip: Tip,
+    pub(super) tip: Tip,
 }
 
 impl Chain {
     /// With its first block.
-    fn new(validators: u64) -> Chain {
+    pub(super) fn new(validators: u64) -> Chain {
         let row = |node| NodeRow {
             public_key: public_key(node).to_vec().into(),
             ..NodeRow::new(facts(node), NodeState::Member)
@@ -117,7 +117,7 @@ impl Chain {
         }
     }
 
-    fn keys_of(&self, node: u64) -> Keys {
+    pub(super) fn keys_of(&self, node: u64) -> Keys {
         Keys::new(&self.config, secret(node))
     }
 
@@ -156,7 +156,7 @@ impl Chain {
         }
     }
 
-    fn block(&self, bundles: Vec<Bundle>) -> Block {
+    pub(super) fn block(&self, bundles: Vec<Bundle>) -> Block {
         let (bundles, bodies) = bundles.into_iter().map(|it| (it.signed, it.body)).unzip();
         let header = Header {
             height: self.tip.height + 1,

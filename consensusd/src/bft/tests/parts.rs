@@ -4,10 +4,10 @@ use super::*;
 use crate::bft::doubt::Doubt;
 use crate::bft::early::{Early, MESSAGES_MAX};
 use crate::bft::links::LinkKeys;
-use crate::bft::messages::Message;
+use crate::bft::messages::{Message, Offered};
 use crate::bft::pool::{AUTHOR_BUNDLES_MAX, Pool};
 use crate::bft::reads::Reads;
-use crate::bft::transfer::Transfer;
+use crate::bft::transfer::{Transfer, time_allowed};
 use mareedb_trust::hash::sha256;
 use std::sync::mpsc;
 
@@ -141,4 +141,36 @@ fn a_wish_for_a_snapshot_stands_while_slow_blocks_come_closer_to_it() {
     }
     // They have stopped, though votes still come.
     assert_eq!(transfer.wish(107, true, &config, 11_000), Some(107));
+}
+
+#[test]
+fn a_wish_that_came_too_late_is_followed_by_one_further_ahead_also_if_liars_do_not_say_so() {
+    for refusing in [3, 4] {
+        let (config, mut transfer) = (Chain::new(7).config, Transfer::default());
+        assert_eq!(transfer.wish(100, true, &config, 1_000), Some(108));
+        transfer.wish(110, true, &config, 1_500);
+        for node in 1..=refusing {
+            transfer.offered(NodeId(node), 108, Offered::No, 3_000);
+        }
+        assert_eq!(transfer.wish(120, true, &config, 4_000), Some(136));
+    }
+}
+
+#[test]
+fn after_a_long_halt_a_newer_height_is_wished_within_seconds() {
+    let (config, mut transfer) = (Chain::new(7).config, Transfer::default());
+    let mut wishes = |height, seconds: std::ops::Range<u64>| {
+        seconds
+            .filter_map(|second| transfer.wish(height, false, &config, second * 1_000))
+            .last()
+    };
+    assert_eq!(wishes(100, 1..3_600), Some(100));
+    assert_eq!(wishes(101, 3_600..3_610), Some(101));
+}
+
+#[test]
+fn a_sender_may_be_slow_only_after_it_has_failed() {
+    assert!(time_allowed(1 << 30, 0).as_secs() < 180);
+    // A link of one megabit a second.
+    assert!(time_allowed(1 << 30, 3).as_secs() > (1 << 30) / 125_000);
 }

@@ -273,3 +273,23 @@ fn a_signature_has_one_form_and_one_purpose_and_a_weak_key_none() {
         Err("its key is not valid".into())
     );
 }
+
+/// BFT-13: the owner of a key can make a signature whose `r` has small order. RFC 8032 allows it, and libraries differ on it.
+#[test]
+fn a_signature_that_only_some_verifiers_take_is_refused() {
+    use curve25519_dalek::Scalar;
+    use ed25519_dalek::Verifier;
+    let (keys, key) = (Chain::new(7).keys, secret(1));
+    let (text, mut neutral) = (keys.text(Purpose::Vote, &5_u8), [0; 32]);
+    neutral[0] = 1;
+    let hash = ring::digest::digest(
+        &ring::digest::SHA512,
+        &[&neutral, &public_key(1), &text[..]].concat(),
+    );
+    let s = (Scalar::from_bytes_mod_order_wide(hash.as_ref().try_into().unwrap())
+        * key.to_scalar())
+    .to_bytes();
+    let lax = ed25519_dalek::Signature::from_components(neutral, s);
+    assert!(key.verifying_key().verify(&text, &lax).is_ok());
+    assert!(!keys.is_signed(NodeId(1), Purpose::Vote, &5_u8, &Signature([neutral, s])));
+}

@@ -440,15 +440,6 @@ impl Validator {
         self.carry_out(outputs);
     }
 
-    /// BFT-4: this node signs nothing more, until its process starts again.
-    pub(super) fn stop_as_clone(&mut self) {
-        if !self.lies() && !std::mem::replace(&mut self.is_cloned, true) {
-            tracing::error!(
-                "CLONED: a vote that this node has not signed has its signature. It votes no more: see docs/runbooks/validator.md"
-            );
-        }
-    }
-
     fn carry_out(&mut self, outputs: Vec<Output>) {
         let number = self.tip.height + 1;
         let mut decided = None;

@@ -1,17 +1,22 @@
 //! This node's validator: takes messages, calls and the passing of time, and never waits. What does is a task, which reports back by an event.
 //!
+//! `dispatch.rs` takes messages, `bundles.rs` gathers commands, `abstain.rs` says whether this node may vote,
 //! `height.rs` decides the next block, `commit.rs` logs it, `catch_up.rs` gets what this node has missed, `view.rs` tells of all that.
 
+mod abstain;
+mod bundles;
 mod catch_up;
 mod changes;
 mod commit;
+mod dispatch;
 mod height;
+#[cfg(test)]
+mod tests;
 mod view;
 
 use super::approvals::Approvals;
 use super::attest::Attester;
 use super::author::Author;
-use super::block::Bundle;
 use super::config::ClusterConfig;
 use super::core::Input;
 use super::doubt::Doubt;
@@ -20,7 +25,7 @@ use super::fetch::Fetch;
 use super::journal::{Entry, Journal};
 use super::keys::Keys;
 use super::links::LinkKeys;
-use super::messages::{Message, Status};
+use super::messages::Message;
 use super::offers::{Hashed, Offers};
 use super::peers::Peers;
 use super::pool::Pool;
@@ -32,11 +37,10 @@ use super::tip::Tip;
 use super::transfer::Transfer;
 use super::validate::Judge;
 use super::vote::{SignedVote, Step};
-use super::witness::{DISSENT_MAX, Witness};
+use super::witness::Witness;
 use super::{Io, To};
 use crate::gateway_replies::Call;
 use crate::group::{Group, GroupMember};
-use crate::messages::Frame;
 use crate::proposals::Proposal;
 use crate::tasks::Tasks;
 use commit::Retention;
@@ -46,7 +50,6 @@ use mareedb_ipc::wire::lasting::bft::Abstention;
 use mareedb_ipc::wire::lasting::command::{Command, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::log::LogEntry;
-use mareedb_ipc::wire::peer::Way;
 use mareedb_ipc::wire::{LogPosition, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,8 +57,6 @@ use tokio::sync::oneshot;
 
 /// What is due by time is looked at so often.
 const TICK_MS: u64 = 10;
-/// The status is sent so often.
-const STATUS_MS: u64 = 250;
 /// Commands wait at most so long for the precommit with which their bundle would leave.
 const BUNDLE_WAIT_MS: u64 = 25;
 /// Calls that may wait for a seal.
@@ -285,234 +286,6 @@ impl Validator {
             keys: &self.keys,
             tip: &self.tip,
         }
-    }
-
-    /// Sends a message at once. Votes take the way through the journal.
-    fn send(&mut self, to: To, message: Message) {
-        #[cfg(any(feature = "faults", feature = "simulation"))]
-        if let Some(mut liar) = self.liar.take() {
-            for (to, message) in liar.instead_of(to, message, self.judge()) {
-                self.send(to, message);
-            }
-            self.liar = Some(liar);
-            return;
-        }
-        let way = if matches!(message, Message::Blocks(..)) {
-            Way::Bulk
-        } else {
-            Way::Peer
-        };
-        let is_receiver =
-            |node: &NodeId| *node != self.me && (to == To::All || to == To::One(*node));
-        self.io.rpc.send_to_members(
-            way,
-            self.config.members().filter(is_receiver),
-            &Frame::Bft(message),
-        );
-    }
-
-    /// Notes that a member has sent what no honest one does, and does not listen to it for a while.
-    fn blame(&mut self, node: NodeId, what: &str) {
-        let peer = self.peers.of(node);
-        if peer.fault(self.now).is_none() {
-            tracing::error!(
-                node = self.config.name(node),
-                "VALIDATOR_FAULTY: it has sent {what}"
-            );
-        }
-        peer.set_fault(what.to_owned(), self.now);
-    }
-
-    /// Takes a message whose link has proved its sender.
-    pub fn heard(&mut self, from: NodeId, message: Message, now: u64) {
-        self.now = now;
-        if self.is_removed || self.peers.of(from).is_muted(now) {
-            return;
-        }
-        #[cfg(any(feature = "faults", feature = "simulation"))]
-        if let Some(liar) = &mut self.liar {
-            liar.overhear(&message);
-        }
-        let is_validator = self.config.is_validator(from);
-        match message {
-            Message::Status(status) => self.status_heard(from, status),
-            Message::Fetch(entries) => self.serve_blocks(from, entries),
-            Message::Blocks(entries, blocks) => self.blocks_fetched(from, entries, blocks),
-            Message::WantSnapshot(height) => self.snapshot_wanted(from, height),
-            Message::AskHeight(number) => {
-                if let Some(height) = self.claim() {
-                    self.send(To::One(from), Message::Height(number, height));
-                }
-            }
-            Message::AskLastVote(number) => {
-                let last = self.peers.of(from).last_vote;
-                self.send(To::One(from), Message::LastVote(number, last));
-            }
-            Message::LastVote(number, vote) => self.last_vote_told(from, number, vote),
-            Message::Height(number, height) => self.reads.answered(from, number, height),
-            // Also of one that is a validator at the next height only.
-            Message::Vote(..) | Message::Proposal(..) | Message::Proof(..) => {
-                self.vote_heard(from, message)
-            }
-            _ if !is_validator => {}
-            Message::Bundle(bundle) => self.bundle_heard(from, *bundle),
-            Message::Dissent(votes) => {
-                let mut votes = votes.iter().take(DISSENT_MAX);
-                if !votes.all(|signed| self.witness.compare(signed, &self.keys)) {
-                    self.blame(from, "a vote with a wrong signature");
-                }
-            }
-            Message::Snapshot(height, offered) => self.transfer.offered(from, height, offered, now),
-            Message::WantSeal => self.is_seal_wanted = true,
-            Message::Approval(change, signature) => {
-                self.approvals
-                    .take(from, (*change, signature), &self.config, &self.keys, now)
-            }
-            Message::Removed => {
-                self.removed_by.insert(from);
-                self.is_removed = self.removed_by.len() > self.config.tolerance();
-            }
-        }
-    }
-
-    fn status_heard(&mut self, from: NodeId, status: Status) {
-        self.peers.of(from).set_status(status, self.now);
-        if let Some(number) = self.doubt.question_for(from) {
-            self.send(To::One(from), Message::AskLastVote(number));
-        }
-        if status.is_deciding && status.height == self.tip.height && self.config.is_validator(from)
-        {
-            self.begin_height();
-        }
-    }
-
-    /// BFT-3: takes the last vote that a member has of this node.
-    fn last_vote_told(&mut self, from: NodeId, number: u64, vote: Option<SignedVote>) {
-        if !self.doubt.answered(from, number) {
-            return;
-        }
-        let is_open = |signed: &SignedVote| {
-            signed.slot().validator == self.me && signed.slot().height > self.tip.height
-        };
-        if let Some(signed) =
-            vote.filter(|signed| is_open(signed) && !self.witness.has(&signed.vote))
-            && signed.slot().height > self.doubt.abstains_until
-            && signed.is_signed(&self.keys)
-            && !self.lies()
-        {
-            let height = signed.slot().height;
-            tracing::error!(
-                height,
-                "STALE_DISK: {} has a vote of this node that its journal lacks: its data directory is an older copy. It votes again after that height",
-                self.config.name(from)
-            );
-            self.doubt.abstains_until = height;
-            self.save_anchors(None);
-        }
-        self.doubt.count(&self.config);
-        self.status_at = 0;
-    }
-
-    /// BFT-15: the height that this node names for a read; `None`: it does not know yet what it has signed.
-    fn claim(&self) -> Option<u64> {
-        let highest = self
-            .tip
-            .height
-            .max(self.precommitted)
-            .max(self.doubt.abstains_until);
-        (self.doubt.is_cleared() && !self.is_cloned).then_some(highest)
-    }
-
-    fn bundle_heard(&mut self, from: NodeId, bundle: Bundle) {
-        let Bundle { signed, body } = &bundle;
-        let (clock_ms, offset_ms) = (
-            self.io.clock.time_ms().max(self.tip.time_ms),
-            self.config.settings.clock_offset_ms,
-        );
-        if signed.head.author != from {
-            return self.blame(from, "a bundle of another author");
-        }
-        if signed.head.from_ms > clock_ms + offset_ms || !self.pool.wants(signed, &self.tip) {
-            return;
-        }
-        if body.hash() != signed.head.body {
-            return self.blame(from, "a bundle with other commands than it names");
-        }
-        match self.judge().bundle(signed, body) {
-            Ok(()) => self.pool.add(bundle, self.now),
-            Err(super::validate::Refusal::Malformed(what))
-                if self.peers.of(from).height == self.tip.height =>
-            {
-                self.blame(from, what)
-            }
-            // It may go by another configuration.
-            Err(why) => tracing::debug!(%from, %why, "a bundle is dropped"),
-        }
-    }
-
-    /// Makes a bundle of the commands that wait, and sends it to all.
-    fn send_bundle(&mut self) {
-        if self.author.waiting_since().is_none() {
-            return;
-        }
-        let judge = Judge {
-            cluster: self.io.cluster,
-            config: &self.config,
-            keys: &self.keys,
-            tip: &self.tip,
-        };
-        if let Some(bundle) = self.author.bundle(judge, self.io.clock.time_ms(), self.now) {
-            self.offer_bundle(bundle);
-        }
-    }
-
-    fn offer_bundle(&mut self, bundle: Bundle) {
-        if self.pool.wants(&bundle.signed, &self.tip) {
-            self.pool.add(bundle.clone(), self.now);
-        }
-        self.send(To::All, Message::Bundle(Box::new(bundle)));
-    }
-
-    /// Why this node does not vote at the next height; `None`: it does.
-    fn abstention(&self) -> Option<Abstention> {
-        if !self.config.is_validator(self.me) {
-            Some(Abstention::Joining)
-        } else if self.is_cloned {
-            Some(Abstention::Cloned)
-        } else if !self.doubt.is_cleared() {
-            Some(Abstention::Asking)
-        } else if self.doubt.abstains_until > self.tip.height {
-            Some(Abstention::StaleDisk)
-        } else if self.config.settings.block_bytes > self.io.rpc.command_limit().own() as u64 {
-            Some(Abstention::SmallRings)
-        } else if !self.takes_blocks() {
-            Some(Abstention::Disk)
-        } else {
-            None
-        }
-    }
-
-    /// Whether the log takes another block now.
-    fn takes_blocks(&self) -> bool {
-        // In quarantine nothing is purged, and the log must not fill the disk.
-        let has_room = !(self.surroundings.is_quarantined && self.surroundings.is_log_full);
-        let fits = self.config.settings.block_bytes <= self.io.link.message_max() as u64;
-        has_room
-            && fits
-            && self.tip.height > 0
-            && !self.is_installing
-            && !self.storage.is_congested()
-    }
-
-    fn send_status(&mut self) {
-        self.status_at = self.now + STATUS_MS;
-        let status = Status {
-            height: self.tip.height,
-            entries: self.tip.entries,
-            is_deciding: self.height.is_some(),
-            abstains: self.shown_abstention(),
-        };
-        self.send(To::All, Message::Status(status));
     }
 
     /// Asks all for a block with a seal.

@@ -144,7 +144,7 @@ impl Host {
         let Some(validator) = self.validator() else {
             return Vec::new();
         };
-        let config = validator.config();
+        let (config, total_bytes) = (validator.config(), self.storage_board.get(Gauge::DataBytes));
         let pending = validator
             .pending()
             .into_iter()
@@ -157,12 +157,16 @@ impl Host {
             };
             Some(Job {
                 waits_for,
+                total_bytes: if matches!(it.change, Change::Add { .. }) {
+                    total_bytes
+                } else {
+                    0
+                },
                 ..job_of(config, &it.change)?
             })
         });
         let joining = config.members().filter(|node| !config.is_validator(*node));
         let joining = joining.filter_map(|node| {
-            let total_bytes = self.storage_board.get(Gauge::DataBytes);
             let (done_bytes, waits_for) = match (validator.is_close(node), validator.lag_ms(node)) {
                 (true, _) => (total_bytes, "a seal that shows its copy to be right"),
                 (false, Some(_)) => (0, "its snapshot"),

@@ -3,12 +3,10 @@
 
 use super::super::Host;
 use super::Stage;
-use crate::bft::config::ClusterConfig;
 use crate::bft::genesis::{Founding, SignedFounding};
+use crate::bft::welcomes::Welcome;
 use crate::bootstrap::Bootstrap;
 use crate::messages::Frame;
-use mareedb_ipc::wire::RandomId;
-use mareedb_trust::attested::tolerance;
 
 impl Host {
     fn send_founding(&self, addrs: impl IntoIterator<Item = String>, message: Founding) {
@@ -48,15 +46,11 @@ impl Host {
     }
 
     /// The cluster and the configuration with which more nodes have welcomed this one than can lie.
-    pub(super) fn welcomed(&self) -> Option<&(RandomId, ClusterConfig)> {
-        let welcomes = &self.bft.as_ref()?.welcomes;
-        welcomes.values().find(|welcome| {
-            let liars = welcome
-                .1
-                .tolerance()
-                .max(tolerance(self.config.cluster.peers.len() + 1));
-            welcomes.values().filter(|other| other == welcome).count() > liars
-        })
+    pub(super) fn welcomed(&self) -> Option<&Welcome> {
+        self.bft
+            .as_ref()?
+            .welcomes
+            .believed(self.config.cluster.peers.len())
     }
 
     /// Takes a message of a member or, before this node has a cluster, of one of its `cluster.peers`.
@@ -89,24 +83,11 @@ impl Host {
             (Some(Founding::Welcome(cluster, config)), None, _)
                 if matches!(bft.stage, Stage::Waiting) =>
             {
-                // Anybody can pass on a welcome, also an older one or that of another node.
                 let own = bootstrap.incarnation();
-                let is_older = bft
-                    .welcomes
-                    .get(&sender)
-                    .is_some_and(|known| known.1.number > config.number);
-                if is_older
-                    || config
-                        .nodes
-                        .values()
-                        .all(|row| row.facts.incarnation != own)
-                {
-                    return;
-                }
                 // One node may be at an address after another one, with a new key each time.
                 bft.welcomes
-                    .retain(|sender, _| bootstrap.formed().is_some() || bootstrap.is_peer(*sender));
-                bft.welcomes.insert(sender, (cluster, config));
+                    .retain(|sender| bootstrap.formed().is_some() || bootstrap.is_peer(sender));
+                bft.welcomes.take(own, sender, (cluster, config));
                 let invitation = self.welcomed().and_then(|(cluster, config)| {
                     let rows = config.rows();
                     Some(rows.invitation(*cluster, rows.with_directory(own)?.0))

@@ -7,18 +7,19 @@ mod frames;
 
 use super::Host;
 use super::events::Event;
-use crate::bft::config::{ClusterConfig, Settings, median};
+use crate::bft::config::{Settings, median};
 use crate::bft::genesis::{Founder, GENESIS, Saved, Terms};
 use crate::bft::record::{ANCHORS, Anchors, Restored, Start};
+use crate::bft::welcomes::Welcomes;
 use crate::bft::{GROUP, Io, JOURNAL, Surroundings, Validator};
 
 use mareedb_ipc::Gauge;
+use mareedb_ipc::wire::decode;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::view::{ClusterView, Forming};
-use mareedb_ipc::wire::{RandomId, decode};
 use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
+
 use std::sync::Arc;
 use tokio::sync::Notify;
 
@@ -44,8 +45,8 @@ pub(super) struct Bft {
     anchors: Option<Anchors>,
     /// Of a node that has formed the cluster. It stays, for members that lack signatures.
     founder: Option<Founder>,
-    /// Of a node that was added: the cluster and its configuration by each member's word, by the id of that one's data directory.
-    welcomes: BTreeMap<RandomId, (RandomId, ClusterConfig)>,
+    /// Of a node that was added.
+    welcomes: Welcomes,
     /// The number of the configuration that the rows show.
     shown: Option<u64>,
     /// The text of the licence. Each node keeps its own.

@@ -1,0 +1,58 @@
+//! Sends this node's bundles, and checks those of the others.
+
+use super::Validator;
+use crate::bft::To;
+use crate::bft::block::Bundle;
+use crate::bft::messages::Message;
+use crate::bft::validate::{Judge, Refusal};
+use mareedb_ipc::wire::NodeId;
+
+impl Validator {
+    pub(super) fn bundle_heard(&mut self, from: NodeId, bundle: Bundle) {
+        let Bundle { signed, body } = &bundle;
+        let (clock_ms, offset_ms) = (
+            self.io.clock.time_ms().max(self.tip.time_ms),
+            self.config.settings.clock_offset_ms,
+        );
+        if signed.head.author != from {
+            return self.blame(from, "a bundle of another author");
+        }
+        if signed.head.from_ms > clock_ms + offset_ms || !self.pool.wants(signed, &self.tip) {
+            return;
+        }
+        if body.hash() != signed.head.body {
+            return self.blame(from, "a bundle with other commands than it names");
+        }
+        match self.judge().bundle(signed, body) {
+            Ok(()) => self.pool.add(bundle, self.now),
+            Err(Refusal::Malformed(what)) if self.peers.of(from).height == self.tip.height => {
+                self.blame(from, what)
+            }
+            // It may go by another configuration.
+            Err(why) => tracing::debug!(%from, %why, "a bundle is dropped"),
+        }
+    }
+
+    /// Makes a bundle of the commands that wait, and sends it to all.
+    pub(super) fn send_bundle(&mut self) {
+        if self.author.waiting_since().is_none() {
+            return;
+        }
+        let judge = Judge {
+            cluster: self.io.cluster,
+            config: &self.config,
+            keys: &self.keys,
+            tip: &self.tip,
+        };
+        if let Some(bundle) = self.author.bundle(judge, self.io.clock.time_ms(), self.now) {
+            self.offer_bundle(bundle);
+        }
+    }
+
+    pub(super) fn offer_bundle(&mut self, bundle: Bundle) {
+        if self.pool.wants(&bundle.signed, &self.tip) {
+            self.pool.add(bundle.clone(), self.now);
+        }
+        self.send(To::All, Message::Bundle(Box::new(bundle)));
+    }
+}

@@ -1,0 +1,205 @@
+//! One validator, whose messages the test makes: interleavings that the simulation's liars do not bring about.
+
+use super::*;
+use crate::bft::block::{Approved, Block};
+use crate::bft::config::Change;
+use crate::bft::keys::Purpose;
+use crate::bft::tests::{CLUSTER, Chain, secret};
+use crate::bft::vote::{Signatures, Slot, Vote};
+use crate::clock::HybridClock;
+use crate::gateway_replies::GatewayReplies;
+use crate::log_link::LogLink;
+use mareedb_ipc::testing::NodeInProcess;
+use mareedb_ipc::{Lane, Outbox, Role};
+
+/// A validator of seven, and the chain that it has.
+struct Tried {
+    validator: Validator,
+    chain: Chain,
+    /// In the order in which they propose. The last one is the validator.
+    nodes: Vec<NodeId>,
+    _node: NodeInProcess,
+}
+
+impl Tried {
+    fn new() -> Tried {
+        let (node, mut chain) = (NodeInProcess::small("{}"), Chain::new(7));
+        chain.config.settings.block_bytes = 16 << 10;
+        chain.tip.config = chain.config.hash();
+        let nodes = chain.tip.proposers(&chain.config);
+        let mut consensus = node.attach(Role::Consensus);
+        let to_client = consensus.sender(Role::Gateway, Lane::Client);
+        let io = Io {
+            cluster: CLUSTER,
+            link: LogLink::new(
+                consensus.sender(Role::Storage, Lane::Log(0)),
+                Arc::default(),
+            ),
+            rpc: crate::testing::rpc(&node).0,
+            replies: GatewayReplies::new(Outbox::before(&to_client, || {})),
+            clock: Arc::new(HybridClock::new(500, 0)),
+            wake: Arc::default(),
+        };
+        Tried {
+            validator: Tried::start(&chain, nodes[6], io, Vec::new()),
+            chain,
+            nodes,
+            _node: node,
+        }
+    }
+
+    /// A validator whose question at the start the others have answered.
+    fn start(chain: &Chain, me: NodeId, io: Io, journal: Vec<Entry>) -> Validator {
+        let (config, tip) = (chain.config.clone(), chain.tip.clone());
+        let restored = Restored {
+            me,
+            config,
+            tip,
+            abstains_until: 0,
+            first: 0,
+            journal_last: None,
+            journal,
+        };
+        let mut validator = Validator::new(restored, secret(me.0), io, 250, 0);
+        for node in chain.config.validators() {
+            if let Some(number) = validator.doubt.question_for(node) {
+                validator.heard(node, Message::LastVote(number, None), 0);
+            }
+        }
+        validator.turn(0);
+        assert_eq!(validator.abstention(), None);
+        validator
+    }
+
+    fn restart(&mut self, journal: Vec<Entry>) {
+        self.validator = Tried::start(
+            &self.chain,
+            self.nodes[6],
+            self.validator.io.clone(),
+            journal,
+        );
+    }
+
+    /// One of many valid blocks.
+    fn block(&self, number: u64) -> Block {
+        let mut block = self.chain.block(Vec::new());
+        block.header.time_ms += number;
+        block
+    }
+
+    /// A vote of the node at this place. A proposal after the first round is that of a block of the first.
+    fn vote(&self, at: usize, round: u32, step: Step, block: &Block) -> SignedVote {
+        let (validator, height) = (self.nodes[at], block.header.height);
+        let valid_round = (step == Step::Propose && round > 0).then_some(0);
+        let slot = Slot {
+            height,
+            round,
+            step,
+            validator,
+        };
+        Vote {
+            slot,
+            block: Some(block.header.id()),
+            valid_round,
+        }
+        .signed(&self.chain.keys_of(validator.0))
+    }
+
+    /// The nodes at these places send their votes.
+    fn hear(&mut self, places: std::ops::Range<usize>, round: u32, step: Step, block: &Block) {
+        for at in places {
+            let signed = self.vote(at, round, step, block);
+            let message = match step {
+                Step::Propose => Message::Proposal(signed, Box::new(block.clone())),
+                _ => Message::Vote(signed),
+            };
+            self.validator.heard(self.nodes[at], message, 0);
+            self.validator.turn(0);
+        }
+    }
+}
+
+/// BFT-1, BFT-2: the engine keeps two blocks of a round. A third one that a liar sends after a restart is not lost for later rounds.
+#[tokio::test]
+async fn the_third_block_of_a_round_is_decided_when_it_is_proposed_again() {
+    let mut tried = Tried::new();
+    let [first, second, third] = [1, 2, 3].map(|number| tried.block(number));
+    let vote = |at, step, block| Entry::Input(Input::Vote(tried.vote(at, 0, step, block)));
+    let journal = vec![
+        Entry::Block(0, Box::new(first.clone())),
+        vote(0, Step::Propose, &first),
+        vote(6, Step::Prevote, &first),
+        Entry::Block(0, Box::new(second.clone())),
+        vote(0, Step::Propose, &second),
+    ];
+    tried.restart(journal);
+    tried.hear(0..1, 0, Step::Propose, &third);
+    tried.hear(1..4, 1, Step::Prevote, &third);
+    tried.hear(1..2, 1, Step::Propose, &third);
+    tried.hear(0..5, 1, Step::Precommit, &third);
+    assert_eq!(tried.validator.tip().block, third.header.id());
+}
+
+/// BFT-4
+#[tokio::test]
+async fn a_validator_that_is_shown_a_proposal_of_its_clone_votes_no_more() {
+    let mut tried = Tried::new();
+    let mut block = tried.block(1);
+    block.header.round = 6;
+    let honest = Vote {
+        valid_round: None,
+        ..tried.vote(6, 6, Step::Propose, &block).vote
+    };
+    for (signer, abstention) in [(0, None), (6, Some(Abstention::Cloned))] {
+        let signed = honest.signed(&tried.chain.keys_of(tried.nodes[signer].0));
+        tried.validator.heard(
+            tried.nodes[1],
+            Message::Proposal(signed, Box::new(block.clone())),
+            0,
+        );
+        assert_eq!(tried.validator.abstention(), abstention);
+    }
+    let block = tried.block(2);
+    tried.hear(0..1, 0, Step::Propose, &block);
+    assert!(
+        !tried
+            .validator
+            .witness
+            .has(&tried.vote(6, 0, Step::Prevote, &block).vote)
+    );
+    assert_eq!(tried.validator.claim(), None, "no read rests on it");
+}
+
+/// BFT-20: else the liars of several configurations could add up.
+#[tokio::test]
+async fn who_has_said_that_this_node_was_removed_counts_for_one_configuration() {
+    let mut tried = Tried::new();
+    let say = |tried: &mut Tried, places: std::ops::Range<usize>| {
+        for at in places {
+            tried.validator.heard(tried.nodes[at], Message::Removed, 0);
+        }
+        tried.validator.is_removed()
+    };
+    assert!(!say(&mut tried, 0..2));
+    let change = Change::Guard {
+        prefix: "a".into(),
+        keys: vec![secret(9).verifying_key().to_bytes()],
+    };
+    let approve = |node| {
+        (
+            NodeId(node),
+            tried
+                .chain
+                .keys_of(node)
+                .sign(Purpose::Approval, &(0_u64, &change)),
+        )
+    };
+    let approvals = Signatures((1..=5).map(approve).collect());
+    let mut block = tried.block(1);
+    block.header.change = Some(Box::new(Approved { change, approvals }));
+    tried.hear(0..1, 0, Step::Propose, &block);
+    tried.hear(0..5, 0, Step::Precommit, &block);
+    assert_eq!(tried.validator.config().number, 1);
+    assert!(!say(&mut tried, 2..4));
+    assert!(say(&mut tried, 4..5));
+}

@@ -22,7 +22,7 @@ pub const ANCHORS: &str = "bft";
 pub struct Anchors {
     /// Configurations. The tip has the hash of one of them.
     pub configs: Vec<ClusterConfig>,
-    /// Tips, for a log that has no entries: after a snapshot, or of a node that joins.
+    /// Tips, for a log that has no entries: after a snapshot or a rebuild, or of a node that joins.
     pub tips: Vec<Tip>,
     /// BFT-3: this node signs nothing up to this height.
     pub abstains_until: u64,

@@ -207,15 +207,19 @@ impl Validator {
             self.io
                 .link
                 .request_later(StorageRequest::CloseSnapshot { snapshot: install });
-            return self.snapshot_installed(result, false);
+            return match result {
+                Ok(()) => self.transfer = Transfer::default(),
+                failed => self.snapshot_installed(failed, false),
+            };
         }
         let meta = SnapshotMeta {
             last_applied: offer.tip.last(),
             membership: None,
         };
+        self.is_installing = is_ahead;
+        // Either request purges the log up to the snapshot's end, and so perhaps the last block, from which a start reads the tip.
+        self.save_anchors(None);
         let request = if is_ahead {
-            self.is_installing = true;
-            self.save_anchors(None);
             StorageRequest::FinishInstall {
                 group: GROUP,
                 install,
@@ -249,6 +253,7 @@ impl Validator {
         match result {
             Ok(()) => {
                 self.transfer = Transfer::default();
+                self.retention.first = self.retention.first.max(offer.tip.entries);
                 // Until the main loop knows that the quarantine is over.
                 self.surroundings.wants_copy = false;
                 if is_ahead {
@@ -256,7 +261,6 @@ impl Validator {
                     self.journal.end_height(&mut self.storage);
                     self.author.lose_track();
                     self.fetch.purged.clear();
-                    self.retention.first = offer.tip.entries;
                     let config = Some(offer.config.clone()).filter(|config| *config != self.config);
                     self.move_to(offer.tip.clone(), config);
                 }

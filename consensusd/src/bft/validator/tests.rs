@@ -4,12 +4,18 @@ use super::*;
 use crate::bft::block::{Approved, Block};
 use crate::bft::config::Change;
 use crate::bft::keys::Purpose;
+use crate::bft::messages::Offer;
+use crate::bft::record::{ANCHORS, Anchors};
 use crate::bft::tests::{CLUSTER, Chain, secret};
+use crate::bft::transfer::Receiving;
 use crate::bft::vote::{Signatures, Slot, Vote};
 use crate::clock::HybridClock;
 use crate::gateway_replies::GatewayReplies;
 use crate::log_link::LogLink;
 use mareedb_ipc::testing::NodeInProcess;
+use mareedb_ipc::wire::lasting::tamperlock::Head;
+use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::{RandomId, decode};
 use mareedb_ipc::{Lane, Outbox, Role};
 
 /// A validator of seven, and the chain that it has.
@@ -18,7 +24,7 @@ struct Tried {
     chain: Chain,
     /// In the order in which they propose. The last one is the validator.
     nodes: Vec<NodeId>,
-    _node: NodeInProcess,
+    node: NodeInProcess,
 }
 
 impl Tried {
@@ -44,7 +50,7 @@ impl Tried {
             validator: Tried::start(&chain, nodes[6], io, Vec::new()),
             chain,
             nodes,
-            _node: node,
+            node,
         }
     }
 
@@ -202,4 +208,58 @@ async fn who_has_said_that_this_node_was_removed_counts_for_one_configuration() 
     assert_eq!(tried.validator.config().number, 1);
     assert!(!say(&mut tried, 2..4));
     assert!(say(&mut tried, 4..5));
+}
+
+/// BFT-16: the log is purged up to the copy's end, which may be the end of the last block.
+#[tokio::test]
+async fn the_tip_is_saved_before_a_rebuild() {
+    let mut tried = Tried::new();
+    let block = tried.block(1);
+    tried.hear(0..1, 0, Step::Propose, &block);
+    tried.hear(0..5, 0, Step::Precommit, &block);
+    let (validator, mut storage) = (&mut tried.validator, tried.node.attach(Role::Storage));
+    let (tip, config) = (validator.tip.clone(), validator.config.clone());
+    let offer = Offer {
+        tip: tip.clone(),
+        config,
+        seal: Head {
+            size: 0,
+            root: [0; 32],
+        },
+        bytes: 0,
+    };
+    let receiving = Receiving {
+        from: tried.nodes[0],
+        install: RandomId(1),
+        offer,
+        bytes: 0.into(),
+    };
+    validator.transfer.receiving = Some(Arc::new(receiving));
+    validator.surroundings.wants_copy = true;
+    validator.snapshot_received(Ok(()));
+    let mut ring = storage.receiver(Role::Consensus, Lane::Log(0));
+    let mut saved = Vec::new();
+    for _ in 0..1_000 {
+        tokio::task::yield_now().await;
+        match ring.try_recv().unwrap().map(|(message, _)| message) {
+            Some(ToStorage::SaveNodeRecord { record }) if record.name == ANCHORS => {
+                saved = decode::<Anchors>(&record.value).unwrap().tips;
+            }
+            Some(ToStorage::Request {
+                body: StorageRequest::FinishRebuild { .. },
+                ..
+            }) => return assert_eq!(saved, [tip]),
+            Some(ToStorage::Request { request, .. }) => {
+                let body = StorageAnswer::Failed {
+                    message: "nothing is applied here".into(),
+                };
+                validator
+                    .io
+                    .link
+                    .receive(FromStorage::Answer { request, body });
+            }
+            _ => {}
+        }
+    }
+    panic!("no rebuild was asked for");
 }

@@ -30,7 +30,7 @@ impl Welcomes {
         self.0.retain(|sender, _| counts(*sender));
     }
 
-    /// The welcome that is believed. `peers`: how many nodes this one's file lists, since a forged configuration may have fewer.
+    /// BFT-18: the welcome that is believed. `peers`: how many nodes this one's file lists, since a forged configuration may have fewer.
     pub fn believed(&self, peers: usize) -> Option<&Welcome> {
         self.0.values().find(|welcome| {
             let liars = welcome.1.tolerance().max(tolerance(peers + 1));

@@ -439,13 +439,15 @@ fn a_leader_whose_transfer_fails_campaigns_again() {
     while cluster.leader_of_all() != heir {}
     while cluster.transfer(heir, leader).is_err() {}
     while cluster.leader_of_all() != leader {}
+    let began = Instant::now();
     loop {
         cluster.kill_consensus(heir);
         cluster.write(&[leader], "without it", "1");
         // The leader does not know yet that it is gone, unless the machine is busy.
-        if cluster.transfer(leader, heir).is_ok() {
+        let Err(why) = cluster.transfer(leader, heir) else {
             break;
-        }
+        };
+        assert!(began.elapsed() < PATIENCE, "{why:?}");
         cluster.start_consensus(heir);
         cluster.settle(&[0, 1, 2]);
         assert_eq!(cluster.leader_of_all(), leader);

@@ -28,7 +28,7 @@ fn json_form(field: &FieldDescriptorProto) -> Option<&'static str> {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let names = [
-        "kv", "cluster", "node", "reason", "console", "vitals", "trust", "bft",
+        "kv", "cluster", "node", "reason", "console", "vitals", "trust", "bft", "lease", "backup",
     ];
     let files = names.map(|name| format!("mareedb/v1/{name}.proto"));
     println!("cargo:rerun-if-changed=proto");

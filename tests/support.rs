@@ -187,6 +187,11 @@ pub fn cli_path() -> PathBuf {
     BUILT.get_or_init(|| built("maree-db-cli", &[])).clone()
 }
 
+/// A program of `examples/`, built now.
+pub fn example(name: &str) -> PathBuf {
+    built(&format!("example-{name}"), &[])
+}
+
 /// The vendor's tool, built now.
 pub fn licence_tool() -> PathBuf {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();

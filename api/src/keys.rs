@@ -1,6 +1,41 @@
 //! Ranges of keys, which are ordered by their bytes.
 
+use crate::v1::KeyRange;
 use bytes::Bytes;
+
+impl KeyRange {
+    /// All keys that begin with a prefix.
+    pub fn of_prefix(prefix: impl AsRef<[u8]>) -> KeyRange {
+        KeyRange {
+            prefix: Some(Bytes::copy_from_slice(prefix.as_ref())),
+            ..KeyRange::default()
+        }
+    }
+
+    /// One key.
+    pub fn of_key(key: impl AsRef<[u8]>) -> KeyRange {
+        KeyRange {
+            key: Some(Bytes::copy_from_slice(key.as_ref())),
+            ..KeyRange::default()
+        }
+    }
+
+    /// Its start and end; an empty end is that of the key space. `None`: it is given in two ways.
+    pub fn bounds(&self) -> Option<(Bytes, Bytes)> {
+        let has_bounds = !self.start.is_empty() || !self.end.is_empty();
+        match (&self.key, &self.prefix, has_bounds) {
+            (Some(key), None, false) => Some((key.clone(), next_key(key))),
+            (None, Some(prefix), false) => Some((prefix.clone(), after_prefix(prefix))),
+            (None, None, _) => Some((self.start.clone(), self.end.clone())),
+            _ => None,
+        }
+    }
+}
+
+/// The smallest key that is larger than this one.
+pub fn next_key(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
 
 /// The end of the range of all keys with this prefix; empty: the end of the key space.
 pub fn after_prefix(prefix: &[u8]) -> Bytes {

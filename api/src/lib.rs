@@ -12,6 +12,7 @@ pub mod codes;
 pub mod error;
 pub mod keys;
 pub mod rest;
+pub mod time;
 pub mod values;
 
 pub use codes::ErrorCode;
@@ -39,6 +40,12 @@ pub const DEFAULT_TIMEOUT_MS: u64 = 5000;
 pub const SCHEMA_VERSION: u32 = 1;
 /// Header that carries a key's `mod_revision` in the answer to a REST read.
 pub const REVISION_HEADER: &str = "mareedb-revision";
+/// Header with the time before which a key does not end, in milliseconds since 1970.
+pub const EXPIRES_HEADER: &str = "mareedb-expires-unix-ms";
+/// Header with a key's lease.
+pub const LEASE_HEADER: &str = "mareedb-lease";
+/// Header with the age of an answer that may be stale, in milliseconds.
+pub const AGE_HEADER: &str = "mareedb-age-ms";
 /// Header with the idempotency key of a REST write, which makes it safe to repeat.
 pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
 /// Header with the client's signature of a REST write in BFT mode.

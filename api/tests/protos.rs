@@ -57,6 +57,10 @@ fn services_are_those_of_the_contract() {
     assert_eq!(
         methods,
         [
+            "Backups.AbandonRestore",
+            "Backups.Begin",
+            "Backups.Read",
+            "Backups.Restore",
             "Cluster.AddNode",
             "Cluster.Bft",
             "Cluster.CancelJob",
@@ -71,11 +75,23 @@ fn services_are_those_of_the_contract() {
             "Cluster.SetGuard",
             "Cluster.Status",
             "Cluster.TransferLeadership",
+            "Kv.Count",
             "Kv.Delete",
+            "Kv.DeleteRange",
             "Kv.Get",
             "Kv.Put",
             "Kv.Range stream",
+            "Kv.Retention",
             "Kv.Txn",
+            "Kv.Versions",
+            "Kv.Watch stream",
+            "Leases.Grant",
+            "Leases.List",
+            "Leases.Look",
+            "Leases.Renew",
+            "Leases.Revoke",
+            "Locks.Holders",
+            "Locks.Lock",
             "Node.Status",
             "Trust.Attest",
             "Trust.Checkpoint",
@@ -113,7 +129,7 @@ fn field_numbers_do_not_move() {
             if_absent: true,
             idempotency_key: "i".into(),
             timeout_ms: 9,
-            signature: String::new(),
+            ..v1::PutRequest::default()
         }
     );
 }

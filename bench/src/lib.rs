@@ -1,5 +1,6 @@
 //! `maree-db-bench`: measurements of real clusters, which `mareedb-testbed` starts.
 
+pub mod backup;
 mod bulk;
 pub mod compare;
 pub mod failover;
@@ -17,3 +18,4 @@ mod uncached;
 pub mod usage;
 pub mod viewers;
 pub mod wakeups;
+pub mod watch;

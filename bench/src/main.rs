@@ -39,6 +39,10 @@ enum Command {
     Proofs(mareedb_bench::proofs::Args),
     /// Every wake-up between a client's request and its answer. Needs perf and root.
     Wakeups(mareedb_bench::wakeups::Args),
+    /// Many watches: their memory, how soon an event is at all of them, and that none is missed while nodes are killed.
+    Watch(mareedb_bench::watch::Args),
+    /// How fast a backup is taken and restored, beside what the disk reads.
+    Backup(mareedb_bench::backup::Args),
 }
 
 fn main() -> ExitCode {
@@ -85,5 +89,7 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Viewers(args) => mareedb_bench::viewers::run(args).await,
         Command::Proofs(args) => mareedb_bench::proofs::run(args).await,
         Command::Wakeups(args) => mareedb_bench::wakeups::run(args).await,
+        Command::Watch(args) => mareedb_bench::watch::run(args).await,
+        Command::Backup(args) => mareedb_bench::backup::run(args).await,
     }
 }

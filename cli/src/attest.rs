@@ -1,16 +1,19 @@
 //! `get --verify`: a read that more validators have signed than can lie.
 
-use crate::client::{Connection, idempotency_key};
 use crate::failure::Failure;
 use crate::output;
 use crate::tamperlock::files::Kept;
-use crate::tries::Repeat;
 use clap::Args;
 use mareedb_api::v1;
+use mareedb_client::Repeat;
+use mareedb_client::{Connection, idempotency_key};
 use mareedb_trust::attested::{AttestedText, Held};
 use mareedb_trust::checkpoint::chain_origin;
 use mareedb_trust::keys::Keys;
 use std::path::PathBuf;
+
+const UNKNOWN_VALIDATORS: &str = "it names validators that the file lacks\n\
+    If the members have changed, pin their keys: maree-db-cli tamperlock verify --since FILE --save NEW_FILE";
 
 /// No cluster has more validators.
 const SIGNATURES_MAX: usize = mareedb_config::bounds::BFT_VALIDATORS_MAX;
@@ -105,10 +108,13 @@ impl VerifyOption {
         let answer = asked.await?.into_inner();
         verify(&answer, &request.key, &request.nonce, trusted.as_ref()).map_err(|why| {
             let what = format!("{} has answered, and {why}", connection.endpoint());
-if trusted.as_ref().is_some_and(|kept| names_others(&answer, kept)) {
-    return Failure::Unproved(format!("{what}; it names validators that the file lacks\nIf the members have changed, pin their keys: maree-db-cli tamperlock verify --since FILE --save NEW_FILE"));
-}
-Failure::Broken(format!("{what}\nAsk another node with --endpoint."))
+            if trusted
+                .as_ref()
+                .is_some_and(|kept| names_others(&answer, kept))
+            {
+                return Failure::Unproved(format!("{what}; {UNKNOWN_VALIDATORS}"));
+            }
+            Failure::Broken(format!("{what}\nAsk another node with --endpoint."))
         })?;
         if trusted.is_none() {
             output::to_stderr(
@@ -117,6 +123,9 @@ Failure::Broken(format!("{what}\nAsk another node with --endpoint."))
             );
         }
         Ok(answer.exists.then_some(v1::Item {
+            expires_unix_ms: 0,
+            lease: 0,
+            on_expiry: None,
             key: request.key,
             value: answer.value,
             create_revision: answer.create_revision,

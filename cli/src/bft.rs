@@ -1,16 +1,16 @@
 //! The commands `cluster bft` and `cluster guard`, and what other commands show of BFT mode.
 
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::kv::base64;
 use crate::output::{self, Format, readable};
 use crate::table::{aligned, thousands};
-use crate::tries::Repeat;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use mareedb_api::v1;
 use mareedb_api::values::{TrustState, ValidatorState};
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 

@@ -1,17 +1,17 @@
 //! The commands `cluster status`, `elections`, `monitor`, `transfer-leadership` and so on.
 
 use crate::bft;
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::members;
 use crate::monitor;
 use crate::output::{self, Format};
-use crate::tries::Repeat;
 use crate::wait::Awaited;
 use clap::Subcommand;
 use mareedb_api::rest::{ClusterStatus, Elections, Encoding, TransferAnswer};
 use mareedb_api::v1;
 use mareedb_api::values::{MemberRole, Verdict};
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use std::time::{Duration, SystemTime};
 
 /// Commands about the cluster.
@@ -102,7 +102,7 @@ pub enum Command {
 /// Requests the cluster's status from a node: from the next one if that belongs to no cluster, as after its removal.
 pub async fn get_status(connection: &Connection) -> Result<v1::ClusterStatusResponse, Failure> {
     let mut first = None;
-    for _ in 0..connection.endpoint_count() {
+    for _ in 0..connection.endpoints().len() {
         let asked = connection
             .call(Repeat::Read, async |channel, _| {
                 Connection::cluster(channel)
@@ -112,7 +112,7 @@ pub async fn get_status(connection: &Connection) -> Result<v1::ClusterStatusResp
             .await;
         let status = match asked {
             Ok(status) => status.into_inner(),
-            Err(failure) => return first.ok_or(failure),
+            Err(failure) => return first.ok_or_else(|| failure.into()),
         };
         if !status.members.is_empty() {
             return Ok(status);
@@ -255,6 +255,14 @@ fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
     let voters = status.members.iter();
     let voters = voters.filter(|member| member.role != learner).count();
     match status.verdict.parse::<Verdict>() {
+        Ok(Verdict::Degraded)
+            if status
+                .reasons
+                .iter()
+                .any(|reason| reason.code == "RESTORING") =>
+        {
+            out.push_str("Cluster not operational until the restore is whole.\n");
+        }
         Ok(Verdict::Healthy | Verdict::Degraded) => {
             out.push_str(&format!(
                 "Cluster operational. Quorum: {}/{}.\n",

@@ -1,9 +1,9 @@
 //! The whole cluster on one page, and its history. Nodes of earlier releases know neither.
 
-use crate::client::Connection;
 use crate::failure::Failure;
-use crate::tries::Repeat;
 use mareedb_api::{ErrorCode, v1};
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use tonic::Response;
 
 /// The cluster as a node sees it; `None`: that node's release does not tell.
@@ -16,7 +16,7 @@ pub async fn overview(connection: &Connection) -> Result<Option<v1::Overview>, F
             .overview(v1::OverviewRequest {})
             .await
     });
-    if_known(asked.await)
+    if_known(asked.await.map_err(Failure::from))
 }
 
 /// What happened in a window: 10m, 1h, 6h or 7d; `None`: that node's release does not tell.
@@ -33,7 +33,7 @@ pub async fn history(
             .history(v1::HistoryRequest { window })
             .await
     });
-    if_known(asked.await)
+    if_known(asked.await.map_err(Failure::from))
 }
 
 /// The answer, unless the node does not know the request.

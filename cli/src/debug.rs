@@ -1,19 +1,19 @@
 //! The command `debug bundle`: one file with what somebody needs to help, without keys and values.
 
-use crate::client::Connection;
 use crate::cluster::{document, get_status};
 use crate::config::node_endpoint;
 use crate::console::{history, overview};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::table::size;
-use crate::tries::Repeat;
 use crate::{doctor, http, program, tamperlock};
 use clap::Subcommand;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use mareedb_api::rest::{Elections, NodeStatus};
 use mareedb_api::v1;
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::fs::{self, File, OpenOptions};
@@ -257,14 +257,14 @@ impl Bundle {
         match asked.await {
             Ok(node) => self.add(&file("node.json"), Ok(&NodeStatus::from(node.get_ref()))),
             // It is not waited for again.
-            Err(failure) => return self.miss(&file(""), why(&failure)),
+            Err(error) => return self.miss(&file(""), why(&error.into())),
         }
         let asked = connection.call(Repeat::Read, async |channel, _| {
             Connection::cluster(channel)
                 .elections(v1::ElectionsRequest {})
                 .await
         });
-        let elections = asked.await.map_err(|failure| why(&failure));
+        let elections = asked.await.map_err(|error| why(&error.into()));
         let elections = elections.map(|answer| Elections::from(answer.get_ref()));
         self.add(
             &file("elections.json"),

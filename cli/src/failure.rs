@@ -2,6 +2,7 @@
 
 use crate::output;
 use mareedb_api::{ApiError, ErrorCode, GRPC_PORT};
+use mareedb_client::Error;
 use std::process::ExitCode;
 
 /// Exit codes.
@@ -21,6 +22,8 @@ pub enum Exit {
     Unwell = 12,
     /// A proof cannot be had. Of a write with `--receipt`: the write itself is done.
     Unproved = 13,
+    /// The lock was lost while its command ran.
+    LockLost = 14,
     /// Wrong arguments or configuration.
     Usage = 64,
     /// Ctrl-C while a change was followed or the monitor ran, as shells show it.
@@ -54,12 +57,18 @@ pub enum Failure {
     Interrupted,
     /// The reader of standard output has closed it: the command ends without an error.
     Closed,
+    /// The lock was lost, for this reason.
+    LockLost(String),
+    /// The command that was run has ended with this code, which is this one's, too; with a note in whole lines.
+    Command(u8, String),
 }
 
 impl Failure {
     /// The exit code.
     pub fn exit(&self) -> Exit {
         match self {
+            Failure::LockLost(_) => Exit::LockLost,
+            Failure::Command(..) => Exit::Failed,
             Failure::Api(error) if error.code == ErrorCode::NoQuorum => Exit::NoQuorum,
             Failure::Api(_) | Failure::Local(_) => Exit::Failed,
             Failure::NoConnection(_) => Exit::NoConnection,
@@ -68,6 +77,14 @@ impl Failure {
             Failure::Unproved(_) => Exit::Unproved,
             Failure::Interrupted => Exit::Interrupted,
             Failure::Closed => Exit::Done,
+        }
+    }
+
+    /// The exit code of the process.
+    pub fn exit_code(&self) -> ExitCode {
+        match self {
+            Failure::Command(code, _) => (*code).into(),
+            failure => failure.exit().into(),
         }
     }
 
@@ -96,7 +113,10 @@ impl Failure {
                 );
                 text
             }
-            Failure::Usage(why) | Failure::Local(why) => format!("error: {why}\n"),
+            Failure::Command(_, note) => note.clone(),
+            Failure::Usage(why) | Failure::Local(why) | Failure::LockLost(why) => {
+                format!("error: {why}\n")
+            }
             Failure::Broken(why) => format!("error: BROKEN PROOF: {}\n", indented(why)),
             Failure::Unproved(why) => format!("error: no proof: {}\n", indented(why)),
             Failure::Interrupted => {
@@ -120,33 +140,49 @@ impl From<ApiError> for Failure {
     }
 }
 
-/// The failure that a gRPC status means: an error of the API, or one of the connection.
-pub fn from_status(endpoint: &str, status: &tonic::Status) -> Failure {
-    if let Some(error) = ApiError::from_status(status) {
-        return Failure::Api(error);
-    }
-    // Messages of the library for HTTP responses that are not gRPC.
-    let not_grpc = ["invalid compression flag", "mapped from HTTP status code"];
-    if not_grpc.iter().any(|text| status.message().contains(text)) {
-        let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
-        return Failure::Usage(format!(
-            "{endpoint} answers, and speaks no gRPC; nothing was done\n       If it is the REST port of a node, name that of gRPC \
-             (cluster.consensus_port): --endpoint {host}:{GRPC_PORT}"
-        ));
-    }
-    match status.code() {
-        // The codes for a connection that has ended, also those of proxies.
-        tonic::Code::Unavailable
-        | tonic::Code::Unknown
-        | tonic::Code::Cancelled
-        | tonic::Code::Internal
-        | tonic::Code::DeadlineExceeded => {
-            Failure::NoConnection(vec![(endpoint.to_owned(), status.message().to_owned())])
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        match error {
+            Error::Api(error)
+            | Error::OutcomeUnknown {
+                error,
+                idempotency_key: None,
+            } => Failure::Api(error),
+            Error::OutcomeUnknown {
+                error,
+                idempotency_key: Some(key),
+            } => {
+                let remedy = format!(
+                    "Send the same command again, with --idempotency-key {key}\n       \
+                     It takes effect once: if it already did, you get the answer and the revision of that time. The key is kept for 5 minutes \
+                     from then on, or what limits.idempotency_ttl_ms says; after that, read the key to see what it holds."
+                );
+                Failure::Api(error.with_remedy(remedy))
+            }
+            Error::NoConnection(tried) => Failure::NoConnection(tried),
+            Error::NotGrpc(endpoint) => {
+                let host = endpoint
+                    .rsplit_once(':')
+                    .map_or(&*endpoint, |(host, _)| host);
+                Failure::Usage(format!(
+                    "{endpoint} answers, and speaks no gRPC; nothing was done\n       If it is the REST port of a node, name that of gRPC \
+                     (cluster.consensus_port): --endpoint {host}:{GRPC_PORT}"
+                ))
+            }
+            Error::Other(why) => Failure::Local(why),
         }
-        tonic::Code::Unimplemented => Failure::Api(ApiError::new(
-            ErrorCode::Unsupported,
-            "the node does not know this request",
-        )),
-        _ => Failure::Local(format!("{endpoint}: {}", status.message())),
+    }
+}
+
+impl Failure {
+    /// The failure of a command that can simply be run again, and has no option for an idempotency key.
+    pub fn repeatable(error: Error) -> Failure {
+        match error {
+            Error::OutcomeUnknown { error, .. } => {
+                let remedy = "See whether enough nodes are up (maree-db-cli cluster status), and run the command again.";
+                Failure::Api(error.with_remedy(remedy))
+            }
+            error => error.into(),
+        }
     }
 }

@@ -1,16 +1,16 @@
 //! The commands `put`, `get` and `del`.
 
 use crate::attest::VerifyOption;
-use crate::client::{Connection, idempotency_key};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, readable};
 use crate::sign::{SignOption, add_conditions};
 use crate::tamperlock::ReceiptOption;
-use crate::tries::Repeat;
 use clap::Args;
 use mareedb_api::rest::{Decimal, DeleteAnswer, Encoding, Item, PutAnswer};
 use mareedb_api::v1::{self, Consistency};
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_client::Repeat;
+use mareedb_client::{Connection, idempotency_key};
 use mareedb_trust::receipt::Written;
 use mareedb_trust::signed_write::Branch;
 use std::ffi::OsString;
@@ -36,6 +36,18 @@ pub struct Put {
     /// Only if the key's last change has this revision.
     #[arg(long, value_name = "REVISION", conflicts_with = "if_absent")]
     if_revision: Option<u64>,
+    /// The key ends so long after the write, for example 30s or 7d.
+    #[arg(long, value_name = "TIME", value_parser = crate::ttl_ms, group = "life")]
+    ttl: Option<u64>,
+    /// The key ends with this lease.
+    #[arg(long, value_name = "ID", group = "life", value_parser = clap::value_parser!(u64).range(1..))]
+    lease: Option<u64>,
+    /// When the key ends, this key is written.
+    #[arg(long, value_name = "KEY", requires = "life")]
+    on_expiry_key: Option<OsString>,
+    /// What is written then; without it the value of the key that ends. Alone: that key is overwritten, and not deleted.
+    #[arg(long, value_name = "VALUE", requires = "life")]
+    on_expiry_value: Option<OsString>,
     /// Repeats with the same key take effect once.
     #[arg(long)]
     idempotency_key: Option<String>,
@@ -45,8 +57,14 @@ pub struct Put {
     sign: SignOption,
 }
 
-fn key_or_random(given: Option<String>) -> Result<String, Failure> {
-    given.map_or_else(idempotency_key, Ok)
+/// The idempotency key of a write.
+pub fn key_or_random(given: Option<String>) -> Result<String, Failure> {
+    Ok(given.map_or_else(idempotency_key, Ok)?)
+}
+
+/// An argument's bytes.
+pub fn bytes_of(argument: &OsString) -> bytes::Bytes {
+    bytes::Bytes::copy_from_slice(argument.as_bytes())
 }
 
 /// The content of a file, or of standard input for `-`.
@@ -75,6 +93,9 @@ impl Put {
         let signed = self.sign.sign(&connection, &key, |text| {
             add_conditions(text, self.key.as_bytes(), self.if_revision, self.if_absent);
             text.put(Branch::Success, self.key.as_bytes(), &value);
+            if let Some(ttl_ms) = self.ttl {
+                text.ttl(Branch::Success, ttl_ms);
+            }
         });
         let request = v1::PutRequest {
             signature: signed.await?,
@@ -84,6 +105,14 @@ impl Put {
             if_absent: self.if_absent,
             idempotency_key: key.clone(),
             timeout_ms: 0,
+            ttl_ms: self.ttl.unwrap_or(0),
+            lease: self.lease.unwrap_or(0),
+            on_expiry: (self.on_expiry_key.is_some() || self.on_expiry_value.is_some()).then(
+                || v1::OnExpiry {
+                    key: bytes_of(self.on_expiry_key.as_ref().unwrap_or(&self.key)),
+                    value: self.on_expiry_value.as_ref().map(bytes_of),
+                },
+            ),
         };
         let done = connection
             .call(Repeat::Keyed(&key), |channel, timeout_ms| {
@@ -127,6 +156,9 @@ pub struct Get {
     /// As of this revision.
     #[arg(long)]
     revision: Option<u64>,
+    /// As of this time, for example 2026-12-18T10:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_name = "TIME", value_parser = crate::time_ms, conflicts_with_all = ["revision", "verify"])]
+    at: Option<u64>,
     #[command(flatten)]
     freshness: Freshness,
     #[command(flatten)]
@@ -160,6 +192,17 @@ impl Freshness {
         .into()
     }
 
+    /// Warns of a stale answer that may be some seconds old.
+    pub fn note_age(&self, age_ms: Option<u64>) {
+        const NOTED_MS: u64 = 3_000;
+        if let Some(ms @ NOTED_MS..) = age_ms.filter(|_| self.stale) {
+            output::to_stderr(&format!(
+                "note: the node was last known to be up to date {} s ago\n",
+                ms / 1000
+            ));
+        }
+    }
+
     /// The API's limit; 0: there is none.
     pub fn max_staleness_ms(&self) -> u64 {
         let limit = self.max_staleness.unwrap_or_default();
@@ -180,6 +223,7 @@ impl Get {
             consistency: self.freshness.consistency(),
             timeout_ms: 0,
             max_staleness_ms: self.freshness.max_staleness_ms(),
+            at_unix_ms: self.at.unwrap_or(0),
         };
         let found = if self.verify.verify {
             self.verify.get(&connection, request.key.into()).await?
@@ -189,7 +233,9 @@ impl Get {
                 request.timeout_ms = timeout_ms;
                 async move { Connection::kv(channel).get(request).await }
             });
-            asked.await?.into_inner().item
+            let answer = asked.await?.into_inner();
+            self.freshness.note_age(answer.age_ms);
+            answer.item
         };
         let Some(item) = found else {
             return Err(ApiError::new(
@@ -217,6 +263,12 @@ impl Get {
 pub struct Del {
     /// The key, in any bytes.
     key: OsString,
+    /// Deletes all keys that begin with KEY.
+    #[arg(long, conflicts_with_all = ["if_revision", "receipt"])]
+    prefix: bool,
+    /// Confirms an empty prefix: all keys.
+    #[arg(long, requires = "prefix")]
+    all: bool,
     /// Only if the key's last change has this revision.
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
@@ -230,7 +282,33 @@ pub struct Del {
 }
 
 impl Del {
+    async fn run_for_prefix(
+        self,
+        connection: &Connection,
+        format: Format,
+    ) -> Result<Exit, Failure> {
+        let key = key_or_random(self.idempotency_key)?;
+        let range = Some(v1::KeyRange::of_prefix(self.key.as_bytes()));
+        let done = connection.call(Repeat::Keyed(&key), |channel, timeout_ms| {
+            let request = v1::DeleteRangeRequest {
+                range: range.clone(),
+                all: self.all,
+                idempotency_key: key.clone(),
+                timeout_ms,
+            };
+            async move { Connection::kv(channel).delete_range(request).await }
+        });
+        let done = done.await?.into_inner();
+        match format {
+            Format::Table => output::line(&format!("deleted: {}", done.deleted)),
+            Format::Json => output::json(&mareedb_api::rest::DeleteRangeAnswer::from(done)),
+        }
+    }
+
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+        if self.prefix {
+            return self.run_for_prefix(&connection, format).await;
+        }
         let receipt = self.receipt.prepare()?;
         let key = key_or_random(self.idempotency_key)?;
         let signed = self.sign.sign(&connection, &key, |text| {

@@ -1,8 +1,8 @@
 //! Finds the node that leads a key (docs/adr/0033), so that what takes many requests does not pass through another node.
 
-use crate::client::Connection;
 use crate::cluster::get_status;
 use mareedb_api::v1;
+use mareedb_client::Connection;
 use std::time::Duration;
 
 /// The address of the node that leads a key, if it is another one than `asked` and can be reached from here.

@@ -1,13 +1,13 @@
 //! `licence show` and `licence install`.
 
-use crate::client::Connection;
 use crate::cluster::get_status;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
-use crate::tries::Repeat;
 use clap::Subcommand;
 use mareedb_api::rest::Licence;
 use mareedb_api::v1;
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use std::fs::File;
 use std::io::Read;
 use std::path::PathBuf;

@@ -1,35 +1,40 @@
 //! `maree-db-cli`: the command line client, which uses only the public API.
 
 mod attest;
+mod backup;
 mod bft;
-mod client;
 mod cluster;
 mod config;
 mod console;
 mod debug;
 mod doctor;
 mod failure;
+mod history;
 mod http;
 mod kv;
 mod leader;
+mod lease;
 mod licence;
+mod lock;
 mod members;
 mod monitor;
 mod node;
 mod output;
+mod process;
 mod program;
 mod progress;
 mod scan;
 mod sign;
 mod table;
 mod tamperlock;
-mod tries;
+mod transfer;
 mod txn;
 mod wait;
+mod watch;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use client::Connection;
 use failure::{Exit, Failure};
+use mareedb_client::Connection;
 use output::Format;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -39,6 +44,8 @@ use tokio::runtime::Runtime;
 
 /// How long a request may take, unless `--timeout` says otherwise.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for each request of a backup, a restore, an export or an import, which outlast an election.
+const LONG_WORK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most that `--timeout` may say.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
@@ -75,12 +82,31 @@ enum Command {
     Put(kv::Put),
     /// Reads a key.
     Get(kv::Get),
-    /// Deletes a key.
+    /// Deletes a key, or all keys with a prefix.
     Del(kv::Del),
     /// Lists the keys with a prefix.
     Scan(scan::Scan),
     /// Runs a transaction from a JSON file, or from standard input (-).
     Txn(txn::Txn),
+    /// Shows the changes of keys as they happen, or runs a command for each.
+    Watch(watch::Watch),
+    /// Shows the changes of one key that are kept, newest first.
+    History(history::History),
+    /// Shows how far back the past can be read, or keeps that of a prefix for longer.
+    Retention(history::Retention),
+    /// Leases: keys that have one end with it.
+    #[command(subcommand)]
+    Lease(lease::Command),
+    /// Runs a command while it holds a lock.
+    Lock(lock::Lock),
+    /// Writes one moment of all data to a file.
+    Backup(backup::Backup),
+    /// Brings a backup into a new cluster.
+    Restore(backup::Restore),
+    /// Writes keys as JSON lines or CSV.
+    Export(transfer::Export),
+    /// Reads keys from JSON lines, from CSV, or from an etcd.
+    Import(transfer::Import),
     /// The cluster: status, members, leadership.
     #[command(subcommand)]
     Cluster(cluster::Command),
@@ -126,7 +152,34 @@ fn long_duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).ok_or_else(|| format!("'{text}' is no duration: write 30s, 10m or 2h"))
 }
 
-/// Parses `500ms`, `5s`, `2m`, `1h`, or a bare number of seconds.
+/// Parses a time to live, in milliseconds. The API takes 0 for none.
+fn ttl_ms(text: &str) -> Result<u64, String> {
+    match u64::try_from(long_duration(text)?.as_millis()) {
+        Ok(ms @ 100..) => Ok(ms),
+        _ => Err(format!("'{text}' is less than 100ms")),
+    }
+}
+
+/// Parses a time with its zone, or how long ago it was, to milliseconds since 1970.
+fn time_ms(text: &str) -> Result<u64, String> {
+    let ago = text.trim_end_matches("ago").trim().trim_start_matches('-');
+    // A bare number may be a revision, or a time since 1970.
+    match parse_duration(ago).filter(|_| ago.ends_with(char::is_alphabetic)) {
+        Some(ago) => Ok(now_ms()
+            .saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
+            .max(1)),
+        None => mareedb_api::time::parse(text)
+            .map_err(|error| format!("{error}; or how long ago, as 10m")),
+    }
+}
+
+/// This machine's time in milliseconds since 1970.
+fn now_ms() -> u64 {
+    let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Parses `500ms`, `5s`, `2m`, `1h`, `30d`, or a bare number of seconds.
 fn parse_duration(text: &str) -> Option<Duration> {
     let split = text
         .find(|c: char| !c.is_ascii_digit())
@@ -138,6 +191,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
         "" | "s" => 1_000,
         "m" => 60_000,
         "h" => 3_600_000,
+        "d" => 86_400_000,
         _ => return None,
     };
     Some(Duration::from_millis(number.saturating_mul(ms)))
@@ -186,7 +240,7 @@ fn main() -> ExitCode {
         Ok(exit) => exit.into(),
         Err(failure) => {
             failure.print();
-            failure.exit().into()
+            failure.exit_code()
         }
     }
 }
@@ -205,12 +259,22 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         let endpoints = config::endpoints(&cli.endpoint, file)?;
         Ok(Connection::new(endpoints, cli.timeout.unwrap_or(TIMEOUT)))
     };
+    let patient = || Ok(connect()?.with_timeout(cli.timeout.unwrap_or(LONG_WORK_TIMEOUT)));
     match cli.command {
         Command::Put(put) => put.run(connect()?, format).await,
         Command::Get(get) => get.run(connect()?, format).await,
         Command::Del(del) => del.run(connect()?, format).await,
         Command::Scan(scan) => scan.run(connect()?, format).await,
         Command::Txn(txn) => txn.run(connect()?, format).await,
+        Command::Watch(watch) => watch.run(connect()?, format).await,
+        Command::History(history) => history.run(connect()?, format).await,
+        Command::Retention(retention) => retention.run(connect()?, format).await,
+        Command::Lease(command) => command.run(connect()?, format).await,
+        Command::Lock(lock) => lock.run(connect()?).await,
+        Command::Backup(backup) => backup.run(patient, format).await,
+        Command::Restore(restore) => restore.run(patient()?, format).await,
+        Command::Export(export) => export.run(patient()?).await,
+        Command::Import(import) => import.run(patient()?, format).await,
         Command::Cluster(command) => command.run(connect()?, format).await,
         Command::Node(command) => command.run(connect()?, format).await,
         Command::Tamperlock(command) => Box::pin(command.run(connect, format)).await,
@@ -302,6 +366,7 @@ mod tests {
             assert!(duration(bad).is_err(), "{bad}");
         }
         assert_eq!(long_duration("2h"), Ok(Duration::from_secs(7_200)));
-        assert!(long_duration("2d").is_err());
+        assert_eq!(long_duration("2d"), Ok(Duration::from_secs(172_800)));
+        assert!(long_duration("2y").is_err());
     }
 }

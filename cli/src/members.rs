@@ -1,16 +1,16 @@
 //! The commands that change the members: they begin a job, and follow it to its end.
 
 use crate::bft;
-use crate::client::Connection;
 use crate::cluster::{document, get_status, host};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::progress::Progress;
-use crate::tries::Repeat;
 use mareedb_api::rest::Jobs;
 use mareedb_api::v1;
 use mareedb_api::values::{JobKind, MemberStatus};
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 

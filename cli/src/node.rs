@@ -1,13 +1,13 @@
 //! The command `node status`: a node with its daemons, groups and disk.
 
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::table::{ago, aligned, size};
-use crate::tries::Repeat;
 use clap::Subcommand;
 use mareedb_api::rest::NodeStatus;
 use mareedb_api::v1;
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 
 /// Commands about a node.
 #[derive(Subcommand)]

@@ -2,15 +2,15 @@
 //!
 //! A scan of several pages goes on at the node that leads the keys, so that the others do not pass through a second node.
 
-use crate::client::{Connection, no_answer};
-use crate::failure::{Exit, Failure, from_status};
+use crate::failure::{Exit, Failure};
 use crate::kv::{Freshness, document};
 use crate::leader;
 use crate::output::{self, Format, readable};
-use crate::tries::Repeat;
 use clap::Args;
-use mareedb_api::keys::after_prefix;
+use mareedb_api::rest::{CountAnswer, Order};
 use mareedb_api::{ErrorCode, v1};
+use mareedb_client::Repeat;
+use mareedb_client::{Connection, Error};
 use std::ffi::OsString;
 use std::future::{Future, pending};
 use std::os::unix::ffi::OsStringExt;
@@ -33,6 +33,15 @@ pub struct Scan {
     /// As of this revision.
     #[arg(long)]
     revision: Option<u64>,
+    /// As of this time, for example 2026-12-18T10:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_name = "TIME", value_parser = crate::time_ms, conflicts_with_all = ["revision"])]
+    at: Option<u64>,
+    /// key, key-descending, newest (by the last write) or oldest (by creation).
+    #[arg(long, default_value = "key")]
+    order: Order,
+    /// Only how many keys there are.
+    #[arg(long, conflicts_with_all = ["limit", "keys_only", "order"])]
+    count: bool,
     #[command(flatten)]
     freshness: Freshness,
 }
@@ -46,9 +55,16 @@ impl Scan {
             keys_only: self.keys_only,
             consistency: self.freshness.consistency(),
             max_staleness_ms: self.freshness.max_staleness_ms(),
+            at_unix_ms: self.at.unwrap_or(0),
+            order: self.order.into(),
             ..v1::RangeRequest::default()
         };
+        if self.count {
+            return count(&connection, &request, format).await;
+        }
         let (mut page, mut pages) = open(&connection, &request).await?;
+        self.freshness
+            .note_age(page.as_ref().and_then(|page| page.age_ms));
         let mut pages_shown = 0_u64;
         let mut leader: Pin<Box<dyn Future<Output = String>>> = Box::pin(pending());
         while let Some(now) = page {
@@ -76,11 +92,12 @@ impl Scan {
             page = match next {
                 Ok(Ok(next)) => next,
                 Ok(Err(status)) => {
-                    let failure = from_status(connection.endpoint(), &status);
+                    let failure = Error::from_status(connection.endpoint(), &status).into();
                     resume(&connection, &request, &mut pages, failure).await?
                 }
                 Err(_) => {
-                    let failure = no_answer(connection.endpoint(), connection.timeout());
+                    let failure =
+                        Error::no_answer(connection.endpoint(), connection.timeout()).into();
                     resume(&connection, &request, &mut pages, failure).await?
                 }
             };
@@ -95,6 +112,25 @@ impl Scan {
             Format::Table => output::line(&format!("{}\t{}", key(), readable(&item.value))),
             Format::Json => output::line(&output::compact(&document(item)?)?),
         }
+    }
+}
+
+async fn count(
+    connection: &Connection,
+    request: &v1::RangeRequest,
+    format: Format,
+) -> Result<Exit, Failure> {
+    let counted = connection.call(Repeat::Read, |channel, timeout_ms| {
+        let request = v1::RangeRequest {
+            timeout_ms,
+            ..request.clone()
+        };
+        async move { Connection::kv(channel).count(request).await }
+    });
+    let counted = counted.await?.into_inner();
+    match format {
+        Format::Table => output::line(&counted.count.to_string()),
+        Format::Json => output::json(&CountAnswer::from(counted)),
     }
 }
 
@@ -129,6 +165,7 @@ async fn open(
             }
         })
         .await
+        .map_err(Failure::from)
 }
 
 /// Requests the missing page from the next endpoint, unless `failure` would be the same there.
@@ -152,13 +189,7 @@ async fn resume(
 
 /// Changes a request to the rest of the scan after a page; `true`: the limit is reached.
 fn advance(request: &mut v1::RangeRequest, page: &v1::RangeResponse) -> bool {
-    request.revision = page.revision;
-    if let Some(last) = page.items.last() {
-        if let Some(prefix) = request.prefix.take() {
-            request.end = after_prefix(&prefix);
-        }
-        request.start = [&last.key[..], &[0]].concat().into();
-    }
+    mareedb_client::continue_after(request, page.revision, page.items.last());
     if request.limit == 0 {
         return false;
     }
@@ -178,6 +209,7 @@ mod tests {
         v1::RangeResponse {
             items: keys.iter().map(item).collect(),
             revision: 77,
+            ..v1::RangeResponse::default()
         }
     }
 

@@ -1,7 +1,6 @@
 //! Signed writes in BFT mode: `--sign-key` of `put`, `del` and `txn`, and the command `key`.
 
 use crate::bft::get_bft;
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::kv::{base64, content};
 use crate::output::{self, Format};
@@ -11,6 +10,7 @@ use ed25519_dalek::pkcs8::spki::der::pem::LineEnding;
 use ed25519_dalek::pkcs8::{DecodePrivateKey, EncodePrivateKey, KeypairBytes};
 use mareedb_api::keys::after_prefix;
 use mareedb_api::v1;
+use mareedb_client::Connection;
 use mareedb_trust::signed_write::{Branch, Operand, Operator, SignedText, WriteSignature};
 use std::fs::File;
 use std::io::Write;
@@ -145,7 +145,7 @@ pub fn add_conditions(
     }
 }
 
-/// Adds a transaction. What is malformed is left out: the node refuses it.
+/// Adds a transaction. What is malformed, or cannot be signed, is left out: the node refuses it.
 pub fn add_txn(text: &mut SignedText, txn: &v1::TxnRequest) {
     use v1::compare::{Operator as Given, Target};
     use v1::op::Op;
@@ -171,7 +171,13 @@ pub fn add_txn(text: &mut SignedText, txn: &v1::TxnRequest) {
     ] {
         for op in ops.iter().filter_map(|op| op.op.as_ref()) {
             match op {
-                Op::Put(put) => text.put(branch, &put.key, &put.value),
+                Op::Put(put) => {
+                    text.put(branch, &put.key, &put.value);
+                    if put.ttl_ms != 0 {
+                        text.ttl(branch, put.ttl_ms);
+                    }
+                }
+                Op::Count(_) | Op::DeleteRange(_) | Op::Take(_) => {}
                 Op::Delete(delete) => text.delete(branch, &delete.key),
                 Op::Get(get) => text.get(branch, &get.key),
                 Op::Range(range) => {

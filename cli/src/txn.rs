@@ -1,15 +1,15 @@
 //! The command `txn`: runs a transaction from a JSON document.
 
-use crate::client::{Connection, idempotency_key};
 use crate::failure::{Exit, Failure};
-use crate::kv::content;
+use crate::kv::{content, key_or_random};
 use crate::output::{self, Format};
 use crate::sign::{SignOption, add_txn};
 use crate::tamperlock::ReceiptOption;
-use crate::tries::Repeat;
 use clap::Args;
 use mareedb_api::rest::{Encoding, TextError, TxnAnswer, TxnBody};
 use mareedb_api::v1;
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use mareedb_trust::receipt::Written;
 use std::path::PathBuf;
 
@@ -46,7 +46,20 @@ impl Txn {
         let mut request = body
             .to_proto(encoding)
             .map_err(|error| usage_error(&error))?;
-        let key = self.idempotency_key.map_or_else(idempotency_key, Ok)?;
+        let mut ops = request.success.iter().chain(&request.failure);
+        if receipt.is_some()
+            && ops.any(|op| {
+                matches!(
+                    op.op,
+                    Some(v1::op::Op::DeleteRange(_) | v1::op::Op::Take(_))
+                )
+            })
+        {
+            return Err(usage_error(
+                &"a receipt needs a transaction that names all keys that it writes: no delete_range, no take",
+            ));
+        }
+        let key = key_or_random(self.idempotency_key)?;
         request.idempotency_key.clone_from(&key);
         request.signature = self
             .sign
@@ -145,6 +158,7 @@ mod tests {
             create_revision: 1,
             mod_revision: 2,
             version: 2,
+            ..v1::Item::default()
         };
         v1::TxnResponse {
             succeeded: true,

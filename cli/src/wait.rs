@@ -1,12 +1,12 @@
 //! The command `cluster wait`: returns once nodes have come back, for scripts that restart or upgrade one after the other.
 
-use crate::client::Connection;
 use crate::cluster::{document, get_status};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use mareedb_api::v1;
 use mareedb_api::values::{MemberStatus, Verdict};
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_client::Connection;
 use std::time::{Duration, Instant};
 
 /// Time between two looks.

@@ -23,5 +23,13 @@ pub const RING_BYTES_MIN: u64 = 1 << 20;
 pub const RING_BYTES_MAX: u64 = 4 << 30;
 /// The fewest validators in BFT mode: two of them may lie.
 pub const BFT_VALIDATORS_MIN: usize = 7;
+/// The largest `cluster.max_clock_offset_ms` in BFT mode. TTLs last twice as much longer there.
+pub const BFT_CLOCK_OFFSET_MS_MAX: u64 = 1_000;
 /// The most members in BFT mode: each sends its votes to each.
 pub const BFT_VALIDATORS_MAX: usize = 64;
+/// The shortest TTL of a key or a lease.
+pub const TTL_MS_MIN: u64 = 100;
+/// The longest TTL, and the longest history of a prefix: ten years.
+pub const TTL_MS_MAX: u64 = 3_650 * 86_400_000;
+/// The largest key and value, together, that a key has written when it ends. Each of its versions and items carries them.
+pub const ON_EXPIRY_BYTES_MAX: usize = 16 << 10;

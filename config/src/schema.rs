@@ -96,7 +96,7 @@ pub struct Cluster {
     pub election_timeout_min_ms: u64,
     /// Longest time without a leader before an election; also the leader's lease.
     pub election_timeout_max_ms: u64,
-    /// A node whose wall clock is ahead of a majority's by more than this leads nothing (`CLOCK_AHEAD`).
+    /// A node whose wall clock is ahead of a majority's by more than this leads nothing (`CLOCK_AHEAD`). In BFT mode 1,000 at most.
     pub max_clock_offset_ms: u64,
 }
 impl Default for Cluster {
@@ -266,6 +266,8 @@ pub struct Limits {
     pub idempotency_ttl_ms: u64,
     /// How long an unused gateway session is kept, in logged time; at least 120,000 and twice `timeout_ms_max`, and 86,400,000 at most.
     pub session_ttl_ms: u64,
+    /// Watches on a node, waits for locks included; more get OVERLOADED. 1,048,576 at most. Since 0.2.
+    pub watches_max: u64,
 }
 impl Default for Limits {
     fn default() -> Self {
@@ -283,6 +285,7 @@ impl Default for Limits {
             idempotency_keys_max: 1_000_000,
             idempotency_ttl_ms: 300_000,
             session_ttl_ms: 600_000,
+            watches_max: 20_000,
         }
     }
 }

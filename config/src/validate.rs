@@ -162,6 +162,11 @@ fn check_bft(cluster: &Cluster, findings: &mut Findings) {
         format!(
             "needs at least {BFT_VALIDATORS_MIN} nodes (3f+1, so that f = 2 may lie), and cluster.peers has {peers} addresses: list {others} or more, or leave the key out"
         )
+    } else if cluster.max_clock_offset_ms > bounds::BFT_CLOCK_OFFSET_MS_MAX {
+        format!(
+            "is true, and cluster.max_clock_offset_ms is above {}: a node that lies about the time could end leases early",
+            bounds::BFT_CLOCK_OFFSET_MS_MAX
+        )
     } else {
         return;
     };
@@ -529,6 +534,13 @@ fn check_limits(limits: &Limits, findings: &mut Findings) {
         findings,
         "limits.connections_max",
         limits.connections_max,
+        1,
+        1 << 20,
+    );
+    check_range(
+        findings,
+        "limits.watches_max",
+        limits.watches_max,
         1,
         1 << 20,
     );

@@ -35,6 +35,7 @@ fn the_guides_snippets_parse_as_they_stand() {
     );
     assert!(parse(&bft, "x").unwrap().cluster.bft_mode);
     assert!(problems(&format!("{bft}auto_discover = true\n")).contains("could become a validator"));
+    assert!(problems(&format!("{bft}max_clock_offset_ms = 1001\n")).contains("end leases early"));
     let discover = "[cluster]\nenabled = true\nauto_discover = true\n# peers = []\n";
     assert!(parse(discover, "x").is_ok());
 }

@@ -120,6 +120,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         waiting: sources.waiting.clone(),
         moved: sources.moved.clone(),
         can_finalize: can_finalize(sources),
+        level: sources.rows.map_or(0, |rows| rows.cluster.level),
         licence: sources
             .rows
             .map_or_else(String::new, |rows| rows.licence.clone()),

@@ -3,12 +3,15 @@
 
 use super::{next, stream};
 use bytes::Bytes;
+use mareedb_ipc::wire::inquiry::{ChangesQuestion, Detail, Filter, Inquiry, Position, Question};
 use mareedb_ipc::wire::lasting::command::{
-    Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, LEVEL, Op, Rules,
-    SessionRef, Stamp, Txn, encode_command,
+    Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, LEVEL, Move, Op,
+    Order, Rules, SessionRef, Stamp, Take, Txn, WATCH_LEVEL, encode_command,
 };
+use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
 use mareedb_ipc::wire::tamperlock::ChainQuery;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
@@ -38,6 +41,8 @@ pub(crate) enum Step {
     Ask(ChainQuery),
     /// So many blank entries, which fill tiles of the chain.
     Blanks(u8),
+    /// An inquiry that both replicas answer at the end.
+    Inquire(Question),
 }
 
 pub(crate) fn open(dir: &Path) -> Store {
@@ -102,6 +107,7 @@ pub fn run(mut bytes: &[u8]) {
     let mut log: Vec<LogEntry> = Vec::new();
     let mut outcomes = Vec::new();
     let mut reads = Vec::new();
+    let mut inquiries = vec![Question::Status];
     let mut questions = vec![ChainQuery::Newest { min_index: 0 }];
     let (mut ms, mut term) = (1u64, 1u64);
     while let Some(step) = next::<Step>(&mut bytes) {
@@ -152,6 +158,12 @@ pub fn run(mut bytes: &[u8]) {
                 reads.push(query);
                 continue;
             }
+            // Each replica draws the name of its pin.
+            Step::Inquire(Question::BeginBackup) => continue,
+            Step::Inquire(question) => {
+                inquiries.push(question);
+                continue;
+            }
             Step::Ask(query) => {
                 questions.push(query);
                 continue;
@@ -181,6 +193,18 @@ pub fn run(mut bytes: &[u8]) {
     for query in questions {
         let (here, there) = (one.ask_chain(GROUP, query), other.ask_chain(GROUP, query));
         assert_eq!(here, there, "TL-1: {query:?}");
+    }
+    for question in inquiries {
+        let inquiry = Inquiry {
+            group: GROUP,
+            min_index: 0,
+            question,
+        };
+        let (here, there) = (
+            one.inquire(&inquiry, 1 << 10),
+            other.inquire(&inquiry, 1 << 10),
+        );
+        assert_eq!(here, there, "WATCH-2: {inquiry:?}");
     }
     reads.push(Query::Range {
         start: Bytes::new(),
@@ -259,6 +283,90 @@ pub(crate) fn txns() -> Vec<Txn> {
     ]
 }
 
+/// A restore, and then each other operation of level 3.
+fn ops_of_level_3() -> Vec<Op> {
+    let (lease, ttl_ms) = (1, 100);
+    let item = Item {
+        key: key("a"),
+        value: key("1"),
+        create_revision: Revision(1),
+        mod_revision: Revision(2),
+        version: 2,
+        expiry: None,
+    };
+    let records = vec![
+        Record::Lease {
+            id: lease,
+            ttl_ms,
+            left_ms: 50,
+        },
+        Record::Item(item),
+    ];
+    let step = RestoreStep {
+        backup: 1,
+        above_unix_ms: 0,
+        first: 0,
+        records,
+        is_last: true,
+    };
+    let expiring = |text, life| Op::PutExpiring {
+        key: key(text),
+        value: key("v"),
+        life,
+        on_expiry: Some(Box::new(OnExpiry {
+            key: key("a"),
+            value: None,
+        })),
+    };
+    let (start, end, order) = (|| key("a"), Bytes::new, Order::Newest);
+    let to = Some(Move {
+        prefix: key("t"),
+        life: Some(Life::Ttl(ttl_ms)),
+        puts_back: true,
+    });
+    vec![
+        Op::Restore(Box::new(step)),
+        Op::AbandonRestore,
+        Op::Retain {
+            prefix: key("a"),
+            history_ms: 1_000,
+        },
+        Op::Put {
+            key: key("a"),
+            value: key("2"),
+        },
+        Op::Grant { ttl_ms },
+        expiring("ab", Life::Lease(lease)),
+        expiring("b", Life::Ttl(ttl_ms)),
+        Op::Renew {
+            leases: vec![lease],
+        },
+        Op::Sorted {
+            start: start(),
+            end: end(),
+            limit: 2,
+            order,
+        },
+        Op::Take(Box::new(Take {
+            start: start(),
+            end: end(),
+            order,
+            to,
+        })),
+        Op::Revoke { lease },
+        Op::Count {
+            start: start(),
+            end: end(),
+        },
+        Op::EndDue,
+        Op::DeleteRange {
+            start: start(),
+            end: end(),
+            in_parts: true,
+        },
+    ]
+}
+
 pub(crate) fn lead(rules: Rules) -> Command {
     Command::Lead {
         node: NodeId(1),
@@ -284,6 +392,49 @@ pub(crate) fn questions() -> [ChainQuery; 7] {
         },
         ChainQuery::Leaves { tile: 1, width: 2 },
     ]
+}
+
+/// The level, a session, and each operation of that level.
+pub(crate) fn commands_of_level_3() -> impl Iterator<Item = Command> {
+    let first = [
+        Command::Raise { level: WATCH_LEVEL },
+        Command::OpenSession {
+            session: RandomId(1),
+            node: NodeId(1),
+        },
+    ];
+    let ops = ops_of_level_3().into_iter().zip(1..);
+    first
+        .into_iter()
+        .chain(ops.map(|(op, number)| write(number, None, op.into())))
+}
+
+/// Those commands, and then inquiries.
+pub(crate) fn steps_of_level_3() -> Vec<Step> {
+    let later = [0, 1].into_iter().chain(std::iter::repeat(200));
+    let mut watched: Vec<Step> = later
+        .zip(commands_of_level_3())
+        .map(|(ms, command)| Step::Apply(ms, command))
+        .collect();
+    let changes = ChangesQuestion {
+        // The restore has moved the clock by a minute.
+        after: Position::after(Revision::from_unix_ms(60_202)),
+        until: Revision(u64::MAX),
+        filter: Filter::all(),
+        detail: Detail::Items {
+            values: true,
+            previous: true,
+        },
+        enough_bytes: 500,
+    };
+    let versions = Question::Versions {
+        key: key("a"),
+        before: Revision(u64::MAX),
+        limit: 9,
+    };
+    watched.extend([Step::Flush, Step::Maintain]);
+    watched.extend([Question::Changes(changes), versions].map(Step::Inquire));
+    watched
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
@@ -337,5 +488,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     chained.extend([Step::Apply(1, Command::Seal), Step::Blanks(255)]);
     chained.extend([Step::Reopen, Step::Apply(1, Command::Seal)]);
     chained.extend(questions().map(Step::Ask));
-    [plain, ruled, short, chained].map(|it| stream(&it)).into()
+    [plain, ruled, short, chained, steps_of_level_3()]
+        .map(|it| stream(&it))
+        .into()
 }

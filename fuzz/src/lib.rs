@@ -2,12 +2,14 @@
 //!
 //! Where a checksum guards a decoder, the target adds the right one to the input.
 
+pub mod backup;
 pub mod bft;
 pub mod bootstrap;
 pub mod command;
 pub mod config;
 pub mod connection;
 pub mod grpc;
+pub mod import;
 pub mod licence;
 pub mod log_segments;
 pub mod log_unit;
@@ -41,7 +43,7 @@ macro_rules! targets {
     };
 }
 targets! {
-bft command config connection grpc licence log_segments log_unit peer_frame peer_stream records rest ring snapshot trust unary wire }
+backup bft command config connection grpc import licence log_segments log_unit peer_frame peer_stream records rest ring snapshot trust unary wire }
 
 /// Called at the start of a target: with `MAREE_SEEDS=DIR` it writes its seeds there and exits.
 pub fn start(name: &str) {

@@ -2,6 +2,7 @@
 
 use super::grpc;
 use mareedb_api::rest::{Encoding, TxnBody, decode_key, encode_key};
+use mareedb_api::time;
 use mareedb_gatewayd::rest::query::Params;
 use mareedb_gatewayd::rest::token;
 
@@ -13,12 +14,16 @@ pub fn run(bytes: &[u8]) {
         None => (bytes, &[][..]),
     };
     if let Ok(query) = std::str::from_utf8(query) {
-        if let Ok(params) = Params::parse(query) {
+        if let Ok(mut params) = Params::parse(query) {
+            let _ = (params.add_body(body), params.time("at"));
             let _ = (params.bytes("prefix"), params.text("to"));
             let _ = (params.number("limit"), params.flag("keys_only"));
             let _ = (params.timeout_ms(), params.revision());
             let _ = (params.encoding(), params.consistency());
             let _ = params.finish();
+        }
+        if let Ok(unix_ms) = time::parse(query) {
+            let _ = time::show(unix_ms);
         }
         if let Ok(key) = decode_key(query) {
             assert_eq!(decode_key(&encode_key(&key)).ok(), Some(key));
@@ -56,6 +61,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
         "to=node2&encoding=utf8&consistency=stale&keys_only",
         "encoding=base64&consistency=linearizable&a=%zz",
         "a+b=%00%ff&x",
+        "2026-12-18T10:00:07.5+01:00",
+        "at=2026-12-18T10:00Z\n{\"ttl_ms\": 100, \"value\": \"a\"}",
+        "\n{\"success\":[{\"put\":{\"key\":\"YQ==\",\"value\":\"\",\"ttl_ms\":100,\"on_expiry\":{\"key\":\"Yg==\"}}},{\"count\":{\"prefix\":\"YQ==\"}},{\"delete_range\":{\"prefix\":\"Yw==\"}},{\"take\":{\"prefix\":\"ZA==\"}}]}",
         &format!("\n{all}"),
         &token::write(7, b"a"),
         "\n12345678a key",

@@ -4,6 +4,7 @@
 
 use super::{command, next, stream};
 use bytes::Bytes;
+use mareedb_ipc::wire::inquiry::Inquiry;
 use mareedb_ipc::wire::lasting::command::{
     Command, Election, Outcome, Rules, Stamp, encode_command,
 };
@@ -15,6 +16,9 @@ use mareedb_trust::leaf::{Kind, Leaf};
 use mareedb_trust::merkle::{Frontier, root_of};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 const GROUP: mareedb_ipc::wire::GroupId = FIRST_DATA_GROUP;
 
@@ -54,6 +58,14 @@ enum Piece {
     Tile(u8, u64, Bytes),
     /// All pairs of a chain, which later pieces may replace.
     Chain(Chain),
+    /// All pairs of a store with leases, TTLs, changes and a retained prefix, and its state record.
+    Made,
+    /// Changes a byte of the pair with this number: of its key, or further on of its value. Beyond those it removes the pair.
+    Edit {
+        pair: u8,
+        at: u16,
+        byte: u8,
+    },
 }
 
 /// A chain that ends with the snapshot's last entry.
@@ -67,7 +79,7 @@ struct Chain {
 
 impl Chain {
     /// Adds its pairs. Returns its tree.
-    fn add_to(self, pairs: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Frontier {
+    fn add_to(self, pairs: &mut Pairs) -> Frontier {
         let leaf = |number: u16| Leaf {
             kind: Kind::Write,
             revision: number.into(),
@@ -142,7 +154,7 @@ impl Piece {
             ),
             Piece::Raw(key, value) => (key.to_vec(), value.to_vec()),
             Piece::Tile(level, number, value) => (tile(level, number), value.to_vec()),
-            Piece::End | Piece::Chain(_) => return None,
+            Piece::End | Piece::Chain(_) | Piece::Made | Piece::Edit { .. } => return None,
             Piece::Superseded(key, revision, at, version) => (
                 [&history(&key, revision)[..], &at.to_be_bytes()].concat(),
                 encode(&version),
@@ -159,13 +171,73 @@ fn hash(key: &[u8], value: &[u8]) -> u128 {
     hasher.digest128()
 }
 
+fn digest_of(pairs: &Pairs) -> u128 {
+    let counted = pairs
+        .iter()
+        .filter(|(key, _)| key.first().is_some_and(|first| b"diklorvx".contains(first)));
+    counted.fold(0, |sum, (key, value)| sum.wrapping_add(hash(key, value)))
+}
+
+/// The snapshot of [`Piece::Made`].
+fn made() -> &'static (SnapshotMeta, Pairs) {
+    static MADE: OnceLock<(SnapshotMeta, Pairs)> = OnceLock::new();
+    MADE.get_or_init(|| {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = command::open(dir.path());
+        command::create(&store);
+        // Until the lease is renewed.
+        for (index, given) in (0..).zip(command::commands_of_level_3().take(10)) {
+            let stamp = Stamp::at(Revision::from_unix_ms(1 + index));
+            let entry = LogEntry {
+                position: LogPosition { term: 1, index },
+                body: EntryBody::Normal(stamp.on(&encode_command(&given))),
+            };
+            store.apply(GROUP, &[entry], 0).expect("a disk");
+        }
+        let (snapshot, meta) = store.open_snapshot(GROUP).expect("it opens");
+        let chunk = store
+            .read_snapshot(snapshot, &[], u32::MAX)
+            .expect("it is read");
+        let pairs: Pairs = chunk
+            .entries
+            .into_iter()
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect();
+        assert!(
+            b"abcklx"
+                .iter()
+                .all(|space| pairs.keys().any(|key| key[0] == *space)),
+            "{pairs:?}"
+        );
+        (meta, pairs)
+    })
+}
+
+fn edit(pairs: &mut Pairs, pair: u8, at: u16, byte: u8) {
+    let key = pairs.keys().nth(pair.into()).cloned();
+    if let Some((mut key, mut value)) = key.and_then(|key| pairs.remove_entry(&key))
+        && let Some(old) = key.iter_mut().chain(&mut value).nth(at.into())
+    {
+        *old = byte;
+        pairs.insert(key, value);
+    }
+}
+
+/// Gives the state record of [`made`] the digest of the pairs as they are now, and its checksum.
+fn mend_record(pairs: &mut Pairs) {
+    let (old, new) = (encode(&digest_of(&made().1)), encode(&digest_of(pairs)));
+    if let Some(record) = pairs.get_mut(&b"s-state"[..])
+        && let Some(at) = record.windows(old.len()).position(|bytes| bytes == old)
+    {
+        record.splice(at..at + old.len(), new);
+        let sum = crc32c::crc32c(&record[5..]);
+        record[1..5].copy_from_slice(&sum.to_le_bytes());
+    }
+}
+
 /// The state record of these pairs.
-fn system(
-    head: &Head,
-    pairs: &BTreeMap<Vec<u8>, Vec<u8>>,
-    chain: Option<(Chain, Frontier)>,
-) -> Vec<u8> {
-    let (mut digest, mut data, mut idempotent, mut elections) = (0u128, 0u64, 0u64, 0u64);
+fn system(head: &Head, pairs: &Pairs, chain: Option<(Chain, Frontier)>) -> Vec<u8> {
+    let (digest, mut data, mut idempotent, mut elections) = (digest_of(pairs), 0u64, 0u64, 0u64);
     for (key, value) in pairs {
         match key.first() {
             Some(b'd') => {
@@ -179,9 +251,6 @@ fn system(
             Some(b'i') => idempotent += 1,
             Some(b'v') => elections += 1,
             _ => {}
-        }
-        if matches!(key.first(), Some(b'd' | b'i' | b'o' | b'r' | b'v')) {
-            digest = digest.wrapping_add(hash(key, value));
         }
     }
     let [a, b, c, d] = head
@@ -215,24 +284,26 @@ fn system(
 }
 
 pub fn run(mut bytes: &[u8]) {
-    let Some(head) = next::<Head>(&mut bytes) else {
+    let Some(mut head) = next::<Head>(&mut bytes) else {
         return;
     };
     let mut pairs = BTreeMap::new();
-    let mut state = true;
+
     let mut chain = None;
     while let Some(piece) = next::<Piece>(&mut bytes) {
-        if let Piece::Chain(given) = piece {
-            chain = Some((given, given.add_to(&mut pairs)));
-            continue;
+        match piece {
+            Piece::Chain(given) => chain = Some((given, given.add_to(&mut pairs))),
+            Piece::Made => (head.meta, pairs) = made().clone(),
+            Piece::Edit { pair, at, byte } => edit(&mut pairs, pair, at, byte),
+            piece => match piece.pair() {
+                Some((key, value)) => drop(pairs.insert(key, value)),
+                None => break,
+            },
         }
-        let Some((key, value)) = piece.pair() else {
-            break;
-        };
-        state &= key != b"s-state";
-        pairs.insert(key, value);
     }
-    if state {
+    if pairs.contains_key(&b"s-state"[..]) {
+        mend_record(&mut pairs);
+    } else {
         if chain.is_some() {
             pairs.insert(b"L".to_vec(), encode(&CHAIN_LEVEL));
         }
@@ -304,6 +375,17 @@ pub fn run(mut bytes: &[u8]) {
             }
             command::Step::Ask(query) => {
                 let _ = store.ask_chain(GROUP, query);
+                continue;
+            }
+            command::Step::Inquire(question) => {
+                let _ = store.inquire(
+                    &Inquiry {
+                        group: GROUP,
+                        min_index: 0,
+                        question,
+                    },
+                    1 << 10,
+                );
                 continue;
             }
             command::Step::Flush => {
@@ -427,6 +509,20 @@ pub fn seeds() -> Vec<Vec<u8>> {
         // Numbers at the end of their range.
         of(head(u64::MAX, 0), pieces()),
         of(head(9, 0), vec![worn, Piece::End]),
+        [
+            encode(&head(0, 0)),
+            stream(&[
+                Piece::Made,
+                Piece::Edit {
+                    pair: 99,
+                    at: 0,
+                    byte: 0,
+                },
+                Piece::End,
+            ]),
+            stream(&command::steps_of_level_3()[10..]),
+        ]
+        .concat(),
         chained(0, None),
         chained(1, None),
         chained(0, Some(Piece::Tile(1, 0, vec![0; 32].into()))),

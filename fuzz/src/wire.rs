@@ -20,7 +20,7 @@ use mareedb_ipc::wire::lasting::tamperlock::{
     Difference, Head, Order, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, Standing,
 };
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};
-use mareedb_ipc::wire::read::{ReadCall, ReadReply};
+use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply};
 use mareedb_ipc::wire::storage::{
     FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage,
 };
@@ -114,6 +114,7 @@ fn item() -> Item {
         create_revision: Revision(1),
         mod_revision: Revision(2),
         version: 2,
+        expiry: Some(Box::default()),
     }
 }
 
@@ -450,6 +451,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         lacks_data: false,
         quarantine: Some("why".into()),
         can_finalize: true,
+        level: 3,
         licence: String::new(),
     };
     let from_consensus = [
@@ -505,7 +507,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         call: 1,
         wait_ms: 10,
         awaits_revision: true,
-        read,
+        read: Read::Keys(read),
     }];
     let read_reply = [
         ReadReply::Reply {

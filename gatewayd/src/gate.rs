@@ -27,6 +27,24 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Paths, by their beginning, that read data without a slot at the gate: watches last, and the others take theirs later.
+const DATA_READS: [&str; 6] = [
+    rest::WATCH,
+    "/mareedb.v1.Kv/Watch",
+    "/mareedb.v1.Backups/Read",
+    "/mareedb.v1.Leases/Look",
+    "/mareedb.v1.Leases/List",
+    "/mareedb.v1.Locks/Holders",
+];
+/// The same that may write. Renewals are never refused for load: locks would be lost with them.
+const DATA_WRITES: [&str; 5] = [
+    rest::LEASES,
+    rest::LOCKS,
+    "/mareedb.v1.Leases/",
+    "/mareedb.v1.Locks/",
+    "/mareedb.v1.Backups/",
+];
+
 /// The routes of a port behind these checks, for one connection.
 #[derive(Clone)]
 pub struct Gate {
@@ -232,6 +250,8 @@ fn answer_kind(operation: Option<&'static str>, path: &str) -> AnswerKind {
         Some(_) => AnswerKind::Written,
         // A transfer of leadership has an effect, though it takes no slot.
         None if changes_cluster(path) => AnswerKind::Written,
+        None if DATA_READS.iter().any(|start| path.starts_with(start)) => AnswerKind::Read,
+        None if DATA_WRITES.iter().any(|start| path.starts_with(start)) => AnswerKind::Written,
         None => AnswerKind::Status,
     }
 }
@@ -307,7 +327,8 @@ fn operation(method: &Method, path: &str) -> Option<&'static str> {
             "Put" => Some("put"),
             "Get" => Some("get"),
             "Delete" => Some("delete"),
-            "Range" => Some("range"),
+            "Range" | "Count" | "Versions" => Some("range"),
+            "DeleteRange" => Some("delete"),
             "Txn" => Some("txn"),
             _ => None,
         };
@@ -317,6 +338,7 @@ fn operation(method: &Method, path: &str) -> Option<&'static str> {
     }
     match path.strip_prefix(rest::KEYS)? {
         "" | "/" if method == Method::GET => Some("range"),
+        "" if method == Method::DELETE => Some("delete"),
         key if !key.starts_with('/') => None,
         _ if method == Method::GET => Some("get"),
         _ if method == Method::PUT => Some("put"),

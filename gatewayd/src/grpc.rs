@@ -1,5 +1,6 @@
 //! The gRPC services.
 
+mod data;
 mod trust;
 
 use crate::answers;
@@ -9,11 +10,15 @@ use crate::elections;
 use crate::health;
 use crate::licence;
 use crate::status::{self, Boards};
+use crate::watch::Watch;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt};
 use http::HeaderMap;
+use mareedb_api::v1::backups_server::BackupsServer;
 use mareedb_api::v1::cluster_server::{Cluster, ClusterServer};
 use mareedb_api::v1::kv_server::{Kv, KvServer};
+use mareedb_api::v1::leases_server::LeasesServer;
+use mareedb_api::v1::locks_server::LocksServer;
 use mareedb_api::v1::node_server::{Node, NodeServer};
 use mareedb_api::v1::trust_server::TrustServer;
 use mareedb_api::v1::vitals_server::{Vitals, VitalsServer};
@@ -61,6 +66,9 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
     let mut builder = RoutesBuilder::default();
     builder
         .add_service(KvServer::new(services.clone()).max_decoding_message_size(limit))
+        .add_service(LeasesServer::new(services.clone()))
+        .add_service(LocksServer::new(services.clone()).max_decoding_message_size(limit))
+        .add_service(BackupsServer::new(services.clone()).max_decoding_message_size(limit))
         .add_service(ClusterServer::new(services.clone()))
         .add_service(NodeServer::new(services.clone()))
         .add_service(TrustServer::new(services.clone()))
@@ -189,6 +197,7 @@ impl RangeLeft {
         let response = v1::RangeResponse {
             items: page.items,
             revision: page.revision,
+            age_ms: page.age_ms,
         };
         Ok((response, range_left))
     }
@@ -278,6 +287,53 @@ impl Kv for Services {
     ) -> Result<Response<v1::TxnResponse>, Status> {
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         self.measure("txn", self.core.txn(request)).await
+    }
+
+    type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
+
+    /// A message is made when the client's window has space for it.
+    async fn watch(
+        &self,
+        request: Request<v1::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let watch = self
+            .measure("watch", Watch::open(&self.core, request.into_inner()))
+            .await?;
+        Ok(watch.map(|watch| watch.into_stream().map(|message| Ok(message?)).boxed()))
+    }
+
+    async fn count(
+        &self,
+        request: Request<v1::RangeRequest>,
+    ) -> Result<Response<v1::CountResponse>, Status> {
+        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+        self.measure("range", self.core.count(request)).await
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
+        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+        self.measure("delete", self.core.delete_range(request))
+            .await
+    }
+
+    async fn versions(
+        &self,
+        request: Request<v1::VersionsRequest>,
+    ) -> Result<Response<v1::VersionsResponse>, Status> {
+        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+        self.measure("range", self.core.versions(request)).await
+    }
+
+    async fn retention(
+        &self,
+        request: Request<v1::RetentionRequest>,
+    ) -> Result<Response<v1::RetentionResponse>, Status> {
+        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+        self.measure("retention", self.core.retention(request))
+            .await
     }
 }
 

@@ -7,23 +7,26 @@ use mareedb_api::v1::{self, Consistency};
 use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX};
 use mareedb_config::bounds::KEY_BYTES_MAX;
 use mareedb_ipc::wire::lasting::command::{
-    ClientSignature, IdempotencyKey, Item, Op, OpResult, Txn, TxnResult,
+    ClientSignature, IdempotencyKey, Op, OpResult, Txn, TxnResult,
 };
 use mareedb_ipc::wire::lasting::forwarded::Query;
-use mareedb_ipc::wire::{Revision, encode};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, encode};
 use std::fmt::Arguments;
 use std::time::Duration;
 use tokio::time::Instant;
 
 mod condition;
+pub(crate) mod convert;
+mod past;
 mod range;
 mod signature;
 mod txn;
 
 pub use condition::{Condition, Versions};
 
-pub(crate) use range::continue_at;
-use range::{bounds, next_key};
+use convert::{Lifetime, to_item};
+pub use range::Page;
+pub(crate) use range::{continue_at, key_range};
 use signature::Identity;
 
 /// The longest bound of a range: the first key after the longest one that any node may have stored.
@@ -35,16 +38,6 @@ const _: () = assert!(
     IDEMPOTENCY_KEY_BYTES_MAX == mareedb_config::bounds::IDEMPOTENCY_KEY_BYTES_MAX,
     "the contract allows what storaged takes"
 );
-
-/// A page of a range.
-pub struct Page {
-    /// Ordered by key.
-    pub items: Vec<v1::Item>,
-    /// The revision that was read.
-    pub revision: u64,
-    /// First key of the next page, if there is one.
-    pub next: Option<Bytes>,
-}
 
 impl Core {
     /// The deadline for this `timeout_ms`; 0: the default.
@@ -96,7 +89,7 @@ impl Core {
         let signature = self.signature(identity)?;
         // After the fingerprint: a repeated request may come through a node with another limit.
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
-            if let Op::Range { limit, .. } = op {
+            if let Op::Range { limit, .. } | Op::Sorted { limit, .. } = op {
                 let allowed = self.txn_items(*limit);
                 if std::mem::replace(limit, allowed) != allowed && signature.is_some() {
                     let what = format!(
@@ -109,6 +102,35 @@ impl Core {
         }
         self.carry_out("txn", txn, idempotency, signature, deadline)
             .await
+    }
+
+    /// Carries out one operation that nobody has signed. Returns its revision and its result.
+    pub(crate) async fn write_one(
+        &self,
+        operation: &'static str,
+        op: Op,
+        idempotency_key: &str,
+        deadline: Instant,
+    ) -> Result<(u64, Option<OpResult>), ApiError> {
+        let txn = Txn::from(op);
+        let idempotency = new_idempotency_key(&txn, idempotency_key)?;
+        let mut done = self
+            .carry_out(operation, txn, idempotency, None, deadline)
+            .await?;
+        Ok((done.revision.0, done.results.pop()))
+    }
+
+    /// The age of a read's answer in milliseconds, if it may be stale and that is known.
+    fn age_ms(&self, freshness: Freshness, applied_index: u64) -> Option<u64> {
+        if freshness == Freshness::Linearizable {
+            return None;
+        }
+        let age = self.age(FIRST_DATA_GROUP, applied_index);
+        let age = match freshness {
+            Freshness::AtMost(limit) => age.map_or(limit, |age| age.min(limit)),
+            _ => age?,
+        };
+        u64::try_from(age.as_micros().div_ceil(1000)).ok()
     }
 
     /// Most items of a range in a transaction. In BFT mode all nodes go by the cluster's limit: the fingerprint is of what the log has (BFT-11).
@@ -130,6 +152,9 @@ impl Core {
         signature: Option<Box<ClientSignature>>,
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
+        if signature.is_some() {
+            signature::check_signable(&txn)?;
+        }
         let slot = self.admit(Kind::Write)?;
         let (is_keyed, is_signed) = (idempotency.is_some(), signature.is_some());
         let done = self
@@ -240,10 +265,17 @@ impl Core {
         self.check_key(format_args!("the key"), &request.key)?;
         self.check_value(format_args!("the value"), request.value.len() as u64)?;
         let key = request.key;
-        let op = Op::Put {
-            key: key.clone(),
-            value: request.value,
+        let lifetime = Lifetime {
+            ttl_ms: request.ttl_ms,
+            lease: request.lease,
+            on_expiry: request.on_expiry,
         };
+        let op = self.put_op(
+            format_args!("the put"),
+            key.clone(),
+            request.value,
+            lifetime,
+        )?;
         let identity = Identity {
             idempotency_key: &request.idempotency_key,
             signature: &request.signature,
@@ -308,57 +340,16 @@ impl Core {
         };
         let query = Query::Get {
             key: request.key.clone(),
-            revision: at_revision(request.revision),
+            revision: self
+                .revision_for(request.revision, request.at_unix_ms, deadline)
+                .await?,
         };
         let response = self
             .read(kind, &request.key, query, freshness, deadline)
             .await?;
         Ok(v1::GetResponse {
+            age_ms: self.age_ms(freshness, response.applied_index),
             item: response.items.into_iter().next().map(to_item),
-        })
-    }
-
-    /// Reads one page of a range, with at most `limit` items.
-    ///
-    /// # Errors
-    /// See docs/errors.md.
-    pub async fn page(&self, request: &v1::RangeRequest, limit: u32) -> Result<Page, ApiError> {
-        let deadline = self.deadline(request.timeout_ms)?;
-        self.page_by(request, limit, deadline).await
-    }
-
-    /// [`Core::page`] with a deadline that is known already.
-    pub(crate) async fn page_by(
-        &self,
-        request: &v1::RangeRequest,
-        limit: u32,
-        deadline: Instant,
-    ) -> Result<Page, ApiError> {
-        let at = format_args!("the range");
-        let (start, end) = bounds(at, &request.start, &request.end, request.prefix.as_ref())?;
-        check_bounds(at, &start, &end, BOUND_BYTES_MAX)?;
-        let max_bytes = self.config.limits.page_bytes_max;
-        let query = Query::Range {
-            start: start.clone(),
-            end,
-            limit,
-            max_bytes: u32::try_from(max_bytes).unwrap_or(u32::MAX),
-            revision: at_revision(request.revision),
-            keys_only: request.keys_only,
-        };
-        let freshness = freshness(request.consistency, request.max_staleness_ms)?;
-        let response = self
-            .read(Kind::Other, &start, query, freshness, deadline)
-            .await?;
-        let next = response
-            .items
-            .last()
-            .filter(|_| response.more)
-            .map(|item| next_key(&item.key));
-        Ok(Page {
-            items: response.items.into_iter().map(to_item).collect(),
-            revision: response.revision.0,
-            next,
         })
     }
 
@@ -366,6 +357,22 @@ impl Core {
     pub fn page_items(&self, limit: u64) -> u32 {
         items_within(limit, self.config.limits.page_items_max)
     }
+}
+
+/// The error of a write that changes no data, and only serves a read: nothing is uncertain to the client.
+fn as_read_error(error: ApiError) -> ApiError {
+    match error.code {
+        ErrorCode::OutcomeUnknown => {
+            ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time")
+        }
+        _ => error,
+    }
+}
+
+/// The milliseconds until `deadline`, at least one: 0 would be the default.
+pub(crate) fn left_ms(deadline: Instant) -> u64 {
+    let left = deadline.saturating_duration_since(Instant::now());
+    u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
 fn items_within(limit: u64, max: u64) -> u32 {
@@ -418,10 +425,6 @@ fn check_bounds(at: Arguments<'_>, start: &[u8], end: &[u8], max: u64) -> Result
     check_length(format_args!("the end of {at}"), end, max)
 }
 
-fn at_revision(revision: u64) -> Option<Revision> {
-    (revision != 0).then_some(Revision(revision))
-}
-
 /// A limit loosens the strict consistency and not the stale one: nodes that do not know it then show more than is asked for, and not less.
 fn freshness(consistency: i32, max_staleness_ms: u64) -> Result<Freshness, ApiError> {
     match (Consistency::try_from(consistency), max_staleness_ms) {
@@ -436,38 +439,11 @@ fn freshness(consistency: i32, max_staleness_ms: u64) -> Result<Freshness, ApiEr
     }
 }
 
-fn to_item(item: Item) -> v1::Item {
-    v1::Item {
-        key: item.key,
-        value: item.value,
-        create_revision: item.create_revision.0,
-        mod_revision: item.mod_revision.0,
-        version: item.version,
-    }
-}
-
-fn to_result(result: OpResult) -> v1::OpResult {
-    use v1::op_result::{self, Result};
-    let result = match result {
-        OpResult::Put => Result::Put(op_result::Put {}),
-        OpResult::Delete { deleted } => Result::Delete(op_result::Delete { deleted }),
-        OpResult::Get { item } => Result::Get(op_result::Get {
-            item: item.map(to_item),
-        }),
-        OpResult::Range { items, more } => Result::Range(op_result::Range {
-            items: items.into_iter().map(to_item).collect(),
-            more,
-        }),
-    };
-    v1::OpResult {
-        result: Some(result),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::core::tests::TestNode;
+    use mareedb_api::keys::next_key;
     use mareedb_config::Config;
 
     #[test]

@@ -6,6 +6,7 @@
 pub mod admission;
 pub mod answers;
 pub mod authority;
+mod backup;
 mod bft;
 pub mod byte_budget;
 pub mod console;
@@ -18,8 +19,10 @@ mod health;
 pub mod inflate;
 mod judge;
 pub mod kv;
+mod lease;
 pub mod licence;
 pub mod links;
+mod lock;
 pub mod metrics;
 pub mod pauses;
 pub mod peer;
@@ -33,6 +36,7 @@ pub mod stream;
 mod tamperlock;
 pub mod unary;
 pub mod vitals;
+mod watch;
 
 use crate::core::Core;
 use console::Console;
@@ -53,7 +57,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use vitals::Vitals;
 
@@ -140,7 +144,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
         bulk,
         readers,
     };
-    let (stop, stopping) = watch::channel(false);
+    let (stop, stopping) = tokio::sync::watch::channel(false);
     let context = ServerContext {
         core: core.clone(),
         peers,
@@ -156,6 +160,9 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
     let searching = discovery::search(core.clone(), context.stop.clone());
     let looking = vitals.run(context.stop.clone());
     let judging = console.run(context.stop.clone());
+    tokio::spawn(lease::end_what_is_due(core.clone()));
+    tokio::spawn(core.clone().measure_age());
+    tokio::spawn(core.clone().notice_restores());
     let serving = tokio::spawn(async move {
         tokio::join!(
             looking,
@@ -177,7 +184,7 @@ async fn main_loop(
     wake: &Notify,
     core: &Core,
     board: &BoardWriter,
-    stop: watch::Sender<bool>,
+    stop: tokio::sync::watch::Sender<bool>,
     mut serving: tokio::task::JoinHandle<()>,
 ) -> Result<(), DaemonError> {
     // SAFETY: the bell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the bell.

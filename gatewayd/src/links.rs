@@ -4,6 +4,7 @@ use crate::peer::Peers;
 use bytes::Bytes;
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Until, WriteSteps};
+use mareedb_ipc::wire::inquiry::{Answer, Inquiry, InquiryError};
 use mareedb_ipc::wire::lasting::command::Outcome;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
@@ -11,7 +12,7 @@ use mareedb_ipc::wire::lasting::members::{
     MembersError, MembersReply, MembersRequest, RefusalKind,
 };
 use mareedb_ipc::wire::peer::{PeerIn, PeerOut, Way};
-use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
+use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode};
@@ -64,7 +65,7 @@ impl From<ConsensusError> for Written {
 
 struct Reader {
     outbox: Arc<Outbox>,
-    open: OpenCalls<SentReadCall, ReadResult>,
+    open: OpenCalls<SentReadCall, ReadReply>,
 }
 
 type ReadResult = Result<ReadResponse, ReadError>;
@@ -381,7 +382,7 @@ impl Calls {
         read: ReadRequest,
         until: Instant,
     ) -> Result<ReadResult, ConsensusError> {
-        self.call_reader(read, until, false).await
+        self.read_keys(read, until, false).await
     }
 
     /// As [`Calls::read`], once the revision that is asked for is applied here.
@@ -393,15 +394,49 @@ impl Calls {
         read: ReadRequest,
         until: Instant,
     ) -> Result<ReadResult, ConsensusError> {
-        self.call_reader(read, until, true).await
+        self.read_keys(read, until, true).await
     }
 
-    async fn call_reader(
+    async fn read_keys(
         &self,
         read: ReadRequest,
         until: Instant,
         awaits_revision: bool,
     ) -> Result<ReadResult, ConsensusError> {
+        match self
+            .call_reader(Read::Keys(read), until, awaits_revision)
+            .await?
+        {
+            Some(ReadReply::Reply { result, .. }) => Ok(result),
+            _ => Ok(Err(ReadError::NotApplied)),
+        }
+    }
+
+    /// Asks one of this node's readers, as [`Calls::read`] does. `waits`: for a change, if there is none yet.
+    ///
+    /// # Errors
+    /// As [`Calls::read`].
+    pub async fn inquire(
+        &self,
+        inquiry: Inquiry,
+        until: Instant,
+        waits: bool,
+    ) -> Result<Result<Answer, InquiryError>, ConsensusError> {
+        match self
+            .call_reader(Read::Inquiry(Box::new(inquiry)), until, waits)
+            .await?
+        {
+            Some(ReadReply::Answer { result, .. }) => Ok(result),
+            _ => Ok(Err(ReadError::NotApplied.into())),
+        }
+    }
+
+    async fn call_reader(
+        &self,
+        read: Read,
+        until: Instant,
+        awaits_revision: bool,
+    ) -> Result<Option<ReadReply>, ConsensusError> {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         let readers = self.readers.len() as u64;
         let at = usize::try_from(call % readers).expect("few readers");
@@ -417,10 +452,7 @@ impl Calls {
         let _remove = OnDrop(|| {
             reader.open.lock().remove(&call);
         });
-        match answer.await {
-            Ok((result, _)) => Ok(result),
-            Err(_) => Ok(Err(ReadError::NotApplied)),
-        }
+        Ok(answer.await.ok().map(|(reply, _)| reply))
     }
 
     fn on_message(&self, message: FromConsensus, peers: &Arc<Peers>) {
@@ -491,10 +523,10 @@ impl Calls {
                     open.resend(&reader.outbox);
                 }
             }
-            ReadReply::Reply { call, result } => {
+            ReadReply::Reply { call, .. } | ReadReply::Answer { call, .. } => {
                 let open = reader.open.lock().remove(&call);
                 if let Some(open) = open {
-                    open.waiter.answer(result, open.sent);
+                    open.waiter.answer(reply, open.sent);
                 }
             }
         }

@@ -119,10 +119,26 @@ pub enum Failpoint {
     VotersUnready,
     /// Members change by rows that are not the newest (MEM-8).
     RowsOutdated,
+    /// Changes are read without a look at the oldest revision (WATCH-1).
+    ChangesUnchecked,
+    /// Merges drop changes that can still be asked for (WATCH-2).
+    ChangesEarly,
+    /// A page of changes claims to reach the replica's newest revision (WATCH-3).
+    ProgressByClock,
+    /// A page that begins beyond the replica's newest revision ends at that one (WATCH-4).
+    CursorGoesBack,
+    /// A restore leaves the clock and the oldest revision as they are (WATCH-5).
+    RestoreKeepsClock,
+    /// A lease ends at its first end, although it was renewed (LEASE-1).
+    RenewalsIgnored,
+    /// Each new leader gives all leases their whole TTL again (LEASE-2).
+    LeasesBeginAnew,
+    /// A lease is renewed whose keys have begun to go (LEASE-3).
+    EndingRenewed,
 }
 
 impl Failpoint {
-    /// The failpoints that the simulation finds. The last three need a planned order of events, and show in tests of consensusd.
+    /// The failpoints that the simulation finds. The others need a planned order of events, and show in tests of consensusd and of storaged.
     pub const ALL: [Failpoint; 46] = [
         Failpoint::RestoreAlways,
         Failpoint::LeaseReads,

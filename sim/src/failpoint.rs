@@ -62,6 +62,15 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
         Failpoint::ReadsAskFew => &["LIN-1", "LIN-3"],
         // Tests of consensusd show these.
         Failpoint::RowsUncompared | Failpoint::VotersUnready | Failpoint::RowsOutdated => &[],
+        // Tests of storaged show these.
+        Failpoint::ChangesUnchecked
+        | Failpoint::ChangesEarly
+        | Failpoint::ProgressByClock
+        | Failpoint::CursorGoesBack
+        | Failpoint::RestoreKeepsClock
+        | Failpoint::RenewalsIgnored
+        | Failpoint::LeasesBeginAnew
+        | Failpoint::EndingRenewed => &[],
     }
 }
 

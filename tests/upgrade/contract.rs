@@ -61,7 +61,12 @@ fn compare(at: &str, old: &Value, new: &Value, lacks: &mut Vec<String>) {
                     |other: &&Value| value["name"].is_string() && other["name"] == value["name"];
                 match new.iter().find(same) {
                     Some(found) => compare(&format!("{at}/{}", value["name"]), value, found, lacks),
-                    None if new.contains(value) => {}
+                    // An alternative may have gained fields.
+                    None if new.iter().any(|found| {
+                        let mut lacks = Vec::new();
+                        compare(at, value, found, &mut lacks);
+                        lacks.is_empty()
+                    }) => {}
                     None => lacks.push(format!("{at}: {value}")),
                 }
             }

@@ -142,8 +142,40 @@ fn members_change_once_the_upgrade_is_finished() {
         let chains = node.get_json("/v1/tamperlock").await.expect("a status");
         assert_eq!(chains["state"], "off");
 
+        let (code, text) = screen(node, &["put", "ends", "v", "--ttl", "1s"]);
+        assert!(
+            code == Some(1) && text.contains("cluster finalize"),
+            "{text}"
+        );
         let (code, text) = screen(node, &["cluster", "finalize"]);
         assert_eq!(code, Some(0), "{text}");
+        // What the load writes is watched from the first revision of the new level on.
+        let db = mareedb_client::Client::connect([node.grpc()])
+            .await
+            .expect("a client");
+        let mut from = mareedb_client::v1::WatchRequest {
+            ranges: vec![mareedb_client::prefix("")],
+            from_revision: 1,
+            ..Default::default()
+        };
+        let refused = db
+            .watch_by(from.clone())
+            .await
+            .err()
+            .expect("that is before it")
+            .to_string();
+        from.from_revision = refused
+            .split([' ', ','])
+            .find_map(|word| word.parse().ok())
+            .expect(&refused);
+        let changes = db
+            .watch_by(from)
+            .await
+            .expect("a watch")
+            .changes()
+            .await
+            .expect("a change");
+        assert!(changes[0].key.starts_with(b"finished-"), "{changes:?}");
 
         let (code, text) = screen(node, &add);
         assert_eq!(code, Some(0), "{text}");

@@ -87,6 +87,12 @@ impl SignedText {
         self.field(value);
     }
 
+    /// Adds the TTL of the put before.
+    pub fn ttl(&mut self, branch: Branch, ttl_ms: u64) {
+        self.0.extend_from_slice(&[branch as u8, b't']);
+        self.field(&ttl_ms.to_be_bytes());
+    }
+
     /// Adds a deletion.
     pub fn delete(&mut self, branch: Branch, key: &[u8]) {
         self.0.extend_from_slice(&[branch as u8, b'd']);

@@ -19,6 +19,80 @@ pub struct Item {
     /// Number of writes since its creation, from 1.
     #[serde(deserialize_with = "lenient_u64")]
     pub version: u64,
+    /// The key does not end before this time; left out without a TTL or a lease that lives.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_unix_ms: Option<u64>,
+    /// Its lease; left out without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Decimal>,
+    /// What is written when it ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_expiry: Option<OnExpiry>,
+}
+
+/// A put that is made when a key ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OnExpiry {
+    /// The key that is written.
+    pub key: String,
+    /// Left out: the value of the key that ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+}
+
+impl OnExpiry {
+    fn from_proto(put: &v1::OnExpiry, encoding: Encoding) -> Result<Self, TextError> {
+        let value = put.value.as_ref().map(|value| encoding.write(value));
+        Ok(OnExpiry {
+            key: encoding.write(&put.key)?,
+            value: value.transpose()?,
+        })
+    }
+
+    pub(super) fn to_proto(&self, encoding: Encoding) -> Result<v1::OnExpiry, TextError> {
+        let value = self.value.as_ref().map(|value| encoding.read(value));
+        Ok(v1::OnExpiry {
+            key: encoding.read(&self.key)?,
+            value: value.transpose()?,
+        })
+    }
+}
+
+/// The order of a range.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Order {
+    /// By key.
+    #[default]
+    Key,
+    /// By key, the last one first.
+    KeyDescending,
+    /// By the last write, the newest first.
+    Newest,
+    /// By creation, the oldest first.
+    Oldest,
+}
+
+impl From<Order> for i32 {
+    fn from(order: Order) -> i32 {
+        match order {
+            Order::Key => v1::Order::Key,
+            Order::KeyDescending => v1::Order::KeyDescending,
+            Order::Newest => v1::Order::Newest,
+            Order::Oldest => v1::Order::Oldest,
+        }
+        .into()
+    }
+}
+
+impl std::str::FromStr for Order {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Order, String> {
+        let order = serde_json::from_value(text.replace('-', "_").into());
+        order.map_err(|_| format!("'{text}' is no order: key, key_descending, newest or oldest"))
+    }
 }
 
 impl Item {
@@ -30,6 +104,13 @@ impl Item {
             create_revision: Decimal(item.create_revision),
             mod_revision: Decimal(item.mod_revision),
             version: item.version,
+            expires_unix_ms: (item.expires_unix_ms != 0).then_some(item.expires_unix_ms),
+            lease: (item.lease != 0).then_some(Decimal(item.lease)),
+            on_expiry: item
+                .on_expiry
+                .as_ref()
+                .map(|put| OnExpiry::from_proto(put, encoding))
+                .transpose()?,
         })
     }
 
@@ -41,7 +122,31 @@ impl Item {
             create_revision: self.create_revision.0,
             mod_revision: self.mod_revision.0,
             version: self.version,
+            expires_unix_ms: self.expires_unix_ms.unwrap_or(0),
+            lease: self.lease.unwrap_or_default().0,
+            on_expiry: self
+                .on_expiry
+                .as_ref()
+                .map(|put| put.to_proto(encoding))
+                .transpose()?,
         })
+    }
+
+    /// [`Item::from_proto`] of an item that may be absent.
+    pub(super) fn of(
+        item: Option<&v1::Item>,
+        encoding: Encoding,
+    ) -> Result<Option<Self>, TextError> {
+        item.map(|item| Item::from_proto(item, encoding))
+            .transpose()
+    }
+
+    /// [`Item::from_proto`] of several.
+    pub(super) fn all(items: &[v1::Item], encoding: Encoding) -> Result<Vec<Self>, TextError> {
+        items
+            .iter()
+            .map(|item| Item::from_proto(item, encoding))
+            .collect()
     }
 }
 
@@ -73,6 +178,82 @@ impl From<&v1::DeleteResponse> for DeleteAnswer {
     }
 }
 
+/// Response of `DELETE /v1/kv`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeleteRangeAnswer {
+    /// How many keys were deleted.
+    pub deleted: u64,
+    /// Revision of the last deletions.
+    pub revision: Decimal,
+}
+
+impl From<v1::DeleteRangeResponse> for DeleteRangeAnswer {
+    fn from(answer: v1::DeleteRangeResponse) -> Self {
+        DeleteRangeAnswer {
+            deleted: answer.deleted,
+            revision: Decimal(answer.revision),
+        }
+    }
+}
+
+/// Response of `GET /v1/kv?count=true`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CountAnswer {
+    /// How many keys the range has.
+    pub count: u64,
+    /// The revision that was read.
+    pub revision: Decimal,
+}
+
+impl From<v1::CountResponse> for CountAnswer {
+    fn from(answer: v1::CountResponse) -> Self {
+        CountAnswer {
+            count: answer.count,
+            revision: Decimal(answer.revision),
+        }
+    }
+}
+
+/// Response of `/v1/retention`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retention {
+    /// The oldest revision at which all keys can be read.
+    pub oldest_revision: Decimal,
+    /// The prefixes whose history is kept longer.
+    pub prefixes: Vec<RetainedPrefix>,
+}
+
+/// A prefix whose history is kept longer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetainedPrefix {
+    /// The prefix, in the document's encoding.
+    pub prefix: String,
+    /// For how long.
+    pub history_ms: u64,
+    /// The oldest revision at which it can be read.
+    pub oldest_revision: Decimal,
+}
+
+impl Retention {
+    /// Converts the gRPC message.
+    pub fn from_proto(
+        answer: &v1::RetentionResponse,
+        encoding: Encoding,
+    ) -> Result<Self, TextError> {
+        let prefixes = answer.prefixes.iter().map(|it| {
+            Ok(RetainedPrefix {
+                prefix: encoding.write(&it.prefix)?,
+                history_ms: it.history_ms,
+                oldest_revision: Decimal(it.oldest_revision),
+            })
+        });
+        Ok(Retention {
+            oldest_revision: Decimal(answer.oldest_revision),
+            prefixes: prefixes.collect::<Result<_, _>>()?,
+        })
+    }
+}
+
 /// Response of `GET /v1/kv`: one page of a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeAnswer {
@@ -94,10 +275,7 @@ impl RangeAnswer {
         encoding: Encoding,
     ) -> Result<Self, TextError> {
         Ok(RangeAnswer {
-            items: items
-                .iter()
-                .map(|item| Item::from_proto(item, encoding))
-                .collect::<Result<_, _>>()?,
+            items: Item::all(items, encoding)?,
             next_page_token,
             revision: Decimal(revision),
         })
@@ -117,6 +295,7 @@ mod tests {
             create_revision: u64::MAX,
             mod_revision: 1 << 60,
             version: 3,
+            ..v1::Item::default()
         }
     }
 
@@ -163,8 +342,7 @@ mod tests {
         #[test]
         fn items_survive(key: Vec<u8>, value: Vec<u8>, create: u64, modified: u64, version: u64) {
             let item = v1::Item {
-                key: key.into(), value: value.into(), create_revision: create, mod_revision: modified, version,
-            };
+                key: key.into(), value: value.into(), create_revision: create, mod_revision: modified, version, ..v1::Item::default() };
             let json = serde_json::to_string(&Item::from_proto(&item, Encoding::Base64).unwrap()).unwrap();
             let back: Item = serde_json::from_str(&json).unwrap();
             prop_assert_eq!(back.to_proto(Encoding::Base64).unwrap(), item);

@@ -1,6 +1,6 @@
 //! Documents of `POST /v1/txn`.
 
-use super::kv::Item;
+use super::kv::{OnExpiry, Order};
 use super::number::{Decimal, Scalar, lenient_u64, parse_decimal};
 use super::text::{Encoding, TextError};
 use crate::v1;
@@ -33,6 +33,9 @@ pub struct Compare {
     pub op: CompareOp,
     /// The constant: a byte string when `target` is `value`, else a decimal string or a number.
     pub value: Scalar,
+    /// The comparison also holds if the key is absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub or_absent: bool,
 }
 
 /// What is compared.
@@ -66,18 +69,24 @@ pub enum CompareOp {
     Greater,
 }
 
-/// One operation: `{"put": {..}}`, `{"get": {..}}`, `{"delete": {..}}` or `{"range": {..}}`.
+/// One operation: `{"put": {..}}`, `{"get": {..}}` and so on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Op {
     /// Writes a key.
     Put(PutOp),
     /// Reads a key.
-    Get(KeyOp),
+    Get(GetOp),
     /// Deletes a key.
     Delete(KeyOp),
     /// Reads a range.
     Range(RangeOp),
+    /// Counts the keys of a range.
+    Count(KeysOp),
+    /// Deletes the keys of a range.
+    DeleteRange(KeysOp),
+    /// Reads the first key with a prefix, and deletes or moves it.
+    Take(TakeOp),
 }
 
 /// Fields of `put`.
@@ -88,9 +97,70 @@ pub struct PutOp {
     pub key: String,
     /// The value.
     pub value: String,
+    /// The key ends so long after this write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<Decimal>,
+    /// The key ends with this lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Decimal>,
+    /// What is written when it ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_expiry: Option<OnExpiry>,
 }
 
-/// Fields of `get` and `delete`.
+/// Fields of `get`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetOp {
+    /// The key.
+    pub key: String,
+    /// Reads as of this revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Decimal>,
+    /// Reads as of this time, such as `2026-12-18T10:00Z`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
+}
+
+/// Fields of `take`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TakeOp {
+    /// All keys that begin with it.
+    pub prefix: String,
+    /// Which key is the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub order: Option<Order>,
+    /// Moves the key: this replaces its prefix.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
+    /// The key ends so long after this write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<Decimal>,
+    /// The key ends with this lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Decimal>,
+    /// When the moved key ends, its value is put under the old key again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub put_back: bool,
+}
+
+/// Fields of `count` and `delete_range`: either `prefix`, or `start` and `end`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeysOp {
+    /// All keys that begin with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
+    /// First key; left out: from the beginning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start: Option<String>,
+    /// First key beyond; left out: to the end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end: Option<String>,
+}
+
+/// Fields of `delete`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyOp {
@@ -114,6 +184,15 @@ pub struct RangeOp {
     /// At most so many items; left out or 0: as many as a page may hold.
     #[serde(default, deserialize_with = "lenient_u64")]
     pub limit: u64,
+    /// Left out: by key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub order: Option<Order>,
+    /// Reads as of this revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Decimal>,
+    /// Reads as of this time, such as `2026-12-18T10:00Z`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
 }
 
 /// An error in a transaction that is well-formed JSON. `at` is the path of the field, such as `compare[2].value`.
@@ -127,7 +206,15 @@ pub enum TxnError {
         /// Why.
         source: TextError,
     },
-    /// A comparison's constant of the wrong kind.
+    /// A time that is none.
+    #[error("{at}: {source}")]
+    Time {
+        /// Where.
+        at: String,
+        /// Why.
+        source: crate::time::NoTime,
+    },
+    /// A constant of the wrong kind.
     #[error("{at}: must be {expected}")]
     Constant {
         /// Where.
@@ -215,126 +302,133 @@ impl Compare {
             key: read(encoding, &self.key, at, "key")?,
             op: op.into(),
             target: Some(target),
+            or_absent: self.or_absent,
         })
     }
+}
+
+/// `revision` and `at` of a read, as the gRPC message has them.
+fn past(revision: Option<Decimal>, time: Option<&str>, at: &str) -> Result<(u64, u64), TxnError> {
+    let unix_ms = time
+        .map(crate::time::parse)
+        .transpose()
+        .map_err(|source| TxnError::Time {
+            at: format!("{at}.at"),
+            source,
+        })?;
+    Ok((revision.unwrap_or_default().0, unix_ms.unwrap_or(0)))
+}
+
+/// `ttl_ms` and `lease` of a write, as the gRPC message has them. There 0 is none, and would make a key that never ends.
+fn life(ttl_ms: Option<Decimal>, lease: Option<Decimal>, at: &str) -> Result<(u64, u64), TxnError> {
+    let number = |given: Option<Decimal>, field| match given {
+        Some(Decimal(0)) => Err(TxnError::Constant {
+            at: format!("{at}.{field}"),
+            expected: "more than 0, or left out",
+        }),
+        given => Ok(given.unwrap_or_default().0),
+    };
+    Ok((number(ttl_ms, "ttl_ms")?, number(lease, "lease")?))
+}
+
+/// `prefix`, `start` and `end` of an operation.
+fn keys(
+    [prefix, start, end]: [&Option<String>; 3],
+    encoding: Encoding,
+    at: &str,
+) -> Result<v1::KeyRange, TxnError> {
+    if prefix.is_some() && (start.is_some() || end.is_some()) {
+        return Err(TxnError::PrefixAndBounds { at: at.to_owned() });
+    }
+    let bound = |text: &Option<String>, field| {
+        text.as_ref()
+            .map(|text| read(encoding, text, at, field))
+            .transpose()
+    };
+    Ok(v1::KeyRange {
+        start: bound(start, "start")?.unwrap_or_default(),
+        end: bound(end, "end")?.unwrap_or_default(),
+        prefix: bound(prefix, "prefix")?,
+        key: None,
+    })
 }
 
 impl Op {
     fn to_proto(&self, encoding: Encoding, at: &str) -> Result<v1::Op, TxnError> {
         use v1::op;
+        let keys_of = |op: &KeysOp, name| {
+            keys(
+                [&op.prefix, &op.start, &op.end],
+                encoding,
+                &format!("{at}.{name}"),
+            )
+        };
         let op = match self {
-            Op::Put(put) => op::Op::Put(op::Put {
-                key: read(encoding, &put.key, at, "put.key")?,
-                value: read(encoding, &put.value, at, "put.value")?,
-            }),
-            Op::Get(get) => op::Op::Get(op::Get {
-                key: read(encoding, &get.key, at, "get.key")?,
-            }),
+            Op::Put(put) => {
+                let (ttl_ms, lease) = life(put.ttl_ms, put.lease, &format!("{at}.put"))?;
+                let on_expiry = put
+                    .on_expiry
+                    .as_ref()
+                    .map(|put| put.to_proto(encoding))
+                    .transpose();
+                op::Op::Put(op::Put {
+                    key: read(encoding, &put.key, at, "put.key")?,
+                    value: read(encoding, &put.value, at, "put.value")?,
+                    ttl_ms,
+                    lease,
+                    on_expiry: on_expiry.map_err(|source| TxnError::Text {
+                        at: format!("{at}.put.on_expiry"),
+                        source,
+                    })?,
+                })
+            }
+            Op::Get(get) => {
+                let (revision, at_unix_ms) =
+                    past(get.revision, get.at.as_deref(), &format!("{at}.get"))?;
+                op::Op::Get(op::Get {
+                    key: read(encoding, &get.key, at, "get.key")?,
+                    revision,
+                    at_unix_ms,
+                })
+            }
             Op::Delete(delete) => op::Op::Delete(op::Delete {
                 key: read(encoding, &delete.key, at, "delete.key")?,
             }),
             Op::Range(range) => {
-                if range.prefix.is_some() && (range.start.is_some() || range.end.is_some()) {
-                    return Err(TxnError::PrefixAndBounds {
-                        at: format!("{at}.range"),
-                    });
-                }
-                let bound = |text: &Option<String>, field: &str| match text {
-                    None => Ok(None),
-                    Some(text) => read(encoding, text, at, field).map(Some),
-                };
+                let at = format!("{at}.range");
+                let v1::KeyRange {
+                    start, end, prefix, ..
+                } = keys([&range.prefix, &range.start, &range.end], encoding, &at)?;
+                let (revision, at_unix_ms) = past(range.revision, range.at.as_deref(), &at)?;
                 op::Op::Range(op::Range {
-                    start: bound(&range.start, "range.start")?.unwrap_or_default(),
-                    end: bound(&range.end, "range.end")?.unwrap_or_default(),
-                    prefix: bound(&range.prefix, "range.prefix")?,
+                    start,
+                    end,
+                    prefix,
                     limit: range.limit,
+                    revision,
+                    at_unix_ms,
+                    order: range.order.unwrap_or_default().into(),
+                })
+            }
+            Op::Count(count) => op::Op::Count(keys_of(count, "count")?),
+            Op::DeleteRange(range) => op::Op::DeleteRange(keys_of(range, "delete_range")?),
+            Op::Take(take) => {
+                let (ttl_ms, lease) = life(take.ttl_ms, take.lease, &format!("{at}.take"))?;
+                op::Op::Take(op::Take {
+                    prefix: read(encoding, &take.prefix, at, "take.prefix")?,
+                    order: take.order.unwrap_or_default().into(),
+                    to: take
+                        .to
+                        .as_ref()
+                        .map(|to| read(encoding, to, at, "take.to"))
+                        .transpose()?,
+                    ttl_ms,
+                    lease,
+                    put_back: take.put_back,
                 })
             }
         };
         Ok(v1::Op { op: Some(op) })
-    }
-}
-
-/// The result of a transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TxnAnswer {
-    /// Whether the comparisons held.
-    pub succeeded: bool,
-    /// Revision of its writes; the last revision when it wrote nothing.
-    pub revision: Decimal,
-    /// One result an operation of the list taken, in order.
-    pub results: Vec<OpResult>,
-}
-
-/// The result of one operation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum OpResult {
-    /// Of a put.
-    Put {},
-    /// Of a get.
-    Get {
-        /// Null when the key is absent.
-        item: Option<Item>,
-    },
-    /// Of a delete.
-    Delete {
-        /// Whether the key was there.
-        deleted: bool,
-    },
-    /// Of a range.
-    Range {
-        /// Items in key order.
-        items: Vec<Item>,
-        /// Whether the limit cut the answer.
-        more: bool,
-    },
-}
-
-impl TxnAnswer {
-    /// Converts the gRPC message; keys and values are written in `encoding`.
-    pub fn from_proto(answer: &v1::TxnResponse, encoding: Encoding) -> Result<Self, TextError> {
-        Ok(TxnAnswer {
-            succeeded: answer.succeeded,
-            revision: Decimal(answer.revision),
-            results: answer
-                .results
-                .iter()
-                // Results of operations that this version does not know are left out.
-                .filter_map(|result| result.result.as_ref())
-                .map(|result| OpResult::from_proto(result, encoding))
-                .collect::<Result<_, _>>()?,
-        })
-    }
-}
-
-impl OpResult {
-    fn from_proto(
-        result: &v1::op_result::Result,
-        encoding: Encoding,
-    ) -> Result<OpResult, TextError> {
-        use v1::op_result::Result as Kind;
-        Ok(match result {
-            Kind::Put(_) => OpResult::Put {},
-            Kind::Get(get) => OpResult::Get {
-                item: get
-                    .item
-                    .as_ref()
-                    .map(|item| Item::from_proto(item, encoding))
-                    .transpose()?,
-            },
-            Kind::Delete(delete) => OpResult::Delete {
-                deleted: delete.deleted,
-            },
-            Kind::Range(range) => OpResult::Range {
-                items: range
-                    .items
-                    .iter()
-                    .map(|item| Item::from_proto(item, encoding))
-                    .collect::<Result<_, _>>()?,
-                more: range.more,
-            },
-        })
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the transaction documents.
 
 use super::*;
+use crate::rest::TxnAnswer;
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -138,6 +139,7 @@ fn an_answer_has_the_shape_of_the_contract() {
         create_revision: 1,
         mod_revision: 2,
         version: 2,
+        ..v1::Item::default()
     };
     let answer = v1::TxnResponse {
         succeeded: true,

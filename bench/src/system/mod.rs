@@ -8,6 +8,7 @@ mod etcd;
 mod servers;
 mod workload;
 
+pub(crate) use client::etcd as etcd_api;
 pub use client::{Api, Client, GrpcClient};
 pub use servers::{Plan, Process, Servers, Stop, check_installed};
 pub use workload::{

@@ -3,11 +3,11 @@
 use super::finding::{Finding, Level};
 use super::process::{self, Silent};
 use super::system::Limits;
-use crate::client::Connection;
 use crate::config::node_endpoint;
 use crate::program;
-use crate::tries::Repeat;
 use mareedb_api::v1;
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use mareedb_config::{Config, Problems};
 use nix::unistd::{Uid, User, geteuid};
 use std::fs;

@@ -1,11 +1,11 @@
 //! What one look at the cluster brings.
 
 use super::keys::View;
-use crate::client::Connection;
 use crate::cluster::get_status;
 use crate::console::{history, overview};
 use crate::failure::Failure;
 use mareedb_api::v1;
+use mareedb_client::Connection;
 
 /// The window of the charts.
 const RECENT: &str = "10m";

@@ -12,11 +12,11 @@ mod session;
 mod table;
 mod views;
 
-use crate::client::Connection;
 use crate::cluster::{document, get_status};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use mareedb_api::v1;
+use mareedb_client::Connection;
 use std::io::IsTerminal;
 use std::time::Duration;
 

@@ -3,10 +3,10 @@
 use super::fetch;
 use super::files::Target;
 use super::report::{Report, Signed};
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use clap::Args;
+use mareedb_client::Connection;
 use std::path::PathBuf;
 
 /// Saves a checkpoint.

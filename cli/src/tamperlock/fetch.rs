@@ -1,9 +1,9 @@
 //! Gets checkpoints, receipts and proofs from a node. An answer that is malformed is a broken proof.
 
-use crate::client::Connection;
 use crate::failure::Failure;
-use crate::tries::Repeat;
 use mareedb_api::v1;
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use mareedb_trust::Hash;
 use mareedb_trust::checkpoint::Checkpoint;
 use mareedb_trust::evidence::{Evidence, Prefix, anchor_size};

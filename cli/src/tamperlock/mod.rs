@@ -14,10 +14,10 @@ mod watch;
 pub use receipt::ReceiptOption;
 pub use status::get_status;
 
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::output::Format;
 use clap::Subcommand;
+use mareedb_client::Connection;
 
 /// Commands about the history and its copies.
 #[derive(Subcommand)]

@@ -2,13 +2,13 @@
 
 use super::status::{agrees, get_status};
 use super::watch::{copies, rebuilt_since, watch};
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
-use crate::tries::Repeat;
 use clap::Args;
 use mareedb_api::values::Healing;
 use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
 
@@ -40,7 +40,11 @@ impl Rebuild {
             };
             Connection::trust(channel).rebuild(request).await
         });
-        let order = asked.await.map_err(with_own_remedy)?.into_inner();
+        let order = asked
+            .await
+            .map_err(Failure::from)
+            .map_err(with_own_remedy)?
+            .into_inner();
         let began = Instant::now();
         let look = |status: v1::TrustStatus| {
             // At first the status may still show the wait for the operator who has just come.
@@ -122,7 +126,11 @@ impl Release {
             };
             Connection::trust(channel).release(request).await
         });
-        let order = asked.await.map_err(with_own_remedy)?.into_inner();
+        let order = asked
+            .await
+            .map_err(Failure::from)
+            .map_err(with_own_remedy)?
+            .into_inner();
         if format == Format::Json {
             return output::json(&order);
         }

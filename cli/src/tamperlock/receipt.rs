@@ -3,12 +3,12 @@
 use super::fetch;
 use super::files::Target;
 use super::report::{Claim, Report, Signed};
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, readable};
-use crate::tries::Repeat;
 use clap::Args;
 use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use mareedb_trust::Broken;
 use mareedb_trust::evidence::Evidence;
 use mareedb_trust::receipt::Written;

@@ -2,13 +2,13 @@
 
 use super::status::{get_status, short};
 use super::watch::{copies, rebuilt_since, watch};
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
-use crate::tries::Repeat;
 use clap::Args;
 use mareedb_api::v1;
 use mareedb_api::values::Agreement;
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use mareedb_trust::Hash;
 use mareedb_trust::note::Note;
 use std::collections::BTreeMap;

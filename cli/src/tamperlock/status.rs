@@ -1,13 +1,13 @@
 //! The command `tamperlock status`.
 
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::kv::base64;
 use crate::output::{self, Format};
 use crate::table::{aligned, thousands};
-use crate::tries::Repeat;
 use mareedb_api::v1;
 use mareedb_api::values::{Agreement, TrustState};
+use mareedb_client::Connection;
+use mareedb_client::Repeat;
 use std::time::{Duration, SystemTime};
 
 /// Requests the state of TamperLock, as a node sees it.

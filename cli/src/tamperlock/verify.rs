@@ -6,11 +6,11 @@
 use super::fetch;
 use super::files::{Kept, Target};
 use super::report::{Claim, Compared, Members, Report, Signed, Verdict};
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use clap::Args;
 use mareedb_api::ErrorCode;
+use mareedb_client::Connection;
 use mareedb_trust::Broken;
 use mareedb_trust::checkpoint::Checkpoint;
 use mareedb_trust::evidence::Evidence;

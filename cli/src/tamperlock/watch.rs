@@ -1,11 +1,11 @@
 //! Follows a seal or a rebuild in the status, until it ends.
 
 use super::status::get_status;
-use crate::client::Connection;
 use crate::failure::{Exit, Failure};
 use crate::output;
 use crate::progress::Progress;
 use mareedb_api::v1;
+use mareedb_client::Connection;
 use std::ops::ControlFlow;
 use std::time::Duration;
 

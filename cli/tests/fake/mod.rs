@@ -138,6 +138,43 @@ fn item(key: &str) -> v1::Item {
 
 #[tonic::async_trait]
 impl Kv for Fake {
+    type WatchStream = BoxStream<v1::WatchResponse>;
+
+    async fn watch(
+        &self,
+        _request: Request<v1::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn count(
+        &self,
+        _request: Request<v1::RangeRequest>,
+    ) -> Result<Response<v1::CountResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn delete_range(
+        &self,
+        _request: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn versions(
+        &self,
+        _request: Request<v1::VersionsRequest>,
+    ) -> Result<Response<v1::VersionsResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn retention(
+        &self,
+        _request: Request<v1::RetentionRequest>,
+    ) -> Result<Response<v1::RetentionResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
     async fn put(
         &self,
         request: Request<v1::PutRequest>,
@@ -151,7 +188,11 @@ impl Kv for Fake {
         _request: Request<v1::GetRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
         let item = Some(item(KEYS[0]));
-        self.answer(v1::GetResponse { item }).await
+        self.answer(v1::GetResponse {
+            item,
+            ..v1::GetResponse::default()
+        })
+        .await
     }
 
     async fn delete(
@@ -172,6 +213,7 @@ impl Kv for Fake {
             Ok(v1::RangeResponse {
                 items: keys.iter().map(|key| item(key)).collect(),
                 revision: REVISION,
+                ..v1::RangeResponse::default()
             })
         };
         let wanted: Vec<&str> = KEYS

@@ -61,6 +61,43 @@ fn not_asked<T>() -> Answer<T> {
 
 #[tonic::async_trait]
 impl Kv for Node {
+    type WatchStream = BoxStream<v1::WatchResponse>;
+
+    async fn watch(
+        &self,
+        _request: Request<v1::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn count(
+        &self,
+        _request: Request<v1::RangeRequest>,
+    ) -> Result<Response<v1::CountResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn delete_range(
+        &self,
+        _request: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn versions(
+        &self,
+        _request: Request<v1::VersionsRequest>,
+    ) -> Result<Response<v1::VersionsResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn retention(
+        &self,
+        _request: Request<v1::RetentionRequest>,
+    ) -> Result<Response<v1::RetentionResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
     async fn put(&self, request: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
         let (put, mut ledger) = (request.into_inner(), self.ledger());
         let value = if ledger.falsifies {
@@ -75,7 +112,10 @@ impl Kv for Node {
     async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
         let get = request.into_inner();
         let item = self.ledger().get(&get.key, get.revision);
-        Ok(Response::new(v1::GetResponse { item }))
+        Ok(Response::new(v1::GetResponse {
+            item,
+            ..v1::GetResponse::default()
+        }))
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {

@@ -6,12 +6,14 @@ use bytes::Bytes;
 use ed25519_dalek::VerifyingKey;
 use mareedb_config::Config;
 use mareedb_config::bounds::{BFT_VALIDATORS_MAX, BFT_VALIDATORS_MIN};
-use mareedb_ipc::wire::lasting::command::{LEVEL, Rules};
+use mareedb_ipc::wire::lasting::command::{Rules, WATCH_LEVEL};
 use mareedb_ipc::wire::{NodeId, encode};
 use mareedb_trust::hash::{Hash, sha256};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// The level that the first block logs. Each member makes that block by itself, so this never changes: a later level needs a [`Change`].
+pub const FIRST_LEVEL: u32 = WATCH_LEVEL;
 /// Guards of a cluster.
 pub const GUARDS_MAX: usize = 64;
 /// Keys of one guard.
@@ -181,8 +183,8 @@ impl ClusterConfig {
     pub fn rows(&self) -> Rows {
         let cluster = ClusterRow {
             changes: self.number,
-            level: LEVEL,
-            next_level: LEVEL,
+            level: FIRST_LEVEL,
+            next_level: FIRST_LEVEL,
             next_node: self.next_node(),
             next_group: 0,
             next_replica: 0,

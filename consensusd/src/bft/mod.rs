@@ -15,6 +15,7 @@ mod doubt;
 mod early;
 mod fetch;
 pub mod genesis;
+mod guards;
 pub mod journal;
 pub mod keys;
 #[cfg(any(feature = "faults", feature = "simulation"))]

@@ -2,15 +2,16 @@
 
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::command::{ClientSignature, CompareOp, CompareTarget, Op, Txn};
+use mareedb_ipc::wire::lasting::expiry::Life;
 use mareedb_trust::signed_write::{Branch, Operand, Operator, SignedText};
 
-/// The text that a client signs for this write.
+/// The text that a client signs for this write. `None`: it has something that the text cannot say.
 pub(super) fn text(
     cluster: RandomId,
     idempotency_key: &str,
     txn: &Txn,
     expires_unix_ms: u64,
-) -> SignedText {
+) -> Option<SignedText> {
     let mut text = SignedText::new(&cluster.to_string(), idempotency_key, expires_unix_ms);
     for compare in &txn.compare {
         let operator = match compare.op {
@@ -18,6 +19,7 @@ pub(super) fn text(
             CompareOp::NotEqual => Operator::NotEqual,
             CompareOp::Less => Operator::Less,
             CompareOp::Greater => Operator::Greater,
+            _ => return None,
         };
         let operand = match &compare.target {
             CompareTarget::Value(value) => Operand::Value(value),
@@ -37,10 +39,20 @@ pub(super) fn text(
                 Op::Delete { key } => text.delete(branch, key),
                 Op::Get { key } => text.get(branch, key),
                 Op::Range { start, end, limit } => text.range(branch, start, end, *limit),
+                Op::PutExpiring {
+                    key,
+                    value,
+                    life: Life::Ttl(ttl_ms),
+                    on_expiry: None,
+                } => {
+                    text.put(branch, key, value);
+                    text.ttl(branch, *ttl_ms);
+                }
+                _ => return None,
             }
         }
     }
-    text
+    Some(text)
 }
 
 pub(super) fn is_signed(
@@ -50,5 +62,5 @@ pub(super) fn is_signed(
     signature: &ClientSignature,
 ) -> bool {
     let text = text(cluster, idempotency_key, txn, signature.expires_unix_ms);
-    text.is_signed_by(&signature.public_key, &signature.signature)
+    text.is_some_and(|text| text.is_signed_by(&signature.public_key, &signature.signature))
 }

@@ -4,11 +4,9 @@
 //! term of these entries is the block's height. So apply, sessions, readers and recovery are the same as in Raft mode.
 
 use super::block::{Block, Body, Header};
-use super::config::{Change, ClusterConfig};
+use super::config::{Change, ClusterConfig, FIRST_LEVEL};
 use super::vote::{Certificate, Evidence};
-use mareedb_ipc::wire::lasting::command::{
-    Cause, Command, LEVEL, STAMP_BYTES, Stamp, encode_command,
-};
+use mareedb_ipc::wire::lasting::command::{Cause, Command, STAMP_BYTES, Stamp, encode_command};
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::{LogPosition, NodeId, Revision, decode, encode};
 use mareedb_trust::hash::{Hash, sha256};
@@ -109,7 +107,8 @@ pub fn first_block(config: &ClusterConfig, time_ms: u64) -> Logged {
         config: config.hash(),
         ..Tip::default()
     };
-    let commands = [Command::Raise { level: LEVEL }, lead(config)].map(|it| encode_command(&it));
+    let commands =
+        [Command::Raise { level: FIRST_LEVEL }, lead(config)].map(|it| encode_command(&it));
     let (tip, entries) = entries(tip, commands.into_iter(), header, Certificate::default());
     Logged {
         tip,

@@ -5,11 +5,12 @@ use super::block::{
     room,
 };
 use super::config::ClusterConfig;
+use super::guards;
 use super::keys::{Keys, Purpose};
 use super::tip::Tip;
 use crate::failpoint::{Failpoint, failpoint};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{ClientSignature, Command, Op, SessionRef, Txn};
+use mareedb_ipc::wire::lasting::command::{ClientSignature, Command, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, decode_record};
 use std::ops::RangeInclusive;
 
@@ -78,7 +79,7 @@ impl Judge<'_> {
             }
             Ok(Command::Write { origin, txn, .. }) => {
                 check_origin(origin, author)?;
-                self.guards(&txn, None)
+                guards::check(self.config, &txn, None)
             }
             Ok(Command::Signed {
                 origin,
@@ -89,7 +90,7 @@ impl Judge<'_> {
             }) => {
                 check_origin(origin, author)?;
                 self.client_signature(&idempotency_key, &txn, &signature, times)?;
-                self.guards(&txn, Some(&signature.public_key))
+                guards::check(self.config, &txn, Some(&signature.public_key))
             }
             Ok(_) => Err(Refusal::Malformed("a command that no gateway sends")),
             // BFT-9: in the log it would end storaged on every node, again and again.
@@ -124,28 +125,6 @@ impl Judge<'_> {
             return Ok(());
         };
         Err(Refusal::Forbidden(why))
-    }
-
-    /// BFT-19: each guard over a key that either branch writes has the signer's key.
-    fn guards(&self, txn: &Txn, signer: Option<&[u8; 32]>) -> Result<(), Refusal> {
-        let written = txn
-            .success
-            .iter()
-            .chain(&txn.failure)
-            .filter_map(|op| match op {
-                Op::Put { key, .. } | Op::Delete { key } => Some(key),
-                Op::Get { .. } | Op::Range { .. } => None,
-            });
-        for (prefix, keys) in &self.config.guards {
-            let is_allowed = signer.is_some_and(|signer| keys.contains(signer));
-            if !is_allowed && written.clone().any(|key| key.starts_with(prefix)) {
-                let prefix = prefix.escape_ascii();
-                return Err(Refusal::Forbidden(format!(
-                    "keys that begin with '{prefix}' are guarded, and no key of that guard has signed this write"
-                )));
-            }
-        }
-        Ok(())
     }
 
     /// Checks a bundle whose body has the hash that its head names.

@@ -456,6 +456,7 @@ fn read_all(state: &State) -> ReadResponse {
         create_revision: Revision(1),
         mod_revision: Revision(1),
         version: 1,
+        expiry: None,
     };
     ReadResponse {
         items: state.map.iter().map(item).collect(),

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 /// Number of connections that use up the budget if they do not read.
 pub(super) const SHARES: usize = 4;
 /// How often a wait for capacity checks it. Notifications would mostly come for too little of it.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What an answer is about, which decides how much capacity there is for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +85,22 @@ impl Drop for AnswerCapacity {
             .taken_bytes
             .fetch_sub(self.bytes, Ordering::Relaxed);
     }
+}
+
+/// Whether a stream that lasts may send a message with so many bytes of keys and values. Long ones have only half of the budget, so that clients who
+/// do not read them keep out no answers of others.
+pub(crate) fn has_capacity_for_stream(budget: &Arc<ByteBudget>, bytes: usize) -> bool {
+    let connection = CLIENT
+        .try_with(|client| client.connection.clone())
+        .unwrap_or_default();
+    let max = if bytes > PIECE_BYTES {
+        budget.max() / 2
+    } else {
+        budget.max()
+    };
+    // As JSON it may be twice as long.
+    let bytes = bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
+    AnswerCapacity::take(budget, &connection, bytes, max, budget.max() / SHARES).is_some()
 }
 
 /// Waits until `deadline` for the capacity of an answer that is still to be read. The answer takes its own after that is dropped.

@@ -154,6 +154,10 @@ impl Console {
             restarts: self.vitals.restarts(now_ms),
             chains: tamperlock::chains(&self.core, view),
             is_bft: self.core.is_bft(),
+            is_restoring: self
+                .core
+                .is_restoring
+                .load(std::sync::atomic::Ordering::Relaxed),
         }
     }
 

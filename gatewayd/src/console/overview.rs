@@ -577,6 +577,7 @@ mod tests {
             restarts: BTreeMap::new(),
             chains: Vec::new(),
             is_bft: false,
+            is_restoring: false,
         };
         let view = crate::core::tests::view(1, 1);
         let judgement = judge(&scene, &view, Vec::new());

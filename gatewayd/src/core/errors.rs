@@ -3,6 +3,7 @@
 use super::AttemptError;
 use crate::judge::words::bounded;
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::inquiry::InquiryError;
 use mareedb_ipc::wire::lasting::command::Outcome;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
@@ -63,17 +64,58 @@ pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
         ReadError::NoReplica(_) | ReadError::NotApplied | ReadError::WrongEpoch { .. } => {
             AttemptError::NotProposed(ErrorCode::NotReady, message)
         }
-        ReadError::Compacted { .. } => {
+        ReadError::Compacted { oldest } => {
+            let message = format!(
+                "{message}, of {}",
+                mareedb_api::time::show(oldest.unix_ms())
+            );
             AttemptError::Final(ApiError::new(ErrorCode::RevisionCompacted, message))
         }
         // Another node may have given the revision; it is applied here in a moment.
         ReadError::FutureRevision { newest } if stale => AttemptError::NotApplied { newest },
         ReadError::FutureRevision { .. } => AttemptError::Final(ApiError::bad_request(message)),
         ReadError::Storage(_) => AttemptError::NotProposed(ErrorCode::NotReady, message),
+        ReadError::Restoring => AttemptError::Final(restoring()),
+        ReadError::TooLargeToSort { .. } => {
+            let remedy = "Read a smaller range, or put the time into the keys and read with the order key_descending.";
+            AttemptError::Final(ApiError::bad_request(message).with_remedy(remedy))
+        }
         ReadError::KeyTooLarge { .. } => {
             AttemptError::Final(ApiError::new(ErrorCode::KeyTooLarge, message))
         }
     }
+}
+
+/// The client's error for an inquiry that is not repeated.
+pub(crate) fn inquiry_error(error: InquiryError) -> ApiError {
+    match error {
+        InquiryError::Read(error) => read_error(error, true).into_api_error(),
+        InquiryError::Quarantined(cause) => quarantined(&cause, true),
+        InquiryError::PinLost => ApiError::new(ErrorCode::RevisionCompacted, error.to_string())
+            .with_remedy("Begin the backup anew."),
+    }
+}
+
+pub(crate) fn restoring() -> ApiError {
+    let why = "a restore is under way, and the cluster serves nothing else until it is whole";
+    let remedy = "Wait for it. If it was broken off, maree-db-cli restore FILE with the same file goes on; restore --abandon keeps what has come.";
+    ApiError::new(ErrorCode::NotReady, why).with_remedy(remedy)
+}
+
+fn not_empty() -> ApiError {
+    let why = "the cluster is not empty: it has or had keys or leases; nothing was restored";
+    let remedy = "Restore into a new cluster: stop all nodes, empty their data directories, and start them. To add the backup's keys to this one: \
+                  maree-db-cli backup cat FILE | maree-db-cli import -";
+    ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)
+}
+
+/// The error for a lease that has ended, or never was.
+pub(crate) fn lease_unknown(lease: u64) -> ApiError {
+    ApiError::new(
+        ErrorCode::NotFound,
+        format!("the lease {lease} has ended, or never was"),
+    )
+    .with_remedy("Grant a new one. What was held under the old one is lost; nothing was written.")
 }
 
 /// The error of a node whose copy is in quarantine, for this cause.
@@ -135,6 +177,9 @@ pub(super) fn refusal(outcome: Outcome) -> ApiError {
             ErrorCode::QuotaExceeded,
             "the data would grow beyond storage.quota_bytes",
         ),
+        Outcome::LeaseUnknown { lease } => lease_unknown(lease),
+        Outcome::Restoring => restoring(),
+        Outcome::NotEmpty => not_empty(),
         Outcome::Invalid { message } => ApiError::bad_request(message),
         Outcome::Unsupported => {
             ApiError::new(ErrorCode::Unsupported, "the command is not supported")

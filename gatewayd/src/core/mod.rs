@@ -3,6 +3,7 @@
 
 mod chain;
 mod errors;
+mod inquiry;
 mod members;
 mod read;
 mod read_index;
@@ -21,6 +22,8 @@ use crate::peer::frame::{Call, Reply};
 use crate::peer::{CallError, Peers};
 use crate::session::Sessions;
 use crate::shutdown::Shutdown;
+pub(crate) use errors::{inquiry_error, lease_unknown, restoring};
+pub(crate) use inquiry::{Fresh, unexpected_answer};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
 use mareedb_ipc::wire::gateway::Until;
@@ -52,7 +55,7 @@ const LARGEST_ANSWERS: usize = 32;
 const UNDRAIN: &str =
     "Ask another node. maree-db-cli cluster undrain NAME, or a restart of the node, ends it.";
 
-fn about_to_stop() -> ApiError {
+pub(crate) fn about_to_stop() -> ApiError {
     let why = "this node is about to stop";
     ApiError::new(ErrorCode::NotReady, why).with_remedy("Ask another node.")
 }
@@ -88,6 +91,12 @@ pub struct Core {
     pub metrics: crate::metrics::Metrics,
     /// The nodes that were discovered.
     pub discovery: Discovery,
+    /// Whether a restore was under way when this node has last looked.
+    pub(crate) is_restoring: std::sync::atomic::AtomicBool,
+    /// The watches of this node.
+    pub(crate) feed: crate::watch::Feed,
+    /// Renewals of leases that wait for their entry.
+    pub(crate) renewals: crate::lease::Renewals,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -168,6 +177,9 @@ impl Core {
             request_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_BODIES)),
             answer_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_ANSWERS)),
             discovery: Discovery::new(&config),
+            is_restoring: false.into(),
+            feed: crate::watch::Feed::default(),
+            renewals: crate::lease::Renewals::default(),
             config,
             metrics: crate::metrics::Metrics::default(),
         })

@@ -350,7 +350,7 @@ impl Core {
 fn operation(query: &Query) -> &'static str {
     match query {
         Query::Get { .. } => "get",
-        Query::Range { .. } => "range",
+        Query::Range { .. } | Query::Sorted(_) => "range",
         Query::Elections => "elections",
     }
 }

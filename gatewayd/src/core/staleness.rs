@@ -7,14 +7,18 @@
 use super::Core;
 use super::trace::Trace;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::forwarded::{ReadRequest, ReadResponse};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Time that this node has to apply an index that it knows. Most are applied long ago, and a reader with much to do may be late.
 const KNOWN_WAIT: Duration = Duration::from_millis(10);
+
+/// Time between two questions by which a node knows how old its copy is.
+const AGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a read has to show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +73,26 @@ impl Core {
         };
         let response = self.read_applied(trace, read, min_index, KNOWN_WAIT, limit);
         response.await.ok()
+    }
+
+    /// Asks for a read index once a second, for ever: when no leader answers any more, it is too late to find out how old the copy is.
+    pub(crate) async fn measure_age(self: Arc<Self>) {
+        loop {
+            if let Ok(leader) = self.leader_of(FIRST_DATA_GROUP)
+                && self.can_ask(&leader)
+            {
+                self.read_indexes.refresh(FIRST_DATA_GROUP, leader);
+            }
+            tokio::time::sleep(AGE_INTERVAL).await;
+        }
+    }
+
+    /// How old a copy is at most that has applied this index (LIN-4). `None`: that is not known.
+    pub(crate) fn age(&self, group: GroupId, applied_index: u64) -> Option<Duration> {
+        let now_us = self.pauses.check();
+        let began_us = self.read_indexes.known.last_upto(group, applied_index)?;
+        (began_us >= self.pauses.last_end_us())
+            .then(|| Duration::from_micros(now_us.saturating_sub(began_us)))
     }
 
     /// A read index that was asked for at most so long ago.
@@ -130,6 +154,16 @@ impl KnownIndexes {
                 at += 1;
             }
         }
+    }
+
+    /// When the last question began whose answer is no later than this index.
+    fn last_upto(&self, group: GroupId, index: u64) -> Option<u64> {
+        let groups = self.0.lock();
+        let last = groups
+            .get(&group)?
+            .iter()
+            .rfind(|known| known.index <= index)?;
+        Some(last.began_us)
     }
 
     /// The index of the first question that began at this time or later. Those of later ones would do as well, and may not be applied yet.

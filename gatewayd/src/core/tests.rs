@@ -178,6 +178,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         can_finalize: false,
         licence: String::new(),
         bft: None,
+        level: mareedb_ipc::wire::lasting::command::LEVEL,
     }
 }
 
@@ -364,12 +365,15 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
             asked += 1;
         }
         for (_, call) in open.extract_if(.., |(at, _)| *at <= Instant::now()) {
+            let mareedb_ipc::wire::read::Read::Keys(read) = &call.read else {
+                panic!("only keys are read")
+            };
             let response = ReadResponse {
                 items: Vec::new(),
                 elections: Vec::new(),
                 more: false,
                 revision: Revision(1),
-                applied_index: call.read.min_index,
+                applied_index: read.min_index,
             };
             let reply = ReadReply::Reply {
                 call: call.call,

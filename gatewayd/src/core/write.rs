@@ -11,7 +11,7 @@ use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::wire::lasting::command::{
-    ClientSignature, Command, IdempotencyKey, Op, Outcome, Txn, TxnResult, encode_command,
+    ClientSignature, Command, IdempotencyKey, Outcome, Txn, TxnResult, encode_command,
 };
 use mareedb_ipc::wire::{GroupId, decode};
 use std::pin::pin;
@@ -31,6 +31,10 @@ impl Core {
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
         let connected_at = self.pauses.connection();
+        if txn.needs_watch_level() {
+            // MEM-6: a node that does not know the operation would end on it.
+            self.await_watch_level(deadline).await?;
+        }
         let key = first_key(&txn);
         let trace = Trace::begin(self, operation, &key);
         let mut uncertain = false;
@@ -100,6 +104,11 @@ impl Core {
                     Outcome::WrongEpoch { .. } => {
                         request = None;
                         rerouted("the range of the key was split or moved")
+                    }
+                    // All members have the level, and the group logs it in a moment.
+                    Outcome::Unsupported if txn.needs_watch_level() => {
+                        request = None;
+                        rerouted("the group has not logged its level yet")
                     }
                     other => return Err(refusal(other)),
                 },
@@ -242,11 +251,9 @@ fn rerouted(why: &str) -> AttemptError {
 }
 
 fn first_key(txn: &Txn) -> Bytes {
-    let op = txn.success.iter().chain(&txn.failure).next();
-    match (txn.compare.first(), op) {
-        (Some(compare), _) => compare.key.clone(),
-        (None, Some(Op::Put { key, .. } | Op::Delete { key } | Op::Get { key })) => key.clone(),
-        (None, Some(Op::Range { start, .. })) => start.clone(),
-        (None, None) => Bytes::new(),
-    }
+    let compared = txn.compare.first().map(|compare| &compare.key);
+    compared
+        .or_else(|| Some(txn.ops().next()?.keys()?.0))
+        .cloned()
+        .unwrap_or_default()
 }

@@ -115,6 +115,7 @@ pub(crate) fn verdict(scene: &Scene<'_>, view: &ClusterView) -> (Verdict, Vec<v1
         }
         return (Verdict::NoQuorum, reasons);
     }
+    reasons.extend(scene.is_restoring.then(restoring));
     let joined = view.members.iter().filter(|member| !member.joining);
     reasons.extend(joined.flat_map(|member| problems(scene, view, member)));
     // Writes wait until the chain of a new cluster has begun. Who waits for "healthy" must find the node ready.
@@ -126,6 +127,18 @@ pub(crate) fn verdict(scene: &Scene<'_>, view: &ClusterView) -> (Verdict, Vec<v1
     } else {
         (Verdict::Healthy, reasons)
     }
+}
+
+fn restoring() -> v1::Reason {
+    let means = "Other requests for keys get NOT_READY until it is whole.";
+    finding("RESTORING", "a restore is under way, or was broken off")
+        .level(level::BAD)
+        .says("A restore is under way", means)
+        .run(
+            "If it was broken off, go on with the same file:",
+            "maree-db-cli restore FILE",
+        )
+        .see("docs/backup.md")
 }
 
 fn starting() -> v1::Reason {

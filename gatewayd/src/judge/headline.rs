@@ -88,6 +88,10 @@ pub(crate) fn headline(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgem
             let text = first.map_or("", |reason| &reason.means);
             Headline::new(level, title, text).alone()
         }
+        Verdict::Degraded if has("RESTORING") => {
+            let text = "Reads and writes are refused until it is whole.";
+            Headline::new(level::BAD, "A restore is under way", text)
+        }
         Verdict::Healthy | Verdict::Degraded => works(view, judgement),
     }
 }

@@ -39,6 +39,8 @@ pub(crate) struct Scene<'a> {
     pub(crate) chains: Vec<v1::Chain>,
     /// Whether this node is in BFT mode.
     pub(crate) is_bft: bool,
+    /// Whether a restore is under way.
+    pub(crate) is_restoring: bool,
 }
 
 /// Who was not heard for so long is silent.

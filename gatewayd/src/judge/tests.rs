@@ -43,6 +43,7 @@ impl World {
             restarts: self.restarts.clone(),
             chains: self.chains.iter().map(document).collect(),
             is_bft: self.view.bft.is_some(),
+            is_restoring: false,
         };
         let by_vitals = by_vitals(&scene, &self.view);
         let judgement = judge(&scene, &self.view, by_vitals);

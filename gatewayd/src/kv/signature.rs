@@ -3,7 +3,8 @@
 use crate::core::Core;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::lasting::command::ClientSignature;
+use mareedb_ipc::wire::lasting::command::{ClientSignature, Op, Txn};
+use mareedb_ipc::wire::lasting::expiry::Life;
 use mareedb_trust::signed_write::WriteSignature;
 
 /// What a request says of whose write it is. Each may be empty.
@@ -37,6 +38,30 @@ impl Core {
             signature: Bytes::copy_from_slice(&signed.signature),
         })))
     }
+}
+
+/// Refuses what the signed text cannot say.
+pub(super) fn check_signable(txn: &Txn) -> Result<(), ApiError> {
+    let is_said = |op: &Op| {
+        matches!(
+            op,
+            Op::Put { .. }
+                | Op::Delete { .. }
+                | Op::Get { .. }
+                | Op::Range { .. }
+                | Op::PutExpiring {
+                    life: Life::Ttl(_),
+                    on_expiry: None,
+                    ..
+                }
+        )
+    };
+    if txn.ops().all(is_said) && !txn.compare.iter().any(|it| it.op.admits_absent()) {
+        return Ok(());
+    }
+    let what = "a signed write has only puts, with or without a TTL, deletions, gets, ranges by key, and comparisons without or_absent";
+    Err(ApiError::new(ErrorCode::Unsupported, what)
+        .with_remedy("Leave the rest out, or the signature."))
 }
 
 /// A refusal that may not last is no certain one of a signed write: the other nodes may have seen it, and any of them can send it again.

@@ -356,6 +356,7 @@ mod tests {
                 create_revision: Revision(1),
                 mod_revision: Revision(1),
                 version: 1,
+                expiry: None,
             }],
             elections: Vec::new(),
             more: false,

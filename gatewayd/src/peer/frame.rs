@@ -152,7 +152,7 @@ impl Reply {
                 .items
                 .iter()
                 .take_while(|item| {
-                    bytes += item.key.len() + item.value.len() + ITEM_EXTRA_BYTES;
+                    bytes += item.bytes() + ITEM_EXTRA_BYTES;
                     bytes <= ITEMS_BYTES_MAX
                 })
                 .count()
@@ -315,6 +315,7 @@ mod tests {
             create_revision: revision,
             mod_revision: revision,
             version: u64::MAX,
+            expiry: None,
         };
         Reply::Read(Ok(Ok(ReadResponse {
             items: vec![item; items],

@@ -1,6 +1,7 @@
 //! Reads the bodies of requests.
 
 use crate::core::Core;
+use crate::kv::left_ms;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::http::{HeaderMap, header};
 use http_body_util::LengthLimitError;
@@ -22,12 +23,6 @@ pub(super) async fn read_body(
     };
     let body = result.map_err(|error| read_error(core, &error))?;
     Ok((body, left_ms(deadline)))
-}
-
-/// The milliseconds until `deadline`, at least one: 0 would be the default.
-pub(super) fn left_ms(deadline: Instant) -> u64 {
-    let left = deadline.saturating_duration_since(Instant::now());
-    u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
 /// Length of the body, if the client waits for `100 Continue` before it sends it. Only then is a request refused before its body is read:

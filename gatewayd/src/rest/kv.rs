@@ -1,23 +1,27 @@
 //! The routes of keys and transactions.
 
-use super::body::{expected_bytes, left_ms, read_body};
+use super::body::{expected_bytes, read_body};
 use super::condition::condition;
 use super::conversion::{convert, convert_answer};
 use super::query::Params;
 use super::reply::{Failure, Json, json};
 use super::{App, token};
-use crate::kv::Page;
+use crate::kv::{Page, left_ms};
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use mareedb_api::rest::{
-    Decimal, DeleteAnswer, PutAnswer, RangeAnswer, TextError, TxnAnswer, TxnBody, decode_key,
+    Change, CountAnswer, Decimal, DeleteAnswer, DeleteRangeAnswer, Order, PutAnswer, RangeAnswer,
+    Retention, TextError, TxnAnswer, TxnBody, Versions, decode_key,
 };
-use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_HEADER, REVISION_HEADER, SIGNATURE_HEADER, v1};
+use mareedb_api::{
+    AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, IDEMPOTENCY_HEADER, LEASE_HEADER,
+    REVISION_HEADER, SIGNATURE_HEADER, v1,
+};
 use prost::Message;
 
-fn not_text(error: TextError) -> ApiError {
+pub(super) fn not_text(error: TextError) -> ApiError {
     ApiError::bad_request(error.to_string()).with_remedy("Leave out encoding=utf8 to get base64.")
 }
 
@@ -28,7 +32,10 @@ fn key_of(uri: &Uri) -> Result<bytes::Bytes, ApiError> {
     decode_key(raw).map_err(|error| ApiError::bad_request(format!("the key in the path: {error}")))
 }
 
-fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, ApiError> {
+pub(super) fn header_text<'a>(
+    headers: &'a HeaderMap,
+    name: &str,
+) -> Result<Option<&'a str>, ApiError> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else {
         return Ok(None);
@@ -43,7 +50,7 @@ fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>
     })
 }
 
-fn idempotency_key(headers: &HeaderMap) -> Result<String, ApiError> {
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, ApiError> {
     match header_text(headers, IDEMPOTENCY_HEADER)? {
         Some("") => Err(ApiError::bad_request("the Idempotency-Key is empty")),
         given => Ok(given.unwrap_or_default().to_owned()),
@@ -66,10 +73,24 @@ pub(super) async fn put(
 ) -> Result<Response, Failure> {
     let answer = async {
         let deadline = app.core.deadline(params.timeout_ms())?;
+        let (ttl_ms, lease) = (params.positive("ttl_ms")?, params.positive("lease")?);
+        let on_expiry = match (
+            params.bytes("on_expiry_key"),
+            params.bytes("on_expiry_value"),
+        ) {
+            (None, None) => None,
+            (key, value) => Some(v1::OnExpiry {
+                key: key.map_or_else(|| key_of(&uri), Ok)?,
+                value,
+            }),
+        };
         params.finish()?;
         let condition = condition(&headers)?;
         let mut request = v1::PutRequest {
             key: key_of(&uri)?,
+            ttl_ms,
+            lease,
+            on_expiry,
             idempotency_key: idempotency_key(&headers)?,
             signature: signature(&headers)?,
             ..v1::PutRequest::default()
@@ -110,18 +131,34 @@ pub(super) async fn get(
                 &Box::pin(crate::bft::attest(&app.core, request)).await?,
             ));
         }
+        if let Some(limit) = params.number("history")? {
+            return Box::pin(versions(&app, &params, key, limit)).await;
+        }
         let request = v1::GetRequest {
             key: key.clone(),
+            at_unix_ms: params.time("at")?,
             revision: params.revision()?,
             consistency: params.consistency()?,
             max_staleness_ms: params.max_staleness_ms()?,
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let item = app.core.get(request).await?.item.ok_or_else(|| {
-            let key = crate::kv::display_key(&key);
-            ApiError::new(ErrorCode::NotFound, format!("{key} does not exist"))
+        let v1::GetResponse { item, age_ms } = app.core.get(request).await?;
+        let item = item.ok_or_else(|| {
+            let age = age_ms
+                .map(|ms| format!(" (as of at most {ms} ms ago)"))
+                .unwrap_or_default();
+            ApiError::new(
+                ErrorCode::NotFound,
+                format!("{} does not exist{age}", crate::kv::display_key(&key)),
+            )
         })?;
+        let given = |number| Some(number).filter(|number| *number != 0);
+        let more = number_headers([
+            (AGE_HEADER, age_ms),
+            (EXPIRES_HEADER, given(item.expires_unix_ms)),
+            (LEASE_HEADER, given(item.lease)),
+        ]);
         let revision = item.mod_revision;
         let headers = [
             (
@@ -141,12 +178,128 @@ pub(super) async fn get(
             .if_none_match
             .is_some_and(|versions| versions.matches(revision))
         {
-            return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
+            return Ok((StatusCode::NOT_MODIFIED, headers, more).into_response());
         }
         let kind = [(header::CONTENT_TYPE, "application/octet-stream")];
-        Ok((headers, kind, item.value).into_response())
+        Ok((headers, more, kind, item.value).into_response())
     };
     app.core.metrics.measure("get", answer, Failure::code).await
+}
+
+/// `GET /v1/kv/{key}?history=N`
+async fn versions(
+    app: &App,
+    params: &Params,
+    key: bytes::Bytes,
+    limit: u64,
+) -> Result<Response, Failure> {
+    let request = v1::VersionsRequest {
+        key,
+        limit,
+        before_revision: params.positive("before")?,
+        timeout_ms: params.timeout_ms(),
+    };
+    params.finish()?;
+    let (found, encoding) = (app.core.versions(request).await?, params.encoding());
+    let document = convert_answer(&app.core, found.encoded_len(), move || {
+        Ok(Json::of(&Versions {
+            changes: Change::all(&found.changes, encoding)?,
+            more: found.more,
+        }))
+    });
+    Ok(document.await?.map_err(not_text)?.into_response())
+}
+
+/// Headers with numbers, of those that are given.
+fn number_headers<const N: usize>(all: [(&'static str, Option<u64>); N]) -> HeaderMap {
+    let given = all
+        .into_iter()
+        .filter_map(|(name, number)| Some((HeaderName::from_static(name), number?.into())));
+    given.collect()
+}
+
+pub(super) async fn delete_range(
+    State(app): State<App>,
+    params: Params,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    let answer = async {
+        let range = v1::KeyRange {
+            start: params.bytes("start").unwrap_or_default(),
+            end: params.bytes("end").unwrap_or_default(),
+            prefix: params.bytes("prefix"),
+            key: None,
+        };
+        let request = v1::DeleteRangeRequest {
+            range: Some(range),
+            all: params.flag("all")?,
+            idempotency_key: idempotency_key(&headers)?,
+            timeout_ms: params.timeout_ms(),
+        };
+        params.finish()?;
+        if condition(&headers)? != crate::kv::Condition::default()
+            || !signature(&headers)?.is_empty()
+        {
+            return Err(ApiError::bad_request(
+                "the deletion of a range takes no condition and no signature",
+            )
+            .with_remedy("Use delete_range in a transaction.")
+            .into());
+        }
+        Ok(json(&DeleteRangeAnswer::from(
+            app.core.delete_range(request).await?,
+        )))
+    };
+    app.core
+        .metrics
+        .measure("delete", answer, Failure::code)
+        .await
+}
+
+/// Reads how far back the past can be read; PUT and DELETE set that for a prefix first.
+pub(super) async fn retention(
+    State(app): State<App>,
+    method: Method,
+    params: Params,
+) -> Result<Response, Failure> {
+    let answer = async {
+        let missing = |name| {
+            ApiError::bad_request(format!(
+                "{name} is missing: PUT /v1/retention?prefix=settings/&history_ms=86400000"
+            ))
+        };
+        let prefix = || params.bytes("prefix").ok_or_else(|| missing("prefix"));
+        let set = match method {
+            Method::PUT => Some((
+                prefix()?,
+                params
+                    .number("history_ms")?
+                    .ok_or_else(|| missing("history_ms"))?,
+            )),
+            Method::DELETE => Some((prefix()?, 0)),
+            _ => None,
+        };
+        params.finish()?;
+        let set = set.map(|(prefix, history_ms)| v1::RetainedPrefix {
+            prefix,
+            history_ms,
+            oldest_revision: 0,
+        });
+        let kept = app
+            .core
+            .retention(v1::RetentionRequest {
+                set,
+                timeout_ms: params.timeout_ms(),
+            })
+            .await?;
+        Ok(json(
+            &Retention::from_proto(&kept, params.encoding()).map_err(not_text)?,
+        ))
+    };
+    app.core
+        .metrics
+        .measure("retention", answer, Failure::code)
+        .await
 }
 
 /// The header with a revision.
@@ -192,9 +345,25 @@ pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Respo
             consistency: params.consistency()?,
             max_staleness_ms: params.max_staleness_ms()?,
             timeout_ms: params.timeout_ms(),
+            at_unix_ms: params.time("at")?,
+            order: params
+                .text("order")
+                .map_or(Ok(Order::Key), |text| text.parse())
+                .map_err(ApiError::bad_request)?
+                .into(),
+            after: None,
         };
         let token = params.text("page_token").filter(|token| !token.is_empty());
+        let counts = params.flag("count")?;
         params.finish()?;
+        if counts {
+            let count = Box::pin(app.core.count(request)).await?;
+            return Ok((
+                [revision_header(count.revision)],
+                json(&CountAnswer::from(count)),
+            )
+                .into_response());
+        }
         if let Some(token) = token {
             let (revision, next) = token::read(&token)?;
             crate::kv::continue_at(&mut request, revision, next);
@@ -205,6 +374,7 @@ pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Respo
             items,
             revision,
             next,
+            age_ms,
         } = page;
         let token = next.map(|next| token::write(revision, &next));
         let encoding = params.encoding();
@@ -217,7 +387,12 @@ pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Respo
             Ok(Json::of(&document))
         });
         let document = document.await?.map_err(not_text)?;
-        Ok(([revision_header(revision)], document).into_response())
+        Ok((
+            [revision_header(revision)],
+            number_headers([(AGE_HEADER, age_ms)]),
+            document,
+        )
+            .into_response())
     };
     app.core
         .metrics
@@ -266,7 +441,7 @@ pub(super) async fn txn(
 
 /// The error for results that the encoding cannot show. If the transaction wrote, an error that says that nothing was done would be false.
 fn encoding_error(done: &v1::TxnResponse, error: TextError) -> ApiError {
-    use v1::op_result::Result::{Delete, Put};
+    use v1::op_result::Result::{Delete, DeleteRange, Put, Take};
     let mut results = done
         .results
         .iter()
@@ -274,6 +449,8 @@ fn encoding_error(done: &v1::TxnResponse, error: TextError) -> ApiError {
     let wrote = results.any(|result| match result {
         Put(_) => true,
         Delete(delete) => delete.deleted,
+        DeleteRange(range) => range.deleted > 0,
+        Take(take) => take.item.is_some(),
         _ => false,
     });
     if !wrote {

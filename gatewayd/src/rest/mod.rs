@@ -6,6 +6,7 @@ mod condition;
 mod console;
 mod conversion;
 mod kv;
+mod lease;
 mod members;
 mod metrics_page;
 mod origin;
@@ -14,6 +15,7 @@ pub mod query;
 mod reply;
 mod tamperlock;
 pub mod token;
+mod watch;
 
 use crate::console::Console;
 use crate::core::Core;
@@ -45,6 +47,12 @@ pub struct App {
 pub(crate) const KEYS: &str = "/v1/kv";
 /// Path of transactions.
 pub(crate) const TXN: &str = "/v1/txn";
+/// Path of watches.
+pub(crate) const WATCH: &str = "/v1/watch";
+/// Path of all leases.
+pub(crate) const LEASES: &str = "/v1/leases";
+/// With a name, the path of a lock.
+pub(crate) const LOCKS: &str = "/v1/locks/";
 /// Paths below `/v1/cluster/` that change nothing.
 const READS: [&str; 5] = ["overview", "history", "events", "elections", "jobs"];
 
@@ -57,13 +65,19 @@ pub(crate) fn changes_cluster(path: &str) -> bool {
 /// All routes.
 pub fn router(app: App) -> Router {
     Router::new()
-        .route(KEYS, get(kv::list))
+        .route(KEYS, get(kv::list).delete(kv::delete_range))
         .route(&format!("{KEYS}/"), get(kv::list))
         .route(
             &format!("{KEYS}/{{*key}}"),
             get(kv::get).put(kv::put).delete(kv::delete),
         )
         .route(TXN, post(kv::txn))
+        .route(WATCH, get(watch::watch))
+        .route(
+            "/v1/retention",
+            get(kv::retention).put(kv::retention).delete(kv::retention),
+        )
+        .merge(lease::routes())
         .route("/v1/cluster", get(cluster))
         .route("/v1/cluster/overview", get(console::overview))
         .route("/v1/cluster/history", get(console::history))

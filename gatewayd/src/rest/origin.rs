@@ -9,7 +9,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use mareedb_api::{ApiError, ErrorCode, REVISION_HEADER};
+use mareedb_api::{AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, LEASE_HEADER, REVISION_HEADER};
 
 const FETCH_SITE: &str = "sec-fetch-site";
 const FETCH_MODE: &str = "sec-fetch-mode";
@@ -43,7 +43,9 @@ pub(super) async fn check_origin(State(app): State<App>, request: Request, next:
     let headers = response.headers_mut();
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.append(header::VARY, HeaderValue::from_static("origin"));
-    let shown = format!("etag, retry-after, {REVISION_HEADER}");
+    let shown = format!(
+        "etag, retry-after, {REVISION_HEADER}, {AGE_HEADER}, {EXPIRES_HEADER}, {LEASE_HEADER}"
+    );
     if let Ok(shown) = HeaderValue::try_from(shown) {
         headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, shown);
     }

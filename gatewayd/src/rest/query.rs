@@ -16,8 +16,12 @@ use std::collections::BTreeMap;
 pub struct Params {
     timeout_ms: u64,
     encoding: Encoding,
-    values: BTreeMap<String, bytes::Bytes>,
+    values: BTreeMap<String, Vec<bytes::Bytes>>,
     seen: Mutex<Vec<&'static str>>,
+}
+
+fn twice(name: &str) -> ApiError {
+    ApiError::bad_request(format!("parameter {name} stands there twice"))
 }
 
 impl Params {
@@ -26,17 +30,22 @@ impl Params {
     /// # Errors
     /// Bad percent-encoding, a repeated parameter, or an invalid `timeout_ms` or `encoding`.
     pub fn parse(query: &str) -> Result<Params, ApiError> {
-        let mut values = BTreeMap::new();
+        Params::parse_with(query, &[])
+    }
+
+    /// [`Params::parse`], where these parameters may be repeated.
+    pub(super) fn parse_with(query: &str, repeatable: &[&str]) -> Result<Params, ApiError> {
+        let mut values = BTreeMap::<_, Vec<_>>::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             // In query strings a plus is a space, as HTML forms write it.
             let value = value.replace('+', "%20");
             let decoded = decode_key(&value)
                 .map_err(|error| ApiError::bad_request(format!("parameter {name}: {error}")))?;
-            if values.insert(name.to_owned(), decoded).is_some() {
-                return Err(ApiError::bad_request(format!(
-                    "parameter {name} stands there twice"
-                )));
+            let all = values.entry(name.to_owned()).or_default();
+            all.push(decoded);
+            if all.len() > 1 && !repeatable.contains(&name) {
+                return Err(twice(name));
             }
         }
         let mut params = Params {
@@ -64,7 +73,64 @@ impl Params {
     /// A parameter's bytes; `None`: it is not given.
     pub fn bytes(&self, name: &'static str) -> Option<bytes::Bytes> {
         self.seen.lock().push(name);
-        self.values.get(name).cloned()
+        self.values.get(name)?.first().cloned()
+    }
+
+    /// All values of a parameter that may be repeated.
+    pub(super) fn all(&self, name: &'static str) -> &[bytes::Bytes] {
+        self.seen.lock().push(name);
+        self.values.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// Adds the fields of a body that is a JSON object of strings, numbers and booleans, or is empty.
+    pub fn add_body(&mut self, body: &[u8]) -> Result<(), ApiError> {
+        let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+        if body.trim_ascii().is_empty() {
+            return Ok(());
+        }
+        let fields: serde_json::Map<_, _> = serde_json::from_slice(body).map_err(|error| {
+            ApiError::bad_request(format!("the body is no JSON object of parameters: {error}"))
+        })?;
+        // `finish` would take them for read.
+        if let Some(name) = ["timeout_ms", "encoding"]
+            .into_iter()
+            .find(|name| fields.contains_key(*name))
+        {
+            return Err(ApiError::bad_request(format!(
+                "{name} belongs into the query, not into the body"
+            )));
+        }
+        for (name, value) in fields {
+            let text = value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned);
+            if self.values.contains_key(&name) {
+                return Err(twice(&name));
+            }
+            self.values.insert(name, vec![text.into()]);
+        }
+        Ok(())
+    }
+
+    /// A whole number for which 0 would mean that it is not given; 0 when it is not.
+    pub(super) fn positive(&self, name: &'static str) -> Result<u64, ApiError> {
+        match self.number(name)? {
+            Some(0) => Err(ApiError::bad_request(format!(
+                "{name} is 0: more is wanted, or leave it out"
+            ))),
+            given => Ok(given.unwrap_or(0)),
+        }
+    }
+
+    /// A time in milliseconds since 1970; 0 when it is not given.
+    pub fn time(&self, name: &'static str) -> Result<u64, ApiError> {
+        let time = self
+            .text(name)
+            .map(|text| mareedb_api::time::parse(&text))
+            .transpose();
+        Ok(time
+            .map_err(|error| ApiError::bad_request(format!("{name}: {error}")))?
+            .unwrap_or(0))
     }
 
     /// A parameter's text. Bytes that are no UTF-8 are replaced, since no text parameter has any.

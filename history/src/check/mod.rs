@@ -1,10 +1,13 @@
-//! The checkers. Each is a function from a [`History`] to a [`Report`]; its module describes what it checks.
+//! The checkers. Each is a function from a [`History`] to a [`Report`]; its module describes what it checks. [`events`] and [`locks`] have
+//! inputs of their own.
 
 pub mod bank;
 pub mod committed;
 pub mod counter;
+pub mod events;
 pub mod late;
 pub mod lists;
+pub mod locks;
 pub mod register;
 pub mod revisions;
 pub mod set;

@@ -19,6 +19,7 @@
 pub mod bft;
 pub mod gateway;
 pub mod ids;
+pub mod inquiry;
 pub mod large;
 pub mod lasting;
 pub mod peer;

@@ -1,5 +1,6 @@
 //! Reads of a replica's state machine: gatewayd asks a reader thread of storaged.
 
+use super::inquiry::{Answer, Inquiry, InquiryError};
 use super::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -12,10 +13,19 @@ pub struct ReadCall {
     /// How long somebody waits for the reply, in milliseconds from when the call was sent. The reader waits so long for
     /// `min_index` to be applied, and drops the call after it.
     pub wait_ms: u32,
-    /// Whether to wait also until the requested revision is applied.
+    /// Whether to wait also until the requested revision is applied; of changes: until there is a later one.
     pub awaits_revision: bool,
-    /// Group, keys and revision.
-    pub read: ReadRequest,
+    /// What is asked.
+    pub read: Read,
+}
+
+/// What a reader is asked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Read {
+    /// Group, keys and revision. [`ReadReply::Reply`] answers it.
+    Keys(ReadRequest),
+    /// Anything else. [`ReadReply::Answer`] answers it.
+    Inquiry(Box<Inquiry>),
 }
 
 /// What gatewayd sends to a reader: a call with the time when it was sent, so that a reader that is behind, or started after it,
@@ -66,5 +76,12 @@ pub enum ReadReply {
         call: u64,
         /// What was read, or why nothing was.
         result: Result<ReadResponse, ReadError>,
+    },
+    /// The reply to an inquiry.
+    Answer {
+        /// Number of the call that is answered.
+        call: u64,
+        /// The answer, or why there is none.
+        result: Result<Answer, InquiryError>,
     },
 }

@@ -31,6 +31,8 @@ pub struct ClusterView {
     pub moved: Vec<(String, String)>,
     /// Whether all members know a higher level than the logs have, so that an upgrade can be finished.
     pub can_finalize: bool,
+    /// The level that all members have saved, so that the logs may have it; 0 while this node does not know it.
+    pub level: u32,
     /// The text of the licence that was installed; empty: none was.
     pub licence: String,
     /// The validators; `None`: the cluster is in Raft mode, or has no genesis yet.

@@ -240,6 +240,7 @@ mod tests {
             create_revision: Revision(1),
             mod_revision: Revision(revision),
             version: 2,
+            expiry: None,
         }
     }
 

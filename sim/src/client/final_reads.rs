@@ -103,6 +103,7 @@ mod tests {
             create_revision: Revision(3),
             mod_revision: Revision(3),
             version,
+            expiry: None,
         };
         let id = |key, version| violation(key, &item(version)).map(|(id, _)| id);
         assert_eq!(id("once.1.4", 1), None);

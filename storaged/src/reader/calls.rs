@@ -4,8 +4,9 @@
 //! `has_parked`. Non-goals: no order among calls, no wait without a deadline.
 
 use crate::state::Store;
+use mareedb_ipc::wire::inquiry::{Answer, InquiryError, Question};
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadResponse};
-use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
+use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::{Encoded, GroupId, Revision};
 use mareedb_ipc::{Backlog, Receiver, RingError, Sender};
 use std::collections::{BTreeMap, VecDeque};
@@ -18,6 +19,12 @@ const WAITING_BYTES_MAX: usize = 8 << 20;
 
 /// A call with its deadline.
 pub(super) type Call = (Instant, ReadCall);
+
+/// What the store has for a call.
+pub(super) enum Found {
+    Keys(Result<ReadResponse, ReadError>),
+    Answer(Result<Answer, InquiryError>),
+}
 
 pub(super) struct Calls {
     sender: Sender,
@@ -127,36 +134,74 @@ impl Calls {
         Ok(Some(sleep.unwrap_or(longest).min(longest)))
     }
 
+    /// Bytes of the largest reply.
+    pub(super) fn message_bytes(&self) -> usize {
+        self.sender.max_message()
+    }
+
     /// Replies to a call, or parks it.
-    pub(super) fn finish(
-        &mut self,
-        (deadline, call): Call,
-        result: Result<ReadResponse, ReadError>,
-    ) {
-        match result {
-            Err(ReadError::NotApplied) if Instant::now() < deadline => {
-                self.awaiting_index.push((deadline, call));
-            }
-            Err(ReadError::FutureRevision { .. })
-                if call.awaits_revision && Instant::now() < deadline =>
-            {
-                let revision = call.read.query.revision().unwrap_or(Revision(0));
-                let parked = self.awaiting_revision.entry((call.read.group, revision));
-                parked.or_default().push((deadline, call));
-            }
-            result => {
-                let reply = ReadReply::Reply {
-                    call: call.call,
-                    result: truncate(result, self.sender.max_message()),
-                };
-                self.reply(&reply);
-            }
+    pub(super) fn finish(&mut self, (deadline, call): Call, found: Found) {
+        let is_open = || Instant::now() < deadline;
+        let is_behind = matches!(
+            found,
+            Found::Keys(Err(ReadError::NotApplied))
+                | Found::Answer(Err(InquiryError::Read(ReadError::NotApplied)))
+        );
+        if is_behind && is_open() {
+            return self.awaiting_index.push((deadline, call));
         }
+        if let Some(awaited) = awaited(&call, &found).filter(|_| is_open()) {
+            return self
+                .awaiting_revision
+                .entry(awaited)
+                .or_default()
+                .push((deadline, call));
+        }
+        let call = call.call;
+        let reply = match found {
+            Found::Keys(result) => ReadReply::Reply {
+                call,
+                result: truncate(result, self.message_bytes()),
+            },
+            Found::Answer(result) => ReadReply::Answer { call, result },
+        };
+        let encoded = Encoded::of(&reply);
+        if encoded.len() > self.message_bytes() {
+            // It was written under other limits than today's.
+            let result = Err(too_large().into());
+            return self.reply(&ReadReply::Answer { call, result });
+        }
+        self.replies.push(encoded);
     }
 
     fn reply(&mut self, reply: &ReadReply) {
         self.replies.push(Encoded::of(reply));
     }
+}
+
+/// The revision that a call waits for, if it has not found it.
+fn awaited(call: &ReadCall, found: &Found) -> Option<(GroupId, Revision)> {
+    match (&call.read, found) {
+        _ if !call.awaits_revision => None,
+        (Read::Keys(read), Found::Keys(Err(ReadError::FutureRevision { .. }))) => {
+            Some((read.group, read.query.revision()?))
+        }
+        (Read::Inquiry(inquiry), Found::Answer(Ok(Answer::Changes(page)))) => {
+            match &inquiry.question {
+                Question::Changes(question)
+                    if question.after == page.upto && page.upto.whole() < question.until =>
+                {
+                    Some((inquiry.group, page.upto.whole().next()))
+                }
+                _ => None,
+            }
+        }
+        _ => None,
+    }
+}
+
+fn too_large() -> ReadError {
+    ReadError::Storage("the value does not fit into a message".into())
 }
 
 /// Cuts a response to what fits into a message of the ring: the caller reads on from where it ends.
@@ -170,15 +215,13 @@ fn truncate(
         .items
         .iter()
         .take_while(|item| {
-            bytes += item.key.len() + item.value.len() + 64;
+            bytes += item.bytes() + 64;
             bytes <= max
         })
         .count();
     if fits < response.items.len() {
         if fits == 0 {
-            return Err(ReadError::Storage(
-                "the value does not fit into a message".into(),
-            ));
+            return Err(too_large());
         }
         response.items.truncate(fits);
         response.more = true;

@@ -9,8 +9,10 @@
 mod calls;
 
 use crate::state::Store;
-use calls::{Call, Calls};
+use calls::{Call, Calls, Found};
+use mareedb_ipc::wire::inquiry::{ChangesQuestion, Detail, Question};
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError};
+use mareedb_ipc::wire::read::Read;
 use mareedb_ipc::{Bell, Receiver, RingError, Sender};
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
@@ -150,15 +152,27 @@ impl Reader {
 
     /// Carries out a call, or parks it. `false`: it took long, and another thread has taken over.
     fn carry_out(&self, serving: &mut MutexGuard<'_, Serving>, (deadline, call): Call) -> bool {
-        // The newest version of one key is looked up. All else may step over many.
-        let may_be_long = !matches!(call.read.query, Query::Get { revision: None, .. });
+        // The newest version of one key is looked up, and a page of the index of changes is short. All else may step over many.
+        let may_be_long = match &call.read {
+            Read::Keys(read) => !matches!(read.query, Query::Get { revision: None, .. }),
+            Read::Inquiry(inquiry) => !matches!(
+                &inquiry.question,
+                Question::Status
+                    | Question::Changes(ChangesQuestion {
+                        detail: Detail::Index,
+                        ..
+                    })
+            ),
+        };
         let is_possible = !may_be_long || serving.spares > 0;
         // A call that waited for a revision in vain is answered with the newest one.
         let is_wanted = Instant::now() < deadline || call.awaits_revision;
         if !is_possible || !is_wanted {
-            serving
-                .calls
-                .finish((deadline, call), Err(ReadError::NotApplied));
+            let found = match call.read {
+                Read::Keys(_) => Found::Keys(Err(ReadError::NotApplied)),
+                Read::Inquiry(_) => Found::Answer(Err(ReadError::NotApplied.into())),
+            };
+            serving.calls.finish((deadline, call), found);
             return true;
         }
         if may_be_long {
@@ -168,8 +182,12 @@ impl Reader {
             set.expect("a timer takes any time");
         }
         let takeovers = serving.takeovers;
-        let result = MutexGuard::unlocked(serving, || self.store.read(&call.read));
-        serving.calls.finish((deadline, call), result);
+        let message_bytes = serving.calls.message_bytes();
+        let found = MutexGuard::unlocked(serving, || match &call.read {
+            Read::Keys(read) => Found::Keys(self.store.read(read)),
+            Read::Inquiry(inquiry) => Found::Answer(self.store.inquire(inquiry, message_bytes)),
+        });
+        serving.calls.finish((deadline, call), found);
         if serving.takeovers == takeovers {
             serving.may_be_long = false;
             return true;

@@ -4,8 +4,9 @@ use super::*;
 use crate::state::StoreOptions;
 use bytes::Bytes;
 use mareedb_ipc::testing::NodeInProcess;
+use mareedb_ipc::wire::inquiry::{Answer, ChangesPage, Filter, Inquiry, Position};
 use mareedb_ipc::wire::lasting::command::{
-    Command, Op, Outcome, Rules, SessionRef, Stamp, Txn, encode_command,
+    Command, Op, Outcome, Rules, SessionRef, Stamp, Txn, WATCH_LEVEL, encode_command,
 };
 use mareedb_ipc::wire::lasting::forwarded::{ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
@@ -134,12 +135,12 @@ impl Scene {
             call,
             wait_ms: u32::try_from(wait.as_millis()).unwrap(),
             awaits_revision: false,
-            read: ReadRequest {
+            read: Read::Keys(ReadRequest {
                 group: FIRST_DATA_GROUP,
                 epoch: 1,
                 min_index,
                 query,
-            },
+            }),
         }
     }
 
@@ -203,14 +204,17 @@ fn the_store_rings_for_calls_that_a_thread_has_left_to_the_next() {
     let mut calls = Calls::new(sender, receiver, has_parked.clone());
     for number in [1, 2] {
         let call = scene.range_call(number, scene.next, LONG);
-        calls.finish((Instant::now() + LONG, call), Err(ReadError::NotApplied));
+        calls.finish(
+            (Instant::now() + LONG, call),
+            Found::Keys(Err(ReadError::NotApplied)),
+        );
     }
     calls.look_at_parked(&scene.store);
     let first = calls.next_due();
     calls.look_at_parked(&scene.store);
     let second = calls.next_due().unwrap();
     assert_eq!(first.map(|(_, call)| call.call), Some(1));
-    calls.finish(second, Err(ReadError::NotApplied));
+    calls.finish(second, Found::Keys(Err(ReadError::NotApplied)));
     assert!(has_parked.load(Ordering::Relaxed));
 }
 
@@ -225,7 +229,9 @@ fn a_call_for_a_future_revision_waits_if_it_awaits_it() {
     let call_at_next = |scene: &Scene, call, awaits_revision, wait| {
         let mut call = scene.range_call(call, 0, wait);
         call.awaits_revision = awaits_revision;
-        if let Query::Range { revision, .. } = &mut call.read.query {
+        if let Read::Keys(read) = &mut call.read
+            && let Query::Range { revision, .. } = &mut read.query
+        {
             *revision = Some(next);
         }
         SentReadCall::now(call)
@@ -254,6 +260,58 @@ fn a_call_for_a_future_revision_waits_if_it_awaits_it() {
     let (call, result) = scene.answer();
     assert_eq!(call, 1);
     assert_eq!(result.unwrap().items[0].value, Bytes::from_static(b"new"));
+}
+
+#[test]
+fn an_inquiry_for_changes_waits_until_an_entry_is_applied() {
+    let mut scene = Scene::new();
+    scene.apply(&Command::Raise { level: WATCH_LEVEL });
+    scene.put(b"old", b"v");
+    let _reader = scene.start();
+    scene.up();
+    let after = Position::after(Revision::from_unix_ms(scene.next));
+    for (call, awaits_revision) in [(1, true), (2, false)] {
+        let question = Question::Changes(ChangesQuestion {
+            after: after.clone(),
+            until: Revision(u64::MAX),
+            filter: Filter::all(),
+            detail: Detail::Index,
+            enough_bytes: u32::MAX,
+        });
+        let inquiry = Inquiry {
+            group: FIRST_DATA_GROUP,
+            min_index: 0,
+            question,
+        };
+        let call = ReadCall {
+            awaits_revision,
+            read: Read::Inquiry(Box::new(inquiry)),
+            ..scene.range_call(call, 0, 2 * LONG)
+        };
+        scene.send(&SentReadCall::now(call));
+    }
+    let page = |scene: &mut Scene| -> (u64, ChangesPage) {
+        match scene.reply() {
+            ReadReply::Answer {
+                call,
+                result: Ok(Answer::Changes(page)),
+            } => (call, page),
+            other => panic!("{other:?}"),
+        }
+    };
+    // Calls are taken in order: the first one is parked by now.
+    let (call, empty) = page(&mut scene);
+    assert_eq!((call, empty.changes, empty.upto), (2, Vec::new(), after));
+    scene.put(b"new", b"v");
+    let (call, found) = page(&mut scene);
+    let revision = Revision::from_unix_ms(scene.next);
+    assert_eq!((call, found.upto), (1, Position::after(revision)));
+    let changes: Vec<_> = found
+        .changes
+        .iter()
+        .map(|it| (it.revision, &it.key[..]))
+        .collect();
+    assert_eq!(changes, [(revision, &b"new"[..])]);
 }
 
 #[test]
@@ -369,6 +427,45 @@ fn answers_wait_for_room_and_large_ones_are_cut() {
 }
 
 #[test]
+fn an_answer_that_no_message_holds_is_refused_and_the_reader_goes_on() {
+    let mut scene = Scene::new();
+    scene.apply(&Command::Raise { level: WATCH_LEVEL });
+    scene.put(b"small", b"v");
+    let after = Position::after(Revision::from_unix_ms(scene.next));
+    scene.put(b"large", &vec![0; 300 << 10]);
+    let _reader = scene.start();
+    scene.up();
+    let question = Question::Changes(ChangesQuestion {
+        after,
+        until: Revision(u64::MAX),
+        filter: Filter::all(),
+        detail: Detail::Items {
+            values: true,
+            previous: false,
+        },
+        enough_bytes: 0,
+    });
+    let read = Read::Inquiry(Box::new(Inquiry {
+        group: FIRST_DATA_GROUP,
+        min_index: 0,
+        question,
+    }));
+    scene.send(&SentReadCall::now(ReadCall {
+        read,
+        ..scene.range_call(1, 0, LONG)
+    }));
+    assert!(matches!(
+        scene.reply(),
+        ReadReply::Answer {
+            call: 1,
+            result: Err(_)
+        }
+    ));
+    scene.call(2, 0, LONG);
+    assert_eq!(scene.answer().0, 2);
+}
+
+#[test]
 fn a_key_is_read_while_others_scan() {
     let mut scene = Scene::new();
     let index = scene.put(b"k", b"v");
@@ -384,7 +481,10 @@ fn a_key_is_read_while_others_scan() {
             }
             for call in 100..110 {
                 let mut get = scene.range_call(call, index, LONG);
-                get.read.query = Query::Get {
+                let Read::Keys(read) = &mut get.read else {
+                    unreachable!()
+                };
+                read.query = Query::Get {
                     key: Bytes::from_static(b"k"),
                     revision: None,
                 };

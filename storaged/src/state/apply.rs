@@ -4,10 +4,10 @@
 use super::StoreError;
 use super::batch::Batch;
 use super::chain::Chain;
-use super::{elections, once, retention};
+use super::{elections, expiry, once, retention};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{
-    Command, IdempotencyKey, LEVEL, Outcome, Rules, Stamp, is_newer, unstamp,
+    Command, IdempotencyKey, LEVEL, Outcome, Rules, Stamp, WATCH_LEVEL, is_newer, unstamp,
 };
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
@@ -21,6 +21,8 @@ pub(super) struct ApplyContext<'a> {
     pub(super) revision: Revision,
     /// Logged time in ms.
     pub(super) logged_ms: u64,
+    /// The leader's wall clock, in milliseconds since 1970. The revision may be ahead of it.
+    pub(super) unix_ms: u64,
     /// The entry's index.
     pub(super) index: u64,
     /// The entry's term.
@@ -94,11 +96,22 @@ pub(super) fn apply(
             let context = ApplyContext {
                 revision,
                 logged_ms: batch.state.logged_ms,
+                unix_ms: stamp.revision.unix_ms(),
                 index: entry.position.index,
                 term: entry.position.term,
                 range,
                 rules: batch.state.rules.clone(),
             };
+            expiry::advance_clock(&mut batch.state, stamp.elapsed_ms);
+            if let Command::Raise { level } = command
+                && level >= WATCH_LEVEL
+                && batch.state.level < WATCH_LEVEL
+            {
+                // Each write has a session, and a session goes only when time was logged.
+                batch.state.extension.is_written =
+                    before.0 > 0 || batch.sessions().next().is_some();
+                batch.state.extension.changes_since = revision;
+            }
             once::expire_keys(batch, &context)?;
             let kind = match command {
                 Command::Write { .. } | Command::Signed { .. } => Kind::Write,
@@ -165,6 +178,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         Command::Lead { node, cause, rules } => {
             elections::record(batch, node, cause, context)?;
             batch.state.rules = rules;
+            expiry::on_new_leader(batch)?;
             encode(&Outcome::Led).into()
         }
         Command::Raise { level } => {

@@ -2,12 +2,15 @@
 
 use super::StoreError;
 use super::chain::{Added, Unhashed};
+use super::changes::ChangeList;
 use super::engine::Pair;
 use super::recent::Recent;
 use super::records::{self, Session, StateRecord};
 use super::sessions::{Changing, Sessions};
 use super::tree::{Change, Changes, Pin, change_bytes};
+use super::write::Written;
 use bytes::Bytes;
+use mareedb_ipc::wire::lasting::command::WATCH_LEVEL;
 use mareedb_ipc::wire::lasting::log::LogEntry;
 use mareedb_ipc::wire::{RandomId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -19,7 +22,10 @@ use std::ops::Bound;
 /// Keyspaces whose content replicas must agree on (DET-1). History and garbage differ by when they are collected, and expiry keys follow
 /// from the idempotency keys.
 pub(super) fn is_in_digest(key: &[u8]) -> bool {
-    matches!(key.first(), Some(b'd' | b'i' | b'o' | b'r' | b'v'))
+    matches!(
+        key.first(),
+        Some(b'd' | b'i' | b'k' | b'l' | b'o' | b'r' | b'v' | b'x')
+    )
 }
 
 /// The hash that a pair adds to the digest: XXH3 of the key's length, key and value.
@@ -46,6 +52,8 @@ pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u128 {
 struct Savepoint {
     digest: u128,
     data_bytes: u64,
+    due_pairs: u64,
+    due_ms: u64,
     /// Keys with their changes before.
     changes: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
     /// How many pairs of the history there were.
@@ -66,6 +74,10 @@ pub(super) struct Batch<'a> {
     savepoint: Option<Savepoint>,
     /// The chain in `state` lacks these entries until the batch ends.
     unhashed: Unhashed,
+    /// What the entry at hand has written so far.
+    pub(super) written: Written,
+    /// What the entries before have written.
+    listed: ChangeList,
     pub(super) state: StateRecord,
 }
 
@@ -100,6 +112,8 @@ impl<'a> Batch<'a> {
             outcome_bytes: 0,
             savepoint: None,
             unhashed: Unhashed::new(entries),
+            written: Written::default(),
+            listed: ChangeList::default(),
             state,
         }
     }
@@ -213,11 +227,32 @@ impl<'a> Batch<'a> {
         self.history.push((key, Some(value)));
     }
 
-    /// Notes for the chain, if there is one, what the entry at hand has written for good.
-    pub(super) fn add_writes<'w>(&mut self, writes: impl Iterator<Item = Write<'w>>) {
+    /// Notes for the chain and for watches what the entry at hand has written for good.
+    pub(super) fn keep_written(&mut self) {
+        let writes = self.written.in_key_order();
         if self.state.chain.is_some() {
-            self.unhashed.add_writes(writes);
+            self.unhashed.add_writes(writes.iter().map(|it| Write {
+                key: &it.key,
+                value: it.value.as_deref(),
+            }));
         }
+        if self.state.level >= WATCH_LEVEL && !writes.is_empty() {
+            self.state.extension.is_written = true;
+            // Nobody watches a restore.
+            if self.state.clock > self.state.extension.changes_since {
+                for write in writes {
+                    self.bytes += write.key.len() as u64;
+                    self.listed.add(self.state.clock, &write.key, write.kind());
+                }
+            }
+        }
+        self.written.clear();
+    }
+
+    /// Has the next leaf show a write that its entry does not make.
+    #[cfg(any(feature = "faults", feature = "simulation"))]
+    pub(super) fn add_odd_write(&mut self, write: Write<'_>) {
+        self.unhashed.add_writes(std::iter::once(write));
     }
 
     /// Ends an entry with its leaf, if there is a chain (TL-1). `outcome`: of a command, or the members.
@@ -227,11 +262,13 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// From here on changes can be rolled back: those of pairs, of the digest and of the data's bytes.
+    /// From here on changes can be rolled back: those of pairs, of the digest and of what the state record counts.
     pub(super) fn set_savepoint(&mut self) {
         self.savepoint = Some(Savepoint {
             digest: self.state.digest,
             data_bytes: self.state.data_bytes,
+            due_pairs: self.state.extension.due_pairs,
+            due_ms: self.state.extension.due_ms,
             changes: Vec::new(),
             history: self.history.len(),
         });
@@ -253,6 +290,9 @@ impl<'a> Batch<'a> {
             .expect("TXN-1: a rollback needs a savepoint");
         self.state.digest = savepoint.digest;
         self.state.data_bytes = savepoint.data_bytes;
+        self.state.extension.due_pairs = savepoint.due_pairs;
+        self.state.extension.due_ms = savepoint.due_ms;
+        self.written.clear();
         self.history.truncate(savepoint.history);
         for (key, before) in savepoint.changes.into_iter().rev() {
             match before {
@@ -334,6 +374,7 @@ impl<'a> Batch<'a> {
         let added = chain.map(|chain| chain.extend(&self.unhashed));
         let mut changes = self.history;
         changes.extend(self.sessions.keep());
+        changes.extend(self.listed.finish());
         let mut recent = self.recent.borrow_mut();
         for (key, value) in &self.changes {
             if Recent::keeps(key) && !failpoint(Failpoint::RecentOutdated) {

@@ -28,6 +28,9 @@ use std::sync::{Arc, OnceLock};
 pub(super) type Pair = (Vec<u8>, Bytes);
 /// Raw pairs in key order.
 pub(super) type Pairs = Box<dyn Iterator<Item = Result<Pair, StoreError>>>;
+/// Raw keys.
+pub(super) type Keys = Box<dyn Iterator<Item = Result<Vec<u8>, StoreError>>>;
+
 /// What a read of one moment sees: the pairs between two bounds.
 pub(super) type Held = Box<dyn Fn(Bound<Vec<u8>>, Bound<Vec<u8>>) -> Pairs + Send + Sync>;
 
@@ -55,6 +58,8 @@ pub(super) trait Engine: Send + Sync {
     fn written_at(&self, key: &[u8], number: u64) -> Result<Option<u64>, StoreError>;
     /// The newest versions below `number`, in key order.
     fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs;
+    /// Their keys, the last one first.
+    fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, number: u64) -> Keys;
     /// Keeps what a read at `number` sees, whatever watermarks are given later.
     fn hold(&self, number: u64) -> Held;
     /// Seals the memtable and begins a new one.
@@ -333,6 +338,17 @@ impl Engine for Lsm {
                 .into_inner()
                 .map_err(|error| damage::tree_error(error, &tree, &dir, &first))?;
             Ok((key.to_vec(), Bytes::from_owner(value)))
+        }))
+    }
+
+    fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, number: u64) -> Keys {
+        let (tree, dir, first) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
+        let pairs = self.tree.range((Bound::Included(from), to), number, None);
+        Box::new(pairs.rev().map(move |item| {
+            let key = item
+                .key()
+                .map_err(|error| damage::tree_error(error, &tree, &dir, &first))?;
+            Ok(key.to_vec())
         }))
     }
 

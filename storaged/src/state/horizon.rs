@@ -6,12 +6,16 @@
 //! In the last level merges may never come to them. There a table that has nothing else is dropped as a whole, and a small level with others
 //! is written anew.
 
+use super::failpoint::{Failpoint, failpoint};
 use super::keys;
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 use lsm_tree::{KeyRange, Table, UserKey};
 use mareedb_ipc::wire::Revision;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The keyspaces of which merges drop pairs, each with the first key beyond it: changes, and older versions.
+const SPACES: [(&[u8], &[u8]); 2] = [(b"c", b"d"), (b"h", b"i")];
 
 /// What may be dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,7 +70,11 @@ impl CompactionFilter for Horizon {
 
 impl Horizon {
     fn is_behind(&self, key: &[u8]) -> bool {
-        keys::superseded_at(key).is_some_and(|at| at < self.revision)
+        // WATCH-2: a change goes no earlier than the version that it has superseded.
+        match keys::parse_changes(key) {
+            Some(last) => last < self.revision || failpoint(Failpoint::ChangesEarly),
+            None => keys::superseded_at(key).is_some_and(|at| at < self.revision),
+        }
     }
 
     /// Whether all old versions of a table may be dropped.
@@ -77,7 +85,9 @@ impl Horizon {
     /// Whether a table has nothing but versions that may be dropped, or that tombstones of other tables remove.
     fn is_empty(&self, table: &Table) -> bool {
         let range = &table.metadata.key_range;
-        let is_history = range.min()[..] >= b"h"[..] && range.max()[..] < b"i"[..];
+        let is_history = SPACES
+            .iter()
+            .any(|(from, to)| range.min()[..] >= **from && range.max()[..] < **to);
         is_history && self.is_after(table) && table.tombstone_count() == 0
     }
 
@@ -96,7 +106,10 @@ impl Horizon {
 
     /// Whether a table has a version that a merge would drop.
     pub(super) fn would_drop(&self, table: &Table) -> lsm_tree::Result<bool> {
-        for pair in table.range(UserKey::from("h")..UserKey::from("i")) {
+        for pair in SPACES
+            .iter()
+            .flat_map(|(from, to)| table.range(UserKey::from(*from)..UserKey::from(*to)))
+        {
             let key = pair?.key;
             if !key.is_tombstone() && self.is_behind(&key.user_key) {
                 return Ok(true);

@@ -34,14 +34,14 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(600);
 
 /// An open snapshot.
 pub(super) struct OpenSnapshot {
-    state: Arc<Held>,
+    pub(super) state: Arc<Held>,
     /// Set for a sealed snapshot.
     pub(super) hashing: Option<Mutex<Hashing>>,
     /// Whose state it is.
     pub(super) replica: Arc<Replica>,
-    /// The group's level in it.
-    level: u32,
-    last_used: Mutex<Instant>,
+    /// Its state record.
+    pub(super) record: StateRecord,
+    pub(super) last_used: Mutex<Instant>,
 }
 
 /// Why a snapshot is received. One for each purpose may be under way.
@@ -240,7 +240,7 @@ impl Store {
             hashing: is_sealed.then(|| Mutex::new(Hashing::new(pairs.clone(), state.clone()))),
             state: pairs,
             replica,
-            level: state.level,
+            record: state.clone(),
             last_used: Mutex::new(now()),
         });
         self.0.open_snapshots.lock().insert(id, snapshot);
@@ -280,8 +280,8 @@ impl Store {
         let read = self.contain(replica, chunk(pairs, max_bytes as usize));
         let (pairs, next) = self.keep_damage(read)?;
         let mut entries = Vec::with_capacity(pairs.len() + 1);
-        if cursor.is_empty() && snapshot.level > 0 {
-            let level = encode(&snapshot.level);
+        if cursor.is_empty() && snapshot.record.level > 0 {
+            let level = encode(&snapshot.record.level);
             entries.push((Bytes::from_static(keys::LEVEL), level.into()));
         }
         entries.extend(pairs.into_iter().map(|(key, value)| (key.into(), value)));

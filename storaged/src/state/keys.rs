@@ -6,6 +6,12 @@
 //! | `h` | escaped user key, inverted revision, revision at which it was superseded | an older version |
 //! | `h` | escaped user key, inverted revision | one that is large or from level 0, or the deletion after it |
 //! | `g` | revision at which it was superseded, its `h` key | garbage, by when it may be removed: nothing, or that it is large |
+//! | `c` | last revision, number | [changes](super::changes) of a batch |
+//! | `a` | as `h`, always with the revision at which it was superseded | an older version of a [retained](super::retained) prefix |
+//! | `b` | that prefix's id, revision, user key | a change there |
+//! | `l` | lease | its TTL and end |
+//! | `k` | lease, user key | nothing: the key has this lease |
+//! | `x` | expiry clock, 0 and a user key or 1 and a lease | nothing: what to look at when |
 //! | `f` | | the oldest revision that this replica can read, if its state came without old versions |
 //! | `i` | idempotency key | fingerprint, time, first outcome |
 //! | `e` | logged time, idempotency key | nothing: what expires when |
@@ -102,7 +108,12 @@ pub(super) struct Older {
 
 /// The revision at which a version was superseded, if `bytes` are a history key that says so.
 pub(super) fn superseded_at(bytes: &[u8]) -> Option<Revision> {
-    let (rest, at) = bytes.strip_prefix(b"h")?.split_last_chunk::<8>()?;
+    end_of(bytes.strip_prefix(b"h")?)
+}
+
+/// [`superseded_at`] of a key without its keyspace.
+fn end_of(bytes: &[u8]) -> Option<Revision> {
+    let (rest, at) = bytes.split_last_chunk::<8>()?;
     let (key, _) = rest.split_last_chunk::<8>()?;
     // In the other kind of key these two bytes are a part of the user key, where no 0x01 follows a 0x00.
     key.ends_with(&[0, 1])
@@ -111,11 +122,36 @@ pub(super) fn superseded_at(bytes: &[u8]) -> Option<Revision> {
 
 /// `None`: it is no history key.
 pub(super) fn parse_history(bytes: &[u8]) -> Option<Older> {
-    let superseded = superseded_at(bytes);
+    Past::Recent.parse(bytes)
+}
+
+/// Where older versions are looked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(super) enum Past {
+    /// Those of all keys, for `storage.history_ms`.
+    Recent = b'h',
+    /// Those of retained prefixes.
+    Retained = b'a',
+}
+
+impl Past {
+    /// A history key, or a bound, in this keyspace.
+    pub(super) fn key(self, mut history: Vec<u8>) -> Vec<u8> {
+        history[0] = self as u8;
+        history
+    }
+
+    /// `None`: it is no key of this keyspace.
+    pub(super) fn parse(self, bytes: &[u8]) -> Option<Older> {
+        parse_older(bytes.strip_prefix(&[self as u8])?)
+    }
+}
+
+fn parse_older(bytes: &[u8]) -> Option<Older> {
+    let superseded = end_of(bytes);
     let end = if superseded.is_some() { 8 } else { 0 };
-    let (body, revision) = bytes[..bytes.len() - end]
-        .strip_prefix(b"h")?
-        .split_last_chunk::<8>()?;
+    let (body, revision) = bytes[..bytes.len() - end].split_last_chunk::<8>()?;
     let mut body = body.strip_suffix(&[0, 1])?.iter();
     let mut key = Vec::with_capacity(bytes.len());
     while let Some(byte) = body.next() {
@@ -139,6 +175,92 @@ pub(super) fn garbage(superseded: Revision, history: &[u8]) -> Vec<u8> {
 pub(super) fn parse_garbage(bytes: &[u8]) -> Option<(Revision, &[u8])> {
     let (revision, history) = bytes.strip_prefix(b"g")?.split_first_chunk::<8>()?;
     Some((Revision(u64::from_be_bytes(*revision)), history))
+}
+
+/// The key of some changes, the last of which has this revision. `number` tells apart those of a batch.
+pub(super) fn changes(last: Revision, number: u32) -> Vec<u8> {
+    joined(b'c', &last.0.to_be_bytes(), &number.to_be_bytes())
+}
+
+/// The last revision of some changes; `None`: it is no key of changes.
+pub(super) fn parse_changes(bytes: &[u8]) -> Option<Revision> {
+    let (last, number) = bytes.strip_prefix(b"c")?.split_first_chunk::<8>()?;
+    (number.len() == 4).then(|| Revision(u64::from_be_bytes(*last)))
+}
+
+/// The key of a change under the retained prefix with this id.
+pub(super) fn retained_change(id: Revision, revision: Revision, key: &[u8]) -> Vec<u8> {
+    joined(
+        b'b',
+        [id.0, revision.0].map(u64::to_be_bytes).as_flattened(),
+        key,
+    )
+}
+
+/// Its revision and user key; `None`: the key is invalid.
+pub(super) fn parse_retained_change(bytes: &[u8]) -> Option<(Revision, &[u8])> {
+    let (revision, key) = bytes
+        .strip_prefix(b"b")?
+        .get(8..)?
+        .split_first_chunk::<8>()?;
+    is_user_key(key).then(|| (Revision(u64::from_be_bytes(*revision)), key))
+}
+
+/// Whether a client can have written this key.
+pub(super) fn is_user_key(key: &[u8]) -> bool {
+    (1..=KEY_BYTES_MAX).contains(&key.len())
+}
+
+pub(super) fn lease(id: u64) -> Vec<u8> {
+    joined(b'l', &id.to_be_bytes(), &[])
+}
+
+pub(super) fn parse_lease(bytes: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(
+        bytes.strip_prefix(b"l")?.try_into().ok()?,
+    ))
+}
+
+/// Says that a user key has a lease.
+pub(super) fn leased(lease: u64, key: &[u8]) -> Vec<u8> {
+    joined(b'k', &lease.to_be_bytes(), key)
+}
+
+/// The user key that has a lease; `None`: the key is invalid.
+pub(super) fn parse_leased(bytes: &[u8]) -> Option<&[u8]> {
+    bytes
+        .strip_prefix(b"k")?
+        .get(8..)
+        .filter(|key| is_user_key(key))
+}
+
+/// What is looked at when its time has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Due<'a> {
+    Key(&'a [u8]),
+    Lease(u64),
+}
+
+/// The lower bound of all that is due at this time or later.
+pub(super) fn due_from(at_ms: u64) -> Vec<u8> {
+    joined(b'x', &at_ms.to_be_bytes(), &[])
+}
+
+pub(super) fn due(at_ms: u64, what: Due<'_>) -> Vec<u8> {
+    match what {
+        Due::Key(key) => [&due_from(at_ms), &[0][..], key].concat(),
+        Due::Lease(id) => [&due_from(at_ms), &[1][..], &id.to_be_bytes()].concat(),
+    }
+}
+
+pub(super) fn parse_due(bytes: &[u8]) -> Option<(u64, Due<'_>)> {
+    let (at_ms, what) = bytes.strip_prefix(b"x")?.split_first_chunk::<8>()?;
+    let what = match what.split_first()? {
+        (0, key) if is_user_key(key) => Due::Key(key),
+        (1, id) => Due::Lease(u64::from_be_bytes(id.try_into().ok()?)),
+        _ => return None,
+    };
+    Some((u64::from_be_bytes(*at_ms), what))
 }
 
 pub(super) fn idempotency(key: &str) -> Vec<u8> {

@@ -9,14 +9,19 @@
 
 mod apply;
 mod audit;
+mod backup;
 mod batch;
 mod chain;
+mod changes;
 mod collect;
 mod damage;
 mod elections;
 mod engine;
+mod expiry;
+mod failpoint;
 mod gaps;
 mod horizon;
+mod inquiry;
 mod install;
 mod keys;
 mod manifest;
@@ -33,19 +38,25 @@ mod records;
 mod recount;
 mod replaced;
 mod replica;
+mod restore;
+mod retained;
 mod retention;
 mod scrub;
 mod seal;
 mod sealed_snapshot;
 mod sessions;
+mod sorted;
 mod standing;
 #[cfg(any(feature = "faults", feature = "simulation"))]
 pub mod tampering;
 mod totals;
 mod tree;
 mod txn;
+mod txn_checks;
+mod txn_ranges;
 mod values;
 mod verify;
+mod write;
 
 pub use verify::verify_tables;
 
@@ -149,6 +160,8 @@ struct Shared {
     unsettled: Mutex<Option<String>>,
     replicas: RwLock<BTreeMap<GroupId, Arc<Replica>>>,
     open_snapshots: Mutex<HashMap<RandomId, Arc<OpenSnapshot>>>,
+    /// Those of them that backups have opened. Some may be closed.
+    backup_pins: Mutex<Vec<RandomId>>,
     incoming: Mutex<HashMap<RandomId, Arc<Mutex<IncomingSnapshot>>>>,
     listeners: RwLock<Vec<Listener>>,
     /// The first damage that a call has found.
@@ -220,6 +233,7 @@ impl Store {
             unsettled: Mutex::default(),
             replicas: RwLock::new(replicas),
             open_snapshots: Mutex::default(),
+            backup_pins: Mutex::default(),
             incoming: Mutex::default(),
             listeners: RwLock::default(),
             damage: OnceLock::new(),
@@ -436,7 +450,10 @@ impl Store {
             }
             replica.shrink();
             replica.prune(self.0.options.proofs_bytes);
-            let collected = replica.collect().and_then(|()| replica.reclaim());
+            let collected = replica
+                .collect()
+                .and_then(|()| replica.collect_retained())
+                .and_then(|()| replica.reclaim());
             // Also if there was no room for that: files that were merged give some back.
             let done = replica.merge();
             match self.contain(&replica, collected.and(done)) {

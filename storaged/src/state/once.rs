@@ -165,6 +165,34 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
     Ok(())
 }
 
+/// Keeps an idempotency key of a backup as if it were used now, while there is room. Not in BFT mode, where a liar may have made it up (BFT-11).
+pub(super) fn restore_key(
+    batch: &mut Batch,
+    key: &str,
+    fingerprint: u128,
+    outcome: &Bytes,
+    context: &ApplyContext,
+) -> Result<(), StoreError> {
+    let is_full = batch.state.idempotency_keys >= context.rules.idempotency_keys_max;
+    if batch.state.is_bft || is_full || batch.get(&keys::idempotency(key))?.is_some() {
+        return Ok(());
+    }
+    let used = IdempotencyRecord {
+        fingerprint,
+        at: context.logged_ms,
+        outcome: outcome.clone(),
+    };
+    keep_key(batch, key, &used)
+}
+
+fn keep_key(batch: &mut Batch, key: &str, used: &IdempotencyRecord) -> Result<(), StoreError> {
+    batch.put(keys::idempotency(key), used)?;
+    batch.put(keys::expiry(used.at, key), &())?;
+    batch.state.next_expiry = batch.state.next_expiry.min(used.at);
+    count_key(&mut batch.state, used.fingerprint, 1);
+    Ok(())
+}
+
 /// Whose request it is, in BFT mode.
 #[derive(Clone, Copy)]
 struct Author {
@@ -280,12 +308,9 @@ fn write_by_key(
         at: context.logged_ms,
         outcome,
     };
-    batch.put(keys::idempotency(&key), &used)?;
-    batch.put(keys::expiry(context.logged_ms, &key), &())?;
-    batch.state.next_expiry = batch.state.next_expiry.min(context.logged_ms);
     if let Some(replaced) = replaced {
         count_key(&mut batch.state, replaced, -1);
     }
-    count_key(&mut batch.state, fingerprint, 1);
+    keep_key(batch, &key, &used)?;
     Ok(used.outcome)
 }

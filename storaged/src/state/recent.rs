@@ -34,9 +34,9 @@ impl Recent {
         }
     }
 
-    /// Whether pairs of the key's keyspace are kept: current versions and idempotency keys.
+    /// Whether pairs of the key's keyspace are kept: current versions, idempotency keys and leases.
     pub(super) fn keeps(key: &[u8]) -> bool {
-        matches!(key.first(), Some(b'd' | b'i'))
+        matches!(key.first(), Some(b'd' | b'i' | b'l'))
     }
 
     /// The value of a key, which `Some(None)` has not; `None`: that is unknown.

@@ -5,12 +5,13 @@ use super::chain::Chain;
 use super::engine::Pair;
 use super::tree::Pin;
 use super::values::LARGE_BYTES;
-use super::{batch, keys, retention};
+use super::{batch, changes, keys, retention};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{Election, LEVEL, Outcome, Rules};
+use mareedb_ipc::wire::lasting::command::{Election, Item, LEVEL, Outcome, Rules, WATCH_LEVEL};
+use mareedb_ipc::wire::lasting::expiry::Expiry;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::lasting::tamperlock::CHAIN_LEVEL;
-use mareedb_ipc::wire::{NodeId, Revision, decode, encode_into};
+use mareedb_ipc::wire::{NodeId, Revision, decode, decode_first, encode_into};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -22,6 +23,8 @@ const VERSION_WITH_LEVEL: u8 = 5;
 const VERSION_WITH_CHAIN: u8 = 6;
 /// The same of a group in BFT mode.
 const VERSION_BFT: u8 = 7;
+/// With the [`Extension`], from level 3 on, in either mode.
+const VERSION_EXTENDED: u8 = 8;
 
 /// The value of a garbage pair for a large version, above level 0; of others it is empty.
 pub(super) const LARGE: &[u8] = &[1];
@@ -32,24 +35,41 @@ const HEAD_BYTES: usize = 5;
 /// A logged time that never comes.
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// A version of a key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A version of a key. Its expiry, if it has one, stands behind the other fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Version {
     pub(super) create: Revision,
     pub(super) modified: Revision,
     pub(super) version: u64,
     /// `None`: the key was deleted at `modified`.
     pub(super) value: Option<Bytes>,
+    #[serde(skip)]
+    pub(super) expiry: Option<Box<Expiry>>,
 }
 
 /// A [`Version`] that borrows its value.
-#[derive(Debug, Deserialize)]
+#[derive(Debug)]
 pub(super) struct VersionRef<'a> {
     pub(super) create: Revision,
     pub(super) modified: Revision,
     pub(super) version: u64,
-    #[serde(borrow)]
     pub(super) value: Option<&'a [u8]>,
+    pub(super) expiry: Option<Box<Expiry>>,
+}
+
+impl VersionRef<'_> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<VersionRef<'_>, StoreError> {
+        let ((create, modified, version, value), rest) =
+            decode_first(bytes).map_err(|error| StoreError::Damaged(error.to_string()))?;
+        let expiry = (!rest.is_empty()).then(|| read(rest)).transpose()?;
+        Ok(VersionRef {
+            create,
+            modified,
+            version,
+            value,
+            expiry,
+        })
+    }
 }
 
 impl Version {
@@ -60,19 +80,107 @@ impl Version {
             modified,
             version,
             value,
-        } = read(bytes)?;
+            expiry,
+        } = VersionRef::decode(bytes)?;
+        let value = value.map(|value| {
+            if value.len() >= LARGE_BYTES {
+                bytes.slice_ref(value)
+            } else {
+                Bytes::copy_from_slice(value)
+            }
+        });
         Ok(Version {
             create,
             modified,
             version,
-            value: value.map(|value| {
-                if value.len() >= LARGE_BYTES {
-                    bytes.slice_ref(value)
-                } else {
-                    Bytes::copy_from_slice(value)
-                }
-            }),
+            value,
+            expiry,
         })
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        /// The most bytes that its numbers take.
+        const NUMBERS: usize = 40;
+        let expiry = self.expiry.as_deref();
+        let bytes = self.value.as_ref().map_or(0, Bytes::len) + expiry.map_or(0, Expiry::bytes);
+        let mut out = Vec::with_capacity(NUMBERS + bytes);
+        encode_into(self, &mut out);
+        if let Some(expiry) = expiry {
+            encode_into(expiry, &mut out);
+        }
+        out.into()
+    }
+
+    /// It as an item; `None` for a deletion.
+    pub(super) fn into_item(self, key: &[u8]) -> Option<Item> {
+        Some(Item {
+            key: Bytes::copy_from_slice(key),
+            value: self.value?,
+            create_revision: self.create,
+            mod_revision: self.modified,
+            version: self.version,
+            expiry: self.expiry,
+        })
+    }
+}
+
+/// A lease. Times are those of the expiry clock.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Lease {
+    pub(super) ttl_ms: u64,
+    /// Its end, unless it is renewed.
+    pub(super) due_ms: u64,
+    /// The same by the leader's wall clock.
+    pub(super) unix_ms: u64,
+    /// The time of its `x` pair, which a renewal does not move.
+    pub(super) look_ms: u64,
+    /// Set once it has ended, while its keys go: whether nobody has revoked it.
+    pub(super) has_expired: Option<bool>,
+}
+
+/// A prefix whose history is kept longer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Retained {
+    pub(super) prefix: Bytes,
+    pub(super) history_ms: u64,
+    /// The revision since which it is kept.
+    pub(super) id: Revision,
+    /// As in the state record.
+    pub(super) oldest: Revision,
+    pub(super) marks: Vec<(u64, Revision)>,
+}
+
+/// The last restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Restore {
+    pub(super) backup: u128,
+    /// How many records it has brought.
+    pub(super) records: u64,
+    pub(super) is_whole: bool,
+}
+
+/// What the state record has from level 3 on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Extension {
+    /// The changes after this revision are kept.
+    pub(super) changes_since: Revision,
+    /// Whether a key may ever have been written.
+    pub(super) is_written: bool,
+    /// The expiry clock: logged time without what passed while the group stood still.
+    pub(super) clock_ms: u64,
+    /// How many `x` pairs there are.
+    pub(super) due_pairs: u64,
+    /// None of them is earlier.
+    pub(super) due_ms: u64,
+    pub(super) leases: u64,
+    /// In the order of their ids. No prefix begins with another one.
+    pub(super) retained: Vec<Retained>,
+    pub(super) restore: Option<Restore>,
+}
+
+impl Extension {
+    pub(super) fn is_restoring(&self) -> bool {
+        self.restore.is_some_and(|restore| !restore.is_whole)
     }
 }
 
@@ -135,6 +243,9 @@ pub(super) struct StateRecord {
     /// In BFT mode: how many of the idempotency keys each node has made. It stands behind the chain.
     #[serde(skip)]
     pub(super) keys_by_node: BTreeMap<NodeId, u64>,
+    /// Empty below level 3. It stands behind all others.
+    #[serde(skip)]
+    pub(super) extension: Extension,
 }
 
 impl StateRecord {
@@ -161,6 +272,7 @@ impl StateRecord {
             chain: None,
             is_bft: false,
             keys_by_node: BTreeMap::new(),
+            extension: Extension::default(),
         }
     }
 
@@ -188,7 +300,13 @@ impl StateRecord {
             };
             encode_into(chain, &mut out);
         }
-        if self.is_bft {
+        if self.level >= WATCH_LEVEL {
+            out[0] = VERSION_EXTENDED;
+            encode_into(
+                &(self.is_bft, &self.keys_by_node, &self.extension),
+                &mut out,
+            );
+        } else if self.is_bft {
             encode_into(&self.keys_by_node, &mut out);
         }
         let sum = crc32c::crc32c(&out[HEAD_BYTES..]);
@@ -230,8 +348,27 @@ impl StateRecord {
                     ..state
                 }
             }
-            version if version > VERSION_BFT => {
-                let what = format!("a state of version {version}, this one knows {VERSION_BFT}");
+            VERSION_EXTENDED => {
+                let (state, level, chain, is_bft, keys_by_node, extension): (
+                    StateRecord,
+                    _,
+                    _,
+                    _,
+                    _,
+                    _,
+                ) = read(body)?;
+                StateRecord {
+                    level,
+                    chain: Some(chain),
+                    is_bft,
+                    keys_by_node,
+                    extension,
+                    ..state
+                }
+            }
+            version if version > VERSION_EXTENDED => {
+                let what =
+                    format!("a state of version {version}, this one knows {VERSION_EXTENDED}");
                 return Err(StoreError::Newer(what));
             }
             version => {
@@ -239,6 +376,11 @@ impl StateRecord {
             }
         };
         check_level(state.level)?;
+        if (head[0] == VERSION_EXTENDED) != (state.level >= WATCH_LEVEL) {
+            return Err(StoreError::Damaged(
+                "a state whose version is not that of its level".into(),
+            ));
+        }
         if !state.has_its_chain() {
             let what = "TL-1: a state whose chain has no leaf for each entry";
             return Err(StoreError::Damaged(what.into()));
@@ -292,13 +434,31 @@ pub(super) fn common((key, value): Pair) -> Pair {
 /// Whether a raw pair is one that this version could have written.
 pub(super) fn is_record(key: &[u8], value: &[u8]) -> bool {
     let is_version = |may_be_deletion: bool| {
-        read::<VersionRef>(value).is_ok_and(|version| {
+        VersionRef::decode(value).is_ok_and(|version| {
+            let mut then = version.expiry.iter().filter_map(|it| it.on_expiry.as_ref());
             // With the highest number the key could not be written again.
-            version.version < u64::MAX && (may_be_deletion || version.value.is_some())
+            version.version < u64::MAX
+                && then.all(|put| keys::is_user_key(&put.key))
+                && (may_be_deletion || version.value.is_some())
         })
     };
     match key.first() {
+        Some(b'a') => {
+            let older = keys::Past::Retained.parse(key);
+            older.is_some_and(|older| older.superseded.is_some()) && is_version(false)
+        }
+        Some(b'b') => {
+            keys::parse_retained_change(key).is_some()
+                && read::<changes::RetainedChange>(value).is_ok()
+        }
+        Some(b'c') => {
+            keys::parse_changes(key).is_some()
+                && changes::listed(value).all(|change| change.is_ok())
+        }
         Some(b'd') => is_version(false),
+        Some(b'k') => keys::parse_leased(key).is_some() && value.is_empty(),
+        Some(b'l') => keys::parse_lease(key).is_some() && read::<Lease>(value).is_ok(),
+        Some(b'x') => keys::parse_due(key).is_some() && value.is_empty(),
         Some(b'h') => {
             keys::parse_history(key).is_some_and(|older| is_version(older.superseded.is_none()))
         }
@@ -335,6 +495,7 @@ mod tests {
                 modified: Revision(301),
                 version: 2,
                 value: Some(Bytes::from(vec![7; len])),
+                expiry: None,
             };
             let bytes = Bytes::from(encode(&version));
             let decoded = Version::decode(&bytes).unwrap();

@@ -27,7 +27,7 @@ impl Store {
                 digest = digest.wrapping_add(batch::pair_hash(&key, &value));
             }
             if key[0] == b'd' {
-                let version: Version = records::read(&value)?;
+                let version = Version::decode(&value)?;
                 data_bytes += (key.len() - 1 + version.value.map_or(0, |value| value.len())) as u64;
             }
         }

@@ -8,7 +8,7 @@ use super::elections;
 use super::engine::Pair;
 use super::keys::{self, BOUND_BYTES_MAX, KEY_BYTES_MAX};
 use super::manifest::ListedReplica;
-use super::query::{self, Limits};
+use super::query::{self, At, Limits, View};
 use super::received;
 use super::recent::Recent;
 use super::records::{self, StateRecord};
@@ -16,7 +16,7 @@ use super::seal::{Sealed, Sealing};
 use super::sessions::Sessions;
 use super::standing::SharedStanding;
 use super::tree::{Changes, Pin, Tree};
-use super::{StoreError, StoreOptions};
+use super::{StoreError, StoreOptions, expiry, retained};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
@@ -60,6 +60,7 @@ pub(super) struct Replica {
     /// Locked during a collection.
     pub(super) collecting: Mutex<()>,
     pub(super) collected: Mutex<Collected>,
+    pub(super) collected_retained: Mutex<retained::Collected>,
     /// How the next entry is to differ, in tests.
     #[cfg(any(feature = "faults", feature = "simulation"))]
     pub(super) next_odd: Mutex<Option<super::tampering::OddOutcome>>,
@@ -140,6 +141,7 @@ impl Replica {
             flushed: AtomicU64::new(0),
             collecting: Mutex::new(()),
             collected: Mutex::default(),
+            collected_retained: Mutex::default(),
             #[cfg(any(feature = "faults", feature = "simulation"))]
             next_odd: Mutex::default(),
         })
@@ -425,80 +427,95 @@ impl Replica {
         self.writer.lock().recent.get_mut().shrink();
     }
 
+    /// Looks at the state record.
+    pub(super) fn with_state<T>(&self, look: impl FnOnce(&StateRecord) -> T) -> T {
+        look(&self.state.read())
+    }
+
+    /// Pins the tree with what can be read of it, once this index is applied.
+    pub(super) fn view(&self, min_index: u64) -> Result<View, ReadError> {
+        let state = self.state.read();
+        let applied = state.meta.last_applied.map_or(0, |at| at.index);
+        // LIN-1: not before the leader's read index. LIN-2: what is applied is committed, whatever was asked.
+        if applied < min_index && !failpoint(Failpoint::ReadsUnapplied) {
+            return Err(ReadError::NotApplied);
+        }
+        Ok(View::new(self.tree.pin(), &state, self.floor))
+    }
+
     /// Reads; never waits. The inner error is the caller's.
     pub(super) fn read(
         &self,
         request: &ReadRequest,
     ) -> Result<Result<ReadResponse, ReadError>, StoreError> {
         self.standing.check()?;
-        let (pin, applied, clock, oldest) = {
-            let state = self.state.read();
-            let applied = state.meta.last_applied.map_or(0, |at| at.index);
-            // LIN-1: not before the leader's read index. LIN-2: what is applied is committed, whatever was asked.
-            if applied < request.min_index && !failpoint(Failpoint::ReadsUnapplied) {
-                return Ok(Err(ReadError::NotApplied));
-            }
-            (
-                self.tree.pin(),
-                applied,
-                state.clock,
-                state.oldest.max(self.floor),
-            )
+        let checked = self
+            .view(request.min_index)
+            .and_then(|view| Ok((self.check(request, &view)?, view)));
+        let (at, View { pin, state }) = match checked {
+            Ok(checked) => checked,
+            Err(refused) => return Ok(Err(refused)),
         };
-        if let Err(refused) = self.check(request, clock, oldest) {
-            return Ok(Err(refused));
-        }
         let mut response = ReadResponse {
             items: Vec::new(),
             elections: Vec::new(),
             more: false,
-            revision: request.query.revision().unwrap_or(clock),
-            applied_index: applied,
+            revision: request.query.revision().unwrap_or(state.clock),
+            applied_index: state.applied_index,
+        };
+        let limits = |limit: u32, max_bytes: u32, keys_only| Limits {
+            items: limit as usize,
+            bytes: (max_bytes as usize).min(PAGE_BYTES_MAX),
+            keys_only,
         };
         match &request.query {
             Query::Elections => response.elections = elections::read_all(&pin)?,
-            Query::Get { key, revision } => {
-                response.items.extend(query::get(&pin, key, *revision)?);
-            }
+            Query::Get { key, .. } => response.items.extend(query::get(&pin, key, at)?),
             Query::Range {
                 start,
                 end,
                 limit,
                 max_bytes,
-                revision,
                 keys_only,
+                ..
             } => {
-                let limits = Limits {
-                    items: *limit as usize,
-                    bytes: (*max_bytes as usize).min(PAGE_BYTES_MAX),
-                    keys_only: *keys_only,
-                };
+                let items = query::items(&pin, start, end, at);
                 (response.items, response.more) =
-                    query::range(&pin, start, end, *revision, &limits)?;
+                    query::page(items, &limits(*limit, *max_bytes, *keys_only))?;
+            }
+            Query::Sorted(sorted) => {
+                match query::sorted(
+                    &pin,
+                    sorted,
+                    at,
+                    &limits(sorted.limit, sorted.max_bytes, sorted.keys_only),
+                )? {
+                    Ok(page) => (response.items, response.more) = page,
+                    Err(refused) => return Ok(Err(refused)),
+                }
             }
         }
+        expiry::show_leases(&mut response.items, |key| pin.get(key))?;
         Ok(Ok(response))
     }
 
-    /// Checks epoch, range and revision of a read.
-    fn check(
-        &self,
-        request: &ReadRequest,
-        clock: Revision,
-        oldest: Revision,
-    ) -> Result<(), ReadError> {
+    /// Checks epoch, range and revision of a read. Returns where its past is, if it reads that.
+    fn check(&self, request: &ReadRequest, view: &View) -> Result<Option<At>, ReadError> {
         check_lengths(&request.query)?;
         let epoch = self.range.epoch;
         let outside = matches!(&request.query, Query::Get { key, .. } if !self.range.contains(key));
         if outside || (request.epoch != 0 && request.epoch != epoch) {
             return Err(ReadError::WrongEpoch { epoch });
         }
-        match request.query.revision() {
-            // LIN-3: the value of a key at a future revision may still change.
-            Some(at) if at > clock => Err(ReadError::FutureRevision { newest: clock }),
-            Some(at) if at < oldest => Err(ReadError::Compacted { oldest }),
-            _ => Ok(()),
-        }
+        let at = match (&request.query, request.query.revision()) {
+            (Query::Elections, _) => return Ok(None),
+            _ if view.state.is_restoring => return Err(ReadError::Restoring),
+            (_, None) => return Ok(None),
+            (Query::Get { key, .. }, Some(at)) => view.at(key, &[&key[..], &[0]].concat(), at),
+            (Query::Range { start, end, .. }, Some(at)) => view.at(start, end, at),
+            (Query::Sorted(sorted), Some(at)) => view.at(&sorted.start, &sorted.end, at),
+        };
+        at.map(Some)
     }
 
     /// Compares what is kept of keys in memory with the tree (SM-11, SM-12).
@@ -531,8 +548,19 @@ fn check_lengths(query: &Query) -> Result<(), ReadError> {
     let (bytes, max) = match query {
         Query::Get { key, .. } => (key.len(), KEY_BYTES_MAX),
         Query::Range { start, end, .. } => (start.len().max(end.len()), BOUND_BYTES_MAX),
+        Query::Sorted(sorted) => {
+            let after = sorted.after.as_ref().map_or(0, |(_, key)| key.len());
+            (
+                sorted.start.len().max(sorted.end.len()).max(after),
+                BOUND_BYTES_MAX,
+            )
+        }
         Query::Elections => return Ok(()),
     };
+    check_length(bytes, max)
+}
+
+pub(super) fn check_length(bytes: usize, max: usize) -> Result<(), ReadError> {
     if bytes <= max {
         return Ok(());
     }

@@ -1,6 +1,7 @@
 //! Decides how long superseded versions can be read. By logged time: a revision clock that jumps would end that early, or, when it is set
 //! back, extend it until the wall clock has caught up.
 
+use super::keys::KEY_BYTES_MAX;
 use super::records::StateRecord;
 use mareedb_ipc::wire::Revision;
 
@@ -11,12 +12,21 @@ const MARKS_MAX: usize = 32;
 
 /// Whether the marks of a received state are possible. With others, old versions could be kept for ever, or not be readable at all.
 pub(super) fn is_sound(state: &StateRecord) -> bool {
-    let marks = &state.marks;
-    let grow = marks.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1);
-    let last = marks
-        .last()
-        .is_none_or(|(at, revision)| *at <= state.logged_ms && *revision <= state.clock);
-    marks.len() <= MARKS_MAX && grow && last && state.oldest <= state.clock
+    let are_sound = |marks: &[(u64, Revision)], oldest: Revision| {
+        let grow = marks.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1);
+        let last = marks
+            .last()
+            .is_none_or(|(at, revision)| *at <= state.logged_ms && *revision <= state.clock);
+        marks.len() <= MARKS_MAX && grow && last && oldest <= state.clock
+    };
+    let retained = &state.extension.retained;
+    are_sound(&state.marks, state.oldest)
+        && retained.is_sorted_by(|a, b| a.id < b.id)
+        && retained.iter().all(|it| {
+            are_sound(&it.marks, it.oldest)
+                && it.id <= state.clock
+                && it.prefix.len() <= KEY_BYTES_MAX
+        })
 }
 
 /// Advances the oldest revision that can be read, after an entry. It never goes back, since versions before it may be removed already
@@ -24,23 +34,48 @@ pub(super) fn is_sound(state: &StateRecord) -> bool {
 ///
 /// `before`: logged time and revision before the entry. By them versions from before a long pause expire as soon as the pause is over.
 pub(super) fn advance(state: &mut StateRecord, before: (u64, Revision)) {
-    let (now, keep) = (state.logged_ms, state.rules.history_ms);
-    let since = state.marks.last().map(|(at, _)| now.saturating_sub(*at));
+    let after = (state.logged_ms, state.clock);
+    advance_one(
+        &mut state.marks,
+        &mut state.oldest,
+        state.rules.history_ms,
+        before,
+        after,
+    );
+    for retained in &mut state.extension.retained {
+        advance_one(
+            &mut retained.marks,
+            &mut retained.oldest,
+            retained.history_ms,
+            before,
+            after,
+        );
+    }
+}
+
+fn advance_one(
+    marks: &mut Vec<(u64, Revision)>,
+    oldest: &mut Revision,
+    keep: u64,
+    before: (u64, Revision),
+    (now, clock): (u64, Revision),
+) {
+    let since = marks.last().map(|(at, _)| now.saturating_sub(*at));
     if since.is_none_or(|since| since >= (keep / MARKS).max(1)) {
-        match state.marks.last_mut() {
+        match marks.last_mut() {
             Some(last) if last.0 == before.0 => last.1 = before.1,
-            Some(last) if last.0 < before.0 && before.0 < now => state.marks.push(before),
+            Some(last) if last.0 < before.0 && before.0 < now => marks.push(before),
             _ => {}
         }
-        state.marks.push((now, state.clock));
+        marks.push((now, clock));
     }
     let past = |at: &u64| now.saturating_sub(*at) >= keep;
-    if let Some(newest) = state.marks.iter().rposition(|(at, _)| past(at)) {
-        state.oldest = state.oldest.max(state.marks[newest].1);
-        state.marks.drain(..newest);
+    if let Some(newest) = marks.iter().rposition(|(at, _)| past(at)) {
+        *oldest = marks[newest].1.max(*oldest);
+        marks.drain(..newest);
     }
-    let many = state.marks.len().saturating_sub(MARKS_MAX);
-    state.marks.drain(..many);
+    let many = marks.len().saturating_sub(MARKS_MAX);
+    marks.drain(..many);
 }
 
 #[cfg(test)]

@@ -18,15 +18,15 @@ use mareedb_ipc::world::{Failpoint, failpoint};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The pairs of a sealed snapshot from a key on: all but the keyspaces `f` to `h`.
+/// The pairs of a sealed snapshot from a key on: all but the keyspaces `a` to `c` and `f` to `h`.
 pub(super) fn pairs<'a>(
     state: &'a Held,
     from: &[u8],
 ) -> impl Iterator<Item = Result<Pair, StoreError>> + 'a {
-    let (gap, after) = (&b"f"[..], &b"i"[..]);
+    let (first, gap, after) = (&b"d"[..], &b"f"[..], &b"i"[..]);
     let before = (from < gap).then(|| {
         state.range(
-            Bound::Included(from.to_vec()),
+            Bound::Included(from.max(first).to_vec()),
             Bound::Excluded(gap.to_vec()),
         )
     });

@@ -41,13 +41,14 @@ impl Replica {
         batch.state.data_bytes += (ODD_KEY.len() + value.len()) as u64;
         if odd == OddOutcome::Leaf {
             let (key, value) = (ODD_KEY, Some(&value[..]));
-            batch.add_writes(std::iter::once(Write { key, value }));
+            batch.add_odd_write(Write { key, value });
         }
         let version = Version {
             create: batch.state.clock,
             modified: batch.state.clock,
             version: 1,
             value: Some(value.into()),
+            expiry: None,
         };
         batch.put(key, &version)
     }
@@ -84,7 +85,7 @@ impl Store {
         let Some(version) = pin.get(&keys::current(ODD_KEY))? else {
             return Ok(None);
         };
-        let value = records::read::<Version>(&version)?.value;
+        let value = Version::decode(&version)?.value;
         value.map(|index| records::read(&index)).transpose()
     }
 

@@ -29,8 +29,7 @@ impl Totals {
                 if !range.contains(&key[1..]) {
                     return Err("a key outside the range".into());
                 }
-                let version: VersionRef =
-                    records::read(value).map_err(|error| error.to_string())?;
+                let version = VersionRef::decode(value).map_err(|error| error.to_string())?;
                 let bytes = key.len() - 1 + version.value.map_or(0, <[u8]>::len);
                 self.data_bytes = self.data_bytes.saturating_add(bytes as u64);
             }

@@ -430,7 +430,16 @@ impl Pin {
         self.tree.values.range(from, to, self.number)
     }
 
-    /// The same without the pairs whose key is not wanted, whose values are not read.
+    /// Their keys, the last one first.
+    pub(super) fn keys_backwards(
+        &self,
+        from: Vec<u8>,
+        to: Bound<Vec<u8>>,
+    ) -> impl Iterator<Item = Result<Vec<u8>, StoreError>> + '_ {
+        self.tree.engine().keys_backwards(from, to, self.number)
+    }
+
+    /// [`Pin::range`] without the pairs whose key is not wanted, whose values are not read.
     pub(super) fn range_of(
         &self,
         from: Bound<Vec<u8>>,

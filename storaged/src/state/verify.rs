@@ -200,12 +200,13 @@ fn may_write(ops: &[Op], leaf: &Leaf) -> bool {
     let (mut puts, mut deletions) = (Vec::new(), Vec::new());
     for op in ops {
         match op {
-            Op::Put { key, value } => puts.push(Write {
+            Op::Put { key, value } | Op::PutExpiring { key, value, .. } => puts.push(Write {
                 key,
                 value: Some(value),
             }),
             Op::Delete { key } => deletions.push(Write { key, value: None }),
-            Op::Get { .. } | Op::Range { .. } => {}
+            op if op.writes_unnamed_keys() => return true,
+            _ => {}
         }
     }
     deletions.len() > DELETIONS_MAX

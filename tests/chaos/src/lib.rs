@@ -17,6 +17,7 @@ pub mod gaps;
 pub mod inject;
 pub mod judge;
 pub mod liars;
+pub mod programs;
 pub mod random;
 pub mod results;
 pub mod round;

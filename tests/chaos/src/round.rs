@@ -9,6 +9,7 @@ use crate::gaps::{AckLog, InjectedFault};
 use crate::inject;
 use crate::judge::{self, Finding, LogCursors};
 use crate::liars;
+use crate::programs::Programs;
 use crate::random::Random;
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
@@ -89,6 +90,10 @@ pub async fn run(
         plan.clients,
         plan.planted_fault,
     );
+    let endpoints: Vec<String> = (0..cluster.honest())
+        .map(|at| cluster.node(at).grpc())
+        .collect();
+    let mut programs = Programs::start(&endpoints, &label).await?;
     let acks = Arc::new(AckLog::new(cluster.honest()));
     let targets = Arc::new(targets(cluster)[..cluster.honest()].to_vec());
     let root = Random::new(plan.seed);
@@ -145,12 +150,14 @@ pub async fn run(
         happened.extend(injection_task.await.map_err(|error| error.to_string())?);
     }
     let end_ms = acks.now_ms().min(load_ms);
+    programs.stop().await;
     cluster.heal();
     for client in clients_running {
         client.await.map_err(|error| error.to_string())?;
     }
     let mut findings = Vec::new();
     let mut kept = None;
+    let mut of_programs = Vec::new();
     let healed = judge::await_recovery(cluster, &label).await;
     let random = root.fork("client", clients as u64);
     if healed.is_ok() {
@@ -159,6 +166,12 @@ pub async fn run(
             let why = format!("a healed cluster does not answer for {what}");
             Finding::new("LIVE-4", why)
         }));
+        let is_tampered = happened
+            .iter()
+            .any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
+        let found;
+        (found, of_programs) = programs.check(is_tampered).await;
+        findings.extend(found);
         findings.extend(heads.check(cluster).await.err());
         findings.extend(judge::check_leaders(cluster).await);
         findings.extend(liars::check_invented(cluster).await);
@@ -190,10 +203,11 @@ pub async fn run(
     let history = recorder.take().map_err(|error| error.to_string())?;
     // On a blocking thread, so that the cluster's background tasks go on.
     let copy = history.clone();
-    let reports = tokio::task::spawn_blocking(move || judge::check_history(&copy))
+    let mut reports = tokio::task::spawn_blocking(move || judge::check_history(&copy))
         .await
         .map_err(|error| error.to_string())?;
     findings.extend(judge::violations(&reports));
+    reports.extend(of_programs);
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &happened);
     for (at, gap_ms) in acks.gaps(&happened, end_ms) {
         line.add_gap(happened[at].kind, gap_ms);

@@ -100,7 +100,7 @@ fn a_guard_takes_only_what_one_of_its_keys_has_signed_for_now() {
         .guards
         .insert("bank/".into(), vec![public_key(20)]);
     let signed = |client, signed_key, expires_unix_ms| {
-        let text = signed_write::text(CLUSTER, "once", &put(signed_key), expires_unix_ms);
+        let text = signed_write::text(CLUSTER, "once", &put(signed_key), expires_unix_ms).unwrap();
         let signature = text.sign(&secret(client)).to_vec().into();
         let signature = Box::new(ClientSignature {
             public_key: public_key(client),

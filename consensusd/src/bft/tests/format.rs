@@ -12,6 +12,8 @@ use crate::bft::signed_write;
 use crate::bft::vote::Evidence;
 use mareedb_ipc::wire::encode;
 use mareedb_ipc::wire::lasting::bft::Abstention;
+use mareedb_ipc::wire::lasting::command::unstamp;
+use mareedb_ipc::wire::lasting::log::EntryBody;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
 use mareedb_trust::hash::sha256;
 
@@ -129,7 +131,11 @@ fn each_value_has_the_bytes_that_it_always_had() {
         ("records", print(&(saved, Anchors::first(chain.config)))),
         (
             "signed write",
-            print(&signed_write::text(CLUSTER, "once", &put("k"), NOW_MS).as_bytes()),
+            print(
+                &signed_write::text(CLUSTER, "once", &put("k"), NOW_MS)
+                    .unwrap()
+                    .as_bytes(),
+            ),
         ),
     ];
     let prints = prints.map(|(what, print)| format!("{what} {print}"));
@@ -145,4 +151,14 @@ fn each_value_has_the_bytes_that_it_always_had() {
             "signed write 5d30d49f4924ba4a"
         ]
     );
+}
+
+/// Members of different versions make the first block each by itself.
+#[test]
+fn the_first_block_raises_to_level_3() {
+    let logged = first_block(&Chain::new(7).config, NOW_MS);
+    let EntryBody::Normal(payload) = &logged.entries[0].body else {
+        panic!("no command");
+    };
+    assert_eq!(unstamp(payload).unwrap().1, Command::Raise { level: 3 });
 }

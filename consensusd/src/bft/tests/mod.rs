@@ -2,6 +2,7 @@
 
 mod blocks;
 mod format;
+mod guards;
 mod members;
 mod parts;
 mod votes;

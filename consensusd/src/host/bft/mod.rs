@@ -333,6 +333,7 @@ impl Host {
             }
             return;
         };
+        view.level = validator.config().rows().cluster.level;
         for member in &mut view.members {
             member.voter = validator.config().is_validator(member.id);
             member.lag_ms = validator.lag_ms(member.id);

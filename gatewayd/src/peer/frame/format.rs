@@ -127,6 +127,7 @@ fn replies() -> Vec<(Reply, &'static str)> {
             create_revision: Revision(1),
             mod_revision: Revision(2),
             version: 3,
+            expiry: None,
         }],
         elections: vec![(
             REVISION,

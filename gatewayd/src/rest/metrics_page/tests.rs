@@ -80,6 +80,7 @@ fn a_leader_without_a_quorum_is_shown_as_none() {
         can_finalize: false,
         licence: String::new(),
         bft: None,
+        level: mareedb_ipc::wire::lasting::command::LEVEL,
     };
     let node = v1::NodeStatusResponse {
         groups: vec![v1::LocalReplica {

@@ -4,6 +4,9 @@
 //! command, consensusd puts the stamp in front without looking inside, storaged decodes both at apply. Payloads are on disk and cross nodes: variants are only ever added at the end of an enum, and
 //! fields never change (docs/formats/wire.md).
 
+use super::expiry::{Life, OnExpiry};
+pub use super::item::Item;
+use super::restore::RestoreStep;
 use crate::wire::{
     NodeId, RandomId, Revision, WireError, decode_first, decode_record, encode_into,
 };
@@ -106,8 +109,11 @@ pub struct ClientSignature {
 /// The highest level of a group's log that this version knows. What an entry does, and how a state is written, depends on the level in the
 /// log, never on the executable, so that all replicas agree while they run different versions.
 ///
-/// 0 is release 0.1.0. 1 is release 0.2: the state record names its level. 2: the group keeps a chain (TamperLock).
-pub const LEVEL: u32 = 2;
+/// 0 is release 0.1.0. 1 is release 0.2: the state record names its level. 2: the group keeps a chain (TamperLock). 3: [`WATCH_LEVEL`].
+pub const LEVEL: u32 = 3;
+
+/// From this level on a group keeps what watches need, and has expiry, leases, restores and the other operations after [`Op::Range`].
+pub const WATCH_LEVEL: u32 = 3;
 
 /// How many kinds of commands this version knows; a later one has a higher number in its first byte.
 const COMMANDS: u32 = 8;
@@ -217,6 +223,35 @@ pub enum CompareOp {
     Less,
     /// `>`
     Greater,
+    /// `==`, or the key is absent. Since level 3, like the next ones.
+    EqualOrAbsent,
+    /// `!=`, or the key is absent.
+    NotEqualOrAbsent,
+    /// `<`, or the key is absent.
+    LessOrAbsent,
+    /// `>`, or the key is absent.
+    GreaterOrAbsent,
+}
+
+impl CompareOp {
+    /// Whether the comparison holds for an absent key, whatever the constant.
+    pub fn admits_absent(self) -> bool {
+        use CompareOp::{Equal, Greater, Less, NotEqual};
+        !matches!(self, Equal | NotEqual | Less | Greater)
+    }
+}
+
+/// The order of a range's keys. Keys of one revision are in key order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Order {
+    /// By key.
+    Key,
+    /// By key, the last one first.
+    KeyDescending,
+    /// By the revision of the last write, the newest first.
+    Newest,
+    /// By the revision of the creation, the oldest first.
+    Oldest,
 }
 
 /// One operation of a transaction.
@@ -249,28 +284,172 @@ pub enum Op {
         /// At most so many items.
         limit: u32,
     },
+    /// Writes a key that ends. Since level 3, like all that follow.
+    PutExpiring {
+        /// The key.
+        key: Bytes,
+        /// The value.
+        #[serde(with = "crate::wire::large")]
+        value: Bytes,
+        /// When it ends.
+        life: Life,
+        /// What is written then.
+        on_expiry: Option<Box<OnExpiry>>,
+    },
+    /// Reads a range in an order.
+    Sorted {
+        /// First key.
+        start: Bytes,
+        /// First key beyond; empty: to the end of the key space.
+        end: Bytes,
+        /// At most so many items.
+        limit: u32,
+        /// Which come first.
+        order: Order,
+    },
+    /// Counts the keys of a range.
+    Count {
+        /// First key.
+        start: Bytes,
+        /// First key beyond; empty: to the end of the key space.
+        end: Bytes,
+    },
+    /// Deletes the keys of a range, but for those that a later operation writes.
+    DeleteRange {
+        /// First key.
+        start: Bytes,
+        /// First key beyond; empty: to the end of the key space.
+        end: Bytes,
+        /// Whether it may stop when an entry has deleted as much as it may. Else the transaction is invalid then.
+        in_parts: bool,
+    },
+    /// Reads the first key of a range, and deletes or moves it.
+    Take(Box<Take>),
+    /// Makes a lease, whose id is the entry's revision. Alone in its transaction, like all that follow.
+    Grant {
+        /// It ends so long after its last renewal.
+        ttl_ms: u64,
+    },
+    /// Gives leases their whole TTL again.
+    Renew {
+        /// Their ids.
+        leases: Vec<u64>,
+    },
+    /// Ends a lease with its keys.
+    Revoke {
+        /// Its id.
+        lease: u64,
+    },
+    /// Ends the keys and leases that are due. Too early it only logs time.
+    EndDue,
+    /// Keeps the history of a prefix for longer than that of other keys.
+    Retain {
+        /// The prefix.
+        prefix: Bytes,
+        /// For how long; 0: no longer.
+        history_ms: u64,
+    },
+    /// Brings a part of a backup.
+    Restore(Box<RestoreStep>),
+    /// Ends a restore that is under way. What it has brought stays.
+    AbandonRestore,
 }
 
-/// A key with its value and history.
+/// See [`Op::Take`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Item {
-    /// The key.
-    pub key: Bytes,
-    /// The value; empty in a keys-only answer.
-    #[serde(with = "crate::wire::large")]
-    pub value: Bytes,
-    /// Revision that created the key.
-    pub create_revision: Revision,
-    /// Revision that last wrote it.
-    pub mod_revision: Revision,
-    /// Number of writes since its creation, from 1.
-    pub version: u64,
+pub struct Take {
+    /// First key.
+    pub start: Bytes,
+    /// First key beyond; empty: to the end of the key space.
+    pub end: Bytes,
+    /// Which key is the first.
+    pub order: Order,
+    /// `None`: the key is only deleted.
+    pub to: Option<Move>,
+}
+
+/// Where a key that is taken goes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// It replaces as many first bytes of the key as the range's start has.
+    pub prefix: Bytes,
+    /// When the new key ends; `None`: never.
+    pub life: Option<Life>,
+    /// Whether the old key is written again then.
+    pub puts_back: bool,
+}
+
+impl Op {
+    /// The key that it writes, if it names one.
+    pub fn written_key(&self) -> Option<&Bytes> {
+        match self {
+            Op::Put { key, .. } | Op::PutExpiring { key, .. } | Op::Delete { key } => Some(key),
+            _ => None,
+        }
+    }
+
+    /// The key that it is about, or the start and end of its range. `None`: it is about the group.
+    pub fn keys(&self) -> Option<(&Bytes, Option<&Bytes>)> {
+        match self {
+            Op::Put { key, .. }
+            | Op::PutExpiring { key, .. }
+            | Op::Delete { key }
+            | Op::Get { key } => Some((key, None)),
+            Op::Range { start, end, .. }
+            | Op::Sorted { start, end, .. }
+            | Op::Count { start, end }
+            | Op::DeleteRange { start, end, .. } => Some((start, Some(end))),
+            Op::Take(take) => Some((&take.start, Some(&take.end))),
+            Op::Grant { .. }
+            | Op::Renew { .. }
+            | Op::Revoke { .. }
+            | Op::EndDue
+            | Op::Retain { .. }
+            | Op::Restore(_)
+            | Op::AbandonRestore => None,
+        }
+    }
+
+    /// Whether the state decides which keys it writes.
+    pub fn writes_unnamed_keys(&self) -> bool {
+        matches!(
+            self,
+            Op::DeleteRange { .. } | Op::Take(_) | Op::Revoke { .. } | Op::EndDue | Op::Restore(_)
+        )
+    }
+}
+
+impl Txn {
+    /// The operations of both branches.
+    pub fn ops(&self) -> impl Iterator<Item = &Op> + Clone {
+        self.success.iter().chain(&self.failure)
+    }
+
+    /// Whether it has something that nodes below [`WATCH_LEVEL`] do not know.
+    pub fn needs_watch_level(&self) -> bool {
+        let is_old = |op: &Op| {
+            matches!(
+                op,
+                Op::Put { .. } | Op::Delete { .. } | Op::Get { .. } | Op::Range { .. }
+            )
+        };
+        !self.ops().all(is_old) || self.compare.iter().any(|it| it.op.admits_absent())
+    }
+}
+
+impl From<Op> for Txn {
+    fn from(op: Op) -> Txn {
+        Txn {
+            success: vec![op],
+            ..Txn::default()
+        }
+    }
 }
 
 /// The result of one [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OpResult {
-    /// Of `Put`.
+    /// Of `Put` and `PutExpiring`.
     Put,
     /// Of `Delete`: whether the key was there.
     Delete {
@@ -282,12 +461,50 @@ pub enum OpResult {
         /// The item, when there is one.
         item: Option<Item>,
     },
-    /// Of `Range`.
+    /// Of `Range` and `Sorted`.
     Range {
         /// Items in key order.
         items: Vec<Item>,
         /// Whether the limit cut the answer.
         more: bool,
+    },
+    /// Of `Count`. Since level 3, like all that follow.
+    Count {
+        /// How many keys there are.
+        count: u64,
+    },
+    /// Of `DeleteRange`.
+    DeleteRange {
+        /// How many keys were deleted.
+        deleted: u64,
+        /// The first key that is left; `None`: there is none.
+        next: Option<Bytes>,
+    },
+    /// Of `Take`.
+    Take {
+        /// The key as it was; `None`: the range is empty.
+        item: Option<Item>,
+        /// The key that it has now, if it was moved.
+        moved_to: Option<Bytes>,
+    },
+    /// Of `Grant`, `Retain` and `AbandonRestore`.
+    Done,
+    /// Of `Renew`.
+    Renew {
+        /// The TTL of each lease; 0: it has ended.
+        ttls_ms: Vec<u64>,
+    },
+    /// Of `Revoke` and `EndDue`.
+    End {
+        /// Whether more is due than one entry ends.
+        more: bool,
+    },
+    /// Of `Restore`.
+    Restore {
+        /// How many records are there.
+        records: u64,
+        /// Whether those are all.
+        is_whole: bool,
     },
 }
 
@@ -345,6 +562,15 @@ pub enum Outcome {
         /// The size of the chain with the seal's leaf.
         size: u64,
     },
+    /// The lease has ended, or never was: nothing was applied. Since level 3, like all that follow.
+    LeaseUnknown {
+        /// Its id.
+        lease: u64,
+    },
+    /// A restore is under way, and the command is no part of it: nothing was applied.
+    Restoring,
+    /// The group has been written to, and takes no restore: nothing was applied.
+    NotEmpty,
 }
 
 /// What a leader knows of time as it proposes a command: all that the state machine ever learns of it.

@@ -2,9 +2,12 @@
 //! reads them.
 
 use super::command::{
-    Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, Op, OpResult, Outcome,
-    Rules, SessionRef, Stamp, Txn, TxnResult,
+    Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, Move, Op, OpResult,
+    Order, Outcome, Rules, SessionRef, Stamp, Take, Txn, TxnResult,
 };
+use super::expiry::{Expiry, Life, OnExpiry};
+use super::forwarded::{Query, ReadError, Sorted};
+use super::restore::{Record, RestoreStep};
 use crate::testing::hex;
 use crate::wire::{NodeId, RandomId, Revision, decode, encode};
 use bytes::Bytes;
@@ -114,6 +117,7 @@ fn outcomes() {
         create_revision: Revision(1),
         mod_revision: Revision(300),
         version: 2,
+        expiry: None,
     };
     let results = vec![
         OpResult::Put,
@@ -153,6 +157,228 @@ fn outcomes() {
         // 0.2.0
         (Outcome::Raised { level: 1 }, "0c01"),
         (Outcome::Sealed { size: 5 }, "0d05"),
+        // Level 3
+        (Outcome::LeaseUnknown { lease: 5 }, "0e05"),
+        (Outcome::Restoring, "0f"),
+        (Outcome::NotEmpty, "10"),
+    ]);
+}
+
+fn item(expiry: Option<Expiry>) -> Item {
+    Item {
+        key: letter("k"),
+        value: letter("v"),
+        create_revision: Revision(1),
+        mod_revision: Revision(3),
+        version: 2,
+        expiry: expiry.map(Box::new),
+    }
+}
+
+#[test]
+fn an_item_has_its_expiry_behind_a_version_of_0() {
+    let expiry = |value| Expiry {
+        lease: 4,
+        due_ms: 5,
+        unix_ms: 6,
+        on_expiry: Some(OnExpiry {
+            key: letter("t"),
+            value,
+        }),
+    };
+    are(vec![
+        (item(None), "016b 0176 01 03 02"),
+        (
+            item(Some(Expiry::default())),
+            "016b 0176 01 03 00 02 01 000000 00",
+        ),
+        (
+            item(Some(expiry(None))),
+            "016b 0176 01 03 00 02 01 040506 01 0174 00",
+        ),
+        (
+            item(Some(expiry(Some(letter("w"))))),
+            "016b 0176 01 03 00 02 01 040506 01 0174 01 0177",
+        ),
+        (
+            Item {
+                version: 0,
+                ..item(None)
+            },
+            "016b 0176 01 03 00 00 00",
+        ),
+    ]);
+}
+
+#[test]
+fn operations_of_level_3() {
+    are(vec![
+        (CompareOp::EqualOrAbsent, "04"),
+        (CompareOp::NotEqualOrAbsent, "05"),
+        (CompareOp::LessOrAbsent, "06"),
+        (CompareOp::GreaterOrAbsent, "07"),
+    ]);
+    are(vec![
+        (Order::Key, "00"),
+        (Order::KeyDescending, "01"),
+        (Order::Newest, "02"),
+        (Order::Oldest, "03"),
+    ]);
+    let (start, end, order) = (|| letter("a"), || letter("b"), Order::Newest);
+    let put = |life, on_expiry| Op::PutExpiring {
+        key: letter("k"),
+        value: letter("v"),
+        life,
+        on_expiry,
+    };
+    let then = Box::new(OnExpiry {
+        key: letter("t"),
+        value: None,
+    });
+    let take = |to| {
+        Op::Take(Box::new(Take {
+            start: start(),
+            end: end(),
+            order,
+            to,
+        }))
+    };
+    let to = Move {
+        prefix: letter("p"),
+        life: Some(Life::Ttl(5)),
+        puts_back: true,
+    };
+    let records = vec![
+        Record::Item(item(None)),
+        Record::Lease {
+            id: 4,
+            ttl_ms: 5,
+            left_ms: 6,
+        },
+        Record::IdempotencyKey {
+            key: "i".into(),
+            fingerprint: 7,
+            outcome: letter("o"),
+        },
+        Record::Retention {
+            prefix: letter("p"),
+            history_ms: 8,
+        },
+    ];
+    let step = RestoreStep {
+        backup: 300,
+        above_unix_ms: 2,
+        first: 3,
+        records,
+        is_last: true,
+    };
+    are(vec![
+        (put(Life::Ttl(300), None), "04 016b 0176 00 ac02 00"),
+        (
+            put(Life::Lease(5), Some(then)),
+            "04 016b 0176 01 05 01 0174 00",
+        ),
+        (
+            Op::Sorted {
+                start: start(),
+                end: end(),
+                limit: 5,
+                order,
+            },
+            "05 0161 0162 05 02",
+        ),
+        (
+            Op::Count {
+                start: start(),
+                end: end(),
+            },
+            "06 0161 0162",
+        ),
+        (
+            Op::DeleteRange {
+                start: start(),
+                end: end(),
+                in_parts: true,
+            },
+            "07 0161 0162 01",
+        ),
+        (take(None), "08 0161 0162 02 00"),
+        (take(Some(to)), "08 0161 0162 02 01 0170 01 00 05 01"),
+        (Op::Grant { ttl_ms: 300 }, "09 ac02"),
+        (Op::Renew { leases: vec![4, 5] }, "0a 02 04 05"),
+        (Op::Revoke { lease: 5 }, "0b 05"),
+        (Op::EndDue, "0c"),
+        (
+            Op::Retain {
+                prefix: letter("p"),
+                history_ms: 5,
+            },
+            "0d 0170 05",
+        ),
+        (
+            Op::Restore(Box::new(step)),
+            "0e ac02 02 03 04  00 016b 0176 01 03 02  01 04 05 06  02 0169 07 016f  03 0170 08  01",
+        ),
+        (Op::AbandonRestore, "0f"),
+    ]);
+}
+
+#[test]
+fn results_of_level_3() {
+    let next = || Some(letter("n"));
+    are(vec![
+        (OpResult::Count { count: 300 }, "04 ac02"),
+        (
+            OpResult::DeleteRange {
+                deleted: 2,
+                next: next(),
+            },
+            "05 02 01 016e",
+        ),
+        (
+            OpResult::Take {
+                item: Some(item(None)),
+                moved_to: next(),
+            },
+            "06 01 016b 0176 01 03 02 01 016e",
+        ),
+        (OpResult::Done, "07"),
+        (
+            OpResult::Renew {
+                ttls_ms: vec![5, 0],
+            },
+            "08 02 05 00",
+        ),
+        (OpResult::End { more: true }, "09 01"),
+        (
+            OpResult::Restore {
+                records: 5,
+                is_whole: true,
+            },
+            "0a 05 01",
+        ),
+    ]);
+}
+
+#[test]
+fn reads_of_level_3() {
+    let sorted = Sorted {
+        start: letter("a"),
+        end: letter("b"),
+        limit: 4,
+        max_bytes: 5,
+        revision: Some(Revision(6)),
+        keys_only: true,
+        order: Order::Oldest,
+        after: Some((Revision(7), letter("k"))),
+    };
+    are(vec![(
+        Query::Sorted(Box::new(sorted)),
+        "03 0161 0162 04 05 0106 01 03 01 07 016b",
+    )]);
+    are(vec![
+        (ReadError::Restoring, "07"),
+        (ReadError::TooLargeToSort { keys: 4, bytes: 5 }, "08 04 05"),
     ]);
 }
 

@@ -1,6 +1,6 @@
 //! What a gateway forwards to another node: reads and proposals, with their answers.
 
-use super::command::{Election, Item};
+use super::command::{Election, Item, Order};
 use crate::wire::{GroupId, NodeId, Revision};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -45,6 +45,29 @@ pub enum Query {
     },
     /// The elections that the group remembers.
     Elections,
+    /// A range in another order than that of its keys. Since level 3.
+    Sorted(Box<Sorted>),
+}
+
+/// See [`Query::Sorted`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sorted {
+    /// First key.
+    pub start: Bytes,
+    /// First key beyond; empty: to the end of the key space.
+    pub end: Bytes,
+    /// At most so many items.
+    pub limit: u32,
+    /// At most so many bytes of keys and values, but at least one item.
+    pub max_bytes: u32,
+    /// As of this revision; `None`: the newest.
+    pub revision: Option<Revision>,
+    /// Leave the values out.
+    pub keys_only: bool,
+    /// Which come first.
+    pub order: Order,
+    /// The last item of the page before: the revision that it is sorted by, and its key.
+    pub after: Option<(Revision, Bytes)>,
 }
 
 impl Query {
@@ -52,6 +75,7 @@ impl Query {
     pub fn revision(&self) -> Option<Revision> {
         match self {
             Query::Get { revision, .. } | Query::Range { revision, .. } => *revision,
+            Query::Sorted(sorted) => sorted.revision,
             Query::Elections => None,
         }
     }
@@ -109,6 +133,19 @@ pub enum ReadError {
         bytes: u64,
         /// Most bytes.
         max: u64,
+    },
+    /// A restore is under way. Since level 3, like the next one.
+    #[error("a restore is under way")]
+    Restoring,
+    /// The range is too large to be sorted by revisions.
+    #[error(
+        "the range has more than {keys} keys or {bytes} bytes, which is too much to be sorted by revisions"
+    )]
+    TooLargeToSort {
+        /// Most keys.
+        keys: u64,
+        /// Most bytes.
+        bytes: u64,
     },
 }
 

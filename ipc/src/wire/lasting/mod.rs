@@ -5,10 +5,13 @@
 
 pub mod bft;
 pub mod command;
+pub mod expiry;
 #[cfg(test)]
 mod format;
 pub mod forwarded;
 pub mod hello;
+mod item;
 pub mod log;
 pub mod members;
+pub mod restore;
 pub mod tamperlock;

@@ -112,7 +112,7 @@ fn a_node_that_opens_many_sessions_ends_only_its_own() {
     ));
 }
 
-fn root(store: &Store, snapshot: RandomId) -> Head {
+pub(super) fn root(store: &Store, snapshot: RandomId) -> Head {
     std::iter::repeat_with(|| store.hash_snapshot(snapshot).unwrap())
         .flatten()
         .next()

@@ -2,10 +2,13 @@
 
 use super::super::chain::Chain;
 use super::*;
-use crate::state::records::{IdempotencyRecord, Session, StateRecord, Version, read};
+use crate::state::records::{
+    Extension, IdempotencyRecord, Lease, Restore, Retained, Session, StateRecord, Version, read,
+};
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::encode;
-use mareedb_ipc::wire::lasting::command::{Cause, LEVEL};
+use mareedb_ipc::wire::lasting::command::{Cause, LEVEL, WATCH_LEVEL};
+use mareedb_ipc::wire::lasting::expiry::{Expiry, Life};
 use mareedb_ipc::wire::lasting::tamperlock::SealMark;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,10 +27,31 @@ fn each_value_has_the_bytes_that_it_always_had() {
         modified: Revision(301),
         version: 2,
         value: Some(Bytes::from_static(b"v")),
+        expiry: Some(Box::new(Expiry {
+            lease: 4,
+            due_ms: 5,
+            unix_ms: 6,
+            on_expiry: None,
+        })),
     };
-    is_written_as(&version, "ac02 ad02 02 01 0176");
+    let version_is = |version: &Version, bytes| {
+        let bytes = Bytes::from(hex(bytes));
+        assert_eq!(version.encode(), bytes);
+        assert_eq!(Version::decode(&bytes).unwrap(), *version);
+    };
+    version_is(&version, "ac02 ad02 02 01 0176  04 05 06 00");
+    version.expiry = None;
+    version_is(&version, "ac02 ad02 02 01 0176");
     version.value = None;
-    is_written_as(&version, "ac02 ad02 02 00");
+    version_is(&version, "ac02 ad02 02 00");
+    let lease = Lease {
+        ttl_ms: 300,
+        due_ms: 4,
+        unix_ms: 5,
+        look_ms: 6,
+        has_expired: Some(false),
+    };
+    is_written_as(&lease, "ac02 04 05 06 01 00");
     let outcome = Bytes::from_static(b"o");
     let idempotent = IdempotencyRecord {
         fingerprint: 300,
@@ -73,6 +97,7 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
         elections: 1,
         level: 0,
         chain: None,
+        extension: Extension::default(),
     };
     let bytes = hex(
         "04 85038a8e  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01",
@@ -109,6 +134,39 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
     bytes[1..5].copy_from_slice(&sum.to_le_bytes());
     assert_eq!(state.encode(), bytes);
     assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
+    // Level 3, in BFT mode.
+    (state.level, state.is_bft) = (3, true);
+    state.keys_by_node.insert(NodeId(7), 1);
+    let retained = Retained {
+        prefix: Bytes::from_static(b"p"),
+        history_ms: 300,
+        id: Revision(2),
+        oldest: Revision(3),
+        marks: vec![(5, Revision(4))],
+    };
+    state.extension = Extension {
+        changes_since: Revision(2),
+        is_written: true,
+        clock_ms: 3,
+        due_pairs: 4,
+        due_ms: 5,
+        leases: 6,
+        retained: vec![retained],
+        restore: Some(Restore {
+            backup: 8,
+            records: 9,
+            is_whole: true,
+        }),
+    };
+    let mut bytes = hex(&format!(
+        "08 00000000  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01  \
+         03  08 04  02 01 {}  01 02 05 00  01  01 07 01  02 01 03 04 05 06  01 0170 ac02 02 03 01 05 04  01 08 09 01",
+        "aa".repeat(32)
+    ));
+    let sum = crc32c::crc32c(&bytes[5..]);
+    bytes[1..5].copy_from_slice(&sum.to_le_bytes());
+    assert_eq!(state.encode(), bytes);
+    assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
 }
 
 #[test]
@@ -118,9 +176,10 @@ fn a_state_of_a_newer_version_is_no_damage() {
     state.level = 1;
     assert_eq!(decoded(&state).unwrap(), state);
     state.level = LEVEL + 1;
+    state.chain = Some(Chain::begin(0, Revision(0)));
     assert!(matches!(decoded(&state), Err(StoreError::Newer(_))));
     let mut bytes = state.encode();
-    bytes[0] = 8;
+    bytes[0] = 9;
     assert!(matches!(
         StateRecord::decode(&bytes),
         Err(StoreError::Newer(_))
@@ -233,6 +292,69 @@ fn a_snapshot_above_level_0_has_the_bytes_that_it_always_had() {
             "808030 808040 02 01 0131",
         ),
         ("h", "6b 0001 fffffffffff3ffff", &large),
+    ];
+    let expected = expected.map(|(space, key, value)| {
+        let key = [space.as_bytes(), &hex(key)].concat();
+        (Bytes::from(key), Bytes::from(hex(value)))
+    });
+    assert_eq!(pairs.collect::<Vec<_>>(), expected);
+}
+
+/// A lease, a key that has it in place of a TTL, and a key with a TTL, under a retained prefix.
+#[test]
+fn a_snapshot_of_level_3_has_the_bytes_that_it_always_had() {
+    let dir = TempDir::new().unwrap();
+    let store = store(dir.path());
+    outcome(&store, &entry(0, 1, &open_session()));
+    outcome(&store, &entry(1, 2, &Command::Raise { level: WATCH_LEVEL }));
+    let expiring = |key, life| Op::PutExpiring {
+        key: Bytes::from_static(key),
+        value: Bytes::from_static(b"v"),
+        life,
+        on_expiry: None,
+    };
+    let ops = [
+        Op::Retain {
+            prefix: Bytes::from_static(b"k"),
+            history_ms: 1_000,
+        },
+        Op::Grant { ttl_ms: 100 },
+        expiring(b"k", Life::Ttl(100)),
+        expiring(b"k", Life::Lease(Revision::from_unix_ms(4).0)),
+        expiring(b"t", Life::Ttl(101)),
+    ];
+    for (op, index) in ops.into_iter().zip(2..) {
+        outcome(
+            &store,
+            &entry(index, index + 1, &write(index, 1, None, op.into())),
+        );
+    }
+    let (id, _) = store.open_snapshot(GROUP).unwrap();
+    let chunk = store.read_snapshot(id, &[], u32::MAX).unwrap();
+    let pairs = chunk.entries.into_iter();
+    let pairs = pairs.filter(|(key, _)| b"Labcdklx".contains(&key[0]));
+    let expected = [
+        ("L", "", "03"),
+        (
+            "a",
+            "6b 0001 ffffffffffebffff 0000000000180000",
+            "808050 808050 01 01 0176  00 d804 69 00",
+        ),
+        ("b", "00000000000c0000 0000000000140000 6b", "00 00 00"),
+        (
+            "b",
+            "00000000000c0000 0000000000180000 6b",
+            "00 00 01 808050",
+        ),
+        ("c", "0000000000140000 00000000", "808050 00 00 016b"),
+        ("c", "0000000000180000 00000000", "808060 00 00 016b"),
+        ("c", "00000000001c0000 00000000", "808070 00 00 0174"),
+        ("d", "6b", "808050 808060 02 01 0176  808040 00 00 00"),
+        ("d", "74", "808070 808070 01 01 0176  00 d904 6c 00"),
+        ("k", "0000000000100000 6b", ""),
+        ("l", "0000000000100000", "64 d804 68 d804 00"),
+        ("x", "0000000000000258 01 0000000000100000", ""),
+        ("x", "0000000000000259 00 74", ""),
     ];
     let expected = expected.map(|(space, key, value)| {
         let key = [space.as_bytes(), &hex(key)].concat();

@@ -1,7 +1,7 @@
 //! Any invalid snapshot is refused with an error, and leaves the state as it was.
 
 use super::*;
-use crate::state::records::{self, StateRecord, Version};
+use crate::state::records::{StateRecord, Version};
 use crate::state::{batch, keys};
 
 pub(super) fn source() -> (TempDir, Store) {
@@ -144,7 +144,7 @@ fn a_snapshot_after_which_no_number_is_left_is_refused() {
     // A key with the highest version number, which could not be written again.
     let mut worn = entries.clone();
     let pair = worn.iter_mut().find(|(key, _)| key[0] == b'd').unwrap();
-    let mut version: Version = records::read(&pair.1).unwrap();
+    let mut version = Version::decode(&pair.1).unwrap();
     version.version = u64::MAX;
     let old = batch::pair_hash(&pair.0, &pair.1);
     pair.1 = mareedb_ipc::wire::encode(&version).into();

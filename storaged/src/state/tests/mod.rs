@@ -15,6 +15,7 @@ use tempfile::TempDir;
 mod bft;
 mod chain;
 mod crash;
+mod data;
 mod elections;
 mod files;
 mod format;

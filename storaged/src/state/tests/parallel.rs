@@ -1,7 +1,7 @@
 //! Tests of concurrent calls, of a full disk, and of what must be removed.
 
 use super::*;
-use crate::state::engine::{Engine, Held, Lsm, Pairs};
+use crate::state::engine::{Engine, Held, Keys, Lsm, Pairs};
 use crate::state::horizon::Horizon;
 use crate::state::replica::Replica;
 use std::ops::Bound;
@@ -151,6 +151,9 @@ impl Engine for Failing {
     }
     fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs {
         self.lsm.range(from, to, number)
+    }
+    fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, number: u64) -> Keys {
+        self.lsm.keys_backwards(from, to, number)
     }
     fn hold(&self, number: u64) -> Held {
         self.lsm.hold(number)

@@ -27,6 +27,7 @@ fn version(revision: u64, bytes: usize) -> Bytes {
         modified: Revision(revision),
         version: revision,
         value: Some(value),
+        expiry: None,
     };
     encode(&version).into()
 }
@@ -62,7 +63,7 @@ fn a_place_is_never_taken_for_a_version_and_comes_back() {
     };
     let encoded = place.encode();
     assert_eq!(Place::decode(&encoded), Some(place));
-    assert!(decode_first::<Version>(&encoded).is_err());
+    assert!(decode_first::<Revision>(&encoded).is_err());
     assert_eq!(Place::decode(&encoded[1..]), None);
     for value in [version(u64::MAX, 0), version(u64::MAX, 27), Bytes::new()] {
         assert_eq!(Place::decode(&value), None);

@@ -91,6 +91,7 @@ async fn call(
                 if_absent: condition == Condition::Absent,
                 idempotency_key,
                 timeout_ms: TIMEOUT_MS,
+                ..v1::PutRequest::default()
             };
             let done = client.put(request).await?.into_inner();
             Ok(Reply::Written(done.revision))
@@ -103,6 +104,7 @@ async fn call(
                 consistency,
                 timeout_ms: TIMEOUT_MS,
                 max_staleness_ms,
+                ..v1::GetRequest::default()
             };
             let got = client.get(request).await?.into_inner();
             let items = got.item.into_iter().map(item);
@@ -191,6 +193,7 @@ fn comparison(compare: Compare) -> v1::Compare {
         key: key.into(),
         op: Operator::Equal.into(),
         target: Some(target),
+        ..v1::Compare::default()
     }
 }
 
@@ -200,8 +203,12 @@ fn operation(step: Step) -> v1::Op {
         Step::Put(key, value) => op::Op::Put(op::Put {
             key: key.into(),
             value: value.into(),
+            ..op::Put::default()
         }),
-        Step::Get(key) => op::Op::Get(op::Get { key: key.into() }),
+        Step::Get(key) => op::Op::Get(op::Get {
+            key: key.into(),
+            ..op::Get::default()
+        }),
         Step::Delete(key) => op::Op::Delete(op::Delete { key: key.into() }),
     };
     v1::Op { op: Some(op) }

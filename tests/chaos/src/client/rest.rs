@@ -154,6 +154,7 @@ fn comparison(compare: &Compare) -> rest::Compare {
         target,
         op: rest::CompareOp::Equal,
         value,
+        or_absent: false,
     }
 }
 
@@ -162,8 +163,14 @@ fn operation(step: &Step) -> rest::Op {
         Step::Put(key, value) => rest::Op::Put(rest::PutOp {
             key: key.clone(),
             value: value.clone(),
+            ttl_ms: None,
+            lease: None,
+            on_expiry: None,
         }),
-        Step::Get(key) => rest::Op::Get(rest::KeyOp { key: key.clone() }),
+        Step::Get(key) => rest::Op::Get(rest::GetOp {
+            key: key.clone(),
+            ..rest::GetOp::default()
+        }),
         Step::Delete(key) => rest::Op::Delete(rest::KeyOp { key: key.clone() }),
     }
 }

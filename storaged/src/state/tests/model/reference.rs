@@ -42,6 +42,7 @@ pub(super) fn item(key: &Bytes, current: &Version) -> Item {
         create_revision: current.create,
         mod_revision: current.modified,
         version: current.version,
+        expiry: None,
     }
 }
 
@@ -230,6 +231,7 @@ impl Model {
                         CompareOp::NotEqual => current.value != value,
                         CompareOp::Less => current.value < value,
                         CompareOp::Greater => current.value > value,
+                        other => unreachable!("{other:?} is tested in `data`"),
                     });
                 }
                 CompareTarget::Version(wanted) => {
@@ -247,6 +249,7 @@ impl Model {
                 CompareOp::NotEqual => left != right,
                 CompareOp::Less => left < right,
                 CompareOp::Greater => left > right,
+                other => unreachable!("{other:?} is tested in `data`"),
             }
         });
         let ops = if succeeded {
@@ -287,6 +290,7 @@ impl Model {
                         items: found.into_iter().take(*limit as usize).collect(),
                     }
                 }
+                other => unreachable!("{other:?} is tested in `data`"),
             });
         }
         let (before, after) = (Self::bytes(&self.now), Self::bytes(&next));

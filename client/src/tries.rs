@@ -1,6 +1,6 @@
 //! The attempts at one request: decides whether to send it again, and which failure to report in the end.
 
-use crate::failure::Failure;
+use crate::Error;
 use mareedb_api::{ApiError, ErrorCode};
 
 /// Whether a request may be sent again when it was not answered.
@@ -24,14 +24,14 @@ impl Repeat<'_> {
 }
 
 /// The attempts so far.
-pub struct Tries<'a> {
+pub(crate) struct Tries<'a> {
     repeat: Repeat<'a>,
     /// Endpoints that gave no answer, with the reason.
     unanswered: Vec<(String, String)>,
     /// The last error that a node answered with.
     error: Option<ApiError>,
     /// Another failure, which ends the attempts.
-    other: Option<Failure>,
+    other: Option<Error>,
     /// Whether an attempt without an answer may have taken effect, or still may.
     may_take_effect: bool,
     refused_in_a_row: usize,
@@ -52,21 +52,30 @@ impl<'a> Tries<'a> {
 
     /// Records that an endpoint could not be connected. Returns how often that has happened in a row.
     pub fn refused(&mut self, endpoint: &str, why: String) -> usize {
-        self.unanswered.push((endpoint.to_owned(), why));
+        self.no_answer(endpoint.to_owned(), why);
         self.refused_in_a_row += 1;
         self.refused_in_a_row
     }
 
+    fn no_answer(&mut self, endpoint: String, why: String) {
+        let tried = (endpoint, why);
+        if !self.unanswered.contains(&tried) {
+            self.unanswered.push(tried);
+        }
+    }
+
     /// Records an attempt that failed after it was sent. `more`: not all endpoints were tried yet. Returns whether to go on.
-    pub fn record_failure(&mut self, failure: Failure, more: bool) -> bool {
+    pub fn record_failure(&mut self, failure: Error, more: bool) -> bool {
         self.refused_in_a_row = 0;
         match failure {
-            Failure::NoConnection(tried) => {
-                self.unanswered.extend(tried);
+            Error::NoConnection(tried) => {
+                for (endpoint, why) in tried {
+                    self.no_answer(endpoint, why);
+                }
                 self.may_take_effect = true;
                 self.repeat.allowed()
             }
-            Failure::Api(error) => {
+            Error::Api(error) => {
                 self.may_take_effect |= error.code == ErrorCode::OutcomeUnknown;
                 // Another node may know a leader, or be connected to it.
                 let lacks = matches!(
@@ -84,19 +93,19 @@ impl<'a> Tries<'a> {
     }
 
     /// The failure to report after the last attempt.
-    pub fn into_failure(self) -> Failure {
+    pub fn into_failure(self) -> Error {
         let unknown = self.may_take_effect && self.repeat != Repeat::Read;
         match self.error {
             // An earlier attempt may still take effect: a later one's error is the outcome only if that is kept with the idempotency key.
             Some(error) if !unknown || is_outcome(error.code) => {
                 if error.code == ErrorCode::OutcomeUnknown {
                     let why = (String::from("a node"), error.message);
-                    return Failure::NoConnection(vec![why]);
+                    return Error::NoConnection(vec![why]);
                 }
-                Failure::Api(error)
+                Error::Api(error)
             }
             error if unknown => unknown_outcome(self.repeat, &self.unanswered, error),
-            _ => self.other.unwrap_or(Failure::NoConnection(self.unanswered)),
+            _ => self.other.unwrap_or(Error::NoConnection(self.unanswered)),
         }
     }
 }
@@ -105,7 +114,7 @@ impl<'a> Tries<'a> {
 fn is_outcome(code: ErrorCode) -> bool {
     matches!(
         code,
-        ErrorCode::PreconditionFailed | ErrorCode::IdempotencyKeyReused
+        ErrorCode::PreconditionFailed | ErrorCode::IdempotencyKeyReused | ErrorCode::NotFound
     )
 }
 
@@ -113,7 +122,7 @@ fn unknown_outcome(
     repeat: Repeat<'_>,
     unanswered: &[(String, String)],
     error: Option<ApiError>,
-) -> Failure {
+) -> Error {
     let mut details: Vec<String> = unanswered
         .iter()
         .map(|(endpoint, why)| format!("{endpoint}: {why}"))
@@ -126,45 +135,45 @@ fn unknown_outcome(
     if !details.iter().any(|detail| detail.contains(unknown)) {
         details.push(format!("the request {unknown}"));
     }
-    let remedy = match repeat {
-        Repeat::Keyed(key) => format!(
-            "Send the same command again, with --idempotency-key {key}\n       \
-             It takes effect once: if it already did, you get the answer and the revision of that time. The key is kept for 5 minutes \
-             from then on, or what limits.idempotency_ttl_ms says; after that, read the key to see what it holds."
-        ),
+    let error = ApiError::new(ErrorCode::OutcomeUnknown, details.join("; "));
+    let (error, idempotency_key) = match repeat {
+        Repeat::Keyed(key) => (error, Some(key.to_owned())),
         Repeat::Harmless => {
-            "See whether enough nodes are up (maree-db-cli cluster status). The command can be repeated.".into()
+            let remedy = "See whether enough nodes are up (maree-db-cli cluster status). The command can be repeated.";
+            (error.with_remedy(remedy), None)
         }
         Repeat::Read | Repeat::Never => {
-            "See who leads (maree-db-cli cluster status) before you ask again.".into()
+            let remedy = "See who leads (maree-db-cli cluster status) before you ask again.";
+            (error.with_remedy(remedy), None)
         }
     };
-    ApiError::new(ErrorCode::OutcomeUnknown, details.join("; "))
-        .with_remedy(remedy)
-        .into()
+    Error::OutcomeUnknown {
+        error,
+        idempotency_key,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn lost() -> Failure {
-        Failure::NoConnection(vec![("n1:7001".into(), "no answer within 10 ms".into())])
+    fn lost() -> Error {
+        Error::NoConnection(vec![("n1:7001".into(), "no answer within 10 ms".into())])
     }
 
-    fn answered_with(code: ErrorCode) -> Failure {
+    fn answered_with(code: ErrorCode) -> Error {
         ApiError::new(code, "as the node says").into()
     }
 
     /// The error code that is reported after these attempts; `None`: that no node answered.
-    fn reported_code(repeat: Repeat<'_>, tries: Vec<Failure>) -> Option<ErrorCode> {
+    fn reported_code(repeat: Repeat<'_>, tries: Vec<Error>) -> Option<ErrorCode> {
         let mut all = Tries::new(repeat);
         for failure in tries {
             all.record_failure(failure, true);
         }
         match all.into_failure() {
-            Failure::Api(error) => Some(error.code),
-            Failure::NoConnection(_) => None,
+            Error::Api(error) | Error::OutcomeUnknown { error, .. } => Some(error.code),
+            Error::NoConnection(_) => None,
             other => panic!("{other:?}"),
         }
     }
@@ -201,7 +210,7 @@ mod tests {
             assert_eq!(after, Some(code));
         }
         let nothing_sent = Tries::new(Repeat::Keyed("k")).into_failure();
-        assert!(matches!(nothing_sent, Failure::NoConnection(_)));
+        assert!(matches!(nothing_sent, Error::NoConnection(_)));
     }
 
     #[test]
@@ -209,7 +218,7 @@ mod tests {
         for failure in [lost(), answered_with(ErrorCode::OutcomeUnknown)] {
             let mut tries = Tries::new(Repeat::Never);
             assert!(!tries.record_failure(failure, true));
-            let Failure::Api(error) = tries.into_failure() else {
+            let Error::OutcomeUnknown { error, .. } = tries.into_failure() else {
                 panic!("not an answer");
             };
             assert_eq!(error.code, ErrorCode::OutcomeUnknown);

@@ -1,0 +1,166 @@
+//! `maree-db-bench backup`: how fast a backup is taken and restored, beside how fast the disk reads its file.
+
+use crate::local::LocalCluster;
+use crate::system::etcd_api::{SnapshotRequest, maintenance_client::MaintenanceClient};
+use crate::system::{self, Api, Plan, Servers, check_installed};
+use mareedb_client::Client;
+use mareedb_testbed::directory::lock_and_empty;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use std::io::{Read, Write};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Bytes of one transaction that fills the cluster.
+const TXN_BYTES: usize = 512 << 10;
+
+/// Options of the measurement.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Megabytes of values.
+    #[arg(long, default_value_t = 300)]
+    pub megabytes: usize,
+    /// Bytes of each value.
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=500_000))]
+    pub value_bytes: u32,
+    /// The systems that are measured.
+    #[arg(long, value_delimiter = ',', default_values_t = [Api::MareeGrpc, Api::Etcd])]
+    pub systems: Vec<Api>,
+    /// Build the executables of the nodes first.
+    #[arg(long, hide = true)]
+    pub build: bool,
+    /// Directory for data and logs, made anew.
+    #[arg(long, default_value = "target/backup")]
+    pub dir: PathBuf,
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+async fn client_of(local: &LocalCluster) -> Result<Client, String> {
+    let client = Client::connect([local.cluster.nodes[0].grpc()])
+        .await
+        .map_err(text)?;
+    Ok(client.with_timeout(Duration::from_secs(60)))
+}
+
+/// Writes the keys, with values that no compression shortens.
+async fn fill(args: &Args, api: Api, addr: SocketAddr) -> Result<(), String> {
+    let (mut client, bytes) = (
+        system::Client::connect(api, addr).await?,
+        args.value_bytes as usize,
+    );
+    let mut random = std::fs::File::open("/dev/urandom").map_err(text)?;
+    for numbers in
+        Vec::from_iter(0..args.megabytes * 1_000_000 / bytes).chunks((TXN_BYTES / bytes).min(128))
+    {
+        let mut values = vec![0; numbers.len() * bytes];
+        random.read_exact(&mut values).map_err(text)?;
+        let pairs = numbers.iter().zip(values.chunks(bytes));
+        client
+            .put_all(
+                pairs
+                    .map(|(number, value)| (format!("key/{number:012}"), value.to_vec().into()))
+                    .collect(),
+            )
+            .await?;
+    }
+    Ok(())
+}
+
+/// How long the disk takes for a file that is in no cache.
+fn read_time(path: &Path) -> std::io::Result<Duration> {
+    let file = std::fs::File::open(path)?;
+    posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+    let began = Instant::now();
+    std::io::copy(
+        &mut std::io::BufReader::with_capacity(1 << 20, file),
+        &mut std::io::sink(),
+    )?;
+    Ok(began.elapsed())
+}
+
+/// Runs the measurement and prints its figures.
+///
+/// # Errors
+/// A cluster does not start, or the backup or the restore fails.
+pub async fn run(args: &Args) -> Result<(), String> {
+    check_installed(&args.systems)?;
+    if args.build {
+        mareedb_testbed::process::build_executables()?;
+    }
+    for system in &args.systems {
+        match system {
+            Api::MareeGrpc => measure(args).await?,
+            Api::Etcd => measure_etcd(args).await?,
+            Api::MareeRest => return Err("this is measured over gRPC".into()),
+        }
+    }
+    Ok(())
+}
+
+#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+async fn measure(args: &Args) -> Result<(), String> {
+    let old = LocalCluster::start(3, &args.dir.join("old"), "").await?;
+    let (client, path) = (client_of(&old).await?, args.dir.join("backup"));
+    fill(
+        args,
+        Api::MareeGrpc,
+        old.cluster.nodes[0].grpc().parse().map_err(text)?,
+    )
+    .await?;
+    let began = Instant::now();
+    let counts = client
+        .backup(&path, None, |_, _| {})
+        .await
+        .map_err(text)?
+        .counts;
+    let speed = |took: Duration| counts.file_bytes as f64 / 1e6 / took.as_secs_f64();
+    let (seconds, backup) = (began.elapsed().as_secs_f64(), speed(began.elapsed()));
+    drop(old);
+    let disk = speed(read_time(&path).map_err(text)?);
+    println!(
+        "Maree-DB\n  backup of {} keys, {} MB: {seconds:.2} s, {backup:.0} MB/s; the disk reads the file at {disk:.0} MB/s",
+        counts.keys,
+        counts.file_bytes / 1_000_000
+    );
+    let new = LocalCluster::start(3, &args.dir.join("new"), "").await?;
+    let (client, began) = (client_of(&new).await?, Instant::now());
+    client.restore(&path, None, |_, _| {}).await.map_err(text)?;
+    println!(
+        "  restore into three nodes: {:.0} MB/s",
+        speed(began.elapsed())
+    );
+    std::fs::remove_file(&path).map_err(text)
+}
+
+/// etcd's snapshot is its file of pages, as it is.
+#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+async fn measure_etcd(args: &Args) -> Result<(), String> {
+    let dir = lock_and_empty(&args.dir.join("old"))?;
+    let servers = Servers::start(&Plan::new(Api::Etcd, ""), &dir).await?;
+    fill(args, Api::Etcd, servers.addrs[0]).await?;
+    let (path, began) = (args.dir.join("snapshot"), Instant::now());
+    let mut client = MaintenanceClient::connect(format!("http://{}", servers.addrs[0]))
+        .await
+        .map_err(text)?;
+    let mut parts = client
+        .snapshot(SnapshotRequest {})
+        .await
+        .map_err(text)?
+        .into_inner();
+    let (mut file, mut bytes) = (std::fs::File::create(&path).map_err(text)?, 0);
+    while let Some(part) = parts.message().await.map_err(text)? {
+        file.write_all(&part.blob).map_err(text)?;
+        bytes += part.blob.len();
+    }
+    file.sync_all().map_err(text)?;
+    let seconds = began.elapsed().as_secs_f64();
+    println!(
+        "etcd\n  snapshot, {} MB: {seconds:.2} s, {:.0} MB/s",
+        bytes / 1_000_000,
+        bytes as f64 / 1e6 / seconds
+    );
+    std::fs::remove_file(&path).map_err(text)
+}

@@ -1,0 +1,256 @@
+//! `maree-db-bench watch`: what idle watches take, how soon an event is at many, and that none is missed while nodes are killed.
+
+mod etcd;
+
+use crate::local::LocalCluster;
+use crate::system::{Api, check_installed};
+use crate::usage::Memory;
+use mareedb_client::{Client, Connection, Watch, key, prefix};
+use mareedb_testbed::cluster::Cluster;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+const HOT: &str = "hot";
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Writes of the hot key whose events are timed, one after the other.
+const SAMPLES: usize = 200;
+/// Clients that write under kills.
+const WRITERS: u32 = 40;
+
+/// Options of the measurement.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Watches of prefixes that are written only at the end.
+    #[arg(long, default_value_t = 10_000)]
+    pub idle: usize,
+    /// Watches of one key.
+    #[arg(long, default_value_t = 1_000)]
+    pub hot: u64,
+    /// Writes of that key a second, while nodes are killed.
+    #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..))]
+    pub rate: u32,
+    /// Nodes that are killed, in turn.
+    #[arg(long, default_value_t = 3)]
+    pub kills: usize,
+    /// The systems that are measured.
+    #[arg(long, value_delimiter = ',', default_values_t = [Api::MareeGrpc, Api::Etcd])]
+    pub systems: Vec<Api>,
+    /// Build the executables of the nodes first.
+    #[arg(long, hide = true)]
+    pub build: bool,
+    /// Directory for data and logs, made anew.
+    #[arg(long, default_value = "target/watch")]
+    pub dir: PathBuf,
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+/// Counts the changes of a key until it is deleted. Each has to be its next version.
+async fn follow(mut watch: Watch, events: watch::Sender<u64>) -> Result<u64, String> {
+    let mut version = 0;
+    loop {
+        for change in watch.changes().await.map_err(text)? {
+            match change.item {
+                Some(item) if item.version == version + 1 => version += 1,
+                Some(item) => return Err(format!("version {} came after {version}", item.version)),
+                None => return Ok(version),
+            }
+            events.send_modify(|count| *count += 1);
+        }
+    }
+}
+
+/// Opens watches, some at a time.
+async fn open_all(
+    client: &Client,
+    ranges: impl Iterator<Item = mareedb_client::v1::KeyRange>,
+) -> Result<Vec<Watch>, String> {
+    let (mut opening, mut watches) = (JoinSet::new(), Vec::new());
+    let mut ranges = ranges.peekable();
+    while ranges.peek().is_some() {
+        for range in ranges.by_ref().take(100) {
+            let client = client.clone();
+            opening.spawn(async move { client.watch(range).await });
+        }
+        while let Some(opened) = opening.join_next().await {
+            watches.push(opened.map_err(text)?.map_err(text)?);
+        }
+    }
+    Ok(watches)
+}
+
+/// Writes the hot key again and again, and prints how long it takes until all its watches have counted the event.
+#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+async fn time_events(
+    args: &Args,
+    events: &watch::Sender<u64>,
+    mut put: impl AsyncFnMut() -> Result<(), String>,
+) -> Result<(), String> {
+    let mut took = Vec::new();
+    for number in 1..=SAMPLES as u64 {
+        let (began, mut counted) = (Instant::now(), events.subscribe());
+        put().await?;
+        let all = counted.wait_for(|count| *count >= number * args.hot);
+        timeout(PATIENCE, all)
+            .await
+            .map_err(text)?
+            .map(drop)
+            .map_err(text)?;
+        took.push(began.elapsed());
+        sleep(Duration::from_millis(10)).await;
+    }
+    took.sort();
+    println!(
+        "  from a put until all {} watches have its event: p50 {:.1?}, p99 {:.1?}",
+        args.hot,
+        took[SAMPLES / 2],
+        took[SAMPLES * 99 / 100]
+    );
+    Ok(())
+}
+
+/// Writes the hot key while nodes are killed. Returns how often.
+async fn write_under_kills(
+    cluster: &mut Cluster,
+    client: &Client,
+    args: &Args,
+) -> Result<u64, String> {
+    let (stop, mut writers) = (watch::Sender::new(false), JoinSet::new());
+    for number in 0..WRITERS {
+        let (client, stop, pace) = (
+            client.clone(),
+            stop.subscribe(),
+            Duration::from_secs(1) / args.rate,
+        );
+        writers.spawn(async move {
+            let (mut ticks, mut count) = (
+                tokio::time::interval_at(Instant::now() + pace * number, pace * WRITERS),
+                0,
+            );
+            while !*stop.borrow() {
+                ticks.tick().await;
+                client.put(HOT, "v").await?;
+                count += 1;
+            }
+            Ok::<u64, mareedb_client::Error>(count)
+        });
+    }
+    for _ in 0..args.kills {
+        sleep(Duration::from_secs(3)).await;
+        // The one that has the watches: they move on together.
+        let at = cluster
+            .nodes
+            .iter()
+            .position(|node| node.grpc() == client.connection().endpoint());
+        let node = &mut cluster.nodes[at.unwrap_or(0)];
+        node.kill9().map_err(text)?;
+        sleep(Duration::from_secs(3)).await;
+        cluster.start_all().map_err(text)?;
+        cluster.await_healthy(PATIENCE).await?;
+    }
+    stop.send_replace(true);
+    writers
+        .join_all()
+        .await
+        .into_iter()
+        .sum::<Result<u64, _>>()
+        .map_err(|error| format!("a write has failed: {error}"))
+}
+
+/// Runs the measurement and prints its figures.
+///
+/// # Errors
+/// The cluster does not start, a write fails, or an event is missing, twice or out of order.
+pub async fn run(args: &Args) -> Result<(), String> {
+    check_installed(&args.systems)?;
+    if args.build {
+        mareedb_testbed::process::build_executables()?;
+    }
+    for system in &args.systems {
+        match system {
+            Api::MareeGrpc => measure(args).await?,
+            Api::Etcd => etcd::measure(args).await?,
+            Api::MareeRest => return Err("this is measured over gRPC".into()),
+        }
+    }
+    Ok(())
+}
+
+#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+async fn measure(args: &Args) -> Result<(), String> {
+    let mut local = LocalCluster::start(3, &args.dir, "").await?;
+    let cluster = &mut local.cluster;
+    let leader = &cluster.nodes[cluster.leader().await.ok_or("nobody leads")?];
+    let endpoints = cluster.nodes.iter().map(|node| node.grpc()).collect();
+    let client = Client::from(Connection::new(endpoints, PATIENCE).with_first(leader.grpc()));
+    let memory = || Memory::sum(leader.daemon_pid("gatewayd")).pss_kib as f64 / 1024.0;
+    let (before, events, mut idle, mut hot) = (
+        memory(),
+        watch::Sender::new(0),
+        JoinSet::new(),
+        JoinSet::new(),
+    );
+    for watch in open_all(
+        &client,
+        (0..args.idle).map(|number| prefix(format!("idle/{number}/"))),
+    )
+    .await?
+    {
+        idle.spawn(follow(watch, events.clone()));
+    }
+    println!(
+        "Maree-DB\n  {} idle watches at one node: gatewayd has {:.0} MiB more, {:.0} in all",
+        args.idle,
+        memory() - before,
+        memory()
+    );
+    for watch in open_all(&client, (0..args.hot).map(|_| key(HOT))).await? {
+        hot.spawn(follow(watch, events.clone()));
+    }
+    time_events(args, &events, async || {
+        client.put(HOT, "v").await.map(drop).map_err(text)
+    })
+    .await?;
+    let began = Instant::now();
+    let written = write_under_kills(cluster, &client, args).await?;
+    let (seconds, writing_ended) = (began.elapsed().as_secs_f64(), Instant::now());
+    client.delete(HOT).await.map_err(text)?;
+    for got in timeout(PATIENCE, hot.join_all())
+        .await
+        .map_err(|_| "a watch does not come to the last event")?
+    {
+        if got? != written + SAMPLES as u64 {
+            return Err("a watch has not got one event for each write".into());
+        }
+    }
+    let behind = writing_ended.elapsed();
+    for numbers in Vec::from_iter(0..args.idle).chunks(100) {
+        let keys = || numbers.iter().map(|number| format!("idle/{number}/k"));
+        keys()
+            .fold(client.txn(), |txn, key| txn.put(key, "v"))
+            .await
+            .map_err(text)?;
+        keys()
+            .fold(client.txn(), mareedb_client::Txn::delete)
+            .await
+            .map_err(text)?;
+    }
+    let all = timeout(PATIENCE, idle.join_all())
+        .await
+        .map_err(|_| "an idle watch has not got its events")?;
+    if let Some(wrong) = all.into_iter().find(|got| *got != Ok(1)) {
+        return Err(format!("an idle watch: {wrong:?}"));
+    }
+    println!(
+        "  {} nodes killed, {:.0} writes/s: {} events, 0 missing, 0 twice, 0 out of order, 0 failed; the last came {behind:.1?} after its write",
+        args.kills,
+        written as f64 / seconds,
+        *events.borrow()
+    );
+    cluster.stop_all(Duration::from_secs(20)).map_err(text)
+}

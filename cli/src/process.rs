@@ -1,0 +1,127 @@
+//! Signals to this process, and the commands that it runs.
+
+use crate::failure::Failure;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, Command, ExitStatus};
+use tokio::signal::unix::{self, SignalKind, signal};
+
+/// Makes a command get a signal when the thread that starts it ends, also by SIGKILL.
+pub fn end_with_parent(command: &mut Command, signal: Signal) -> &mut Command {
+    // SAFETY: one system call, which allocates nothing.
+    unsafe { command.pre_exec(move || Ok(nix::sys::prctl::set_pdeathsig(signal)?)) }
+}
+
+/// Does some work. SIGINT, SIGTERM or SIGHUP drop it, so that it can clean up, and are a failure with the exit code that shells show.
+pub async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let mut signals = Signals::new().map_err(|error| Failure::Local(error.to_string()))?;
+    tokio::select! {
+    done = work => done,
+    signal = signals.next() => Err(Failure::Command(128 + signal as u8, String::new())),
+    }
+}
+
+/// A command's exit code, as shells show it.
+pub fn exit_code(status: ExitStatus) -> u8 {
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
+}
+
+/// The signals that end this command, and the one that says that a child has ended.
+pub struct Signals([unix::Signal; 4]);
+
+impl Signals {
+    pub fn new() -> std::io::Result<Signals> {
+        let [int, term, hup, child] = [
+            SignalKind::interrupt(),
+            SignalKind::terminate(),
+            SignalKind::hangup(),
+            SignalKind::child(),
+        ]
+        .map(signal);
+        Ok(Signals([int?, term?, hup?, child?]))
+    }
+
+    pub async fn next(&mut self) -> Signal {
+        let [int, term, hup, child] = &mut self.0;
+        tokio::select! {
+            _ = int.recv() => Signal::SIGINT,
+            _ = term.recv() => Signal::SIGTERM,
+            _ = hup.recv() => Signal::SIGHUP,
+            _ = child.recv() => Signal::SIGCHLD,
+        }
+    }
+
+    /// Waits for a child's end, and passes signals on to it. A shell that a signal ends leaves its children running: those are ended, and waited for.
+    pub async fn wait_for(&mut self, child: &mut Child) -> std::io::Result<ExitStatus> {
+        let mut was_signalled = false;
+        let status = loop {
+            if let Some(status) = child.try_wait()? {
+                break status;
+            }
+            match self.next().await {
+                Signal::SIGCHLD => {}
+                signal => {
+                    was_signalled = true;
+                    send(child, signal);
+                }
+            }
+        };
+        if was_signalled || status.signal().is_some() {
+            send_to_all(Signal::SIGTERM);
+            while has_children() {
+                match self.next().await {
+                    Signal::SIGCHLD => {}
+                    signal => send_to_all(signal),
+                }
+            }
+        }
+        Ok(status)
+    }
+}
+
+/// Reaps the children that have ended, and says whether others live.
+fn has_children() -> bool {
+    loop {
+        match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+            Ok(WaitStatus::StillAlive) => return true,
+            Ok(_) => {}
+            Err(_) => return false,
+        }
+    }
+}
+
+/// The processes below one, which a shell would leave running.
+fn descendants(pid: u32) -> Vec<u32> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let lists =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
+    let children: Vec<u32> = lists
+        .flat_map(|list| {
+            list.split_whitespace()
+                .filter_map(|pid| pid.parse().ok())
+                .collect::<Vec<_>>()
+        })
+        .collect();
+    children
+        .into_iter()
+        .flat_map(|child| [vec![child], descendants(child)].concat())
+        .collect()
+}
+
+fn send(child: &Child, signal: Signal) {
+    // It may have ended, and is not reaped yet.
+    let _ = kill(Pid::from_raw(child.id().cast_signed()), signal);
+}
+
+/// Sends a signal to all processes below this one, which adopts those whose parents have ended.
+pub fn send_to_all(signal: Signal) {
+    for pid in descendants(std::process::id()) {
+        let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+    }
+}

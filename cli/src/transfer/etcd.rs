@@ -1,0 +1,208 @@
+//! Reads the keys of a living etcd, page by page at one revision, over its gRPC API. A key with a lease gets what is left of that as its TTL.
+
+use crate::failure::Failure;
+use crate::output;
+use crate::progress::Progress;
+use bytes::Bytes;
+use mareedb_api::keys::{after_prefix, next_key};
+use mareedb_api::v1;
+use prost::Message;
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::io::Write;
+use std::time::Duration;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+
+/// Keys of a page at first. Pages that are too large are asked for again, with half as many.
+const PAGE_KEYS: i64 = 2_000;
+const PAGE_BYTES_MAX: usize = 64 << 20;
+const TIME_LIMIT: Duration = Duration::from_secs(30);
+
+// Of etcd's messages, the fields that are used here.
+#[derive(Clone, PartialEq, Message)]
+struct RangeRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    range_end: Bytes,
+    #[prost(int64, tag = "3")]
+    limit: i64,
+    #[prost(int64, tag = "4")]
+    revision: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct RangeResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<Header>,
+    #[prost(message, repeated, tag = "2")]
+    kvs: Vec<KeyValue>,
+    #[prost(bool, tag = "3")]
+    more: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Header {
+    #[prost(int64, tag = "3")]
+    revision: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct KeyValue {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(bytes = "bytes", tag = "5")]
+    value: Bytes,
+    #[prost(int64, tag = "6")]
+    lease: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct TimeToLiveRequest {
+    #[prost(int64, tag = "1")]
+    id: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct TimeToLiveResponse {
+    /// Whole seconds; -1: the lease has ended.
+    #[prost(int64, tag = "3")]
+    ttl: i64,
+}
+
+async fn ask<Q: Message + 'static, A: Message + Default + 'static>(
+    etcd: &mut Grpc<Channel>,
+    path: &'static str,
+    request: Q,
+) -> Result<A, Status> {
+    etcd.ready()
+        .await
+        .map_err(|error| Status::unavailable(error.to_string()))?;
+    let answer = etcd.unary(
+        tonic::Request::new(request),
+        PathAndQuery::from_static(path),
+        tonic_prost::ProstCodec::default(),
+    );
+    Ok(answer.await?.into_inner())
+}
+
+/// When a lease ends, in milliseconds since 1970.
+async fn end_of(etcd: &mut Grpc<Channel>, id: i64) -> Result<u64, Status> {
+    let left: TimeToLiveResponse = ask(
+        etcd,
+        "/etcdserverpb.Lease/LeaseTimeToLive",
+        TimeToLiveRequest { id },
+    )
+    .await?;
+    // Rounded up, so that it is not early.
+    Ok(crate::now_ms() + u64::try_from(left.ttl + 1).unwrap_or(0) * 1000)
+}
+
+/// Writes the keys with a prefix as JSON lines.
+pub(super) async fn copy(url: &str, prefix: &Bytes, out: &mut impl Write) -> Result<(), Failure> {
+    let failed = |why: &dyn std::fmt::Display, way_out: &str| {
+        Failure::Local(format!(
+            "{url}: {why}; nothing was imported\n       {way_out}"
+        ))
+    };
+    let refused = |status: Status| {
+        let way_out = match status.message() {
+            why if why.contains("compacted") => {
+                "Run it again while etcd does not compact, or prefix by prefix (--prefix)."
+            }
+            why if why.contains("user name") || why.contains("permission") => {
+                "This version gives no password: start an etcd without users from a snapshot of it."
+            }
+            _ => "Give the client URL of an etcd 3 that runs, for example http://10.0.0.5:2379.",
+        };
+        failed(&status.message(), way_out)
+    };
+    if url.starts_with("https://") {
+        return Err(failed(
+            &"there is no TLS in this version",
+            "Put etcd grpc-proxy or another TLS proxy in between, or start an etcd from a snapshot.",
+        ));
+    }
+    let address = if url.contains("://") {
+        url.to_owned()
+    } else {
+        format!("http://{url}")
+    };
+    let endpoint = Endpoint::from_shared(address)
+        .map_err(|_| refused(Status::invalid_argument("it is no URL")))?;
+    let channel = endpoint
+        .connect_timeout(crate::TIMEOUT)
+        .timeout(TIME_LIMIT)
+        .connect_lazy();
+    let mut etcd = Grpc::new(channel).max_decoding_message_size(PAGE_BYTES_MAX);
+    // To etcd one zero byte is the first key, and the end of all.
+    let or_zero = |key: Bytes| {
+        if key.is_empty() {
+            Bytes::from_static(&[0])
+        } else {
+            key
+        }
+    };
+    let mut request = RangeRequest {
+        key: or_zero(prefix.clone()),
+        range_end: or_zero(after_prefix(prefix)),
+        limit: PAGE_KEYS,
+        revision: 0,
+    };
+    let (mut ends, mut keys, mut progress) = (HashMap::from([(0, 0)]), 0, Progress::new());
+    loop {
+        let page: RangeResponse =
+            match ask(&mut etcd, "/etcdserverpb.KV/Range", request.clone()).await {
+                Err(status)
+                    if status.code() == Code::OutOfRange
+                        && status.message().contains("too large")
+                        && request.limit > 1 =>
+                {
+                    request.limit /= 2;
+                    continue;
+                }
+                page => page.map_err(refused)?,
+            };
+        if request.revision == 0 {
+            request.revision = page.header.map_or(0, |header| header.revision);
+        }
+        let mut lines = Vec::new();
+        for KeyValue { key, value, lease } in page.kvs {
+            let expires_unix_ms = match ends.entry(lease) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(unknown) => {
+                    *unknown.insert(end_of(&mut etcd, lease).await.map_err(refused)?)
+                }
+            };
+            (request.key, keys) = (next_key(&key), keys + 1);
+            super::json_line(
+                &mut lines,
+                &v1::Item {
+                    key,
+                    value,
+                    expires_unix_ms,
+                    ..v1::Item::default()
+                },
+            )
+            .map_err(Failure::Local)?;
+        }
+        out.write_all(&lines).map_err(|error| {
+            failed(
+                &error,
+                "Make room in the directory for temporary files, or name another one in TMPDIR.",
+            )
+        })?;
+        progress.show(&format!("reading etcd: {keys} keys"));
+        if !page.more {
+            drop(progress);
+            output::to_stderr(&format!(
+                "read {keys} keys of etcd's revision {}\n",
+                request.revision
+            ));
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The command `export`: the keys of one revision, into a file that is there only when it is whole.
+
+use super::file::{csv, json};
+use super::{FileFormat, local};
+use crate::failure::{Exit, Failure};
+use crate::kv::bytes_of;
+use crate::output;
+use crate::process::until_signal;
+use crate::progress::Progress;
+use clap::Args;
+use mareedb_api::{ErrorCode, v1};
+use mareedb_client::{Client, Connection};
+use std::ffi::OsString;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+/// Writes keys.
+#[derive(Args)]
+pub struct Export {
+    /// The file; - is standard output.
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    /// Only the keys that begin with it.
+    #[arg(long, default_value = "")]
+    prefix: OsString,
+    /// Without it: CSV if the file's name ends with .csv, else JSON lines.
+    #[arg(long, value_enum)]
+    format: Option<FileFormat>,
+    /// As of this time, for example 2026-12-18T10:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_name = "TIME", value_parser = crate::time_ms)]
+    at: Option<u64>,
+}
+
+impl Export {
+    pub async fn run(self, connection: Connection) -> Result<Exit, Failure> {
+        // A write to standard output may block, and has nothing to clean up.
+        match self.file == Path::new("-") {
+            true => self.write(connection).await,
+            false => until_signal(self.write(connection)).await,
+        }
+    }
+
+    async fn write(self, connection: Connection) -> Result<Exit, Failure> {
+        let is_csv = self.format.map_or(
+            self.file
+                .extension()
+                .is_some_and(|it| it.eq_ignore_ascii_case("csv")),
+            |it| it == FileFormat::Csv,
+        );
+        let (path, client) = (&self.file, Client::from(connection).with_members().await?);
+        // The file is there only when it is whole.
+        let is_file = path != Path::new("-") && path.metadata().map_or(true, |it| it.is_file());
+        let dir = std::path::absolute(path)
+            .ok()
+            .and_then(|path| Some(path.parent()?.to_owned()))
+            .unwrap_or_default();
+        let mut part = is_file
+            .then(|| tempfile::NamedTempFile::new_in(dir))
+            .transpose()
+            .map_err(|error| local(path, error))?;
+        if !is_file && path != Path::new("-") {
+            return Err(Failure::Usage(format!(
+                "{} is no file: name one, or - for standard output",
+                path.display()
+            )));
+        }
+        let mut request = v1::RangeRequest {
+            prefix: Some(bytes_of(&self.prefix)),
+            at_unix_ms: self.at.unwrap_or(0),
+            limit: 10_000,
+            ..v1::RangeRequest::default()
+        };
+        let (mut out, mut keys, mut too_long, mut progress) = (
+            if is_csv { csv::HEAD.into() } else { Vec::new() },
+            0,
+            0,
+            Progress::new(),
+        );
+        loop {
+            let page = client.next_page(&mut request).await;
+            let page = page.map_err(|error| failure(error, keys))?;
+            for item in &page.items {
+                if is_csv {
+                    too_long += u64::from(!csv::write(&mut out, item).map_err(Failure::Local)?);
+                } else {
+                    json::write(&mut out, item).map_err(Failure::Local)?;
+                }
+            }
+            match &mut part {
+                Some(file) => file
+                    .write_all(&out)
+                    .map_err(|error| local(path, format!("{error}; it is not written")))?,
+                None => drop(output::bytes(&out)?),
+            }
+            if page.items.is_empty() {
+                break;
+            }
+            out.clear();
+            keys += page.items.len();
+            if is_file {
+                progress.show(&format!("exporting: {keys} keys"));
+            }
+        }
+        drop(progress);
+        if let Some(part) = part {
+            part.as_file()
+                .sync_all()
+                .and_then(|()| Ok(part.persist(path)?))
+                .map_err(|error| local(path, error))?;
+        }
+        if too_long > 0 {
+            output::to_stderr(&format!(
+                "note: {too_long} values are longer than a spreadsheet's cell: it would cut them when it saves the file\n"
+            ));
+        }
+        output::to_stderr(&format!(
+            "exported {keys} keys of revision {}\n",
+            request.revision
+        ));
+        Ok(Exit::Done)
+    }
+}
+
+/// Why an export has failed after so many keys.
+fn failure(error: mareedb_client::Error, keys: usize) -> Failure {
+    let remedy = "The export takes longer than the history is kept. Take a backup, and read that with backup cat.";
+    match error.into() {
+        Failure::Api(error) if error.code == ErrorCode::RevisionCompacted && keys > 0 => {
+            Failure::Api(error.with_remedy(remedy))
+        }
+        other => other,
+    }
+}

@@ -1,0 +1,85 @@
+//! The files of `export` and `import`. Nothing here needs the rest of the command line client, so that a fuzz target can include it.
+
+pub mod csv;
+pub mod json;
+
+use bytes::Bytes;
+use mareedb_api::rest::Encoding;
+use mareedb_api::v1;
+use std::io::BufRead;
+
+/// A key as a file has it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Entry {
+    /// The line that it begins in.
+    pub line: u64,
+    pub key: Bytes,
+    pub value: Bytes,
+    pub ttl_ms: Option<u64>,
+    pub expires_unix_ms: Option<u64>,
+    pub on_expiry: Option<v1::OnExpiry>,
+}
+
+/// Entries, or the line in which a file is wrong, and how.
+pub type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, (u64, String)>> + 'a>;
+
+/// Text where all of an item is text that people can edit, else base64.
+fn encoding_of(item: &v1::Item) -> (Encoding, &'static str) {
+    let is_text = |bytes: &Bytes| {
+        std::str::from_utf8(bytes).is_ok_and(|text| {
+            !text
+                .chars()
+                .any(|it| it.is_control() && !"\n\t".contains(it))
+        })
+    };
+    let then = item
+        .on_expiry
+        .iter()
+        .flat_map(|put| [&put.key].into_iter().chain(&put.value));
+    match [&item.key, &item.value]
+        .into_iter()
+        .chain(then)
+        .all(is_text)
+    {
+        true => (Encoding::Utf8, "utf8"),
+        false => (Encoding::Base64, "base64"),
+    }
+}
+
+/// The entries of a file. Without `is_csv` its first character decides. `unnamed`: the encoding of entries that name none.
+pub fn read<'a>(
+    mut input: impl BufRead + 'a,
+    is_csv: Option<bool>,
+    unnamed: Option<Encoding>,
+) -> Result<Entries<'a>, (u64, String)> {
+    let unreadable = |error: std::io::Error| (1, error.to_string());
+    let mark = "\u{feff}".as_bytes();
+    match input.fill_buf().map_err(unreadable)? {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..=255, 0, 1..=255, 0, ..] => {
+            return Err((1, "the file is in UTF-16: save it as UTF-8".into()));
+        }
+        [b'P', b'K', 3, 4, ..] => {
+            return Err((
+                1,
+                "it is a workbook or an archive: save it as CSV in UTF-8".into(),
+            ));
+        }
+        start if start.starts_with(b"MAREEBAK") => {
+            return Err((
+                1,
+                "it is a backup: maree-db-cli restore or backup cat reads it".into(),
+            ));
+        }
+        start if start.starts_with(mark) => input.consume(mark.len()),
+        _ => {}
+    }
+    let is_json = matches!(
+        input.fill_buf().map_err(unreadable)?.trim_ascii_start(),
+        [] | [b'{' | b'[', ..]
+    );
+    if is_csv.unwrap_or(!is_json) {
+        csv::read(input, unnamed.unwrap_or(Encoding::Utf8))
+    } else {
+        Ok(json::read(input, unnamed))
+    }
+}

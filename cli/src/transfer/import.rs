@@ -1,0 +1,309 @@
+//! The command `import`: it checks all of its input, and then writes it in many transactions.
+
+use super::file::{self, Entries, Entry};
+use super::{FileFormat, etcd, local};
+use crate::failure::{Exit, Failure};
+use crate::kv::bytes_of;
+use crate::output::{self, Format, readable};
+use crate::process::until_signal;
+use crate::progress::Progress;
+use clap::Args;
+use mareedb_api::rest::Encoding;
+use mareedb_api::{ErrorCode, v1};
+use mareedb_client::{Client, Connection, compare};
+use mareedb_config::bounds::{TTL_MS_MAX, TTL_MS_MIN};
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{BufReader, Seek};
+use std::path::PathBuf;
+
+/// Puts of one transaction: what a node takes by default.
+const BATCH_PUTS: usize = 128;
+const BATCH_BYTES: usize = 512 << 10;
+
+/// Reads keys.
+#[derive(Args)]
+pub struct Import {
+    /// The file; - is standard input.
+    #[arg(required_unless_present = "etcd")]
+    file: Option<PathBuf>,
+    /// Without it the first character decides: a brace begins JSON lines.
+    #[arg(long, value_enum)]
+    format: Option<FileFormat>,
+    /// The encoding of keys and values that name none, utf8 or base64. Without it they are text.
+    #[arg(long, value_parser = |text: &str| text.parse::<Encoding>().map_err(|_| "utf8 or base64 is wanted"))]
+    encoding: Option<Encoding>,
+    /// Reads all keys of this etcd, at one revision, for example http://10.0.0.5:2379.
+    #[arg(long, value_name = "URL", conflicts_with_all = ["file", "format"])]
+    etcd: Option<String>,
+    /// Of an etcd: only the keys that begin with it.
+    #[arg(long, requires = "etcd", conflicts_with = "file")]
+    prefix: Option<OsString>,
+    /// Checks all of the input, and writes nothing.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Checks what no cluster takes.
+fn checked(entry: Entry) -> Result<Entry, (u64, String)> {
+    let why = match entry
+        .ttl_ms
+        .or(left_ms(&entry).map(|left| left.max(TTL_MS_MIN)))
+    {
+        _ if entry.key.is_empty() => "the key is empty".into(),
+        Some(ms @ ..TTL_MS_MIN) => format!("ttl_ms is {ms}, at least {TTL_MS_MIN}"),
+        Some(ms) if ms > TTL_MS_MAX => "it ends in more than ten years".into(),
+        _ => return Ok(entry),
+    };
+    Err((entry.line, why))
+}
+
+fn left_ms(entry: &Entry) -> Option<u64> {
+    Some(entry.expires_unix_ms?.saturating_sub(crate::now_ms()))
+}
+
+/// Asks the cluster whether it takes an entry, by a transaction whose comparison never holds.
+async fn ask(client: &Client, entry: &Entry) -> Result<(), mareedb_client::Error> {
+    let never = v1::Compare {
+        op: v1::compare::Operator::Less.into(),
+        ..compare::absent(&entry.key)
+    };
+    client
+        .txn()
+        .when(never)
+        .put(&entry.key, &entry.value)
+        .await
+        .map(drop)
+}
+
+/// Whether an error is about what was sent.
+fn is_refusal(error: &mareedb_client::Error) -> bool {
+    matches!(
+        error.code(),
+        Some(ErrorCode::BadRequest | ErrorCode::KeyTooLarge | ErrorCode::ValueTooLarge)
+    )
+}
+
+/// The put of an entry; `None`: it has expired.
+fn put_of(entry: &Entry) -> Option<v1::Op> {
+    let ttl_ms = entry.ttl_ms.or(left_ms(entry).map(|left| match left {
+        0 if entry.on_expiry.is_none() => 0,
+        // One that has expired is there for a moment, so that the put at its end is made.
+        left => left.max(TTL_MS_MIN),
+    }));
+    let put = v1::op::Put {
+        key: entry.key.clone(),
+        value: entry.value.clone(),
+        ttl_ms: ttl_ms.unwrap_or(0),
+        lease: 0,
+        on_expiry: entry.on_expiry.clone().filter(|_| ttl_ms.is_some()),
+    };
+    (ttl_ms != Some(0)).then_some(v1::Op {
+        op: Some(v1::op::Op::Put(put)),
+    })
+}
+
+/// The entries with the longest key and with the longest value.
+type Longest = [Option<Entry>; 2];
+
+/// An import while it writes.
+struct Writing<'a> {
+    client: &'a Client,
+    /// The first line that may not be written.
+    line: u64,
+    all: u64,
+    /// Puts of one transaction, as far as the node has taken them.
+    at_once: usize,
+    written: u64,
+    expired: u64,
+    progress: Progress,
+}
+
+impl Writing<'_> {
+    async fn write_all(
+        &mut self,
+        entries: impl Iterator<Item = Result<Entry, Failure>>,
+    ) -> Result<(), Failure> {
+        let (mut batch, mut keys, mut bytes) = (Vec::new(), HashSet::new(), 0);
+        for entry in entries {
+            let entry = entry?;
+            bytes += entry.key.len() + entry.value.len();
+            // Of a key that stands there twice the later line counts.
+            if batch.len() == BATCH_PUTS || bytes > BATCH_BYTES || keys.contains(&entry.key) {
+                self.write(&std::mem::take(&mut batch)).await?;
+                keys.clear();
+                bytes = entry.key.len() + entry.value.len();
+            }
+            keys.insert(entry.key.clone());
+            batch.push(entry);
+        }
+        self.write(&batch).await
+    }
+
+    /// Writes entries of different keys.
+    async fn write(&mut self, mut left: &[Entry]) -> Result<(), Failure> {
+        while !left.is_empty() {
+            let (now, rest) = left.split_at(left.len().min(self.at_once));
+            self.line = now[0].line;
+            let success: Vec<v1::Op> = now.iter().filter_map(put_of).collect();
+            let puts = success.len() as u64;
+            let done = match puts {
+                0 => Ok(()),
+                _ => self
+                    .client
+                    .txn_by(v1::TxnRequest {
+                        success,
+                        ..v1::TxnRequest::default()
+                    })
+                    .await
+                    .map(drop),
+            };
+            match done {
+                Ok(()) => {
+                    (left, self.written, self.expired) = (
+                        rest,
+                        self.written + puts,
+                        self.expired + now.len() as u64 - puts,
+                    )
+                }
+                // The node takes fewer at once, or one of them not at all.
+                Err(error) if now.len() > 1 && is_refusal(&error) => self.at_once = now.len() / 2,
+                Err(error) => return Err(Failure::repeatable(error)),
+            }
+        }
+        self.progress
+            .show(&format!("importing: {} of {} keys", self.written, self.all));
+        Ok(())
+    }
+}
+
+impl Import {
+    /// The input as a file that can be read twice, and its name.
+    async fn input(&self) -> Result<(File, PathBuf), Failure> {
+        let spool = || tempfile::tempfile().map_err(|error| local(&std::env::temp_dir(), error));
+        if let Some(url) = &self.etcd {
+            let mut file = spool()?;
+            etcd::copy(
+                url,
+                &self.prefix.as_ref().map(bytes_of).unwrap_or_default(),
+                &mut file,
+            )
+            .await?;
+            return Ok((file, url.into()));
+        }
+        let path = self.file.clone().unwrap_or_default();
+        let (mut input, name): (Box<dyn std::io::Read>, _) = match path.as_os_str() == "-" {
+            true => (Box::new(std::io::stdin()), "standard input".into()),
+            false => match File::open(&path).map_err(|error| local(&path, error))? {
+                file if path.is_file() => return Ok((file, path)),
+                pipe => (Box::new(pipe), path),
+            },
+        };
+        let mut file = spool()?;
+        std::io::copy(&mut input, &mut file).map_err(|error| {
+            local(
+                &name,
+                format!("{error}; nothing was imported. It is copied to a file in TMPDIR first."),
+            )
+        })?;
+        Ok((file, name))
+    }
+
+    /// The entries of the input, from its beginning.
+    fn entries<'a>(&self, mut input: &'a File) -> Result<Entries<'a>, (u64, String)> {
+        input.rewind().map_err(|error| (1, error.to_string()))?;
+        file::read(
+            BufReader::new(input),
+            self.format.map(|it| it == FileFormat::Csv),
+            self.encoding,
+        )
+    }
+
+    /// Checks all entries. Returns how many there are, and the longest.
+    fn check(&self, input: &File) -> Result<(u64, Longest), (u64, String)> {
+        let (mut all, mut longest) = (0, [None, None]);
+        let lengths = |entry: &Entry| [entry.key.len(), entry.value.len()];
+        for entry in self.entries(input)? {
+            let entry = entry.and_then(checked)?;
+            for (at, known) in longest.iter_mut().enumerate() {
+                if known
+                    .as_ref()
+                    .is_none_or(|known| lengths(known)[at] < lengths(&entry)[at])
+                {
+                    *known = Some(entry.clone());
+                }
+            }
+            all += 1;
+        }
+        Ok((all, longest))
+    }
+
+    pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+        let (input, name) = self.input().await?;
+        let place = |line| match self.etcd {
+            Some(_) => format!("key number {line} of {}", name.display()),
+            None => format!("{}:{line}", name.display()),
+        };
+        let broken =
+            |(line, why), done| Failure::Local(format!("{}: {why}\n       {done}", place(line)));
+        let untouched = |error| broken(error, "Nothing was imported. Mend that, and run it again.");
+        let (all, longest) = self.check(&input).map_err(untouched)?;
+        let client = &Client::from(connection).with_members().await?;
+        for entry in longest.iter().flatten() {
+            ask(client, entry)
+                .await
+                .map_err(|error| match is_refusal(&error) {
+                    true => untouched((
+                        entry.line,
+                        format!(
+                            "the key '{}': {error}",
+                            readable(&entry.key[..entry.key.len().min(100)])
+                        ),
+                    )),
+                    false => Failure::repeatable(error),
+                })?;
+        }
+        let mut writing = Writing {
+            client,
+            line: 1,
+            all,
+            at_once: BATCH_PUTS,
+            written: 0,
+            expired: 0,
+            progress: Progress::new(),
+        };
+        if !self.dry_run {
+            let changed = |error| broken(error, "The file has changed meanwhile.");
+            let entries = self.entries(&input).map_err(changed)?;
+            if let Err(failure) =
+                until_signal(writing.write_all(entries.map(|entry| entry.map_err(changed)))).await
+            {
+                writing.progress.show("");
+                output::to_stderr(&format!(
+                    "error: the import is not whole: it has stopped at {}. The {} keys before are written.\n       \
+ Mend the cause and run it again: it writes the same keys anew.\n",
+                    place(writing.line),
+                    writing.written
+                ));
+                return Err(failure);
+            }
+        }
+        let Writing {
+            written, expired, ..
+        } = writing;
+        drop(writing);
+        match format {
+            Format::Json => output::json(
+                &serde_json::json!({ "read": all, "imported": written, "expired": expired }),
+            ),
+            Format::Table if self.dry_run => {
+                output::line(&format!("{all} keys can be read; nothing was imported"))
+            }
+            Format::Table if expired > 0 => {
+                output::line(&format!("imported {written} keys; {expired} had expired"))
+            }
+            Format::Table => output::line(&format!("imported {written} keys")),
+        }
+    }
+}

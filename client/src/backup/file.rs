@@ -1,0 +1,522 @@
+//! The file of a backup (docs/formats/backup.md): a head, then frames. The first frame has the moment, the last one counts and a SHA-256.
+
+use crate::connection::random;
+use crate::v1;
+use bytes::{Buf, Bytes};
+use prost::Message;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::{digest, pbkdf2};
+use std::io::{self, Read, Write};
+use std::num::NonZeroU32;
+
+const MAGIC: &[u8; 8] = b"MAREEBAK";
+const VERSION: u32 = 1;
+/// Magic, version, rounds of the key derivation (0: not encrypted), salt, CRC-32C.
+const HEAD_BYTES: usize = 8 + 4 + 4 + 16 + 4;
+/// Rounds of PBKDF2, since a key may be a passphrase.
+const ROUNDS: u32 = if cfg!(test) { 2 } else { 600_000 };
+/// The most that a file may ask for.
+const ROUNDS_MAX: u32 = if cfg!(any(test, fuzzing)) {
+    16
+} else {
+    10_000_000
+};
+/// The longest frame: a page, or the largest value.
+const FRAME_BYTES_MAX: usize = 16 << 20;
+const MOMENT: u8 = 1;
+const PAGE: u8 = 2;
+const END: u8 = 3;
+
+/// Why a file is no whole backup.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    /// It cannot be read or written.
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    /// It is something else; what, if that is known.
+    #[error("it is no backup of Maree-DB{0}")]
+    Foreign(&'static str),
+    /// It has this version.
+    #[error("it is a backup of format {0}, and this version reads format {VERSION}")]
+    Newer(u32),
+    /// It ends after so many bytes.
+    #[error("it is cut short: it ends after {0} bytes, without its last frame")]
+    CutShort(u64),
+    /// It is not as it was written from this byte on.
+    #[error("it is damaged or edited at byte {0}: {1}")]
+    Damaged(u64, &'static str),
+    /// No key is given.
+    #[error("it is encrypted, and no key is given")]
+    NeedsKey,
+    /// Another key is given.
+    #[error("the key is not the one that it was encrypted with")]
+    WrongKey,
+    /// A key is given, and it has none: so anybody may have made it.
+    #[error("a key is given, and it is not encrypted")]
+    NotEncrypted,
+}
+
+/// What a backup has, or has so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Records of any kind.
+    pub records: u64,
+    /// Keys.
+    pub keys: u64,
+    /// Leases.
+    pub leases: u64,
+    /// Bytes of keys and values.
+    pub data_bytes: u64,
+    /// Bytes of the file.
+    pub file_bytes: u64,
+}
+
+/// What the frames so far add up to.
+#[derive(Clone)]
+struct Sums {
+    head: [u8; HEAD_BYTES],
+    key: Option<LessSafeKey>,
+    frames: u64,
+    hash: digest::Context,
+    counts: Counts,
+}
+
+fn frame_sum(len: [u8; 4], payload: &[u8]) -> [u8; 4] {
+    crc32c::crc32c_append(crc32c::crc32c(&len), payload).to_le_bytes()
+}
+
+impl Sums {
+    fn new(head: [u8; HEAD_BYTES], rounds: u32, secret: Option<&[u8]>) -> Result<Sums, FileError> {
+        let key = match (NonZeroU32::new(rounds), secret) {
+            (None, None) => None,
+            (None, Some(_)) => return Err(FileError::NotEncrypted),
+            (Some(_), None) => return Err(FileError::NeedsKey),
+            (Some(rounds), Some(secret)) => {
+                let mut key = [0; 32];
+                pbkdf2::derive(
+                    pbkdf2::PBKDF2_HMAC_SHA256,
+                    rounds,
+                    &head[16..32],
+                    secret,
+                    &mut key,
+                );
+                Some(LessSafeKey::new(
+                    UnboundKey::new(&CHACHA20_POLY1305, &key).expect("it has 32 bytes"),
+                ))
+            }
+        };
+        let mut sums = Sums {
+            head,
+            key,
+            frames: 0,
+            hash: digest::Context::new(&digest::SHA256),
+            counts: Counts::default(),
+        };
+        sums.add(&head);
+        Ok(sums)
+    }
+
+    fn add(&mut self, bytes: &[u8]) {
+        self.hash.update(bytes);
+        self.counts.file_bytes += bytes.len() as u64;
+    }
+
+    fn count(&mut self, page: &v1::BackupPage) {
+        use v1::backup_record::Record;
+        for record in &page.records {
+            self.counts.records += 1;
+            match &record.record {
+                Some(Record::Item(item)) => {
+                    self.counts.keys += 1;
+                    self.counts.data_bytes += (item.key.len() + item.value.len()) as u64;
+                }
+                Some(Record::Lease(_)) => self.counts.leases += 1,
+                _ => {}
+            }
+        }
+    }
+
+    /// Binds an encrypted frame to its file and its place.
+    fn aad(&self) -> Aad<Vec<u8>> {
+        Aad::from([&self.head[..], &self.frames.to_le_bytes()].concat())
+    }
+
+    /// The content of the last frame.
+    fn end(&self) -> Vec<u8> {
+        [
+            &self.counts.records.to_le_bytes(),
+            &self.counts.keys.to_le_bytes(),
+            self.hash.clone().finish().as_ref(),
+        ]
+        .concat()
+    }
+}
+
+/// Writes a backup.
+pub struct Writer<W> {
+    out: W,
+    sums: Sums,
+}
+
+impl<W: Write> Writer<W> {
+    /// Writes the head and the moment. With a secret the backup is encrypted.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn new(
+        mut out: W,
+        moment: &v1::BackupMoment,
+        secret: Option<&[u8]>,
+    ) -> Result<Writer<W>, FileError> {
+        let (rounds, salt) = (
+            secret.map_or(0, |_| ROUNDS),
+            random::<16>().map_err(io::Error::other)?,
+        );
+        let mut head = [
+            &MAGIC[..],
+            &VERSION.to_le_bytes(),
+            &rounds.to_le_bytes(),
+            &salt,
+        ]
+        .concat();
+        head.extend(crc32c::crc32c(&head).to_le_bytes());
+        out.write_all(&head)?;
+        let mut writer = Writer {
+            out,
+            sums: Sums::new(head.try_into().expect("the head's bytes"), rounds, secret)?,
+        };
+        writer.frame(MOMENT, moment.encode_to_vec())?;
+        Ok(writer)
+    }
+
+    fn frame(&mut self, kind: u8, mut payload: Vec<u8>) -> Result<(), FileError> {
+        payload.push(kind);
+        if let Some(key) = &self.sums.key {
+            // Random, since a backup that is resumed writes a frame of this number again.
+            let nonce = random::<NONCE_LEN>().map_err(io::Error::other)?;
+            let sealed = key.seal_in_place_append_tag(
+                Nonce::assume_unique_for_key(nonce),
+                self.sums.aad(),
+                &mut payload,
+            );
+            sealed.map_err(|_| io::Error::other("a frame cannot be encrypted"))?;
+            payload.extend(nonce);
+        }
+        let len = u32::try_from(payload.len())
+            .map_err(io::Error::other)?
+            .to_le_bytes();
+        for part in [[len, frame_sum(len, &payload)].as_flattened(), &payload] {
+            self.out.write_all(part)?;
+            self.sums.add(part);
+        }
+        self.sums.frames += 1;
+        Ok(())
+    }
+
+    /// Adds a page.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn page(&mut self, page: &v1::BackupPage) -> Result<(), FileError> {
+        // With room for kind, tag and nonce.
+        let mut payload = Vec::with_capacity(page.encoded_len() + 32);
+        page.encode(&mut payload).map_err(io::Error::other)?;
+        self.sums.count(page);
+        self.frame(PAGE, payload)
+    }
+
+    /// What it has so far.
+    pub fn counts(&self) -> Counts {
+        self.sums.counts
+    }
+
+    /// Writes the last frame.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn finish(mut self) -> Result<(W, Counts), FileError> {
+        self.frame(END, self.sums.end())?;
+        Ok((self.out, self.sums.counts))
+    }
+}
+
+/// Reads a backup, and checks all of it on the way.
+pub struct Reader<R> {
+    input: R,
+    sums: Sums,
+    /// The moment that it shows.
+    pub moment: v1::BackupMoment,
+}
+
+/// Reads so many bytes, or what is left.
+fn read_upto(input: &mut impl Read, bytes: usize) -> io::Result<Vec<u8>> {
+    let mut read = Vec::with_capacity(bytes.min(2 << 20));
+    input.take(bytes as u64).read_to_end(&mut read)?;
+    Ok(read)
+}
+
+/// What a file with this beginning may be.
+fn guess(head: &[u8]) -> &'static str {
+    match head {
+        [] => ": it is empty",
+        [0x1f, 0x8b, ..]
+        | [0x28, 0xb5, 0x2f, 0xfd, ..]
+        | [b'P', b'K', ..]
+        | [0xfd, b'7', b'z', ..] => ": it is compressed; unpack it first",
+        _ if head.get(16..20) == Some(&[0xed, 0xda, 0x0c, 0xed]) => {
+            ": it is a snapshot of etcd; start an etcd from it, and run maree-db-cli import --etcd URL"
+        }
+        [b'{' | 0xef, ..] | [b'k', b'e', b'y', ..] => {
+            ": it may be an export, which maree-db-cli import reads"
+        }
+        _ => "",
+    }
+}
+
+impl<R: Read> Reader<R> {
+    /// Reads the head and the moment.
+    ///
+    /// # Errors
+    /// See [`FileError`].
+    pub fn new(mut input: R, secret: Option<&[u8]>) -> Result<Reader<R>, FileError> {
+        let head = read_upto(&mut input, HEAD_BYTES)?;
+        if head.is_empty()
+            || !head
+                .iter()
+                .zip(MAGIC)
+                .all(|(found, wanted)| found == wanted)
+        {
+            return Err(FileError::Foreign(guess(&head)));
+        }
+        let head: [u8; HEAD_BYTES] = head
+            .try_into()
+            .map_err(|head: Vec<u8>| FileError::CutShort(head.len() as u64))?;
+        let number = |at: usize| (&head[at..]).get_u32_le();
+        if number(8) > VERSION {
+            return Err(FileError::Newer(number(8)));
+        }
+        if number(32) != crc32c::crc32c(&head[..32])
+            || number(8) != VERSION
+            || number(12) > ROUNDS_MAX
+        {
+            return Err(FileError::Damaged(0, "its head is wrong"));
+        }
+        let mut reader = Reader {
+            input,
+            sums: Sums::new(head, number(12), secret)?,
+            moment: v1::BackupMoment::default(),
+        };
+        let (frame, sums) = reader.frame()?;
+        reader.moment = match frame {
+            (MOMENT, moment) => v1::BackupMoment::decode(moment)
+                .map_err(|_| reader.damaged("its moment cannot be read"))?,
+            _ => return Err(reader.damaged("it does not begin with its moment")),
+        };
+        reader.sums = sums;
+        Ok(reader)
+    }
+
+    fn damaged(&self, what: &'static str) -> FileError {
+        FileError::Damaged(self.sums.counts.file_bytes, what)
+    }
+
+    /// The next frame's kind and content, and the sums with it.
+    fn frame(&mut self) -> Result<((u8, Bytes), Sums), FileError> {
+        let cut_short =
+            |more: usize| FileError::CutShort(self.sums.counts.file_bytes + more as u64);
+        let head = read_upto(&mut self.input, 8)?;
+        let Some((len, sum)) = head.split_first_chunk::<4>().filter(|_| head.len() == 8) else {
+            return Err(cut_short(head.len()));
+        };
+        let bytes = u32::from_le_bytes(*len) as usize;
+        if bytes > FRAME_BYTES_MAX {
+            return Err(self.damaged("a frame is longer than any can be"));
+        }
+        let mut payload = read_upto(&mut self.input, bytes)?;
+        if payload.len() < bytes {
+            return Err(cut_short(head.len() + payload.len()));
+        }
+        if frame_sum(*len, &payload) != sum {
+            return Err(self.damaged("the checksum of a frame is wrong"));
+        }
+        let mut sums = self.sums.clone();
+        sums.add(&head);
+        sums.add(&payload);
+        sums.frames += 1;
+        if let Some(key) = &self.sums.key {
+            let opened = payload.split_last_chunk_mut().and_then(|(sealed, nonce)| {
+                let plain = key.open_in_place(
+                    Nonce::assume_unique_for_key(*nonce),
+                    self.sums.aad(),
+                    sealed,
+                );
+                Some(plain.ok()?.len())
+            });
+            match opened {
+                Some(bytes) => payload.truncate(bytes),
+                None if self.sums.frames == 0 => return Err(FileError::WrongKey),
+                None => return Err(self.damaged("a frame is not the one that was encrypted there")),
+            }
+        }
+        let kind = payload
+            .pop()
+            .ok_or_else(|| self.damaged("a frame is empty"))?;
+        Ok(((kind, payload.into()), sums))
+    }
+
+    /// The next page; `None`: the backup is whole, and all of it is as it was written.
+    ///
+    /// # Errors
+    /// See [`FileError`].
+    pub fn page(&mut self) -> Result<Option<v1::BackupPage>, FileError> {
+        match self.frame()? {
+            ((PAGE, page), mut sums) => {
+                let page = v1::BackupPage::decode(page)
+                    .map_err(|_| self.damaged("a page cannot be read"))?;
+                sums.count(&page);
+                self.sums = sums;
+                Ok(Some(page))
+            }
+            ((END, end), sums) if end == self.sums.end() => {
+                self.sums = sums;
+                match read_upto(&mut self.input, 1)?[..] {
+                    [] => Ok(None),
+                    _ => Err(self.damaged("something follows its last frame")),
+                }
+            }
+            ((END, _), _) => {
+                Err(self
+                    .damaged("counts and SHA-256 at its end are not those of the frames before"))
+            }
+            _ => Err(self.damaged("a frame is of no known kind")),
+        }
+    }
+
+    /// What the pages so far have.
+    pub fn counts(&self) -> Counts {
+        self.sums.counts
+    }
+
+    /// A writer that goes on after the last page that was read. `out` has to end there.
+    pub fn into_writer<W>(self, out: W) -> Writer<W> {
+        Writer {
+            out,
+            sums: self.sums,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(number: u8) -> v1::BackupPage {
+        let item = v1::Item {
+            key: vec![b'k', number].into(),
+            value: "a secret".into(),
+            ..v1::Item::default()
+        };
+        let record = v1::BackupRecord {
+            record: Some(v1::backup_record::Record::Item(item)),
+            left_ms: 0,
+        };
+        v1::BackupPage {
+            records: vec![record],
+            next: Some(vec![number].into()),
+        }
+    }
+
+    /// A backup of two pages, and where each of its frames but the last ends.
+    fn backup(secret: Option<&[u8]>) -> (Vec<u8>, Vec<usize>) {
+        let mut writer = Writer::new(Vec::new(), &v1::BackupMoment::default(), secret).unwrap();
+        let mut ends = vec![writer.out.len()];
+        for number in 0..2 {
+            writer.page(&page(number)).unwrap();
+            ends.push(writer.out.len());
+        }
+        (writer.finish().unwrap().0, ends)
+    }
+
+    fn read(file: &[u8], secret: Option<&[u8]>) -> Result<Vec<v1::BackupPage>, FileError> {
+        let mut reader = Reader::new(file, secret)?;
+        std::iter::from_fn(|| reader.page().transpose()).collect()
+    }
+
+    #[test]
+    fn no_file_that_is_cut_edited_or_reordered_is_whole() {
+        for secret in [None, Some(&b"key"[..])] {
+            let (file, ends) = backup(secret);
+            assert_eq!(read(&file, secret).unwrap(), [page(0), page(1)]);
+            assert_eq!(
+                file.windows(8).any(|it| it == b"a secret"),
+                secret.is_none()
+            );
+            for at in 1..file.len() {
+                assert!(
+                    matches!(read(&file[..at], secret), Err(FileError::CutShort(end)) if end == at as u64),
+                    "{at}"
+                );
+                let mut edited = file.clone();
+                edited[at] ^= 1;
+                assert!(read(&edited, secret).is_err(), "{at}");
+            }
+            let [head, first, second, end] = [
+                &file[..ends[0]],
+                &file[ends[0]..ends[1]],
+                &file[ends[1]..ends[2]],
+                &file[ends[2]..],
+            ];
+            for frames in [
+                &[head, second, first, end][..],
+                &[head, first, end],
+                &[&file, b"\n"],
+            ] {
+                assert!(matches!(
+                    read(&frames.concat(), secret),
+                    Err(FileError::Damaged(..))
+                ));
+            }
+        }
+    }
+
+    #[test]
+    fn a_key_that_is_missing_wrong_or_of_no_use_is_named() {
+        let (file, _) = backup(Some(b"key"));
+        assert!(matches!(read(&file, None), Err(FileError::NeedsKey)));
+        assert!(matches!(
+            read(&file, Some(b"other")),
+            Err(FileError::WrongKey)
+        ));
+        assert!(matches!(
+            read(&backup(None).0, Some(b"key")),
+            Err(FileError::NotEncrypted)
+        ));
+    }
+
+    #[test]
+    fn a_backup_goes_on_after_its_last_whole_page() {
+        let secret = Some(&b"key"[..]);
+        let (file, ends) = backup(secret);
+        let mut reader = Reader::new(&file[..ends[1] + 5], secret).unwrap();
+        while reader.page().is_ok() {}
+        assert_eq!(reader.counts().file_bytes, ends[1] as u64);
+        let mut writer = reader.into_writer(file[..ends[1]].to_vec());
+        writer.page(&page(7)).unwrap();
+        assert_eq!(
+            read(&writer.finish().unwrap().0, secret).unwrap(),
+            [page(0), page(7)]
+        );
+    }
+
+    /// Every later version reads this file.
+    #[test]
+    fn the_bytes_of_format_1() {
+        let hex = "4d4152454542414b010000000000000000000000000000000000000000000000f7b0daf8010000009a9a088f01160000009887abcb0a100a0e0a026b\
+            00120861207365637265741201000216000000eee287bf0a100a0e0a026b01120861207365637265741201010231000000aa21a44002000000000000\
+            000200000000000000977742274f2c2509e2531b1629a7ec535258fc6e0a4cad0b8cb713a8128966a103";
+        let file: Vec<u8> = (0..hex.len() / 2)
+            .map(|at| u8::from_str_radix(&hex[2 * at..2 * at + 2], 16).unwrap())
+            .collect();
+        assert_eq!(read(&file, None).unwrap(), [page(0), page(1)]);
+    }
+}

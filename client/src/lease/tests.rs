@@ -1,0 +1,126 @@
+//! LEASE-4, against a node that has no leader at first. Each fault that can be planted is found.
+
+use super::*;
+use crate::{ApiError, ErrorCode};
+use parking_lot::Mutex;
+use std::cell::Cell;
+use std::sync::Arc;
+use tonic::transport::server::{Server, TcpIncoming};
+use tonic::{Request, Response, Status};
+use v1::leases_server::{Leases, LeasesServer};
+
+const TTL: Duration = Duration::from_secs(30);
+/// Renewals that the node refuses.
+const REFUSED: usize = 5;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Fault {
+    /// The TTL counts from when the answer has come.
+    CountsFromAnswer,
+    /// A renewal that fails in an election is the last one.
+    GivesUp,
+}
+
+thread_local! {
+static PLANTED: Cell<Option<Fault>> = const { Cell::new(None) };
+}
+
+pub(super) fn planted(fault: Fault) -> bool {
+    PLANTED.get() == Some(fault)
+}
+
+/// When each renewal has come.
+#[derive(Clone, Default)]
+struct Node(Arc<Mutex<Vec<Instant>>>);
+
+type Answer<T> = Result<Response<T>, Status>;
+
+fn not_asked<T>() -> Answer<T> {
+    Err(Status::unimplemented("not asked in these tests"))
+}
+
+#[tonic::async_trait]
+impl Leases for Node {
+    async fn renew(&self, _: Request<v1::LeaseRequest>) -> Answer<v1::Lease> {
+        let mut came = self.0.lock();
+        came.push(Instant::now());
+        if came.len() <= REFUSED {
+            return Err(ApiError::new(ErrorCode::NoQuorum, "an election").into());
+        }
+        Ok(Response::new(v1::Lease {
+            ttl_ms: millis(TTL),
+            ..v1::Lease::default()
+        }))
+    }
+
+    async fn grant(&self, _: Request<v1::GrantRequest>) -> Answer<v1::Lease> {
+        not_asked()
+    }
+
+    async fn revoke(&self, _: Request<v1::LeaseRequest>) -> Answer<v1::RevokeResponse> {
+        not_asked()
+    }
+
+    async fn look(&self, _: Request<v1::LeaseRequest>) -> Answer<v1::Lease> {
+        not_asked()
+    }
+
+    async fn list(&self, _: Request<v1::ListLeasesRequest>) -> Answer<v1::ListLeasesResponse> {
+        not_asked()
+    }
+}
+
+/// Renews a lease once. Returns what was wrong.
+async fn renew_through_an_election() -> Option<&'static str> {
+    let (node, incoming) = (
+        Node::default(),
+        TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap(),
+    );
+    let connection =
+        Connection::new(vec![incoming.local_addr().unwrap().to_string()], TTL).persistent();
+    tokio::spawn(Server::builder().serve_with_incoming(LeasesServer::new(node.clone()), incoming));
+    let lease = Lease::new(connection, 1, TTL, Instant::now() - TTL / 3);
+    let mut until = lease.until.subscribe();
+    until.changed().await.unwrap();
+    match *until.borrow() {
+        None => Some("it has given up"),
+        Some(end) => {
+            (end > node.0.lock()[REFUSED] + TTL).then_some("it outlives the cluster's count")
+        }
+    }
+}
+
+#[tokio::test]
+async fn lease_4_a_lease_lives_through_an_election_and_no_longer_than_in_the_cluster() {
+    for (fault, wrong) in [
+        (None, None),
+        (Some(Fault::GivesUp), Some("it has given up")),
+        (
+            Some(Fault::CountsFromAnswer),
+            Some("it outlives the cluster's count"),
+        ),
+    ] {
+        PLANTED.set(fault);
+        assert_eq!(renew_through_an_election().await, wrong);
+    }
+}
+
+#[tokio::test]
+async fn lease_4_a_lease_that_is_not_renewed_is_lost_by_its_own_clock_and_stays_so() {
+    // Nobody listens there.
+    let connection =
+        Connection::new(vec!["127.0.0.1:1".into()], Duration::from_secs(60)).persistent();
+    let (ttl, asked) = (Duration::from_millis(150), Instant::now());
+    let lease = Lease::new(connection, 1, ttl, asked);
+    lease.lost().await;
+    assert!(
+        lease.is_lost() && asked.elapsed() >= ttl,
+        "it tries until its end"
+    );
+    // An answer that comes to a process which was stopped meanwhile.
+    let passed = watch::Sender::new(Some(asked));
+    assert!(!extend(
+        &passed,
+        Some(Instant::now() + Duration::from_secs(60))
+    ));
+}

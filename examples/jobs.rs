@@ -1,0 +1,95 @@
+//! A job queue. Each job is done once, and that of a worker that dies comes back.
+//!
+//!     example-jobs add NAME TEXT
+//!     example-jobs work NAME MILLISECONDS
+//!
+//! One transaction moves the oldest job from `ready/` to `running/`, under the worker's lease. When that ends, the job is put back.
+
+#![allow(clippy::print_stdout, reason = "it tells what it does")]
+
+use mareedb_client::v1::{self, op, op_result};
+use mareedb_client::{Client, Error, ErrorCode, Lease, compare, prefix};
+use std::time::Duration;
+
+const READY: &str = "jobs/ready/";
+const RUNNING: &str = "jobs/running/";
+const DONE: &str = "jobs/done/";
+/// The job of a dead worker comes back so long after its last sign of life.
+const TTL: Duration = Duration::from_secs(3);
+
+/// Takes the oldest job. Returns its name, and the revision at which it became this worker's.
+async fn take(db: &Client, lease: &Lease) -> Result<Option<(String, u64)>, Error> {
+    let take = op::Take {
+        prefix: READY.into(),
+        order: v1::Order::Oldest.into(),
+        to: Some(RUNNING.into()),
+        lease: lease.id(),
+        put_back: true,
+        ttl_ms: 0,
+    };
+    let mut done = db.txn().then(op::Op::Take(take)).await?;
+    Ok(match done.results.pop().and_then(|result| result.result) {
+        Some(op_result::Result::Take(op_result::Take {
+            item: Some(job), ..
+        })) => Some((
+            String::from_utf8_lossy(&job.key[READY.len()..]).into(),
+            done.revision,
+        )),
+        _ => None,
+    })
+}
+
+/// Does jobs for as long as the lease lives.
+async fn work_under(db: &Client, lease: &Lease, worker: &str, time: Duration) -> Result<(), Error> {
+    loop {
+        // Before the look, so that no job comes unseen in between.
+        let mut watch = db.watch(prefix(READY)).await?;
+        while let Some((job, taken)) = take(db, lease).await? {
+            println!("took {job}");
+            // The work.
+            tokio::time::sleep(time).await;
+            // A worker that has lost the job meanwhile does not finish it.
+            let running = format!("{RUNNING}{job}");
+            let finish = db
+                .txn()
+                .when(compare::modified(&running, taken))
+                .delete(&running);
+            if finish.put(format!("{DONE}{job}"), worker).await?.succeeded {
+                println!("did {job}");
+            }
+        }
+        watch.changes().await?;
+    }
+}
+
+async fn work(db: &Client, worker: &str, time: Duration) -> Result<(), Error> {
+    loop {
+        let lease = db.lease(TTL).await?;
+        tokio::select! {
+            () = lease.lost() => {}
+            Err(error) = work_under(db, &lease, worker, time) => {
+                // A job that it may have taken comes back with the lease's end.
+                if !error.is_temporary() && !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::RevisionCompacted)) {
+                    return Err(error);
+                }
+            }
+        }
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let endpoints = std::env::var("MAREEDB_ENDPOINT").unwrap_or_else(|_| "127.0.0.1:7001".into());
+    let db = Client::connect(endpoints.split(','))
+        .await?
+        .with_timeout(Duration::from_secs(30));
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["add", name, text] => {
+            println!("added at {}", db.put(format!("{READY}{name}"), text).await?)
+        }
+        ["work", name, ms] => work(&db, name, Duration::from_millis(ms.parse()?)).await?,
+        _ => return Err("usage: example-jobs add NAME TEXT | work NAME MILLISECONDS".into()),
+    }
+    Ok(())
+}

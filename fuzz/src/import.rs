@@ -1,0 +1,45 @@
+//! Any bytes as the file of an import are keys, which an export in either format brings back, or an error with its line.
+
+#[path = "../../cli/src/transfer/file/mod.rs"]
+mod file;
+
+use bytes::Bytes;
+use mareedb_api::v1;
+
+fn pairs(file: &[u8]) -> Result<Vec<(Bytes, Bytes)>, (u64, String)> {
+    let entries = file::read(file, None, None)?;
+    entries
+        .map(|entry| entry.map(|it| (it.key, it.value)))
+        .collect()
+}
+
+pub fn run(bytes: &[u8]) {
+    let mut all = pairs(bytes).unwrap_or_else(|(line, why)| {
+        assert!(line > 0 && !why.is_empty());
+        Vec::new()
+    });
+    // Any bytes are a value, too.
+    all.push(("k".into(), Bytes::copy_from_slice(bytes)));
+    let (mut json, mut csv) = (Vec::new(), file::csv::HEAD.as_bytes().to_vec());
+    for (key, value) in all.clone() {
+        let item = v1::Item {
+            key,
+            value,
+            ..v1::Item::default()
+        };
+        file::json::write(&mut json, &item).expect("any item");
+        file::csv::write(&mut csv, &item).expect("any item");
+    }
+    assert_eq!(pairs(&json).as_ref(), Ok(&all));
+    assert_eq!(pairs(&csv), Ok(all));
+}
+
+pub fn seeds() -> Vec<Vec<u8>> {
+    [
+        "{\"key\":\"a\",\"value\":\"1\",\"ttl_ms\":500,\"on_expiry\":{\"key\":\"b\"}}\r\n\n{\"key\":\"YQ==\",\"value\":\"\",\"mod_revision\":\"1\"}",
+        "\u{feff}key,value,encoding,expires\r\n'007,\"a,\"\"b\"\"\nc\",utf8,2026-12-18T10:00Z\r\nYQ==,/w==,base64,\r\n",
+        "sep=;\nValue;Key;ttl_ms\n'=1;a;100\n;;\n",
+    ]
+    .map(|text| text.as_bytes().to_vec())
+    .into()
+}

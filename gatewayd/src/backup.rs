@@ -1,0 +1,282 @@
+//! Backups and restores, between the messages of the public contract and the state machine's records.
+
+use crate::admission::Kind;
+use crate::core::{Core, Fresh, restoring, unexpected_answer};
+use crate::kv::convert::to_item;
+use bytes::Bytes;
+use mareedb_api::v1::backup_record::{self, Record as Message};
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::inquiry::{Answer, BackupMoment, Question};
+use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult};
+use mareedb_ipc::wire::lasting::expiry::{Expiry, OnExpiry};
+use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
+use mareedb_ipc::wire::{RandomId, Revision};
+use mareedb_ipc::world::wall_ms;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// A restore shows in the status after so long at most.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+fn to_bytes(number: u128) -> Bytes {
+    Bytes::copy_from_slice(&number.to_be_bytes())
+}
+
+fn from_bytes(bytes: &[u8], what: &str) -> Result<u128, ApiError> {
+    let bytes = bytes
+        .try_into()
+        .map_err(|_| ApiError::bad_request(format!("{what} has {} bytes, not 16", bytes.len())))?;
+    Ok(u128::from_be_bytes(bytes))
+}
+
+fn to_message(record: Record) -> v1::BackupRecord {
+    let (record, left_ms) = match record {
+        Record::Item(item) => {
+            let left_ms = item.expiry.as_ref().map_or(0, |expiry| expiry.due_ms);
+            (Message::Item(to_item(item)), left_ms)
+        }
+        Record::Lease {
+            id,
+            ttl_ms,
+            left_ms,
+        } => (
+            Message::Lease(backup_record::Lease { lease: id, ttl_ms }),
+            left_ms,
+        ),
+        Record::IdempotencyKey {
+            key,
+            fingerprint,
+            outcome,
+        } => (
+            Message::IdempotencyKey(backup_record::IdempotencyKey {
+                key,
+                fingerprint: to_bytes(fingerprint),
+                outcome,
+            }),
+            0,
+        ),
+        Record::Retention { prefix, history_ms } => (
+            Message::Retained(v1::RetainedPrefix {
+                prefix,
+                history_ms,
+                oldest_revision: 0,
+            }),
+            0,
+        ),
+    };
+    v1::BackupRecord {
+        record: Some(record),
+        left_ms,
+    }
+}
+
+impl Core {
+    fn to_record(
+        &self,
+        v1::BackupRecord { record, left_ms }: v1::BackupRecord,
+    ) -> Result<Record, ApiError> {
+        Ok(match record {
+            Some(Message::Item(item)) => {
+                // The rings of this cluster have to carry it.
+                self.check_key(format_args!("a key of the backup"), &item.key)?;
+                let key = crate::kv::display_key(&item.key);
+                self.check_value(
+                    format_args!("the value of {key} in the backup"),
+                    item.value.len() as u64,
+                )?;
+                let on_expiry = item
+                    .on_expiry
+                    .map(|v1::OnExpiry { key, value }| OnExpiry { key, value });
+                let expiry = Expiry {
+                    lease: item.lease,
+                    due_ms: left_ms,
+                    unix_ms: 0,
+                    on_expiry,
+                };
+                Record::Item(Item {
+                    key: item.key,
+                    value: item.value,
+                    create_revision: Revision(item.create_revision),
+                    mod_revision: Revision(item.mod_revision),
+                    version: item.version,
+                    expiry: (item.lease != 0 || item.expires_unix_ms != 0)
+                        .then(|| Box::new(expiry)),
+                })
+            }
+            Some(Message::Lease(lease)) => Record::Lease {
+                id: lease.lease,
+                ttl_ms: lease.ttl_ms,
+                left_ms,
+            },
+            Some(Message::IdempotencyKey(used)) => Record::IdempotencyKey {
+                key: used.key,
+                fingerprint: from_bytes(&used.fingerprint, "a fingerprint")?,
+                outcome: used.outcome,
+            },
+            Some(Message::Retained(it)) => Record::Retention {
+                prefix: it.prefix,
+                history_ms: it.history_ms,
+            },
+            None => {
+                return Err(ApiError::bad_request(
+                    "the backup has a record of a kind that this version does not know",
+                ));
+            }
+        })
+    }
+
+    /// Pins this node's state, with all writes that were acknowledged before.
+    pub(crate) async fn begin_backup(
+        &self,
+        request: v1::BeginBackupRequest,
+    ) -> Result<v1::BackupMoment, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        let Answer::BeginBackup(moment) = self
+            .inquire(Question::BeginBackup, Fresh::Linearizable, deadline)
+            .await?
+        else {
+            return Err(unexpected_answer());
+        };
+        Ok(v1::BackupMoment {
+            cluster_id: self.cluster_id(),
+            revision: moment.revision.0,
+            taken_unix_ms: wall_ms(),
+            data_bytes: moment.data_bytes,
+            node: self
+                .view()
+                .map(|view| view.me.name.clone())
+                .unwrap_or_default(),
+            id: to_bytes(moment.pin.0),
+            clock_ms: moment.clock_ms,
+        })
+    }
+
+    /// Reads the next page of a backup.
+    pub(crate) async fn read_backup(
+        &self,
+        request: v1::ReadBackupRequest,
+    ) -> Result<v1::BackupPage, ApiError> {
+        let (given, deadline) = (
+            request.moment.unwrap_or_default(),
+            self.deadline(request.timeout_ms)?,
+        );
+        let pin = RandomId(from_bytes(&given.id, "the backup's id")?);
+        self.check_cluster(&given.cluster_id)?;
+        let _slot = self.admit(Kind::Other)?;
+        let moment = BackupMoment {
+            pin,
+            revision: Revision(given.revision),
+            clock_ms: given.clock_ms,
+            data_bytes: given.data_bytes,
+        };
+        match self
+            .inquire(
+                Question::Backup {
+                    moment,
+                    cursor: request.cursor,
+                },
+                Fresh::Local,
+                deadline,
+            )
+            .await?
+        {
+            Answer::Backup(records, next) => Ok(v1::BackupPage {
+                records: records.into_iter().map(to_message).collect(),
+                next,
+            }),
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Adds the next records of a backup.
+    pub(crate) async fn restore(
+        &self,
+        request: v1::RestoreRequest,
+    ) -> Result<v1::RestoreResponse, ApiError> {
+        let (moment, deadline) = (
+            request.moment.unwrap_or_default(),
+            self.deadline(request.timeout_ms)?,
+        );
+        if request.first == 0 {
+            // A session that is opened before the level is logged counts as a write.
+            self.status_at_watch_level(Fresh::Linearizable, deadline)
+                .await?;
+        }
+        let since_ms = wall_ms().saturating_sub(moment.taken_unix_ms);
+        let records = request
+            .records
+            .into_iter()
+            .map(|record| self.to_record(record));
+        let step = RestoreStep {
+            backup: from_bytes(&moment.id, "the backup's id")?,
+            // WATCH-5: the old cluster may have gone on, with revisions that are ahead of its clock.
+            above_unix_ms: Revision(moment.revision).unix_ms().saturating_add(since_ms),
+            first: request.first,
+            records: records.collect::<Result<_, _>>()?,
+            is_last: request.last,
+        };
+        match self
+            .write_one("restore", Op::Restore(Box::new(step)), "", deadline)
+            .await
+            .map_err(step_error)?
+        {
+            (revision, Some(OpResult::Restore { records, is_whole })) => Ok(v1::RestoreResponse {
+                records,
+                whole: is_whole,
+                revision,
+            }),
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Ends a restore that is under way.
+    pub(crate) async fn abandon_restore(
+        &self,
+        request: v1::AbandonRestoreRequest,
+    ) -> Result<v1::AbandonRestoreResponse, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        let records = match self
+            .write_one("restore", Op::AbandonRestore, "", deadline)
+            .await?
+        {
+            (_, Some(OpResult::Restore { records, .. })) => Some(records),
+            _ => None,
+        };
+        Ok(v1::AbandonRestoreResponse { records })
+    }
+
+    /// Keeps [`Core::is_restoring`] up to date, for ever.
+    pub(crate) async fn notice_restores(self: Arc<Self>) {
+        loop {
+            let status = self.replica_status(Fresh::Local, Instant::now() + LOOK_INTERVAL);
+            let is_restoring = status.await.map(|status| status.is_restoring).ok();
+            if let Some(now) = is_restoring
+                && self.is_restoring.swap(now, Ordering::Relaxed) != now
+            {
+                match now {
+                    true => tracing::warn!("a restore is under way: nothing else is served"),
+                    false => tracing::info!("the restore is whole, or was abandoned"),
+                }
+            }
+            // Its end is to show at once.
+            sleep(LOOK_INTERVAL / if is_restoring == Some(true) { 20 } else { 1 }).await;
+        }
+    }
+}
+
+/// The error of a restore's step, with a way out that there is during a restore.
+fn step_error(error: ApiError) -> ApiError {
+    match error.code {
+        _ if error == restoring() => ApiError::new(
+            ErrorCode::PreconditionFailed,
+            "a restore of another backup is under way",
+        )
+        .with_remedy("Finish that one, or empty the data directories."),
+        ErrorCode::QuotaExceeded => {
+            error.with_remedy("Raise storage.quota_bytes on all nodes, and restart them.")
+        }
+        _ => error,
+    }
+}

@@ -1,0 +1,135 @@
+//! The past: the revision of a time, the versions of a key, and how long history is kept.
+
+use super::convert::to_change;
+use crate::admission::Kind;
+use crate::core::{Core, Fresh, unexpected_answer};
+use mareedb_api::{ApiError, time, v1};
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::inquiry::{Answer, Question};
+use mareedb_ipc::wire::lasting::command::{Op, Txn};
+use mareedb_ipc::world::wall_ms;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Time that this node's replica has to say how far it is. After that the leader is asked.
+const LOCAL_LIMIT: Duration = Duration::from_millis(100);
+
+impl Core {
+    /// The revision that a request names, by its number or by a time; `None`: the present.
+    pub(crate) async fn revision_for(
+        &self,
+        revision: u64,
+        at_unix_ms: u64,
+        deadline: Instant,
+    ) -> Result<Option<Revision>, ApiError> {
+        match (revision, at_unix_ms) {
+            (0, 0) => Ok(None),
+            (_, 0) => Ok(Some(Revision(revision))),
+            // Boxed, since it is rare, and would take most of a read's memory.
+            (0, _) => Box::pin(self.revision_at(at_unix_ms, deadline))
+                .await
+                .map(Some),
+            _ => Err(ApiError::bad_request(
+                "both a revision and a time are given: give one",
+            )),
+        }
+    }
+
+    /// The last revision of a millisecond, once the group's clock has passed it: then no write can change what is read there (LIN-3). The clock
+    /// of a group that nobody writes to is moved by an empty transaction.
+    async fn revision_at(&self, unix_ms: u64, deadline: Instant) -> Result<Revision, ApiError> {
+        let future = || {
+            ApiError::bad_request(format!(
+                "{} lies in the future: it is {} here",
+                time::show(unix_ms),
+                time::show(wall_ms())
+            ))
+        };
+        if unix_ms > wall_ms() + self.config.cluster.max_clock_offset_ms {
+            return Err(future());
+        }
+        let wanted = Revision(Revision::from_unix_ms(unix_ms + 1).0 - 1);
+        let local = self
+            .replica_status(Fresh::Local, deadline.min(Instant::now() + LOCAL_LIMIT))
+            .await;
+        if local.is_ok_and(|status| status.revision >= wanted) {
+            return Ok(wanted);
+        }
+        loop {
+            let reached = self
+                .carry_out("txn", Txn::default(), None, None, deadline)
+                .await;
+            let reached = reached.map_err(super::as_read_error)?.revision;
+            if reached >= wanted {
+                return Ok(wanted);
+            }
+            let behind = Duration::from_millis(unix_ms + 1 - reached.unix_ms());
+            if Instant::now() + behind >= deadline {
+                return Err(future());
+            }
+            sleep(behind).await;
+        }
+    }
+
+    /// Reads the changes of one key that are kept.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn versions(
+        &self,
+        request: v1::VersionsRequest,
+    ) -> Result<v1::VersionsResponse, ApiError> {
+        self.check_key(format_args!("the key"), &request.key)?;
+        let deadline = self.deadline(request.timeout_ms)?;
+        let _slot = self.admit(Kind::Other)?;
+        let question = Question::Versions {
+            key: request.key,
+            before: Revision(if request.before_revision == 0 {
+                u64::MAX
+            } else {
+                request.before_revision
+            }),
+            limit: self.page_items(request.limit),
+        };
+        match self
+            .inquire(question, Fresh::Linearizable, deadline)
+            .await?
+        {
+            Answer::Versions(changes, more) => Ok(v1::VersionsResponse {
+                changes: changes.into_iter().map(to_change).collect(),
+                more,
+            }),
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Says how far back the past can be read, after it has set that for a prefix.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn retention(
+        &self,
+        request: v1::RetentionRequest,
+    ) -> Result<v1::RetentionResponse, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        if let Some(v1::RetainedPrefix {
+            prefix, history_ms, ..
+        }) = request.set
+        {
+            self.write_one("retention", Op::Retain { prefix, history_ms }, "", deadline)
+                .await?;
+        }
+        let status = self.replica_status(Fresh::Linearizable, deadline).await?;
+        let prefixes = status.retained.into_iter();
+        Ok(v1::RetentionResponse {
+            oldest_revision: status.oldest.0,
+            prefixes: prefixes
+                .map(|(prefix, history_ms, oldest)| v1::RetainedPrefix {
+                    prefix,
+                    history_ms,
+                    oldest_revision: oldest.0,
+                })
+                .collect(),
+        })
+    }
+}

@@ -1,0 +1,283 @@
+//! Leases: grants, renewals, revocations, looks. And the proposals that end what is due. All that counts is in the log (ADR 41).
+
+use crate::admission::Kind;
+use crate::core::{Core, Fresh, lease_unknown, unexpected_answer};
+use crate::kv::convert::check_ttl;
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::inquiry::{Answer, LeaseStatus, Question};
+use mareedb_ipc::wire::lasting::command::{Op, OpResult, Txn, WATCH_LEVEL};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+/// The least time between two entries with renewals.
+const RENEWAL_GAP: Duration = Duration::from_millis(20);
+/// Leases of one such entry.
+const RENEW_AT_ONCE: usize = 4096;
+/// Renewals that wait for their entry.
+const RENEWALS_MAX: usize = 100_000;
+/// Time limit of an entry that this node proposes by itself.
+const PROPOSAL_LIMIT: Duration = Duration::from_secs(2);
+/// How often the leader looks what is due. Nothing that is new is due sooner: it has the shortest TTL and the state machine's grace.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// While anything can end, time is logged so often: what has passed since the last entry is lost with the leader (LEASE-2).
+const LOG_TIME_INTERVAL: Duration = Duration::from_secs(2);
+/// The least time between two entries that end something, unless more is due than one ends.
+const END_GAP: Duration = Duration::from_millis(25);
+/// In BFT mode each node waits so much longer than the one before it, so that mostly one proposes.
+const TURN: Duration = Duration::from_millis(150);
+
+/// A renewal, and who waits for the lease's TTL; 0: it has ended.
+type Renewal = (u64, oneshot::Sender<Result<u64, ApiError>>);
+
+/// Gathers the renewals of this node's clients: one entry has all that came while the one before was under way.
+#[derive(Default)]
+pub(crate) struct Renewals(Mutex<Option<VecDeque<Renewal>>>);
+
+/// Proposes renewals until none waits.
+async fn propose_renewals(core: Arc<Core>) {
+    loop {
+        let began = Instant::now();
+        let (leases, clients): (Vec<_>, Vec<_>) = {
+            let mut waiting = core.renewals.0.lock();
+            let queue = waiting.get_or_insert_default();
+            queue.retain(|(_, client)| !client.is_closed());
+            if queue.is_empty() {
+                *waiting = None;
+                return;
+            }
+            queue.drain(..queue.len().min(RENEW_AT_ONCE)).unzip()
+        };
+        // LEASE-3: the answer is the outcome of an entry that is younger than the request.
+        let done = core
+            .write(
+                "renew",
+                Txn::from(Op::Renew { leases }),
+                None,
+                None,
+                began + PROPOSAL_LIMIT,
+            )
+            .await;
+        let ttls_ms = done.and_then(|mut done| match done.results.pop() {
+            Some(OpResult::Renew { ttls_ms }) if ttls_ms.len() == clients.len() => Ok(ttls_ms),
+            _ => Err(unexpected_answer()),
+        });
+        for (at, client) in clients.into_iter().enumerate() {
+            // The client may have gone.
+            let _ = client.send(ttls_ms.as_ref().map(|all| all[at]).map_err(ApiError::clone));
+        }
+        sleep_until(began + RENEWAL_GAP).await;
+    }
+}
+
+fn to_lease(lease: &LeaseStatus) -> v1::Lease {
+    v1::Lease {
+        lease: lease.id,
+        ttl_ms: lease.ttl_ms,
+        expires_unix_ms: lease.unix_ms,
+        ..v1::Lease::default()
+    }
+}
+
+impl Core {
+    /// Makes a lease.
+    pub(crate) async fn grant(&self, request: v1::GrantRequest) -> Result<v1::Lease, ApiError> {
+        let (ttl_ms, deadline) = (request.ttl_ms, self.deadline(request.timeout_ms)?);
+        check_ttl(format_args!("the lease"), ttl_ms)?;
+        let (lease, _) = self
+            .write_one(
+                "grant",
+                Op::Grant { ttl_ms },
+                &request.idempotency_key,
+                deadline,
+            )
+            .await?;
+        Ok(v1::Lease {
+            lease,
+            ttl_ms,
+            ..v1::Lease::default()
+        })
+    }
+
+    /// Gives a lease its whole TTL again.
+    pub(crate) async fn renew(
+        self: &Arc<Self>,
+        request: v1::LeaseRequest,
+    ) -> Result<v1::Lease, ApiError> {
+        let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
+        // To renew twice does no harm.
+        let unknown = ApiError::new(
+            ErrorCode::OutcomeUnknown,
+            "no answer within timeout_ms; the lease may or may not be renewed",
+        );
+        let mut last_error = ApiError {
+            retryable: true,
+            ..unknown.with_remedy("Renew it again, at this node or another one.")
+        };
+        loop {
+            let (client, answer) = oneshot::channel();
+            match &mut *self.renewals.0.lock() {
+                Some(queue) if queue.len() >= RENEWALS_MAX => return Err(self.overloaded()),
+                Some(queue) => queue.push_back((lease, client)),
+                idle => {
+                    *idle = Some(VecDeque::from([(lease, client)]));
+                    tokio::spawn(propose_renewals(self.clone()));
+                }
+            }
+            match timeout_at(deadline, answer).await {
+                Ok(Ok(Ok(0))) => return Err(lease_unknown(lease)),
+                Ok(Ok(Ok(ttl_ms))) => {
+                    return Ok(v1::Lease {
+                        lease,
+                        ttl_ms,
+                        ..v1::Lease::default()
+                    });
+                }
+                Ok(Ok(Err(error))) if error.code == ErrorCode::OutcomeUnknown => {}
+                Ok(Ok(Err(error))) if error.retryable => last_error = error,
+                Ok(Ok(Err(error))) => return Err(error),
+                Ok(Err(_)) | Err(_) => return Err(last_error),
+            }
+        }
+    }
+
+    /// Ends a lease with its keys.
+    pub(crate) async fn revoke(
+        &self,
+        request: v1::LeaseRequest,
+    ) -> Result<v1::RevokeResponse, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        let op = Op::Revoke {
+            lease: request.lease,
+        };
+        let (revision, mut result) = self
+            .write_one("revoke", op, &request.idempotency_key, deadline)
+            .await?;
+        // The lease has ended. If this fails, the leader ends the rest of its keys.
+        while let Some(OpResult::End { more: true }) = result {
+            let done = self.write_one("revoke", Op::EndDue, "", deadline).await;
+            result = done.ok().and_then(|(_, result)| result);
+        }
+        Ok(v1::RevokeResponse { revision })
+    }
+
+    async fn leases_from(
+        &self,
+        from: u64,
+        limit: u32,
+        deadline: Instant,
+    ) -> Result<Vec<LeaseStatus>, ApiError> {
+        match self
+            .inquire(
+                Question::Leases { from, limit },
+                Fresh::Linearizable,
+                deadline,
+            )
+            .await?
+        {
+            Answer::Leases(leases) => Ok(leases),
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Reads a lease with its keys.
+    pub(crate) async fn look_at_lease(
+        &self,
+        request: v1::LeaseRequest,
+    ) -> Result<v1::Lease, ApiError> {
+        let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
+        let _slot = self.admit(Kind::Other)?;
+        let first = self.leases_from(lease, 1, deadline).await?.pop();
+        let status = first
+            .filter(|first| first.id == lease)
+            .ok_or_else(|| lease_unknown(lease))?;
+        let question = Question::LeaseKeys {
+            lease,
+            limit: self.page_items(0),
+        };
+        match self.inquire(question, Fresh::Local, deadline).await? {
+            Answer::LeaseKeys(keys, more) => Ok(v1::Lease {
+                keys,
+                more,
+                ..to_lease(&status)
+            }),
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Reads a page of the leases.
+    pub(crate) async fn list_leases(
+        &self,
+        request: v1::ListLeasesRequest,
+    ) -> Result<v1::ListLeasesResponse, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        let _slot = self.admit(Kind::Other)?;
+        let leases = self
+            .leases_from(
+                request.after.saturating_add(1),
+                self.page_items(request.limit),
+                deadline,
+            )
+            .await?;
+        Ok(v1::ListLeasesResponse {
+            leases: leases.iter().map(to_lease).collect(),
+        })
+    }
+
+    /// How much longer this node waits than the first one that may end what is due. `None`: it may not.
+    fn turn_to_end(&self) -> Option<Duration> {
+        let view = self
+            .view()
+            .filter(|view| view.level >= WATCH_LEVEL && self.leads_data())?;
+        let before = view
+            .members
+            .iter()
+            .filter(|it| view.bft.is_some() && Some(it.id) < view.me.id);
+        Some(TURN * u32::try_from(before.count()).ok()?)
+    }
+}
+
+/// Proposes `EndDue` when it is time, for ever. This only says when to look: the state machine decides what ends, so a leader that hangs or was
+/// replaced ends nothing early (LEASE-1).
+pub(crate) async fn end_what_is_due(core: Arc<Core>) {
+    // The expiry clock, and since when this node knows that it shows so much.
+    let mut seen = (0, Instant::now());
+    loop {
+        let limit = Instant::now() + PROPOSAL_LIMIT;
+        let mut due = None;
+        if let Some(turn) = core.turn_to_end()
+            && let Ok(status) = core.replica_status(Fresh::Local, limit).await
+            && let Some(due_ms) = status.due_ms.filter(|_| !status.is_restoring)
+        {
+            if status.clock_ms != seen.0 {
+                seen = (status.clock_ms, Instant::now());
+            }
+            let left = Duration::from_millis(due_ms.saturating_sub(status.clock_ms));
+            due = Some((seen.1 + left.min(LOG_TIME_INTERVAL) + turn, left, turn));
+        }
+        let next_look = Instant::now() + LOOK_INTERVAL;
+        match due {
+            Some((at, left, turn)) if at <= Instant::now() || left.is_zero() => {
+                // Other entries move the clock all the time, and end nothing.
+                sleep(if left.is_zero() { turn } else { Duration::ZERO }).await;
+                while let Ok(done) = core
+                    .write(
+                        "expire",
+                        Txn::from(Op::EndDue),
+                        None,
+                        None,
+                        Instant::now() + PROPOSAL_LIMIT,
+                    )
+                    .await
+                    && done.results == [OpResult::End { more: true }]
+                {}
+                sleep(END_GAP).await;
+            }
+            Some((at, ..)) => sleep_until(at.min(next_look)).await,
+            None => sleep_until(next_look).await,
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Locks: each who wants the lock NAME has a key NAME/LEASE, and the oldest of those holds it. Who waits watches the key before its own.
+//!
+//! Nothing of this is in a node's memory: a client can go on waiting at another one, and could do all of it by itself.
+
+use crate::core::{Core, about_to_stop};
+use crate::kv::{continue_at, display_key, left_ms};
+use crate::pauses;
+use crate::watch::Watch;
+use bytes::Bytes;
+use mareedb_api::{ApiError, ErrorCode, v1};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// LEASE-5: with the lease in its name, a process that comes back cannot take the key of its last run for its own.
+fn key_of(name: &[u8], lease: u64) -> Bytes {
+    [name, format!("/{lease}").as_bytes()].concat().into()
+}
+
+impl Core {
+    /// Reads who holds a lock, and who waits for it.
+    pub(crate) async fn holders(
+        &self,
+        request: v1::HoldersRequest,
+    ) -> Result<v1::HoldersResponse, ApiError> {
+        self.check_key(format_args!("the lock's name"), &request.name)?;
+        self.queue_of(&request.name, false, self.deadline(request.timeout_ms)?)
+            .await
+    }
+
+    async fn queue_of(
+        &self,
+        name: &[u8],
+        keys_only: bool,
+        deadline: Instant,
+    ) -> Result<v1::HoldersResponse, ApiError> {
+        // Leases begin with a digit, and ':' follows '9'.
+        let [start, end] = [b"/0", b"/:"].map(|end| Bytes::from([name, end].concat()));
+        let mut request = v1::RangeRequest {
+            start,
+            end,
+            keys_only,
+            ..v1::RangeRequest::default()
+        };
+        let mut items = Vec::new();
+        loop {
+            let page = self.page_by(&request, self.page_items(0), deadline).await?;
+            // Others are keys of programs, or of a lock whose name begins with this one's.
+            items.extend(
+                page.items
+                    .into_iter()
+                    .filter(|item| item.lease != 0 && item.key == key_of(name, item.lease)),
+            );
+            let Some(next) = page.next else {
+                items.sort_by_key(|item| item.create_revision);
+                return Ok(v1::HoldersResponse {
+                    items,
+                    revision: page.revision,
+                });
+            };
+            continue_at(&mut request, page.revision, next);
+        }
+    }
+
+    /// Waits for a lock.
+    pub(crate) async fn lock(
+        self: &Arc<Self>,
+        request: v1::LockRequest,
+    ) -> Result<v1::LockResponse, ApiError> {
+        self.check_key(format_args!("the lock's name"), &request.name)?;
+        let max = self.config.limits.timeout_ms_max;
+        if request.wait_ms > max {
+            return Err(ApiError::bad_request(format!(
+                "wait_ms is {}, at most {max}",
+                request.wait_ms
+            ))
+            .with_remedy("Ask again and again, with a lease and keep_place."));
+        }
+        match (request.lease, request.ttl_ms, request.keep_place) {
+            (1.., 0, true) => return self.lock_with_lease(&request).await,
+            (1.., 0, false) | (0, 1.., false) => {}
+            _ => {
+                return Err(ApiError::bad_request(
+                    "a lock needs either ttl_ms or a lease, and keep_place a lease",
+                ));
+            }
+        }
+        // In a task of its own, which leaves the queue also when the client has gone.
+        let (core, (answer, answered)) = (self.clone(), oneshot::channel());
+        tokio::spawn(pauses::serve(self.pauses.connection(), async move {
+            match request.lease {
+                0 => core.lock_with_ttl(request, answer).await,
+                _ => drop(answer.send(core.lock_with_lease(&request).await)),
+            }
+        }));
+        answered.await.unwrap_or_else(|_| Err(about_to_stop()))
+    }
+
+    /// Grants a lease, and waits for the lock with it.
+    async fn lock_with_ttl(
+        self: &Arc<Self>,
+        mut request: v1::LockRequest,
+        mut answer: oneshot::Sender<Result<v1::LockResponse, ApiError>>,
+    ) {
+        // A repeat with the same idempotency key has the same lease, and may hold the lock: so that one is left to end by itself.
+        let is_repeatable = !request.idempotency_key.is_empty();
+        let (ttl_ms, timeout_ms, idempotency_key) = (
+            request.ttl_ms,
+            request.timeout_ms,
+            request.idempotency_key.clone(),
+        );
+        request.lease = match self
+            .grant(v1::GrantRequest {
+                ttl_ms,
+                idempotency_key,
+                timeout_ms,
+            })
+            .await
+        {
+            Ok(granted) => granted.lease,
+            Err(error) => return drop(answer.send(Err(error))),
+        };
+        let about = v1::LeaseRequest {
+            lease: request.lease,
+            timeout_ms,
+            ..v1::LeaseRequest::default()
+        };
+        let renew = async {
+            loop {
+                sleep(Duration::from_millis(ttl_ms / 3)).await;
+                // If the lease ends, so does the wait.
+                let _ = self.renew(about.clone()).await;
+            }
+        };
+        let wait = async {
+            let held = self.lock_with_lease(&request).await?;
+            // The client's time begins now.
+            self.renew(about.clone()).await.map(|_| held)
+        };
+        let is_held = tokio::select! {
+        held = wait => held.is_ok() & answer.send(held).is_ok(),
+        () = answer.closed(), if !is_repeatable => false,
+        never = renew => never,
+        };
+        if !is_held && !is_repeatable {
+            let _ = self.revoke(about).await;
+        }
+    }
+
+    /// While the data directory has the file `lock-keys-adopted`, a request takes a key with its value for its own: to show that tests find that.
+    #[cfg(feature = "faults")]
+    async fn planted_key(&self, request: &v1::LockRequest) -> Result<Option<Bytes>, ApiError> {
+        if !std::path::Path::new(&self.config.server.data_dir)
+            .join("lock-keys-adopted")
+            .exists()
+        {
+            return Ok(None);
+        }
+        let mut items = self
+            .queue_of(&request.name, false, self.deadline(0)?)
+            .await?
+            .items
+            .into_iter();
+        Ok(items
+            .find(|item| item.value == request.value)
+            .map(|item| item.key))
+    }
+
+    /// Deletes a waiter's key while the one `before` it is there. `false`: that is gone.
+    ///
+    /// LEASE-5: this write may come late, when a repeat of the request at another node has been given the lock.
+    async fn leave_queue(
+        &self,
+        key: &Bytes,
+        before: &v1::Item,
+        timeout_ms: u64,
+    ) -> Result<bool, ApiError> {
+        let is_there = v1::Compare {
+            key: before.key.clone(),
+            target: Some(v1::compare::Target::CreateRevision(before.create_revision)),
+            ..v1::Compare::default()
+        };
+        let delete = v1::op::Op::Delete(v1::op::Delete { key: key.clone() });
+        let request = v1::TxnRequest {
+            compare: vec![is_there],
+            success: vec![v1::Op { op: Some(delete) }],
+            timeout_ms,
+            ..v1::TxnRequest::default()
+        };
+        Ok(self.txn(request).await?.succeeded)
+    }
+
+    async fn lock_with_lease(
+        self: &Arc<Self>,
+        request: &v1::LockRequest,
+    ) -> Result<v1::LockResponse, ApiError> {
+        let until = Instant::now() + Duration::from_millis(request.wait_ms);
+        let (lease, timeout_ms, key) = (
+            request.lease,
+            request.timeout_ms,
+            key_of(&request.name, request.lease),
+        );
+        #[cfg(feature = "faults")]
+        let key = self.planted_key(request).await?.unwrap_or(key);
+        // A key that is there keeps its create_revision, and so its place.
+        let put = v1::PutRequest {
+            key: key.clone(),
+            value: request.value.clone(),
+            lease,
+            if_absent: true,
+            timeout_ms,
+            ..v1::PutRequest::default()
+        };
+        match self.put(put).await {
+            Err(error) if error.code != ErrorCode::PreconditionFailed => return Err(error),
+            _ => {}
+        }
+        loop {
+            let deadline = self.deadline(timeout_ms)?;
+            // LEASE-5: one read shows both that the own key is still there, and that none is older.
+            let queue = self.queue_of(&request.name, true, deadline).await?;
+            let Some(place) = queue.items.iter().position(|item| item.key == key) else {
+                let why = format!(
+                    "{} was deleted while it waited, or its lease has ended",
+                    display_key(&key)
+                );
+                return Err(ApiError::new(ErrorCode::NotFound, why)
+                    .with_remedy("Ask for the lock again, with a new lease if that has ended."));
+            };
+            if place == 0 {
+                return Ok(v1::LockResponse {
+                    key,
+                    lease,
+                    token: queue.items[0].create_revision,
+                });
+            }
+            if Instant::now() >= until {
+                if !request.keep_place
+                    && !self
+                        .leave_queue(&key, &queue.items[place - 1], timeout_ms)
+                        .await?
+                {
+                    continue;
+                }
+                let why = format!(
+                    "{} holds the lock, and {} more wait before this request",
+                    display_key(&queue.items[0].key),
+                    place - 1
+                );
+                return Err(ApiError::new(ErrorCode::PreconditionFailed, why)
+                    .with_remedy("Ask again, or wait longer."));
+            }
+            let watched = v1::WatchRequest {
+                ranges: [&queue.items[place - 1].key, &key]
+                    .map(v1::KeyRange::of_key)
+                    .into(),
+                from_revision: queue.revision,
+                keys_only: true,
+                timeout_ms: left_ms(deadline),
+                ..v1::WatchRequest::default()
+            };
+            let changed = async {
+                let mut watch = Watch::open(self, watched).await?;
+                loop {
+                    match watch.next().await? {
+                        message if message.stale => return Err(self.not_ready()),
+                        message if message.changes.is_empty() => {}
+                        _ => return Ok(()),
+                    }
+                }
+            };
+            match timeout_at(until, changed).await {
+                Ok(Err(error)) if error.code != ErrorCode::RevisionCompacted => return Err(error),
+                _ => {}
+            }
+        }
+    }
+}

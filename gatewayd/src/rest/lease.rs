@@ -1,0 +1,213 @@
+//! The routes of leases and locks. Parameters of a POST may also be the fields of a JSON body.
+
+use super::body::read_body;
+use super::kv::{idempotency_key, not_text};
+use super::query::Params;
+use super::reply::{Failure, json};
+use super::{App, LEASES, LOCKS};
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, Uri};
+use axum::response::Response;
+use axum::routing::{get, post};
+use bytes::Bytes;
+use mareedb_api::rest::{Decimal, Holders, Lease, Leases, LockAnswer, RevokeAnswer, decode_key};
+use mareedb_api::{ApiError, v1};
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route(LEASES, get(list).post(grant))
+        .route(&format!("{LEASES}/{{id}}"), get(look).delete(revoke))
+        .route(&format!("{LEASES}/{{id}}/keep-alive"), post(renew))
+        .route(&format!("{LOCKS}{{*name}}"), get(holders).post(lock))
+}
+
+async fn add_body(app: &App, params: &mut Params, body: Body) -> Result<(), ApiError> {
+    let deadline = app.core.deadline(params.timeout_ms())?;
+    params.add_body(&read_body(&app.core, body, deadline).await?.0)
+}
+
+fn lease_request(
+    id: &str,
+    params: &Params,
+    headers: &HeaderMap,
+) -> Result<v1::LeaseRequest, ApiError> {
+    params.finish()?;
+    Ok(v1::LeaseRequest {
+        lease: id
+            .parse()
+            .map_err(|_| ApiError::bad_request(format!("'{id}' is no id of a lease")))?,
+        idempotency_key: idempotency_key(headers)?,
+        timeout_ms: params.timeout_ms(),
+    })
+}
+
+fn document(lease: &v1::Lease, params: &Params) -> Result<Lease, ApiError> {
+    Lease::from_proto(lease, params.encoding()).map_err(not_text)
+}
+
+async fn grant(
+    State(app): State<App>,
+    mut params: Params,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Failure> {
+    let answer = async {
+        add_body(&app, &mut params, body).await?;
+        let ttl_ms = params.number("ttl_ms")?;
+        params.finish()?;
+        let request = v1::GrantRequest {
+            ttl_ms: ttl_ms.ok_or_else(|| {
+                ApiError::bad_request("ttl_ms is missing: POST /v1/leases?ttl_ms=10000")
+            })?,
+            idempotency_key: idempotency_key(&headers)?,
+            timeout_ms: params.timeout_ms(),
+        };
+        Ok(json(&document(&app.core.grant(request).await?, &params)?))
+    };
+    app.core
+        .metrics
+        .measure("grant", answer, Failure::code)
+        .await
+}
+
+async fn renew(
+    State(app): State<App>,
+    Path(id): Path<String>,
+    params: Params,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    let answer = async {
+        let lease = app
+            .core
+            .renew(lease_request(&id, &params, &headers)?)
+            .await?;
+        Ok(json(&document(&lease, &params)?))
+    };
+    app.core
+        .metrics
+        .measure("renew", answer, Failure::code)
+        .await
+}
+
+async fn revoke(
+    State(app): State<App>,
+    Path(id): Path<String>,
+    params: Params,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    let answer = async {
+        let done = app
+            .core
+            .revoke(lease_request(&id, &params, &headers)?)
+            .await?;
+        Ok(json(&RevokeAnswer {
+            revision: Decimal(done.revision),
+        }))
+    };
+    app.core
+        .metrics
+        .measure("revoke", answer, Failure::code)
+        .await
+}
+
+async fn look(
+    State(app): State<App>,
+    Path(id): Path<String>,
+    params: Params,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    let answer = async {
+        let lease = app
+            .core
+            .look_at_lease(lease_request(&id, &params, &headers)?)
+            .await?;
+        Ok(json(&document(&lease, &params)?))
+    };
+    app.core
+        .metrics
+        .measure("leases", answer, Failure::code)
+        .await
+}
+
+async fn list(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+    let answer = async {
+        let request = v1::ListLeasesRequest {
+            after: params.number("after")?.unwrap_or(0),
+            limit: params.number("limit")?.unwrap_or(0),
+            timeout_ms: params.timeout_ms(),
+        };
+        params.finish()?;
+        let found = app.core.list_leases(request).await?.leases;
+        let leases = found.iter().map(|lease| document(lease, &params));
+        Ok(json(&Leases {
+            leases: leases.collect::<Result<_, _>>()?,
+        }))
+    };
+    app.core
+        .metrics
+        .measure("leases", answer, Failure::code)
+        .await
+}
+
+fn name_of(uri: &Uri) -> Result<Bytes, ApiError> {
+    let raw = uri.path().strip_prefix(LOCKS).unwrap_or_default();
+    decode_key(raw).map_err(|error| ApiError::bad_request(format!("the name in the path: {error}")))
+}
+
+async fn lock(
+    State(app): State<App>,
+    uri: Uri,
+    mut params: Params,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Failure> {
+    let answer = async {
+        add_body(&app, &mut params, body).await?;
+        let request = v1::LockRequest {
+            name: name_of(&uri)?,
+            lease: params.positive("lease")?,
+            ttl_ms: params.positive("ttl_ms")?,
+            value: params.bytes("value").unwrap_or_default(),
+            wait_ms: params.number("wait_ms")?.unwrap_or(0),
+            keep_place: params.flag("keep_place")?,
+            idempotency_key: idempotency_key(&headers)?,
+            timeout_ms: params.timeout_ms(),
+        };
+        params.finish()?;
+        // Checked before the write: what cannot be answered is not done.
+        params.encoding().write(&request.name).map_err(not_text)?;
+        let held = app.core.lock(request).await?;
+        let key = params.encoding().write(&held.key).map_err(not_text)?;
+        Ok(json(&LockAnswer {
+            key,
+            lease: Decimal(held.lease),
+            token: Decimal(held.token),
+        }))
+    };
+    app.core
+        .metrics
+        .measure("lock", answer, Failure::code)
+        .await
+}
+
+async fn holders(State(app): State<App>, uri: Uri, params: Params) -> Result<Response, Failure> {
+    let answer = async {
+        params.finish()?;
+        let found = app
+            .core
+            .holders(v1::HoldersRequest {
+                name: name_of(&uri)?,
+                timeout_ms: params.timeout_ms(),
+            })
+            .await?;
+        Ok(json(
+            &Holders::from_proto(&found, params.encoding()).map_err(not_text)?,
+        ))
+    };
+    app.core
+        .metrics
+        .measure("range", answer, Failure::code)
+        .await
+}

@@ -1,0 +1,392 @@
+//! Watches (ADR 40). A watch is a filter and a cursor. Its changes come from a buffer that all share ([`feed`]), or, while it is behind that, from
+//! pages that it reads for itself. So a client that reads slowly costs a cursor, and nothing is lost with this process.
+
+mod feed;
+mod index;
+#[cfg(test)]
+mod tests;
+mod watchers;
+
+pub(crate) use feed::Feed;
+
+use crate::answers;
+use crate::core::{Core, Fresh, about_to_stop, unexpected_answer};
+use crate::kv::convert::to_change;
+use crate::kv::key_range;
+use crate::shutdown::Phase;
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::inquiry::{
+    Answer, Change, ChangesPage, ChangesQuestion, Detail, Filter, Only, Position, Question,
+};
+use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+use watchers::{Next, Wish};
+
+/// Ranges of one watch.
+const RANGES_MAX: usize = 1024;
+/// Bytes of their bounds.
+const RANGES_BYTES_MAX: usize = 128 << 10;
+/// Progress is told after so long without a message, unless the client says otherwise.
+const PROGRESS_MS: u64 = 10_000;
+const PROGRESS_MS_RANGE: std::ops::RangeInclusive<u64> = 100..=60_000;
+/// With so many bytes a message ends after the revision at hand. That much is in memory for a client that does not read.
+const ENOUGH_BYTES: u32 = 12 << 10;
+/// Time that the cluster has to show that a revision does not exist yet. Without an answer this node may only be behind.
+const FUTURE_LIMIT: Duration = Duration::from_secs(1);
+/// Digits of a cluster's id that name it, at least.
+pub(crate) const CLUSTER_DIGITS: usize = 8;
+/// What a client does whose watch cannot go on.
+const READ_ANEW: &str = "List the keys again, and watch from the revision of that list.";
+
+impl Core {
+    /// Empty while there is none.
+    pub(crate) fn cluster_id(&self) -> String {
+        let id = self.view().and_then(|view| view.me.cluster);
+        id.map(|id| id.to_string()).unwrap_or_default()
+    }
+
+    /// WATCH-5: refuses a revision of another cluster. `given`: its id, or the first digits; empty: any.
+    pub(crate) fn check_cluster(&self, given: &str) -> Result<(), ApiError> {
+        match self.cluster_id() {
+            own if own.starts_with(given) => Ok(()),
+            own if own.is_empty() => Err(self.not_ready()),
+            own => {
+                let given = crate::judge::words::bounded(given);
+                let why = format!(
+                    "the revision is one of the cluster {given}, and this is {own}, which may have been restored from it"
+                );
+                Err(ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW))
+            }
+        }
+    }
+
+    /// Reads a page of changes from this node's replica.
+    async fn changes(
+        &self,
+        question: ChangesQuestion,
+        deadline: Instant,
+    ) -> Result<ChangesPage, ApiError> {
+        let Answer::Changes(mut page) = self
+            .inquire(Question::Changes(question), Fresh::Local, deadline)
+            .await?
+        else {
+            return Err(unexpected_answer());
+        };
+        if let Some(change) = page.changes.first_mut().filter(|_| page.lacks_previous) {
+            let query = Query::Get {
+                key: change.key.clone(),
+                revision: Some(Revision(change.revision.0 - 1)),
+            };
+            let mut previous = self
+                .read_local(FIRST_DATA_GROUP, query, deadline)
+                .await?
+                .items
+                .pop();
+            // As in other changes: the end of a lease is not a part of the past.
+            let expiry = previous.as_mut().and_then(|item| item.expiry.as_mut());
+            if let Some(expiry) = expiry.filter(|expiry| expiry.lease != 0) {
+                expiry.unix_ms = 0;
+            }
+            change.previous = previous;
+        }
+        Ok(page)
+    }
+}
+
+fn wish(request: &v1::WatchRequest) -> Result<Wish, ApiError> {
+    use v1::watch_request::Only as Given;
+    if !(1..=RANGES_MAX).contains(&request.ranges.len()) {
+        return Err(ApiError::bad_request(format!(
+            "the watch has {} ranges, 1 to {RANGES_MAX}",
+            request.ranges.len()
+        )));
+    }
+    let ranges = request
+        .ranges
+        .iter()
+        .enumerate()
+        .map(|(at, range)| key_range(format_args!("ranges[{at}]"), range));
+    let ranges: Vec<_> = ranges.collect::<Result<_, _>>()?;
+    if let Some(at) = ranges
+        .iter()
+        .position(|(start, end)| !end.is_empty() && end <= start)
+    {
+        return Err(ApiError::bad_request(format!(
+            "ranges[{at}] has no keys: its end is not after its start"
+        )));
+    }
+    if ranges
+        .iter()
+        .map(|(start, end)| start.len() + end.len())
+        .sum::<usize>()
+        > RANGES_BYTES_MAX
+    {
+        return Err(ApiError::bad_request(format!(
+            "the bounds of the ranges have more than {RANGES_BYTES_MAX} bytes"
+        )));
+    }
+    let only = match Given::try_from(request.only) {
+        Ok(Given::All) => None,
+        Ok(Given::Put) => Some(Only::Puts),
+        Ok(Given::Delete) => Some(Only::Deletions),
+        Ok(Given::Expired) => Some(Only::Expired),
+        Err(_) => {
+            return Err(ApiError::bad_request(format!(
+                "only is {}, which is no kind of changes",
+                request.only
+            )));
+        }
+    };
+    Ok(Wish {
+        filter: Filter::new(ranges, only),
+        values: !request.keys_only,
+        previous: request.previous,
+    })
+}
+
+/// A watch, which ends when it is dropped.
+pub(crate) struct Watch {
+    core: Arc<Core>,
+    id: u64,
+    wish: Arc<Wish>,
+    wake: Arc<Notify>,
+    progress: Duration,
+    /// The first message, until it is sent.
+    first: Option<Revision>,
+    /// What the last message has said.
+    was_stale: bool,
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.core.feed.watchers.lock().remove(self.id);
+    }
+}
+
+/// The revision after which a watch begins, and the newest one of this node.
+async fn beginning(
+    core: &Core,
+    request: &v1::WatchRequest,
+    deadline: Instant,
+) -> Result<(Revision, Revision), ApiError> {
+    let Some(from) = core
+        .revision_for(request.from_revision, request.from_unix_ms, deadline)
+        .await?
+    else {
+        let newest = core
+            .status_at_watch_level(Fresh::Linearizable, deadline)
+            .await?
+            .revision;
+        return Ok((newest, newest));
+    };
+    let newest = core
+        .status_at_watch_level(Fresh::Local, deadline)
+        .await?
+        .revision;
+    core.check_cluster(&request.cluster_id)?;
+    if from > newest
+        && let Ok(status) = core
+            .replica_status(
+                Fresh::Linearizable,
+                deadline.min(Instant::now() + FUTURE_LIMIT),
+            )
+            .await
+        && from > status.revision
+    {
+        // WATCH-5: it would wait, and miss all changes until then.
+        let why = format!(
+            "revision {from} is none of this cluster, whose newest is {}",
+            status.revision
+        );
+        return Err(ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW));
+    }
+    Ok((from, newest))
+}
+
+impl Watch {
+    /// Begins a watch.
+    pub(crate) async fn open(
+        core: &Arc<Core>,
+        request: v1::WatchRequest,
+    ) -> Result<Watch, ApiError> {
+        let (wish, deadline) = (
+            Arc::new(wish(&request)?),
+            core.deadline(request.timeout_ms)?,
+        );
+        let progress_ms = if request.progress_ms == 0 {
+            PROGRESS_MS
+        } else {
+            request.progress_ms
+        };
+        if !PROGRESS_MS_RANGE.contains(&progress_ms) {
+            return Err(ApiError::bad_request(format!(
+                "progress_ms is {progress_ms}, from 100 to 60000"
+            )));
+        }
+        let (from, newest) = beginning(core, &request, deadline).await?;
+        // Who is too late is told so before the first message: over REST by the status.
+        let first = ChangesQuestion {
+            after: Position::after(from),
+            until: Revision(from.0.saturating_add(1)),
+            filter: wish.filter.clone(),
+            detail: Detail::Index,
+            enough_bytes: 0,
+        };
+        let rebuild = core
+            .changes(first, deadline)
+            .await
+            .map_err(with_remedy)?
+            .rebuild;
+        let wake = Arc::new(Notify::new());
+        Ok(Watch {
+            id: Feed::add(core, wish.clone(), from, wake.clone(), (newest, rebuild))?,
+            core: core.clone(),
+            wish,
+            wake,
+            progress: Duration::from_millis(progress_ms),
+            first: Some(from),
+            was_stale: false,
+        })
+    }
+
+    /// Waits for the next message. After an error there is none.
+    pub(crate) async fn next(&mut self) -> Result<v1::WatchResponse, ApiError> {
+        if let Some(from) = self.first.take() {
+            let is_stale = self.core.feed.watchers.lock().is_stale;
+            let first = self.message(Vec::new(), &Position::after(from), is_stale);
+            return Ok(v1::WatchResponse {
+                cluster_id: self.core.cluster_id(),
+                ..first
+            });
+        }
+        let progress_at = Instant::now() + self.progress;
+        let mut phase = self.core.shutdown.watch();
+        loop {
+            if *phase.borrow_and_update() > Phase::Running {
+                return Err(about_to_stop());
+            }
+            let fits = |bytes| answers::has_capacity_for_stream(&self.core.answer_bytes, bytes);
+            let (next, is_stale) = {
+                let mut watchers = self.core.feed.watchers.lock();
+                (
+                    watchers.next(self.id, ENOUGH_BYTES as usize, fits)?,
+                    watchers.is_stale,
+                )
+            };
+            let (changes, cursor) = match next {
+                Next::Changes(changes, cursor) => (changes, cursor),
+                // Boxed, since most watches wait, and would keep the memory of these.
+                Next::Behind(cursor) => {
+                    match Box::pin(self.own_page(cursor)).await.map_err(with_remedy)? {
+                        Some(page) => page,
+                        None => continue,
+                    }
+                }
+                Next::NoCapacity => {
+                    tokio::time::sleep(answers::POLL_INTERVAL).await;
+                    continue;
+                }
+            };
+            // WATCH-3: progress is the cursor of this very watch.
+            if !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at {
+                return Ok(self.message(changes, &cursor, is_stale));
+            }
+            if self.core.feed.watchers.lock().is_idle(self.id) {
+                tokio::select! {
+                    () = self.wake.notified() => {}
+                    () = sleep_until(progress_at) => {}
+                    _ = phase.changed() => {}
+                }
+            }
+        }
+    }
+
+    /// Its messages. An error is the last one.
+    pub(crate) fn into_stream(
+        self,
+    ) -> impl futures::Stream<Item = Result<v1::WatchResponse, ApiError>> {
+        futures::stream::unfold(Some(self), async |watch| {
+            let mut watch = watch?;
+            let message = watch.next().await;
+            let goes_on = message.is_ok();
+            Some((message, goes_on.then_some(watch)))
+        })
+    }
+
+    /// Reads the changes behind the cursor, and moves it. `None`: there was no capacity for them, and may be now.
+    async fn own_page(&self, after: Position) -> Result<Option<(Vec<Change>, Position)>, ApiError> {
+        let Wish {
+            filter,
+            values,
+            previous,
+        } = &*self.wish;
+        let question = ChangesQuestion {
+            after,
+            until: Revision(u64::MAX),
+            filter: filter.clone(),
+            detail: Detail::Items {
+                values: *values,
+                previous: *previous,
+            },
+            enough_bytes: ENOUGH_BYTES,
+        };
+        // In a task of its own: the stream of a client that does not read is not polled, and would keep its turn.
+        let (core, mut task) = (self.core.clone(), JoinSet::new());
+        task.spawn(async move {
+            let _turn = core.feed.own_pages.acquire().await;
+            core.changes(question, core.deadline(0)?).await
+        });
+        let Some(Ok(page)) = task.join_next().await else {
+            return Err(about_to_stop());
+        };
+        let page = page?;
+        let bytes = page.changes.iter().map(Change::bytes).sum();
+        let fits = || answers::has_capacity_for_stream(&self.core.answer_bytes, bytes);
+        if !page.changes.is_empty() && !fits() {
+            drop(page);
+            while !fits() && !self.core.shutdown.has_begun() {
+                tokio::time::sleep(answers::POLL_INTERVAL).await;
+            }
+            return Ok(None);
+        }
+        let has_moved =
+            self.core
+                .feed
+                .watchers
+                .lock()
+                .advance(self.id, &page.upto, page.rebuild)?;
+        if !has_moved {
+            // storaged has restarted, and applies again what it had.
+            tokio::time::sleep(feed::RETRY_DELAY).await;
+        }
+        Ok(Some((page.changes, page.upto)))
+    }
+
+    fn message(
+        &mut self,
+        changes: Vec<Change>,
+        cursor: &Position,
+        is_stale: bool,
+    ) -> v1::WatchResponse {
+        self.was_stale = is_stale;
+        v1::WatchResponse {
+            revision: cursor.whole().0,
+            more: cursor.key.is_some(),
+            changes: changes.into_iter().map(to_change).collect(),
+            stale: is_stale,
+            cluster_id: String::new(),
+        }
+    }
+}
+
+fn with_remedy(error: ApiError) -> ApiError {
+    match error.code {
+        ErrorCode::RevisionCompacted => error.with_remedy(READ_ANEW),
+        _ => error,
+    }
+}

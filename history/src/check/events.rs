@@ -1,0 +1,225 @@
+//! What watches were told: each change once, in order, with its whole transaction and the value before; and none after progress has passed it.
+//!
+//! What happened is known from acknowledged writes, from lists, and from what any other watch was told.
+
+use crate::Report;
+use std::collections::BTreeMap;
+
+/// The name of this checker.
+pub const NAME: &str = "events";
+
+/// The change of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// Its revision.
+    pub revision: u64,
+    /// The key.
+    pub key: Vec<u8>,
+    /// `None`: a deletion.
+    pub value: Option<Vec<u8>>,
+    /// The revision of the version before, as a watch was told; `None`: the key was absent.
+    pub previous: Option<u64>,
+}
+
+/// One watch, over all its connections.
+#[derive(Clone, Debug, Default)]
+pub struct Watch {
+    /// Its name in reports.
+    pub name: String,
+    /// It is for the keys that begin with one of these.
+    pub prefixes: Vec<Vec<u8>>,
+    /// It is for the changes after this revision.
+    pub from: u64,
+    /// What it was told: the revision up to which that was all, and changes.
+    pub messages: Vec<(u64, Vec<Change>)>,
+}
+
+impl Watch {
+    fn wants(&self, key: &[u8]) -> bool {
+        self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+
+    /// The revision up to which it knows all.
+    pub fn told(&self) -> u64 {
+        self.messages
+            .iter()
+            .map(|(revision, _)| *revision)
+            .fold(self.from, u64::max)
+    }
+
+    /// All its changes.
+    pub fn changes(&self) -> impl Iterator<Item = &Change> {
+        self.messages.iter().flat_map(|(_, changes)| changes)
+    }
+}
+
+/// All changes that anybody knows of, with their values.
+type Known<'a> = BTreeMap<(u64, &'a [u8]), &'a Option<Vec<u8>>>;
+
+/// Checks watches against each other, and against writes that are known to have happened.
+pub fn check(watches: &[Watch], writes: &[Change]) -> Report {
+    let mut report = Report::new(NAME);
+    let mut known = Known::new();
+    for change in writes.iter().chain(watches.iter().flat_map(Watch::changes)) {
+        known
+            .entry((change.revision, &change.key))
+            .or_insert(&change.value);
+    }
+    for watch in watches {
+        report.objects += 1;
+        report.operations += watch.changes().count() as u64;
+        if let Err((anomaly, why)) = check_one(watch, &known) {
+            report.violate(anomaly, format!("watch {}", watch.name), why, &[]);
+        }
+    }
+    report
+}
+
+fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, String)> {
+    let mut due = known
+        .iter()
+        .filter(|((revision, key), _)| *revision > watch.from && watch.wants(key))
+        .peekable();
+    let (mut told, mut last, mut before) = (watch.from, (0, &[][..]), BTreeMap::new());
+    let at =
+        |(revision, key): (u64, &[u8])| format!("'{}' at revision {revision}", key.escape_ascii());
+    for (revision, changes) in &watch.messages {
+        for change in changes {
+            let this = (change.revision, &change.key[..]);
+            if !watch.wants(&change.key) {
+                return Err(("unwanted event", at(this)));
+            }
+            if this <= last {
+                return Err((
+                    "event twice or out of order",
+                    format!("{} after {}", at(this), at(last)),
+                ));
+            }
+            // WATCH-3
+            if change.revision <= told {
+                return Err((
+                    "event after its progress",
+                    format!("{} after all up to {told}", at(this)),
+                ));
+            }
+            // WATCH-1, WATCH-2
+            match due.next() {
+                Some((next, _)) if *next != this => {
+                    return Err((
+                        "event missing",
+                        format!("{} before {}", at(*next), at(this)),
+                    ));
+                }
+                Some((_, value)) if **value != change.value => {
+                    return Err(("event that others saw otherwise", at(this)));
+                }
+                _ => {}
+            }
+            let now = change.value.as_ref().map(|_| change.revision);
+            match before.insert(&change.key, now) {
+                Some(expected) if expected != change.previous => {
+                    return Err((
+                        "wrong previous value",
+                        format!("{}: {:?}, not {expected:?}", at(this), change.previous),
+                    ));
+                }
+                None if change.previous > Some(watch.from) => {
+                    return Err(("event missing", format!("the version before {}", at(this))));
+                }
+                _ => last = this,
+            }
+        }
+        // WATCH-4
+        if *revision < told {
+            return Err(("progress goes back", format!("{revision} after {told}")));
+        }
+        told = *revision;
+        if let Some((next, _)) = due
+            .peek()
+            .filter(|((revision, _), _)| *revision <= told.max(last.0))
+        {
+            return Err((
+                "event missing",
+                format!(
+                    "{}, though all up to {} was told",
+                    at(**next),
+                    told.max(last.0)
+                ),
+            ));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(revision: u64, key: &str, previous: Option<u64>) -> Change {
+        Change {
+            revision,
+            key: key.into(),
+            value: Some(vec![1]),
+            previous,
+        }
+    }
+
+    #[test]
+    fn each_planted_anomaly_is_named() {
+        let messages = vec![
+            (2, vec![change(2, "a", None), change(2, "ab", None)]),
+            (3, vec![]),
+            (4, vec![change(4, "a", Some(2))]),
+        ];
+        let right = Watch {
+            name: "w".into(),
+            prefixes: vec!["a".into()],
+            from: 1,
+            messages,
+        };
+        let writes: Vec<Change> = right
+            .changes()
+            .cloned()
+            .chain([change(3, "b", None)])
+            .collect();
+        type Messages = Vec<(u64, Vec<Change>)>;
+        let found = |plant: &dyn Fn(&mut Messages)| {
+            let mut watch = right.clone();
+            plant(&mut watch.messages);
+            check(&[watch], &writes)
+                .violations
+                .pop()
+                .map(|it| it.anomaly)
+                .unwrap_or_default()
+        };
+        assert_eq!(found(&|_| {}), "");
+        assert_eq!(
+            found(&|all| drop(all[0].1.pop())),
+            "event missing",
+            "half a transaction"
+        );
+        assert_eq!(found(&|all| drop(all.remove(0))), "event missing");
+        assert_eq!(
+            found(&|all| all.push(all[2].clone())),
+            "event twice or out of order"
+        );
+        assert_eq!(
+            found(&|all| all[1].0 = 4),
+            "event missing",
+            "progress before its events"
+        );
+        assert_eq!(found(&|all| all[1].0 = 1), "progress goes back");
+        assert_eq!(
+            found(&|all| all[1].1.push(change(3, "b", None))),
+            "unwanted event"
+        );
+        assert_eq!(
+            found(&|all| all[2].1[0].value = None),
+            "event that others saw otherwise"
+        );
+        assert_eq!(
+            found(&|all| all[2].1[0].previous = None),
+            "wrong previous value"
+        );
+    }
+}

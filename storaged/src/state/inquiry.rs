@@ -1,0 +1,172 @@
+//! Answers what gatewayd asks only its own node: changes, leases, what is due, the parts of a backup.
+
+use super::keys::{self, KEY_BYTES_MAX};
+use super::query::View;
+use super::records::{self, Lease};
+use super::replica::{Replica, check_length};
+use super::tree::after_prefix;
+use super::{Store, StoreError, changes};
+use bytes::Bytes;
+use mareedb_ipc::wire::inquiry::{
+    Answer, Inquiry, InquiryError, LeaseStatus, Question, ReplicaStatus,
+};
+use mareedb_ipc::wire::lasting::command::WATCH_LEVEL;
+use mareedb_ipc::wire::lasting::forwarded::ReadError;
+use std::ops::Bound;
+
+/// The most bytes of an answer, unless it has only one item.
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// The most bytes of a lease in an answer, and of what a key takes besides itself.
+const NUMBERS_BYTES: usize = 32;
+
+impl Store {
+    /// Answers an inquiry, so that it fits a message of `message_bytes`. Never waits: if the index is not applied yet, the result is
+    /// [`ReadError::NotApplied`].
+    ///
+    /// # Errors
+    /// See [`InquiryError`].
+    pub fn inquire(&self, inquiry: &Inquiry, message_bytes: usize) -> Result<Answer, InquiryError> {
+        let replica = self
+            .replica(inquiry.group)
+            .map_err(|_| ReadError::NoReplica(inquiry.group))?;
+        if let Some(damage) = self.damage() {
+            return Err(ReadError::Storage(damage.to_string()).into());
+        }
+        let answer = self.answer(&replica, inquiry, ANSWER_BYTES_MAX.min(message_bytes / 2));
+        self.keep_damage(self.contain(&replica, answer))
+            .unwrap_or_else(|error| match error {
+                StoreError::Quarantined(cause) => Err(InquiryError::Quarantined(cause)),
+                error => Err(ReadError::Storage(error.to_string()).into()),
+            })
+    }
+
+    /// The inner error is the caller's.
+    fn answer(
+        &self,
+        replica: &Replica,
+        inquiry: &Inquiry,
+        bytes_max: usize,
+    ) -> Result<Result<Answer, InquiryError>, StoreError> {
+        replica.standing.check()?;
+        // Before the tree is pinned: from then on it keeps changes.
+        let has_changes = replica.level() >= WATCH_LEVEL;
+        let view = match replica.view(inquiry.min_index) {
+            Ok(view) => view,
+            Err(refused) => return Ok(Err(refused.into())),
+        };
+        Ok(match &inquiry.question {
+            Question::Status => Ok(Answer::Status(status(replica, &view))),
+            _ if view.state.is_restoring => Err(ReadError::Restoring.into()),
+            Question::Changes(_) if !has_changes => Err(ReadError::NotApplied.into()),
+            Question::Changes(question) => {
+                let rebuild = replica
+                    .standing
+                    .get()
+                    .rebuilt
+                    .map(|rebuilt| rebuilt.suspect);
+                changes::page(&view, question, bytes_max, rebuild)?
+                    .map(Answer::Changes)
+                    .map_err(InquiryError::from)
+            }
+            Question::Versions { key, before, limit } => {
+                match check_length(key.len(), KEY_BYTES_MAX) {
+                    Ok(()) => {
+                        let (versions, more) =
+                            changes::of_key(&view, key, *before, *limit as usize, bytes_max)?;
+                        Ok(Answer::Versions(versions, more))
+                    }
+                    Err(refused) => Err(refused.into()),
+                }
+            }
+            Question::Leases { from, limit } => Ok(leases(
+                &view,
+                *from,
+                (*limit as usize).min(bytes_max / NUMBERS_BYTES),
+            )?),
+            Question::LeaseKeys { lease, limit } => {
+                Ok(lease_keys(&view, *lease, *limit as usize, bytes_max)?)
+            }
+            Question::BeginBackup => Ok(Answer::BeginBackup(self.begin_backup(inquiry.group)?)),
+            Question::Backup { moment, cursor } => {
+                self.read_backup(replica, &view, moment, cursor, bytes_max)?
+            }
+        })
+    }
+}
+
+fn status(replica: &Replica, view: &View) -> ReplicaStatus {
+    replica.with_state(|state| {
+        let extension = &state.extension;
+        let retained = extension.retained.iter();
+        ReplicaStatus {
+            level: state.level,
+            revision: state.clock,
+            clock_ms: extension.clock_ms,
+            due_ms: (extension.due_pairs > 0).then_some(extension.due_ms),
+            is_restoring: extension.is_restoring(),
+            oldest: view.state.oldest,
+            retained: retained
+                .map(|it| {
+                    (
+                        it.prefix.clone(),
+                        it.history_ms,
+                        view.oldest_of(&it.prefix).0,
+                    )
+                })
+                .collect(),
+        }
+    })
+}
+
+fn leases(view: &View, from: u64, limit: usize) -> Result<Answer, StoreError> {
+    let mut found = Vec::new();
+    for pair in view
+        .pin
+        .range(Bound::Included(keys::lease(from)), after_prefix(b"l"))
+    {
+        if found.len() >= limit {
+            break;
+        }
+        let (key, value) = pair?;
+        let id =
+            keys::parse_lease(&key).ok_or_else(|| StoreError::Damaged("a lease's key".into()))?;
+        let Lease {
+            ttl_ms,
+            unix_ms,
+            has_expired,
+            ..
+        } = records::read(&value)?;
+        if has_expired.is_none() {
+            found.push(LeaseStatus {
+                id,
+                ttl_ms,
+                unix_ms,
+            });
+        }
+    }
+    Ok(Answer::Leases(found))
+}
+
+fn lease_keys(
+    view: &View,
+    lease: u64,
+    limit: usize,
+    bytes_max: usize,
+) -> Result<Answer, StoreError> {
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    let from = keys::leased(lease, b"");
+    for pair in view
+        .pin
+        .range(Bound::Included(from.clone()), after_prefix(&from))
+    {
+        let (pair, _) = pair?;
+        let key = keys::parse_leased(&pair)
+            .ok_or_else(|| StoreError::Damaged("a key of a lease".into()))?;
+        bytes += key.len() + NUMBERS_BYTES;
+        if found.len() >= limit || bytes > bytes_max {
+            return Ok(Answer::LeaseKeys(found, true));
+        }
+        found.push(Bytes::copy_from_slice(key));
+    }
+    Ok(Answer::LeaseKeys(found, false))
+}

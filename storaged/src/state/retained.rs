@@ -1,0 +1,192 @@
+//! Prefixes whose history is kept longer than that of other keys.
+//!
+//! Each change under such a prefix has a `b` pair, and the version that it supersedes a copy in `a`. With the current versions these say all
+//! that happened since the prefix's oldest revision. Both go together, when that has passed them (WATCH-2).
+
+use super::StoreError;
+use super::batch::Batch;
+use super::changes::RetainedChange;
+use super::keys::{self, KEY_BYTES_MAX, Past};
+use super::records::{self, Retained, StateRecord, VersionRef};
+use super::replica::Replica;
+use super::tree::Changes;
+use super::txn::Stop;
+use super::write::KeyWrite;
+use bytes::Bytes;
+use mareedb_config::bounds::TTL_MS_MAX;
+use mareedb_ipc::wire::lasting::command::OpResult;
+use mareedb_ipc::wire::{Revision, encode};
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// Retained prefixes of a group.
+const PREFIXES_MAX: usize = 16;
+/// Bytes of one of them: each is in the state record.
+const PREFIX_BYTES_MAX: usize = 256;
+const _: () = assert!(PREFIX_BYTES_MAX <= KEY_BYTES_MAX);
+/// The shortest history of one.
+const HISTORY_MS_MIN: u64 = 1_000;
+/// Changes that are removed in one batch.
+const COLLECT_AT_ONCE: usize = 4096;
+
+/// Why a prefix cannot be retained beside these others.
+pub(super) fn invalid_reason(others: &[&[u8]], prefix: &[u8], history_ms: u64) -> Option<String> {
+    if !(HISTORY_MS_MIN..=TTL_MS_MAX).contains(&history_ms) {
+        return Some(format!(
+            "a history of {history_ms} ms, {HISTORY_MS_MIN} to {TTL_MS_MAX}"
+        ));
+    }
+    if prefix.len() > PREFIX_BYTES_MAX || others.len() >= PREFIXES_MAX {
+        return Some(format!(
+            "the history of {PREFIXES_MAX} prefixes can be kept longer, each of {PREFIX_BYTES_MAX} bytes at most"
+        ));
+    }
+    let other = others
+        .iter()
+        .find(|other| other.starts_with(prefix) || prefix.starts_with(other))?;
+    Some(format!(
+        "the history of '{}' is kept longer already, and one such prefix cannot begin with another",
+        other.escape_ascii()
+    ))
+}
+
+/// Keeps the history of a prefix for so long from here on; 0: no longer than others.
+pub(super) fn set(
+    state: &mut StateRecord,
+    prefix: &Bytes,
+    history_ms: u64,
+) -> Result<OpResult, Stop> {
+    let all = &mut state.extension.retained;
+    if history_ms == 0 {
+        all.retain(|retained| retained.prefix != prefix);
+        return Ok(OpResult::Done);
+    }
+    let others: Vec<&[u8]> = all
+        .iter()
+        .map(|it| &it.prefix[..])
+        .filter(|other| other != prefix)
+        .collect();
+    if let Some(reason) = invalid_reason(&others, prefix, history_ms) {
+        return Err(Stop::invalid(reason));
+    }
+    match all.iter_mut().find(|retained| retained.prefix == prefix) {
+        Some(retained) => retained.history_ms = history_ms,
+        None => {
+            // A restore brings several in one entry.
+            let id = all
+                .last()
+                .map_or(state.clock, |last| last.id.next().max(state.clock));
+            state.clock = id;
+            // A copy, without the entry that it came in.
+            let prefix = Bytes::copy_from_slice(prefix);
+            all.push(Retained {
+                prefix,
+                history_ms,
+                id,
+                oldest: id,
+                marks: Vec::new(),
+            });
+        }
+    }
+    Ok(OpResult::Done)
+}
+
+/// Keeps a change, and the version before it with its encoding, if its key has a retained prefix.
+pub(super) fn keep(batch: &mut Batch, write: &KeyWrite, old: Option<(&VersionRef<'_>, &Bytes)>) {
+    let mut all = batch.state.extension.retained.iter();
+    let Some(id) = all
+        .find(|it| write.key.starts_with(&it.prefix))
+        .map(|it| it.id)
+    else {
+        return;
+    };
+    let revision = batch.state.clock;
+    let change: RetainedChange = (write.kind(), old.map(|(old, _)| old.modified));
+    batch.add_history(
+        keys::retained_change(id, revision, &write.key),
+        encode(&change).into(),
+    );
+    if let Some((old, raw)) = old {
+        let key = keys::superseded(&write.key, old.modified, revision);
+        batch.add_history(Past::Retained.key(key), raw.clone());
+    }
+}
+
+/// How far the changes of retained prefixes are removed: stepping over removed pairs takes time.
+#[derive(Default)]
+pub(super) struct Collected {
+    /// By id, the revision before which they are.
+    upto: BTreeMap<Revision, Revision>,
+    /// Whether those of prefixes that are retained no more are, while `upto` has the others.
+    is_swept: bool,
+}
+
+impl Replica {
+    /// Removes the changes and versions of retained prefixes that can be read no more.
+    pub(super) fn collect_retained(&self) -> Result<(), StoreError> {
+        let mut collected = self.collected_retained.lock();
+        let (newest, all) =
+            self.with_state(|state| (state.clock, state.extension.retained.clone()));
+        let first_of = |id: Revision| keys::retained_change(id, Revision(0), b"");
+        collected.is_swept &= collected.upto.keys().eq(all.iter().map(|it| &it.id));
+        if !collected.is_swept {
+            // A prefix that is added meanwhile has a later id than `newest`.
+            let begins = [Revision(0)]
+                .into_iter()
+                .chain(all.iter().map(|it| it.id.next()));
+            let ends = all
+                .iter()
+                .map(|it| it.id)
+                .chain([Revision(newest.0.saturating_add(1))]);
+            for (begin, end) in begins.zip(ends) {
+                self.remove_changes(first_of(begin), &first_of(end))?;
+            }
+            // One that has come and gone since is found after the next change, or start.
+            collected.is_swept = true;
+            collected
+                .upto
+                .retain(|id, _| all.iter().any(|it| it.id == *id));
+        }
+        for retained in &all {
+            let upto = collected.upto.entry(retained.id).or_default();
+            let at = |revision| keys::retained_change(retained.id, revision, b"");
+            self.remove_changes(at(*upto), &at(retained.oldest))?;
+            *upto = retained.oldest;
+        }
+        Ok(())
+    }
+
+    /// Removes the `b` pairs of `[from, to)`, each with the version that it has superseded.
+    fn remove_changes(&self, mut from: Vec<u8>, to: &[u8]) -> Result<(), StoreError> {
+        while from[..] < *to {
+            let pin = self.tree().pin();
+            let mut removals = Changes::new();
+            let pairs = pin.range(
+                Bound::Included(std::mem::replace(&mut from, to.to_vec())),
+                Bound::Excluded(to.to_vec()),
+            );
+            for (number, pair) in pairs.enumerate() {
+                let (pair, change) = pair?;
+                if number == COLLECT_AT_ONCE {
+                    from = pair;
+                    break;
+                }
+                let (revision, key) = keys::parse_retained_change(&pair)
+                    .ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
+                if let (_, Some(before)) = records::read::<RetainedChange>(&change)? {
+                    removals.insert(
+                        Past::Retained.key(keys::superseded(key, before, revision)),
+                        None,
+                    );
+                }
+                removals.insert(pair, None);
+            }
+            let writer = self.lock_writer();
+            if writer.replaced {
+                break;
+            }
+            self.write(removals);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,235 @@
+//! A store and its model, which get the same entries.
+
+use super::*;
+use mareedb_ipc::wire::inquiry::ReplicaStatus;
+use mareedb_ipc::wire::lasting::command::{Cause, WATCH_LEVEL};
+
+pub(super) const HISTORY_MS: u64 = 2_000;
+
+pub(super) struct Rig {
+    pub(super) store: Store,
+    dir: TempDir,
+    pub(super) model: Model,
+    pub(super) unix_ms: u64,
+    log: Vec<LogEntry>,
+    /// The outcome that each entry has to have.
+    outcomes: Vec<Outcome>,
+}
+
+fn rules() -> Rules {
+    Rules {
+        history_ms: HISTORY_MS,
+        idempotency_ttl_ms: 1 << 40,
+        ..options(Path::new("")).first_rules
+    }
+}
+
+fn open(dir: &Path) -> Store {
+    let store = Store::open(StoreOptions {
+        first_rules: rules(),
+        ..options(dir)
+    })
+    .unwrap();
+    store
+        .create_replica(GROUP, ReplicaId(1), KeyRange::whole())
+        .unwrap();
+    store
+}
+
+impl Rig {
+    /// A group of level 3 that was never written to.
+    pub(super) fn new() -> Rig {
+        let dir = TempDir::new().unwrap();
+        let mut rig = Rig {
+            store: open(dir.path()),
+            dir,
+            model: Model::default(),
+            unix_ms: 1_000_000,
+            log: Vec::new(),
+            outcomes: Vec::new(),
+        };
+        let level = WATCH_LEVEL;
+        rig.log(0, &Command::Raise { level }, Outcome::Raised { level });
+        rig.model.since = rig.model.revision;
+        rig.log(0, &open_session(), Outcome::SessionOpen);
+        rig
+    }
+
+    fn append(&mut self, elapsed_ms: u32, command: &Command) {
+        self.model.pass(self.unix_ms, elapsed_ms);
+        self.log.push(later(
+            self.log.len() as u64,
+            self.unix_ms,
+            elapsed_ms,
+            command,
+        ));
+    }
+
+    fn append_write(&mut self, elapsed_ms: u32, idempotency: Option<IdempotencyKey>, txn: Txn) {
+        let number = self.log.len() as u64;
+        self.append(elapsed_ms, &write(number, number, idempotency, txn));
+    }
+
+    fn log(&mut self, elapsed_ms: u32, command: &Command, outcome: Outcome) {
+        self.append(elapsed_ms, command);
+        self.outcomes.push(outcome);
+    }
+
+    /// Logs the first entry of a leader, after a time without one.
+    pub(super) fn lead(&mut self) {
+        self.unix_ms += 3_000;
+        let lead = Command::Lead {
+            node: NodeId(1),
+            cause: Cause::NoLeader,
+            rules: rules(),
+        };
+        self.log(0, &lead, Outcome::Led);
+    }
+
+    /// Logs a write after so much time, which the store has yet to apply. Returns the model's outcome.
+    pub(super) fn propose(&mut self, elapsed_ms: u32, txn: impl Into<Txn>) -> Outcome {
+        let txn = txn.into();
+        self.unix_ms += u64::from(elapsed_ms);
+        self.append_write(elapsed_ms, None, txn.clone());
+        let outcome = self.model.transact(&txn);
+        self.outcomes.push(outcome.clone());
+        outcome
+    }
+
+    /// Applies an operation, and returns the result that store and model agree on.
+    pub(super) fn run(&mut self, elapsed_ms: u32, op: Op) -> OpResult {
+        let outcome = self.propose(elapsed_ms, op);
+        self.settle();
+        match outcome {
+            Outcome::Done(mut done) => done.results.remove(0),
+            refused => panic!("{refused:?}"),
+        }
+    }
+
+    /// Applies a write of which the model learns only the time.
+    pub(super) fn run_unmodelled(
+        &mut self,
+        elapsed_ms: u32,
+        idempotency: Option<IdempotencyKey>,
+        op: Op,
+    ) -> Outcome {
+        self.settle();
+        self.append_write(elapsed_ms, idempotency, op.into());
+        let outcome = outcome(&self.store, self.log.last().unwrap());
+        self.outcomes.push(outcome.clone());
+        outcome
+    }
+
+    /// Applies what the store lacks, in one batch.
+    pub(super) fn settle(&self) {
+        let applied = self.store.applied(GROUP).unwrap().last_applied;
+        let next = applied.map_or(0, |at| at.index + 1);
+        let at = |index: u64| usize::try_from(index).unwrap();
+        let outcomes = self
+            .store
+            .apply(GROUP, &self.log[at(next)..], next)
+            .unwrap();
+        assert_eq!(outcomes.len(), self.log.len() - at(next));
+        for (index, outcome) in outcomes {
+            assert_eq!(
+                decode::<Outcome>(&outcome).unwrap(),
+                self.outcomes[at(index)],
+                "entry {index}"
+            );
+        }
+    }
+
+    pub(super) fn crash(&mut self) {
+        // Nothing of it is left when the next one is opened.
+        self.store = Store::open(options(TempDir::new().unwrap().path())).unwrap();
+        self.store = open(self.dir.path());
+        self.settle();
+    }
+
+    /// Goes on with another store, which gets a snapshot of this one.
+    pub(super) fn move_by_snapshot(&mut self) {
+        let dir = TempDir::new().unwrap();
+        let other = open(dir.path());
+        copy(&self.store, &other);
+        self.store = other;
+        self.dir = dir;
+    }
+
+    /// The same as in BFT mode, where a snapshot has no past.
+    pub(super) fn move_by_sealed_snapshot(&mut self) {
+        let dir = TempDir::new().unwrap();
+        let (other, install) = (open(dir.path()), RandomId::draw());
+        let (snapshot, meta) = self.store.open_sealed(GROUP).unwrap();
+        let seal = super::super::bft::root(&self.store, snapshot);
+        let chunk = self.store.read_snapshot(snapshot, &[], u32::MAX).unwrap();
+        other.begin_sealed(GROUP, install, seal).unwrap();
+        other.install_chunk(install, 0, &chunk).unwrap();
+        other.finish_install(GROUP, install, &meta).unwrap();
+        self.store = other;
+        self.dir = dir;
+        self.model.forget_the_past();
+    }
+
+    /// Does something that must not show.
+    pub(super) fn disturb(&mut self, dice: &mut Dice) {
+        match dice.below(16) {
+            0 => self.crash(),
+            1 => self.move_by_snapshot(),
+            2..=9 => {
+                self.store.flush(GROUP).unwrap();
+                self.store.maintain().unwrap();
+            }
+            10..=12 => drop(self.store.maintain().unwrap()),
+            _ => {}
+        }
+    }
+
+    /// DET-1: a store that gets all entries at once has the same digest.
+    pub(super) fn check_digest(&self) {
+        let dir = TempDir::new().unwrap();
+        let other = open(dir.path());
+        other.apply(GROUP, &self.log, u64::MAX).unwrap();
+        assert_eq!(other.digest(GROUP), self.store.digest(GROUP), "DET-1");
+    }
+
+    pub(super) fn ask(
+        &self,
+        question: Question,
+        message_bytes: usize,
+    ) -> Result<Answer, InquiryError> {
+        let inquiry = Inquiry {
+            group: GROUP,
+            min_index: 0,
+            question,
+        };
+        self.store.inquire(&inquiry, message_bytes)
+    }
+
+    pub(super) fn status(&self) -> ReplicaStatus {
+        match self.ask(Question::Status, usize::MAX) {
+            Ok(Answer::Status(status)) => status,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The oldest revision at which all keys with this prefix can be read. Their history is no shorter than it was promised to be.
+    pub(super) fn oldest(&self, prefix: &[u8]) -> Revision {
+        let (status, model) = (self.status(), &self.model);
+        let retained = status
+            .retained
+            .iter()
+            .find(|(own, ..)| prefix.starts_with(own));
+        let oldest = retained.map_or(status.oldest, |(.., oldest)| *oldest);
+        let promises = model
+            .retained
+            .iter()
+            .filter(|(own, _)| prefix.starts_with(own));
+        for (ms, since) in promises
+            .map(|(_, it)| it)
+            .chain([&(HISTORY_MS, model.since)])
+        {
+            assert!(oldest <= model.revision_before(*ms).max(*since), "SM-6");
+        }
+        oldest
+    }
+}

@@ -1,0 +1,397 @@
+//! Programs of the Rust client beside a round's load: watches of all its keys, holders of one lock, keys that expire, and backups.
+//!
+//! The checkers `events` and `locks` judge them. A backup has to hold what a watch had seen at its revision.
+
+use crate::judge::{Finding, HEAL_LIMIT, violations};
+use mareedb_client::{Client, Connection, Error, ErrorCode, Event, backup, prefix, v1};
+use mareedb_history::Report;
+use mareedb_history::check::{events, locks};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+const TIMEOUT: Duration = Duration::from_secs(3);
+const LEASE_TTL: Duration = Duration::from_secs(1);
+const KEY_TTL: Duration = Duration::from_millis(700);
+/// Between two steps of a program.
+const PACE: Duration = Duration::from_millis(100);
+const BACKUP_PACE: Duration = Duration::from_secs(2);
+const HOLDERS: usize = 3;
+
+/// By key, the revision of its last write and its value.
+type Contents = BTreeMap<Vec<u8>, (u64, Vec<u8>)>;
+
+#[derive(Default)]
+struct Seen {
+    watches: BTreeMap<usize, events::Watch>,
+    writes: Vec<events::Change>,
+    holds: Vec<locks::Hold>,
+    /// By key, until when it has to live.
+    lives: BTreeMap<Vec<u8>, u64>,
+    ends: Vec<locks::End>,
+    backups: Vec<(u64, Contents)>,
+    findings: Vec<Finding>,
+}
+
+struct Shared {
+    /// Of the round's keys, and of the programs' own.
+    prefixes: [String; 2],
+    began: Instant,
+    seen: Mutex<Seen>,
+    /// Notified when a watch has been told something, or has ended.
+    told: watch::Sender<()>,
+}
+
+/// The programs of a round.
+pub struct Programs {
+    shared: Arc<Shared>,
+    client: Client,
+    watching: JoinSet<()>,
+    working: JoinSet<()>,
+}
+
+fn to_change(change: v1::Change) -> events::Change {
+    events::Change {
+        revision: change.revision,
+        key: change.key.into(),
+        value: change.item.map(|item| item.value.into()),
+        previous: change.previous.map(|item| item.mod_revision),
+    }
+}
+
+impl Shared {
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.seen.lock().expect("nobody panics with it")
+    }
+
+    fn now_ns(&self) -> u64 {
+        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    /// Notes an error that no fault explains.
+    fn failed(&self, doing: &str, error: &Error) {
+        if !error.is_temporary()
+            && !matches!(
+                error.code(),
+                Some(ErrorCode::NotFound | ErrorCode::RevisionCompacted)
+            )
+        {
+            self.seen()
+                .findings
+                .push(Finding::new("ANSWER", format!("{doing}: {error}")));
+        }
+    }
+
+    async fn watch(self: Arc<Self>, number: usize, mut watch: mareedb_client::Watch) {
+        loop {
+            let (revision, changes) = match watch.next().await {
+                Ok(Event::Changes { revision, changes }) => (revision, changes),
+                Ok(Event::Progress(revision)) => (revision, Vec::new()),
+                Ok(Event::Interrupted(_)) => continue,
+                Err(error) => {
+                    self.failed("a watch", &error);
+                    // WATCH-6: what it was told may have been wrong.
+                    self.seen().watches.remove(&number);
+                    return self.told.send_replace(());
+                }
+            };
+            let (seen_ns, mut seen) = (self.now_ns(), self.seen());
+            for change in changes.iter().filter(|change| change.expired) {
+                if let Some(not_before_ns) = seen.lives.remove(&change.key[..]) {
+                    seen.ends.push(locks::End {
+                        key: change.key.escape_ascii().to_string(),
+                        not_before_ns,
+                        seen_ns,
+                    });
+                }
+            }
+            seen.watches
+                .entry(number)
+                .or_default()
+                .messages
+                .push((revision, changes.into_iter().map(to_change).collect()));
+            self.told.send_replace(());
+        }
+    }
+
+    /// Holds the lock for a while. Each third time it stands still until its lease has ended, and then tries to write.
+    async fn hold(&self, client: &Client, turn: usize) -> Result<(), Error> {
+        let lease = client.lease(LEASE_TTL).await?;
+        let lock = client
+            .lock(format!("{}lock", self.prefixes[1]), &lease)
+            .await?;
+        let at = {
+            let holds = &mut self.seen().holds;
+            holds.push(locks::Hold {
+                token: lock.token(),
+                from_ns: self.now_ns(),
+                sure_ns: None,
+                writes: Vec::new(),
+            });
+            holds.len() - 1
+        };
+        let write = async || {
+            let key = format!("{}fenced", self.prefixes[1]);
+            let done = client
+                .txn()
+                .when(lock.is_held())
+                .put(&key, lock.token().to_string())
+                .await?;
+            self.seen().holds[at]
+                .writes
+                .extend(done.succeeded.then_some(done.revision));
+            Ok::<_, Error>(done.succeeded)
+        };
+        for _ in 0..3 {
+            write().await?;
+            let now_ns = self.now_ns();
+            if !lease.is_lost() {
+                self.seen().holds[at].sure_ns = Some(now_ns);
+            }
+            sleep(PACE).await;
+        }
+        if turn % 3 != 2 {
+            return lease.revoke().await;
+        }
+        drop(lease);
+        while write().await? {
+            sleep(PACE).await;
+        }
+        Ok(())
+    }
+
+    async fn put_expiring(&self, client: &Client, number: u64) -> Result<(), Error> {
+        let key = format!("{}ttl/{number}", self.prefixes[1]).into_bytes();
+        let not_before_ns = self.now_ns() + u64::try_from(KEY_TTL.as_nanos()).unwrap_or(0);
+        self.seen().lives.insert(key.clone(), not_before_ns);
+        let revision = client.put(&key, "v").ttl(KEY_TTL).await?;
+        self.seen().writes.push(events::Change {
+            revision,
+            key,
+            value: Some("v".into()),
+            previous: None,
+        });
+        Ok(())
+    }
+
+    async fn back_up(
+        &self,
+        client: &Client,
+        path: &std::path::Path,
+    ) -> Result<(), backup::BackupError> {
+        client.backup(path, None, |_, _| {}).await?;
+        let (mut reader, mut contents) = (backup::open(path, None)?, Contents::new());
+        while let Some(page) = reader.page()? {
+            for record in page.records {
+                if let Some(v1::backup_record::Record::Item(item)) = record.record
+                    && self
+                        .prefixes
+                        .iter()
+                        .any(|prefix| item.key.starts_with(prefix.as_bytes()))
+                {
+                    contents.insert(item.key.into(), (item.mod_revision, item.value.into()));
+                }
+            }
+        }
+        self.seen().backups.push((reader.moment.revision, contents));
+        Ok(())
+    }
+}
+
+impl Programs {
+    /// Starts them on a healthy cluster, before anything is written under `label`. Each watch begins at another one of the endpoints.
+    ///
+    /// # Errors
+    /// A watch cannot begin.
+    pub async fn start(endpoints: &[String], label: &str) -> Result<Programs, String> {
+        let prefixes = [format!("{label}/"), format!("programs-{label}/")];
+        let shared = Arc::new(Shared {
+            prefixes,
+            began: Instant::now(),
+            seen: Mutex::default(),
+            told: watch::Sender::new(()),
+        });
+        let client = |number: usize| {
+            Client::from(
+                Connection::new(endpoints.to_vec(), TIMEOUT)
+                    .with_first(endpoints[number % endpoints.len()].clone()),
+            )
+        };
+        let (mut watching, mut working) = (JoinSet::new(), JoinSet::new());
+        for number in 0..endpoints.len() {
+            let ranges = shared.prefixes.iter().map(prefix).collect();
+            let request = v1::WatchRequest {
+                ranges,
+                previous: true,
+                progress_ms: 200,
+                ..v1::WatchRequest::default()
+            };
+            let watch = client(number)
+                .watch_by(request)
+                .await
+                .map_err(|error| format!("a watch: {error}"))?;
+            let prefixes = shared.prefixes.clone().map(String::into_bytes).into();
+            let seen = events::Watch {
+                name: number.to_string(),
+                prefixes,
+                from: watch.revision(),
+                messages: Vec::new(),
+            };
+            shared.seen().watches.insert(number, seen);
+            watching.spawn(shared.clone().watch(number, watch));
+        }
+        for number in 0..HOLDERS {
+            let (shared, client) = (shared.clone(), client(number));
+            working.spawn(async move {
+                for turn in number.. {
+                    if let Err(error) = shared.hold(&client, turn).await {
+                        shared.failed("a lock", &error);
+                    }
+                    sleep(PACE).await;
+                }
+            });
+        }
+        let (own, writer) = (shared.clone(), client(1));
+        working.spawn(async move {
+            for number in 0.. {
+                if let Err(error) = own.put_expiring(&writer, number).await {
+                    own.failed("a put with a TTL", &error);
+                }
+                sleep(PACE).await;
+            }
+        });
+        let (own, reader, dir) = (
+            shared.clone(),
+            client(2),
+            tempfile::tempdir().map_err(|error| error.to_string())?,
+        );
+        working.spawn(async move {
+            loop {
+                sleep(BACKUP_PACE).await;
+                match own.back_up(&reader, &dir.path().join("backup")).await {
+                    Err(backup::BackupError::Cluster(error)) => own.failed("a backup", &error),
+                    Err(error) => own
+                        .seen()
+                        .findings
+                        .push(Finding::new("BACKUP", error.to_string())),
+                    Ok(()) => {}
+                }
+            }
+        });
+        Ok(Programs {
+            shared,
+            client: client(0).with_timeout(HEAL_LIMIT),
+            watching,
+            working,
+        })
+    }
+
+    /// Ends all but the watches.
+    pub async fn stop(&mut self) {
+        self.working.shutdown().await;
+    }
+
+    /// Waits until all keys that can end have, and all watches know that. Returns what there is then.
+    async fn settle(&self) -> Result<Vec<v1::Item>, Error> {
+        let [round, own] = &self.shared.prefixes;
+        let mut told = self.shared.told.subscribe();
+        // LEASE-2
+        while self
+            .client
+            .list(prefix(own))
+            .await?
+            .items
+            .iter()
+            .any(|item| item.expires_unix_ms != 0 || item.lease != 0)
+        {
+            sleep(PACE).await;
+        }
+        let list = self.client.list(prefix(round)).await?;
+        while self
+            .shared
+            .seen()
+            .watches
+            .values()
+            .any(|watch| watch.told() < list.revision)
+        {
+            let _ = told.changed().await;
+        }
+        self.client.delete_range(prefix(own)).await?;
+        Ok(list.items)
+    }
+
+    /// Judges them, on a cluster that is healed. `is_tampered`: a copy was made wrong on purpose, and may have told anything.
+    pub async fn check(mut self, is_tampered: bool) -> (Vec<Finding>, Vec<Report>) {
+        let settled = timeout(HEAL_LIMIT, self.settle()).await;
+        self.watching.shutdown().await;
+        let mut seen = std::mem::take(&mut *self.shared.seen());
+        match settled {
+            Ok(Ok(items)) => seen
+                .writes
+                .extend(items.into_iter().map(|item| events::Change {
+                    revision: item.mod_revision,
+                    key: item.key.into(),
+                    value: Some(item.value.into()),
+                    previous: None,
+                })),
+            Ok(Err(error)) => seen.findings.push(Finding::new(
+                "LIVE-4",
+                format!("a healed cluster does not list: {error}"),
+            )),
+            Err(_) => seen.findings.push(Finding::new(
+                "LIVE-4",
+                "in a healed cluster keys do not expire, or watches do not go on",
+            )),
+        }
+        let watches: Vec<events::Watch> = seen
+            .watches
+            .into_values()
+            .filter(|_| !is_tampered)
+            .collect();
+        for (revision, contents) in &seen.backups {
+            if let Some(watch) = watches.iter().find(|watch| watch.told() >= *revision)
+                && let Some(key) = differs(contents, watch, *revision)
+            {
+                seen.findings.push(Finding::new(
+                    "BACKUP",
+                    format!(
+                        "'{}' is not as it was at revision {revision}",
+                        key.escape_ascii()
+                    ),
+                ));
+            }
+        }
+        let reports = vec![
+            events::check(&watches, &seen.writes),
+            locks::check(&seen.holds, &seen.ends),
+        ];
+        seen.findings.extend(violations(&reports));
+        (seen.findings, reports)
+    }
+}
+
+/// A key that a backup has otherwise than a watch had seen it at this revision.
+fn differs(backup: &Contents, watch: &events::Watch, revision: u64) -> Option<Vec<u8>> {
+    let mut expected: Contents = backup
+        .iter()
+        .filter(|(_, (at, _))| *at <= watch.from)
+        .map(|(key, it)| (key.clone(), it.clone()))
+        .collect();
+    for change in watch
+        .changes()
+        .take_while(|change| change.revision <= revision)
+    {
+        match &change.value {
+            Some(value) => expected.insert(change.key.clone(), (change.revision, value.clone())),
+            None => expected.remove(&change.key),
+        };
+    }
+    backup
+        .keys()
+        .chain(expected.keys())
+        .find(|key| backup.get(*key) != expected.get(*key))
+        .cloned()
+}

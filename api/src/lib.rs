@@ -8,8 +8,9 @@
 //!
 //! Non-goals: no transport, no routing, no message between daemons.
 
+pub mod codec;
 pub mod codes;
-pub mod error;
+mod error;
 pub mod keys;
 pub mod rest;
 pub mod time;

@@ -287,3 +287,56 @@ fn watches_that_stop_reading_far_behind_hold_up_no_other_one_there() {
         }
     });
 }
+
+#[test]
+fn many_watches_that_are_behind_at_once_get_each_its_own_changes() {
+    block_on(async {
+        let (_bed, db) = cluster(1, "").await;
+        let mut revisions = Vec::new();
+        for number in 0..60 {
+            // One revision is larger than a page.
+            let value = vec![0; if number == 30 { 700_000 } else { 2_000 }];
+            revisions.push(
+                db.txn()
+                    .put(format!("k/{}", number % 3), &value)
+                    .put("k/x", &value)
+                    .put("z", &value[..1_000])
+                    .await
+                    .unwrap()
+                    .revision,
+            );
+        }
+        let (db, revisions) = (&db, &revisions);
+        let watches = (0..200).map(async |number: usize| {
+            let (own, from, keys_only) = (number % 3, number % 50, number % 5 == 0);
+            let mut ranges = vec![key(format!("k/{own}"))];
+            ranges.extend((number % 2 == 0).then(|| key("k/x")));
+            let keys = ranges.len();
+            let request = v1::WatchRequest {
+                ranges,
+                from_revision: revisions[from],
+                keys_only,
+                previous: number % 7 == 0,
+                ..v1::WatchRequest::default()
+            };
+            let mut watch = db.watch_by(request).await.unwrap();
+            for (at, revision) in revisions.iter().enumerate().skip(from + 1) {
+                let count = keys - usize::from(at % 3 != own);
+                if count > 0 {
+                    let changes = next(&mut watch).await;
+                    assert_eq!(
+                        (changes[0].revision, changes.len()),
+                        (*revision, count),
+                        "WATCH-4"
+                    );
+                    assert_eq!(
+                        changes[0].item.as_ref().unwrap().value.is_empty(),
+                        keys_only
+                    );
+                    assert!(number % 7 == 0 || changes[0].previous.is_none());
+                }
+            }
+        });
+        futures::future::join_all(watches).await;
+    });
+}

@@ -1,8 +1,10 @@
 //! The feed: while anybody watches, one call waits at a reader for all. It gets the keys that have changed; the items are read only of those that
 //! somebody wants.
 
+use super::behind::Behind;
 use super::watchers::{BUFFER_BYTES, Watchers, Wish};
-use crate::core::{Core, Fresh, inquiry_error};
+use crate::core::{Core, Fresh, about_to_stop, inquiry_error};
+use crate::shutdown::Phase;
 use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::inquiry::{
@@ -15,7 +17,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long a call waits for a change, before the next one.
@@ -26,26 +28,16 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(10);
 const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Bytes of a page of the index. Its keys are asked for in one call.
 const INDEX_BYTES: u32 = 64 << 10;
-/// Watches that read pages of their own at once. A reader has three threads for long reads.
-const OWN_PAGES_MAX: usize = 2;
+/// So many watches are woken before their connections get a turn: clients read the first events while the others are encoded.
+const WAKE_AT_ONCE: usize = 128;
 
 /// The watches of a node.
+#[derive(Default)]
 pub(crate) struct Feed {
     pub(super) watchers: Mutex<Watchers>,
-    /// Turns to read a page of one's own.
-    pub(super) own_pages: Semaphore,
+    pub(super) behind: Behind,
     /// Whether a task reads for them. It changes under the lock of `watchers`.
     is_running: AtomicBool,
-}
-
-impl Default for Feed {
-    fn default() -> Feed {
-        Feed {
-            watchers: Mutex::default(),
-            own_pages: Semaphore::new(OWN_PAGES_MAX),
-            is_running: AtomicBool::new(false),
-        }
-    }
 }
 
 impl Feed {
@@ -63,6 +55,9 @@ impl Feed {
         (newest, rebuild): (Revision, Option<u64>),
     ) -> Result<u64, ApiError> {
         let mut watchers = core.feed.watchers.lock();
+        if core.shutdown.has_begun() {
+            return Err(about_to_stop());
+        }
         let max = core.config.limits.watches_max;
         if watchers.len() as u64 >= max {
             let why = format!("this node has {max} watches (limits.watches_max)");
@@ -78,8 +73,16 @@ impl Feed {
     }
 }
 
-/// Feeds the watches until there is none.
+/// Feeds the watches until there is none, and ends them when the node stops.
 async fn run(core: Arc<Core>) {
+    let mut phase = core.shutdown.watch();
+    tokio::select! {
+    () = feed(&core) => {}
+    _ = phase.wait_for(|phase| *phase > Phase::Running) => core.feed.watchers.lock().end_all(&about_to_stop()),
+    }
+}
+
+async fn feed(core: &Core) {
     let (began, mut applied_index) = (Instant::now(), None);
     loop {
         let age = applied_index.and_then(|index| core.age(FIRST_DATA_GROUP, index));
@@ -93,10 +96,10 @@ async fn run(core: Arc<Core>) {
             watchers.set_stale(age.unwrap_or_else(|| began.elapsed()) > STALE_AFTER);
             watchers.published()
         };
-        let error = match read_index(&core, after).await {
+        let error = match read_index(core, after).await {
             Ok(page) => {
                 applied_index = Some(page.applied_index);
-                publish(&core, page).await;
+                publish(core, page).await;
                 continue;
             }
             Err(error) => error,
@@ -163,7 +166,15 @@ async fn publish(core: &Core, index: ChangesPage) {
     };
     let (read, read_upto) = read_items(core, &wanted, previous).await;
     let unread = &wanted[wanted.partition_point(|change| change.revision <= read_upto)..];
-    core.feed.watchers.lock().publish(read, unread, upto);
+    let wakes = {
+        let mut watchers = core.feed.watchers.lock();
+        watchers.publish(read, unread, upto);
+        watchers.take_wakes()
+    };
+    for some in wakes.chunks(WAKE_AT_ONCE) {
+        some.iter().for_each(|wake| wake.notify_one());
+        tokio::task::yield_now().await;
+    }
 }
 
 /// Reads the items of the first revisions among these changes, so many as the buffer takes. Returns them, and up to which revision they go.

@@ -1,6 +1,7 @@
 //! Watches (ADR 40). A watch is a filter and a cursor. Its changes come from a buffer that all share ([`feed`]), or, while it is behind that, from
-//! pages that it reads for itself. So a client that reads slowly costs a cursor, and nothing is lost with this process.
+//! pages ([`behind`]). So a client that reads slowly costs a cursor, and nothing is lost with this process.
 
+mod behind;
 mod feed;
 mod index;
 #[cfg(test)]
@@ -10,21 +11,21 @@ mod watchers;
 pub(crate) use feed::Feed;
 
 use crate::answers;
-use crate::core::{Core, Fresh, about_to_stop, unexpected_answer};
+use crate::core::{Core, Fresh, unexpected_answer};
 use crate::kv::convert::to_change;
 use crate::kv::key_range;
-use crate::shutdown::Phase;
+use behind::{Behind, Wanted};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::inquiry::{
     Answer, Change, ChangesPage, ChangesQuestion, Detail, Filter, Only, Position, Question,
 };
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, Sleep, sleep};
 use watchers::{Next, Wish};
 
 /// Ranges of one watch.
@@ -156,6 +157,8 @@ pub(crate) struct Watch {
     wish: Arc<Wish>,
     wake: Arc<Notify>,
     progress: Duration,
+    /// Ends when progress is due, or earlier: it is not set anew for each message.
+    timer: Pin<Box<Sleep>>,
     /// The first message, until it is sent.
     first: Option<Revision>,
     /// What the last message has said.
@@ -249,6 +252,7 @@ impl Watch {
             wish,
             wake,
             progress: Duration::from_millis(progress_ms),
+            timer: Box::pin(sleep(Duration::from_millis(progress_ms))),
             first: Some(from),
             was_stale: false,
         })
@@ -265,11 +269,7 @@ impl Watch {
             });
         }
         let progress_at = Instant::now() + self.progress;
-        let mut phase = self.core.shutdown.watch();
         loop {
-            if *phase.borrow_and_update() > Phase::Running {
-                return Err(about_to_stop());
-            }
             let fits = |bytes| answers::has_capacity_for_stream(&self.core.answer_bytes, bytes);
             let (next, is_stale) = {
                 let mut watchers = self.core.feed.watchers.lock();
@@ -288,7 +288,7 @@ impl Watch {
                     }
                 }
                 Next::NoCapacity => {
-                    tokio::time::sleep(answers::POLL_INTERVAL).await;
+                    sleep(answers::POLL_INTERVAL).await;
                     continue;
                 }
             };
@@ -299,8 +299,7 @@ impl Watch {
             if self.core.feed.watchers.lock().is_idle(self.id) {
                 tokio::select! {
                     () = self.wake.notified() => {}
-                    () = sleep_until(progress_at) => {}
-                    _ = phase.changed() => {}
+                    () = &mut self.timer => self.timer.as_mut().reset(progress_at),
                 }
             }
         }
@@ -320,37 +319,14 @@ impl Watch {
 
     /// Reads the changes behind the cursor, and moves it. `None`: there was no capacity for them, and may be now.
     async fn own_page(&self, after: Position) -> Result<Option<(Vec<Change>, Position)>, ApiError> {
-        let Wish {
-            filter,
-            values,
-            previous,
-        } = &*self.wish;
-        let question = ChangesQuestion {
-            after,
-            until: Revision(u64::MAX),
-            filter: filter.clone(),
-            detail: Detail::Items {
-                values: *values,
-                previous: *previous,
-            },
-            enough_bytes: ENOUGH_BYTES,
-        };
-        // In a task of its own: the stream of a client that does not read is not polled, and would keep its turn.
-        let (core, mut task) = (self.core.clone(), JoinSet::new());
-        task.spawn(async move {
-            let _turn = core.feed.own_pages.acquire().await;
-            core.changes(question, core.deadline(0)?).await
-        });
-        let Some(Ok(page)) = task.join_next().await else {
-            return Err(about_to_stop());
-        };
-        let page = page?;
+        let wish = self.wish.clone();
+        let page = Behind::page(&self.core, Wanted { wish, after }).await?;
         let bytes = page.changes.iter().map(Change::bytes).sum();
         let fits = || answers::has_capacity_for_stream(&self.core.answer_bytes, bytes);
         if !page.changes.is_empty() && !fits() {
             drop(page);
             while !fits() && !self.core.shutdown.has_begun() {
-                tokio::time::sleep(answers::POLL_INTERVAL).await;
+                sleep(answers::POLL_INTERVAL).await;
             }
             return Ok(None);
         }
@@ -362,7 +338,7 @@ impl Watch {
                 .advance(self.id, &page.upto, page.rebuild)?;
         if !has_moved {
             // storaged has restarted, and applies again what it had.
-            tokio::time::sleep(feed::RETRY_DELAY).await;
+            sleep(feed::RETRY_DELAY).await;
         }
         Ok(Some((page.changes, page.upto)))
     }

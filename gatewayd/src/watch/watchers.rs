@@ -23,8 +23,20 @@ pub(super) struct Wish {
 }
 
 impl Wish {
-    /// A change of the buffer without what is not wanted.
-    fn shape(&self, change: &Change) -> Change {
+    /// How many ranges it has, and the bytes of their bounds.
+    pub(super) fn size(&self) -> (usize, usize) {
+        let ranges = self.filter.ranges();
+        (
+            ranges.len(),
+            ranges
+                .iter()
+                .map(|(start, end)| start.len() + end.len())
+                .sum(),
+        )
+    }
+
+    /// A change that was read for several, without what is not wanted.
+    pub(super) fn shape(&self, change: &Change) -> Change {
         let mut change = change.clone();
         change.previous.take_if(|_| !self.previous);
         for item in change
@@ -99,6 +111,8 @@ pub(super) struct Watchers {
     rebuild: Option<u64>,
     /// Whether this node is not known to be up to date.
     pub(super) is_stale: bool,
+    /// Of the watches that have got something to do since [`Watchers::take_wakes`].
+    wakes: Vec<Arc<Notify>>,
 }
 
 impl Watchers {
@@ -152,8 +166,15 @@ impl Watchers {
                 .index
                 .candidates(&change.key)
                 .map(|id| &self.all[&id].wish);
-            let wanting = wishes.filter(|wish| wish.filter.matches(&change.key, change.kind));
-            wanting.inspect(|wish| previous |= wish.previous).count() > 0
+            let mut is_wanted = false;
+            for wish in wishes {
+                if (!is_wanted || (wish.previous && !previous))
+                    && wish.filter.matches(&change.key, change.kind)
+                {
+                    (is_wanted, previous) = (true, previous || wish.previous);
+                }
+            }
+            is_wanted
         });
         previous
     }
@@ -195,10 +216,17 @@ impl Watchers {
                 .filter(|it| it.wish.filter.matches(&change.key, change.kind));
             if let Some(watcher) = watcher {
                 watcher.catch_up(self.published);
+                if watcher.is_idle() {
+                    self.wakes.push(watcher.wake.clone());
+                }
                 mark(watcher);
-                watcher.wake.notify_one();
             }
         }
+    }
+
+    /// What has to be notified after [`Watchers::publish`].
+    pub(super) fn take_wakes(&mut self) -> Vec<Arc<Notify>> {
+        std::mem::take(&mut self.wakes)
     }
 
     /// The changes up to a revision could not be read for all. Each watch tries for itself, and is told if they are gone (WATCH-1).

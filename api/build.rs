@@ -36,9 +36,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?).join("mareedb_v1.bin");
     // tonic's own option for this is ignored when it is handed compiled descriptors.
     std::fs::write(out, descriptors.encode_to_vec())?;
-    let mut builder = tonic_prost_build::configure()
-        .bytes(".")
-        .codec_path("crate::codec::Codec");
+    let mut builder = tonic_prost_build::configure().bytes(".");
     for file in &descriptors.file {
         if !DOCUMENTS.contains(&file.name()) {
             continue;

@@ -8,7 +8,7 @@
 #![allow(clippy::print_stdout, reason = "it tells what it does")]
 
 use mareedb_client::v1::{self, op, op_result};
-use mareedb_client::{Client, Error, ErrorCode, Lease, compare, prefix};
+use mareedb_client::{Client, Error, ErrorCode, Lease, Txn, compare, prefix};
 use std::time::Duration;
 
 const READY: &str = "jobs/ready/";
@@ -16,6 +16,15 @@ const RUNNING: &str = "jobs/running/";
 const DONE: &str = "jobs/done/";
 /// The job of a dead worker comes back so long after its last sign of life.
 const TTL: Duration = Duration::from_secs(3);
+
+/// Adds a job, unless there is or was one of this name.
+async fn add(db: &Client, name: &str, text: &str) -> Result<(), Error> {
+    let places = [READY, RUNNING, DONE].map(|place| compare::absent(format!("{place}{name}")));
+    let is_new = places.into_iter().fold(db.txn(), Txn::when);
+    let done = is_new.put(format!("{READY}{name}"), text).await?;
+    println!("{}", if done.succeeded { "added" } else { "known" });
+    Ok(())
+}
 
 /// Takes the oldest job. Returns its name, and the revision at which it became this worker's.
 async fn take(db: &Client, lease: &Lease) -> Result<Option<(String, u64)>, Error> {
@@ -85,9 +94,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .with_timeout(Duration::from_secs(30));
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["add", name, text] => {
-            println!("added at {}", db.put(format!("{READY}{name}"), text).await?)
-        }
+        ["add", name, text] => add(&db, name, text).await?,
         ["work", name, ms] => work(&db, name, Duration::from_millis(ms.parse()?)).await?,
         _ => return Err("usage: example-jobs add NAME TEXT | work NAME MILLISECONDS".into()),
     }

@@ -35,7 +35,17 @@ async fn pay(db: &Client, customer: &str, seats: &[&str]) -> Result<bool, Error>
             .when(compare::value(&key, format!("held by {customer}")))
             .put(&key, format!("sold to {customer}"));
     }
-    Ok(txn.await?.succeeded)
+    if txn.await?.succeeded {
+        return Ok(true);
+    }
+    // An earlier run may have paid.
+    let sold = seats
+        .iter()
+        .map(|seat| compare::value(format!("{SEATS}{seat}"), format!("sold to {customer}")));
+    Ok(sold
+        .fold(db.txn(), mareedb_client::Txn::when)
+        .await?
+        .succeeded)
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -8,9 +8,8 @@
 //!
 //! Non-goals: no transport, no routing, no message between daemons.
 
-pub mod codec;
 pub mod codes;
-mod error;
+pub mod error;
 pub mod keys;
 pub mod rest;
 pub mod time;

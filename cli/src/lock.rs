@@ -2,7 +2,7 @@
 
 use crate::failure::{Exit, Failure};
 use crate::output::{self, readable};
-use crate::process::{Signals, end_with_parent, exit_code, send_to_all};
+use crate::process::{Signals, end_with_parent, exit_code, kill_all, send_to_all};
 use clap::Args;
 use mareedb_api::v1;
 use mareedb_client::{Client, Connection, ErrorCode, Lease};
@@ -68,7 +68,7 @@ impl Lock {
         let mut lease = lease.map_err(Failure::repeatable)?;
         let lock = tokio::select! {
         lock = self.acquire(&client, &mut lease) => lock,
-        signal = signals.next() => Err(Failure::Command(128 + signal as u8, String::new())),
+        failure = signals.stop() => Err(failure),
         };
         let done = match lock {
             Ok(lock) => self.run_under(&client, &lease, &lock, &mut signals).await,
@@ -161,8 +161,7 @@ impl Lock {
         };
         send_to_all(Signal::SIGTERM);
         let _ = tokio::time::timeout(STOP_LIMIT, signals.wait_for(&mut child)).await;
-        send_to_all(Signal::SIGKILL);
-        let _ = child.wait();
+        kill_all(&mut child);
         Err(Failure::LockLost(format!(
             "the lock was lost: {why}. {name} was ended."
         )))

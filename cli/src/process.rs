@@ -1,11 +1,13 @@
 //! Signals to this process, and the commands that it runs.
 
 use crate::failure::Failure;
+use nix::libc;
 use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus};
+use std::task::Poll;
 use tokio::signal::unix::{self, SignalKind, signal};
 
 /// Makes a command get a signal when the thread that starts it ends, also by SIGKILL.
@@ -14,12 +16,12 @@ pub fn end_with_parent(command: &mut Command, signal: Signal) -> &mut Command {
     unsafe { command.pre_exec(move || Ok(nix::sys::prctl::set_pdeathsig(signal)?)) }
 }
 
-/// Does some work. SIGINT, SIGTERM or SIGHUP drop it, so that it can clean up, and are a failure with the exit code that shells show.
+/// Does some work. SIGINT, SIGTERM or SIGHUP drop it, so that it can clean up.
 pub async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut signals = Signals::new().map_err(|error| Failure::Local(error.to_string()))?;
     tokio::select! {
     done = work => done,
-    signal = signals.next() => Err(Failure::Command(128 + signal as u8, String::new())),
+    failure = signals.stop() => Err(failure),
     }
 }
 
@@ -29,28 +31,47 @@ pub fn exit_code(status: ExitStatus) -> u8 {
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
+/// Whether this process was started with a signal ignored, as by `nohup`.
+fn is_ignored(signal: Signal) -> bool {
+    // SAFETY: it is made of numbers, which may be zero; and without a new action nothing is changed.
+    unsafe {
+        let mut old: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal as i32, std::ptr::null(), &raw mut old) == 0
+            && old.sa_sigaction == libc::SIG_IGN
+    }
+}
+
 /// The signals that end this command, and the one that says that a child has ended.
-pub struct Signals([unix::Signal; 4]);
+pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     pub fn new() -> std::io::Result<Signals> {
-        let [int, term, hup, child] = [
-            SignalKind::interrupt(),
-            SignalKind::terminate(),
-            SignalKind::hangup(),
-            SignalKind::child(),
-        ]
-        .map(signal);
-        Ok(Signals([int?, term?, hup?, child?]))
+        let stops = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]
+            .into_iter()
+            .filter(|it| !is_ignored(*it));
+        let all = stops
+            .chain([Signal::SIGCHLD])
+            .map(|it| Ok((it, signal(SignalKind::from_raw(it as i32))?)));
+        all.collect::<Result<_, _>>().map(Signals)
     }
 
-    pub async fn next(&mut self) -> Signal {
-        let [int, term, hup, child] = &mut self.0;
-        tokio::select! {
-            _ = int.recv() => Signal::SIGINT,
-            _ = term.recv() => Signal::SIGTERM,
-            _ = hup.recv() => Signal::SIGHUP,
-            _ = child.recv() => Signal::SIGCHLD,
+    async fn next(&mut self) -> Signal {
+        std::future::poll_fn(|context| {
+            let come = self.0.iter_mut().find_map(|(signal, stream)| {
+                stream.poll_recv(context).is_ready().then_some(*signal)
+            });
+            come.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
+    /// Waits for a signal that ends this command. Returns a failure with the exit code that shells show.
+    pub async fn stop(&mut self) -> Failure {
+        loop {
+            match self.next().await {
+                Signal::SIGCHLD => {}
+                signal => return Failure::Command(128 + signal as u8, String::new()),
+            }
         }
     }
 
@@ -62,7 +83,7 @@ impl Signals {
                 break status;
             }
             match self.next().await {
-                Signal::SIGCHLD => {}
+                Signal::SIGCHLD => reap_all_but(child),
                 signal => {
                     was_signalled = true;
                     send(child, signal);
@@ -79,6 +100,26 @@ impl Signals {
             }
         }
         Ok(status)
+    }
+}
+
+/// Reaps the adopted children that have ended.
+fn reap_all_but(own: &Child) {
+    let look = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+    while let Ok(Some(pid)) = waitid(Id::All, look).map(|status| status.pid())
+        && pid.as_raw() != own.id().cast_signed()
+    {
+        let _ = waitpid(pid, None);
+    }
+}
+
+/// Kills a child, and all other processes below this one, also those that are made meanwhile.
+pub fn kill_all(child: &mut Child) {
+    let _ = child.kill().and_then(|()| child.wait());
+    // One that hangs in the kernel does not end, and does nothing more.
+    for _ in (0..100).take_while(|_| has_children()) {
+        send_to_all(Signal::SIGKILL);
+        std::thread::sleep(std::time::Duration::from_millis(1));
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod data;
 mod trust;
+mod watch;
 
 use crate::answers;
 use crate::console::Console;
@@ -10,7 +11,7 @@ use crate::elections;
 use crate::health;
 use crate::licence;
 use crate::status::{self, Boards};
-use crate::watch::Watch;
+
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt};
 use http::HeaderMap;
@@ -72,7 +73,7 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
         .add_service(ClusterServer::new(services.clone()))
         .add_service(NodeServer::new(services.clone()))
         .add_service(TrustServer::new(services.clone()))
-        .add_service(VitalsServer::new(services))
+        .add_service(VitalsServer::new(services.clone()))
         .add_service(health::service(core.clone()));
     // Older clients know only the older version.
     let reflection = reflection()
@@ -84,7 +85,12 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
         }
         Err(error) => tracing::error!(%error, "no gRPC reflection"),
     }
-    builder.routes()
+    let watch = axum::routing::post(move |request| watch::serve(services, request));
+    builder
+        .routes()
+        .into_axum_router()
+        .route(watch::PATH, watch)
+        .into()
 }
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {
@@ -294,12 +300,10 @@ impl Kv for Services {
     /// A message is made when the client's window has space for it.
     async fn watch(
         &self,
-        request: Request<v1::WatchRequest>,
+        _: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let watch = self
-            .measure("watch", Watch::open(&self.core, request.into_inner()))
-            .await?;
-        Ok(watch.map(|watch| watch.into_stream().map(|message| Ok(message?)).boxed()))
+        // A POST has a route of its own.
+        Err(Status::unimplemented("Watch is called by POST"))
     }
 
     async fn count(

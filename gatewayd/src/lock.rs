@@ -7,6 +7,7 @@ use crate::kv::{continue_at, display_key, left_ms};
 use crate::pauses;
 use crate::watch::Watch;
 use bytes::Bytes;
+use mareedb_api::v1::compare::Target;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use std::sync::Arc;
 use std::time::Duration;
@@ -127,6 +128,10 @@ impl Core {
             ..v1::LeaseRequest::default()
         };
         let renew = async {
+            if is_repeatable {
+                // The grant may be that of an earlier attempt.
+                let _ = self.renew(about.clone()).await;
+            }
             loop {
                 sleep(Duration::from_millis(ttl_ms / 3)).await;
                 // If the lease ends, so does the wait.
@@ -148,42 +153,40 @@ impl Core {
         }
     }
 
-    /// While the data directory has the file `lock-keys-adopted`, a request takes a key with its value for its own: to show that tests find that.
+    /// While the data directory has the file `lock-keys-adopted`, a holder's key with the request's value is taken for its own: to show that tests
+    /// find that.
     #[cfg(feature = "faults")]
-    async fn planted_key(&self, request: &v1::LockRequest) -> Result<Option<Bytes>, ApiError> {
-        if !std::path::Path::new(&self.config.server.data_dir)
-            .join("lock-keys-adopted")
-            .exists()
-        {
-            return Ok(None);
-        }
-        let mut items = self
-            .queue_of(&request.name, false, self.deadline(0)?)
-            .await?
-            .items
-            .into_iter();
-        Ok(items
-            .find(|item| item.value == request.value)
-            .map(|item| item.key))
+    async fn adopted(&self, request: &v1::LockRequest) -> Option<v1::LockResponse> {
+        std::fs::metadata(format!("{}/lock-keys-adopted", self.config.server.data_dir)).ok()?;
+        let queue = self.queue_of(&request.name, false, self.deadline(0).ok()?);
+        let holder = queue.await.ok()?.items.into_iter().next()?;
+        (holder.value == request.value).then_some(v1::LockResponse {
+            key: holder.key,
+            lease: request.lease,
+            token: holder.create_revision,
+        })
     }
 
-    /// Deletes a waiter's key while the one `before` it is there. `false`: that is gone.
+    /// Deletes a waiter's key, if it is as it was put at this revision and the one `before` it is there. Returns whether it was so.
     ///
-    /// LEASE-5: this write may come late, when a repeat of the request at another node has been given the lock.
+    /// LEASE-5: this write may come late, when a repeat of the request waits at another node, or has been given the lock.
     async fn leave_queue(
         &self,
-        key: &Bytes,
+        (key, put_at): (&Bytes, u64),
         before: &v1::Item,
         timeout_ms: u64,
     ) -> Result<bool, ApiError> {
-        let is_there = v1::Compare {
-            key: before.key.clone(),
-            target: Some(v1::compare::Target::CreateRevision(before.create_revision)),
+        let equal = |key: &Bytes, target| v1::Compare {
+            key: key.clone(),
+            target: Some(target),
             ..v1::Compare::default()
         };
         let delete = v1::op::Op::Delete(v1::op::Delete { key: key.clone() });
         let request = v1::TxnRequest {
-            compare: vec![is_there],
+            compare: vec![
+                equal(key, Target::ModRevision(put_at)),
+                equal(&before.key, Target::CreateRevision(before.create_revision)),
+            ],
             success: vec![v1::Op { op: Some(delete) }],
             timeout_ms,
             ..v1::TxnRequest::default()
@@ -195,27 +198,22 @@ impl Core {
         self: &Arc<Self>,
         request: &v1::LockRequest,
     ) -> Result<v1::LockResponse, ApiError> {
-        let until = Instant::now() + Duration::from_millis(request.wait_ms);
-        let (lease, timeout_ms, key) = (
-            request.lease,
-            request.timeout_ms,
-            key_of(&request.name, request.lease),
-        );
         #[cfg(feature = "faults")]
-        let key = self.planted_key(request).await?.unwrap_or(key);
-        // A key that is there keeps its create_revision, and so its place.
+        if let Some(held) = self.adopted(request).await {
+            return Ok(held);
+        }
+        let until = Instant::now() + Duration::from_millis(request.wait_ms);
+        let (lease, timeout_ms) = (request.lease, request.timeout_ms);
+        let key = key_of(&request.name, lease);
+        // A key that is there keeps its create_revision, and so its place. The request that has put it last may take it out.
         let put = v1::PutRequest {
             key: key.clone(),
             value: request.value.clone(),
             lease,
-            if_absent: true,
             timeout_ms,
             ..v1::PutRequest::default()
         };
-        match self.put(put).await {
-            Err(error) if error.code != ErrorCode::PreconditionFailed => return Err(error),
-            _ => {}
-        }
+        let put_at = self.put(put).await?.revision;
         loop {
             let deadline = self.deadline(timeout_ms)?;
             // LEASE-5: one read shows both that the own key is still there, and that none is older.
@@ -236,11 +234,9 @@ impl Core {
                 });
             }
             if Instant::now() >= until {
-                if !request.keep_place
-                    && !self
-                        .leave_queue(&key, &queue.items[place - 1], timeout_ms)
-                        .await?
-                {
+                let before = &queue.items[place - 1];
+                let leaves = !request.keep_place && queue.items[place].mod_revision == put_at;
+                if leaves && !self.leave_queue((&key, put_at), before, timeout_ms).await? {
                     continue;
                 }
                 let why = format!(

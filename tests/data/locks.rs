@@ -104,6 +104,15 @@ fn a_command_runs_under_a_lock_and_ends_with_it() {
         );
         std::fs::write(&fifo, "\n").unwrap();
         assert_eq!(holder.end(), (vec!["ended".into()], Some(143)));
+        // An orphan is reaped, and a signal that nohup ignores stays so.
+        let script = "pid=$(sh -c 'sleep 600 >&- & echo $!'); kill $pid; while kill -0 $pid 2>&-; do :; done; kill -HUP $PPID $$; echo alive";
+        let mut holder = Running::start(
+            Command::new("nohup")
+                .arg(cli_path())
+                .args(["lock", "job", "--", "sh", "-c", script]),
+            &bed,
+        );
+        assert_eq!(holder.end(), (vec!["alive".into()], Some(0)));
         // A key of a program is none of the lock.
         done(node, &["put", "job/0", "the first job"]);
         let token = done(
@@ -189,5 +198,19 @@ fn a_request_whose_client_has_gone_leaves_the_queue() {
             drop(stream);
             assert!(next(&mut queue).await[0].item.is_none());
         }
+        // But not when it was repeated meanwhile, by a request that waits for longer.
+        let short = Some(Duration::from_secs(2));
+        let (gone, held) = tokio::join!(
+            async {
+                let gone = db.campaign("job", "", &second, short).await;
+                first.revoke().await.unwrap();
+                gone
+            },
+            async {
+                next(&mut queue).await;
+                db.campaign("job", "", &second, None).await
+            }
+        );
+        assert!(gone.is_err() && held.is_ok());
     });
 }

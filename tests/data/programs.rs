@@ -33,7 +33,8 @@ fn each_job_is_done_once_and_that_of_a_dead_worker_comes_back() {
         let (mut bed, db) = cluster(3, "").await;
         let all = endpoints(&bed);
         let mut watch = db.watch(prefix("jobs/done/")).await.unwrap();
-        run(&jobs, "add 0 text", &all);
+        assert_eq!(run(&jobs, "add 0 text", &all), "added");
+        assert_eq!(run(&jobs, "add 0 again", &all), "known");
         assert_eq!(start(&jobs, "work dies 600000", &bed).line(), "took 0");
         let _workers = ["work a 20", "work b 20"].map(|arguments| start(&jobs, arguments, &bed));
         let (leader, mut count) = (bed.cluster.leader().await.unwrap(), 1);

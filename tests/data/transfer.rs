@@ -3,7 +3,7 @@
 use crate::support::{PATIENCE, block_on};
 use crate::{Running, cli, cluster, done};
 use http::Method;
-use mareedb_client::{Client, prefix};
+use mareedb_client::{Client, prefix, time};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -59,6 +59,24 @@ fn what_is_exported_is_imported_and_a_broken_line_imports_nothing() {
             assert_eq!(done(node, &["import", file]), "imported 7 keys\n");
             assert_eq!(contents(&db).await, expected, "{name}");
         }
+        // A key of the past whose lease has ended does not come back for good.
+        let lease = db.lease(PATIENCE).await.unwrap();
+        let at = time::of_revision(db.put("leased", "").lease(&lease).await.unwrap());
+        while time::of_revision(db.put("timed", "").ttl(PATIENCE).await.unwrap()) == at {}
+        lease.revoke().await.unwrap();
+        let path = dir.path().join("past.csv");
+        done(
+            node,
+            &[
+                "export",
+                path.to_str().unwrap(),
+                "--prefix",
+                "leased",
+                "--at",
+                &time::show(at),
+            ],
+        );
+        assert!(done(node, &["import", path.to_str().unwrap()]).contains("1 had expired"));
         // What only the cluster refuses is found first, too.
         let path = dir.path().join("long.csv");
         std::fs::write(

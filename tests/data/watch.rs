@@ -308,15 +308,15 @@ fn many_watches_that_are_behind_at_once_get_each_its_own_changes() {
         }
         let (db, revisions) = (&db, &revisions);
         let watches = (0..200).map(async |number: usize| {
-            let (own, from, keys_only) = (number % 3, number % 50, number % 5 == 0);
+            let (own, from, keys_only) = (number % 3, number % 50, number.is_multiple_of(5));
             let mut ranges = vec![key(format!("k/{own}"))];
-            ranges.extend((number % 2 == 0).then(|| key("k/x")));
+            ranges.extend((number.is_multiple_of(2)).then(|| key("k/x")));
             let keys = ranges.len();
             let request = v1::WatchRequest {
                 ranges,
                 from_revision: revisions[from],
                 keys_only,
-                previous: number % 7 == 0,
+                previous: number.is_multiple_of(7),
                 ..v1::WatchRequest::default()
             };
             let mut watch = db.watch_by(request).await.unwrap();
@@ -333,7 +333,7 @@ fn many_watches_that_are_behind_at_once_get_each_its_own_changes() {
                         changes[0].item.as_ref().unwrap().value.is_empty(),
                         keys_only
                     );
-                    assert!(number % 7 == 0 || changes[0].previous.is_none());
+                    assert!(number.is_multiple_of(7) || changes[0].previous.is_none());
                 }
             }
         });

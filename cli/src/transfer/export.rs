@@ -78,8 +78,10 @@ impl Export {
         );
         loop {
             let page = client.next_page(&mut request).await;
-            let page = page.map_err(|error| failure(error, keys))?;
-            for item in &page.items {
+            let mut page = page.map_err(|error| failure(error, keys))?;
+            for item in &mut page.items {
+                // A lease that has ended since tells no time.
+                item.expires_unix_ms = item.expires_unix_ms.max((item.lease != 0).into());
                 if is_csv {
                     too_long += u64::from(!csv::write(&mut out, item).map_err(Failure::Local)?);
                 } else {

@@ -52,6 +52,14 @@ fn checked(entry: Entry) -> Result<Entry, (u64, String)> {
         .or(left_ms(&entry).map(|left| left.max(TTL_MS_MIN)))
     {
         _ if entry.key.is_empty() => "the key is empty".into(),
+        None if entry.on_expiry.is_some() => "it has on_expiry, and no ttl_ms".into(),
+        _ if entry
+            .on_expiry
+            .as_ref()
+            .is_some_and(|put| put.key.is_empty()) =>
+        {
+            "on_expiry.key is empty".into()
+        }
         Some(ms @ ..TTL_MS_MIN) => format!("ttl_ms is {ms}, at least {TTL_MS_MIN}"),
         Some(ms) if ms > TTL_MS_MAX => "it ends in more than ten years".into(),
         _ => return Ok(entry),
@@ -69,12 +77,17 @@ async fn ask(client: &Client, entry: &Entry) -> Result<(), mareedb_client::Error
         op: v1::compare::Operator::Less.into(),
         ..compare::absent(&entry.key)
     };
-    client
-        .txn()
-        .when(never)
-        .put(&entry.key, &entry.value)
-        .await
-        .map(drop)
+    let put = put_of(&Entry {
+        ttl_ms: entry.on_expiry.as_ref().map(|_| TTL_MS_MIN),
+        expires_unix_ms: None,
+        ..entry.clone()
+    });
+    let request = v1::TxnRequest {
+        compare: vec![never],
+        success: put.into_iter().collect(),
+        ..v1::TxnRequest::default()
+    };
+    client.txn_by(request).await.map(drop)
 }
 
 /// Whether an error is about what was sent.
@@ -104,8 +117,8 @@ fn put_of(entry: &Entry) -> Option<v1::Op> {
     })
 }
 
-/// The entries with the longest key and with the longest value.
-type Longest = [Option<Entry>; 2];
+/// The entries with the longest key, the longest value, and the longest `on_expiry`.
+type Longest = [Option<Entry>; 3];
 
 /// An import while it writes.
 struct Writing<'a> {
@@ -222,8 +235,17 @@ impl Import {
 
     /// Checks all entries. Returns how many there are, and the longest.
     fn check(&self, input: &File) -> Result<(u64, Longest), (u64, String)> {
-        let (mut all, mut longest) = (0, [None, None]);
-        let lengths = |entry: &Entry| [entry.key.len(), entry.value.len()];
+        let (mut all, mut longest) = (0, Longest::default());
+        let lengths = |entry: &Entry| {
+            [
+                entry.key.len(),
+                entry.value.len(),
+                entry
+                    .on_expiry
+                    .as_ref()
+                    .map_or(0, prost::Message::encoded_len),
+            ]
+        };
         for entry in self.entries(input)? {
             let entry = entry.and_then(checked)?;
             for (at, known) in longest.iter_mut().enumerate() {

@@ -135,10 +135,10 @@ async fn serve(core: Arc<Core>) {
             shared = read(question(&Vec::from_iter(all))).await.ok();
         }
         let part = |wanted: &Wanted| wanted.part_of(shared.as_ref()?);
-        for (wanted, answer) in others {
+        for (wanted, answer) in others.into_iter().rev() {
             match part(&wanted) {
                 Some(page) => drop(answer.send(Ok(page))),
-                None => core.feed.behind.0.lock().0.push_back((wanted, answer)),
+                None => core.feed.behind.0.lock().0.push_front((wanted, answer)),
             }
         }
         let _ = answer.send(match part(&first) {

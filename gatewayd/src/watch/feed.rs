@@ -78,7 +78,7 @@ async fn run(core: Arc<Core>) {
     let mut phase = core.shutdown.watch();
     tokio::select! {
     () = feed(&core) => {}
-    _ = phase.wait_for(|phase| *phase > Phase::Running) => core.feed.watchers.lock().end_all(&about_to_stop()),
+    () = async { drop(phase.wait_for(|phase| *phase > Phase::Running).await) } => core.feed.watchers.lock().end_all(&about_to_stop()),
     }
 }
 

@@ -230,7 +230,10 @@ fn end_key(
         // The end of another key has written this one a moment ago.
         return Ok(true);
     };
-    let then = expiry.on_expiry;
+    // As if this key had ended first, and its put were overwritten: else thousands that name one key would take an entry each.
+    let then = expiry
+        .on_expiry
+        .filter(|put| !batch.written.put_by_ends.contains(&put.key));
     if batch.written.is_full() || then.as_ref().is_some_and(|put| batch.written.has(&put.key)) {
         return Ok(false);
     }
@@ -239,6 +242,9 @@ fn end_key(
     }
     if let Some(put) = then {
         write::put(batch, &put.key, &put.value.unwrap_or(value), None, cause)?;
+        if put.key != key {
+            batch.written.put_by_ends.insert(put.key);
+        }
     }
     Ok(true)
 }
@@ -309,19 +315,16 @@ pub(super) fn end_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
     for (number, (pair, _)) in pairs.iter().enumerate() {
         let (at_ms, what) = keys::parse_due(pair)
             .ok_or_else(|| StoreError::Damaged("a key of what is due".into()))?;
-        if at_ms > now_ms || number == LOOK_AT_ONCE || batch.written.is_full() {
-            next_ms = next_ms.min(at_ms);
-            break;
-        }
         let is_done = match what {
+            _ if at_ms > now_ms || number == LOOK_AT_ONCE || batch.written.is_full() => false,
             Due::Key(key) => end_key(batch, key, Cause::Expiry, |it| {
                 (it.lease, it.due_ms) == (0, at_ms)
             })?,
             Due::Lease(id) => look_at_lease(batch, id)?,
         };
         if !is_done {
-            // It may wait only because this entry has written the key that its end writes. Those behind it need not.
-            next_ms = next_ms.min(at_ms);
+            next_ms = at_ms;
+            break;
         }
     }
     let state = &mut batch.state.extension;

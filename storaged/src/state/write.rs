@@ -49,6 +49,8 @@ pub(super) struct Written {
     keys: BTreeSet<Bytes>,
     key_bytes: usize,
     superseded_bytes: usize,
+    /// The keys that it has put since others have ended.
+    pub(super) put_by_ends: BTreeSet<Bytes>,
     /// How many keys it has counted or sorted, and their bytes.
     pub(super) scanned: (usize, usize),
 }
@@ -76,6 +78,7 @@ impl Written {
     pub(super) fn clear(&mut self) {
         self.writes.clear();
         self.keys.clear();
+        self.put_by_ends.clear();
         (self.key_bytes, self.superseded_bytes, self.scanned) = (0, 0, (0, 0));
     }
 }

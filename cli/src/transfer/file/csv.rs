@@ -157,13 +157,23 @@ fn doubtful(names: &csv::ByteRecord) -> Option<String> {
         })
 }
 
-/// Counts the quotes that pass: the library reads a cell whose quote is never closed to the end of the file, without an error.
-struct Quotes<R>(R, bool);
+/// Follows the quotes that pass: the library reads a cell whose quote is never closed to the end of the file, without an error.
+struct Quotes<R> {
+    input: R,
+    delimiter: u8,
+    is_open: bool,
+    /// Whether a quote would open a cell here, or be the second of two.
+    may_open: bool,
+}
 
 impl<R: std::io::Read> std::io::Read for Quotes<R> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        let read = self.0.read(buffer)?;
-        self.1 ^= buffer[..read].iter().filter(|byte| **byte == b'"').count() % 2 == 1;
+        let read = self.input.read(buffer)?;
+        for byte in &buffer[..read] {
+            let counts = *byte == b'"' && (self.is_open || self.may_open);
+            self.is_open ^= counts;
+            self.may_open = counts || [self.delimiter, b'\r', b'\n'].contains(byte);
+        }
         Ok(read)
     }
 }
@@ -194,7 +204,12 @@ pub(super) fn read<'a>(
     let mut reader = csv::ReaderBuilder::new()
         .delimiter(delimiter)
         .flexible(true)
-        .from_reader(Quotes(input, false));
+        .from_reader(Quotes {
+            input,
+            delimiter,
+            is_open: false,
+            may_open: true,
+        });
     let names = reader
         .byte_headers()
         .map_err(|error| unreadable(&error))?
@@ -224,7 +239,7 @@ pub(super) fn read<'a>(
         loop {
             match reader.read_byte_record(&mut row) {
                 Err(error) => return Some(Err((last.0, error.to_string()))),
-                Ok(false) if last.1 > 0 && std::mem::take(&mut reader.get_mut().1) => {
+                Ok(false) if std::mem::take(&mut reader.get_mut().is_open) => {
                     return Some(Err((last.0, "a quote is never closed".into())));
                 }
                 Ok(false) => return None,
@@ -302,6 +317,7 @@ mod tests {
             (&b"a,1\n"[..], 1, "name the columns"),
             (b"key,value\r\na,1\r\nb,\"x\ny\"\r\nc,1,5\r\n", 5, "3 cells"),
             (b"key,value\na,gr\xfcn\n", 2, "UTF-8"),
+            (b"key,value\na,12\" pipe\nb,\"x\"\"", 3, "never closed"),
             (b"key,value,TTL\n", 1, "call it ttl_ms"),
             (b"key,value,value\n", 1, "two columns"),
             (b"key, value\n", 1, "a space follows"),

@@ -47,8 +47,7 @@ struct Line {
     _create_revision: Option<IgnoredAny>,
     #[serde(rename = "version")]
     _version: Option<IgnoredAny>,
-    #[serde(rename = "lease")]
-    _lease: Option<IgnoredAny>,
+    lease: Option<IgnoredAny>,
 }
 
 fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, String> {
@@ -93,7 +92,11 @@ fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, Str
         key: bytes(&read.key, "the key")?,
         value: bytes(&read.value, "the value")?,
         ttl_ms: read.ttl_ms.map(|ms| ms.0),
-        expires_unix_ms: read.expires_unix_ms.map(|ms| ms.0),
+        // A lease that has ended tells no time.
+        expires_unix_ms: read
+            .expires_unix_ms
+            .map(|ms| ms.0)
+            .or(read.lease.map(|_| 0)),
         on_expiry: on_expiry.transpose()?,
     })
 }

@@ -39,6 +39,8 @@ pub(super) struct Model {
     unix_ms: u64,
     /// The changes of the entry at hand.
     written: BTreeMap<Bytes, Change>,
+    /// Those of them that it has put since others have ended.
+    put_by_ends: Vec<Bytes>,
 }
 
 pub(super) fn is_within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
@@ -159,6 +161,7 @@ impl Model {
             .map(|at| self.run(&ops[at], &ops[at + 1..]))
             .collect();
         let written = std::mem::take(&mut self.written);
+        self.put_by_ends.clear();
         match results {
             Ok(results) => {
                 self.changes.extend(written.into_values());
@@ -410,7 +413,10 @@ impl Model {
             return true;
         }
         let Item { value, expiry, .. } = self.now[key].clone();
-        let then = expiry.unwrap().on_expiry;
+        let then = expiry
+            .unwrap()
+            .on_expiry
+            .filter(|put| !self.put_by_ends.contains(&put.key));
         if self.written.len() >= KEYS_AT_ONCE
             || then
                 .as_ref()
@@ -419,6 +425,8 @@ impl Model {
             return false;
         }
         if let Some(put) = then {
+            self.put_by_ends
+                .extend((put.key != key).then(|| put.key.clone()));
             self.set(
                 &put.key,
                 Some((put.value.unwrap_or(value), None)),
@@ -450,24 +458,17 @@ impl Model {
     /// `false`: more is due.
     fn end_due(&mut self) -> bool {
         let now_ms = self.clock_ms;
-        let mut is_done = true;
-        for (_, id, key) in self
+        let mut due = self
             .due()
             .into_iter()
-            .take_while(|(at_ms, ..)| *at_ms <= now_ms)
-        {
-            if self.written.len() >= KEYS_AT_ONCE {
-                return false;
+            .take_while(|(at_ms, ..)| *at_ms <= now_ms);
+        due.all(|(_, id, key)| match self.living(id) {
+            _ if id == 0 => self.end_key(&key, true),
+            Ok(lease) if lease.due_ms > now_ms => {
+                lease.look_ms = lease.due_ms;
+                true
             }
-            is_done &= match self.living(id) {
-                _ if id == 0 => self.end_key(&key, true),
-                Ok(lease) if lease.due_ms > now_ms => {
-                    lease.look_ms = lease.due_ms;
-                    true
-                }
-                _ => self.end_lease(id),
-            };
-        }
-        is_done
+            _ => self.end_lease(id),
+        })
     }
 }

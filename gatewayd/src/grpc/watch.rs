@@ -1,0 +1,76 @@
+//! `Kv.Watch`, whose messages are encoded here. tonic keeps a buffer for each stream, as large as its largest message: 10,000 idle watches
+//! would keep 80 MiB, and 10 GiB once they have been sent a value of 1 MiB.
+
+use super::Services;
+use crate::watch::Watch;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::{BufMut, Bytes};
+use futures::StreamExt;
+use http::header::CONTENT_TYPE;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use mareedb_api::{ApiError, v1};
+use prost::Message;
+use std::convert::Infallible;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::{Status, Streaming};
+use tonic_prost::ProstDecoder;
+
+pub(super) const PATH: &str = "/mareedb.v1.Kv/Watch";
+
+/// A message with gRPC's prefix: not compressed, and its length. An error, with which each watch ends, is the trailers.
+fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
+    match message {
+        Ok(message) => {
+            let len = message.encoded_len();
+            let mut bytes = Vec::with_capacity(5 + len);
+            bytes.put_u8(0);
+            bytes.put_u32(u32::try_from(len).expect("a message has some megabytes"));
+            message.encode_raw(&mut bytes);
+            Frame::data(bytes.into())
+        }
+        Err(error) => {
+            let mut trailers = Status::from(error).into_http::<()>().into_parts().0.headers;
+            trailers.remove(CONTENT_TYPE);
+            Frame::trailers(trailers)
+        }
+    }
+}
+
+async fn open(services: &Services, request: Request) -> Result<Watch, Status> {
+    let (core, decoder) = (&services.core, ProstDecoder::default());
+    let mut messages = Streaming::new_request(
+        decoder,
+        request.into_body(),
+        None,
+        Some(core.body_bytes_max()),
+    );
+    let request = messages
+        .message()
+        .await?
+        .ok_or_else(|| ApiError::bad_request("the request has no message"))?;
+    // To its end: a body that is dropped before resets the stream.
+    messages.trailers().await?;
+    Ok(services
+        .measure("watch", Watch::open(core, request))
+        .await?
+        .into_inner())
+}
+
+pub(super) async fn serve(services: Services, request: Request) -> Response {
+    match open(&services, request).await {
+        Ok(watch) => {
+            let frames = watch
+                .into_stream()
+                .map(|message| Ok::<_, Infallible>(frame(message)));
+            let mut response = Response::new(Body::new(StreamBody::new(frames)));
+            response
+                .headers_mut()
+                .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+            response
+        }
+        Err(status) => status.into_http(),
+    }
+}

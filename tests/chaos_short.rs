@@ -83,6 +83,12 @@ fn promises_hold_under_seeded_faults() {
             .flat_map(|round| round.line.faults.values())
             .sum();
         assert!(faults >= 8, "{faults} faults in four rounds");
+        for what in ["events", "locks", "backups"] {
+            assert!(
+                rounds.iter().any(|round| round.line.programs[what] > 0),
+                "{what}"
+            );
+        }
     });
 }
 

@@ -152,6 +152,11 @@ impl Core {
             if status.level >= WATCH_LEVEL {
                 return Ok(status);
             }
+            if self.is_bft() && status.level > 0 {
+                let why = "this cluster was formed in BFT mode by a build without watches, and its level cannot be raised";
+                let remedy = "Take a backup, and restore it into a new cluster.";
+                return Err(ApiError::new(ErrorCode::Unsupported, why).with_remedy(remedy));
+            }
             self.wait_to_retry(RETRY_DELAY, deadline).await;
         }
     }

@@ -4,7 +4,7 @@
 
 use crate::judge::{Finding, HEAL_LIMIT, violations};
 use mareedb_client::{Client, Connection, Error, ErrorCode, Event, backup, prefix, v1};
-use mareedb_history::Report;
+
 use mareedb_history::check::{events, locks};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -323,8 +323,8 @@ impl Programs {
         Ok(list.items)
     }
 
-    /// Judges them, on a cluster that is healed. `is_tampered`: a copy was made wrong on purpose, and may have told anything.
-    pub async fn check(mut self, is_tampered: bool) -> (Vec<Finding>, Vec<Report>) {
+    /// Judges them, on a cluster that is healed. `is_tampered`: a copy was made wrong on purpose, and may have told anything. Also returns how much was checked.
+    pub async fn check(mut self, is_tampered: bool) -> (Vec<Finding>, BTreeMap<String, u64>) {
         let settled = timeout(HEAL_LIMIT, self.settle()).await;
         self.watching.shutdown().await;
         let mut seen = std::mem::take(&mut *self.shared.seen());
@@ -351,10 +351,13 @@ impl Programs {
             .into_values()
             .filter(|_| !is_tampered)
             .collect();
+        let mut backups = 0;
         for (revision, contents) in &seen.backups {
-            if let Some(watch) = watches.iter().find(|watch| watch.told() >= *revision)
-                && let Some(key) = differs(contents, watch, *revision)
-            {
+            let Some(watch) = watches.iter().find(|watch| watch.told() >= *revision) else {
+                continue;
+            };
+            backups += 1;
+            if let Some(key) = differs(contents, watch, *revision) {
                 seen.findings.push(Finding::new(
                     "BACKUP",
                     format!(
@@ -369,7 +372,11 @@ impl Programs {
             locks::check(&seen.holds, &seen.ends),
         ];
         seen.findings.extend(violations(&reports));
-        (seen.findings, reports)
+        let checked = reports.iter().map(|it| (it.checker.into(), it.operations));
+        (
+            seen.findings,
+            checked.chain([("backups".into(), backups)]).collect(),
+        )
     }
 }
 

@@ -33,6 +33,9 @@ pub struct RoundResult {
     pub ops: BTreeMap<String, u64>,
     /// Number of operations that were checked.
     pub checked: u64,
+    /// What was checked of the [programs](crate::programs): `events`; holds and ends, as `locks`; `backups`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub programs: BTreeMap<String, u64>,
     /// Number of objects on which a checker came to no result.
     pub undecided: u64,
     /// The gap of each fault that was alone, in ms, by name; see [`crate::gaps`].
@@ -77,6 +80,7 @@ impl RoundResult {
             faults,
             ops: BTreeMap::new(),
             checked: 0,
+            programs: BTreeMap::new(),
             undecided: 0,
             gaps_ms: BTreeMap::new(),
             heal_ms: 0,
@@ -241,6 +245,7 @@ mod tests {
             clients: 4,
             faults: BTreeMap::from([("node-kill".into(), gaps.len() as u64 + 1)]),
             ops: BTreeMap::from([("ok".into(), 1000), ("unknown".into(), 5)]),
+            programs: BTreeMap::new(),
             checked: 1005,
             undecided: 0,
             gaps_ms: BTreeMap::from([("node-kill".into(), gaps.to_vec())]),

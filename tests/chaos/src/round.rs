@@ -157,7 +157,7 @@ pub async fn run(
     }
     let mut findings = Vec::new();
     let mut kept = None;
-    let mut of_programs = Vec::new();
+    let mut of_programs = std::collections::BTreeMap::new();
     let healed = judge::await_recovery(cluster, &label).await;
     let random = root.fork("client", clients as u64);
     if healed.is_ok() {
@@ -203,11 +203,11 @@ pub async fn run(
     let history = recorder.take().map_err(|error| error.to_string())?;
     // On a blocking thread, so that the cluster's background tasks go on.
     let copy = history.clone();
-    let mut reports = tokio::task::spawn_blocking(move || judge::check_history(&copy))
+    let reports = tokio::task::spawn_blocking(move || judge::check_history(&copy))
         .await
         .map_err(|error| error.to_string())?;
     findings.extend(judge::violations(&reports));
-    reports.extend(of_programs);
+
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &happened);
     for (at, gap_ms) in acks.gaps(&happened, end_ms) {
         line.add_gap(happened[at].kind, gap_ms);
@@ -224,6 +224,7 @@ pub async fn run(
             Outcome::Unknown(_) => "unknown",
         });
     }
+    line.programs = of_programs;
     line.add_reports(&reports, heal_ms, &findings);
     if findings.is_empty() && !plan.keep_keys {
         delete_keys(new_client(clients), &label).await;

@@ -5,6 +5,7 @@ use nix::libc;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
+use std::collections::HashSet;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus};
 use std::task::Poll;
@@ -86,15 +87,23 @@ impl Signals {
                 Signal::SIGCHLD => reap_all_but(child),
                 signal => {
                     was_signalled = true;
-                    send(child, signal);
+                    send(child.id(), signal);
                 }
             }
         };
         if was_signalled || status.signal().is_some() {
-            send_to_all(Signal::SIGTERM);
+            let mut told: HashSet<u32> = descendants(std::process::id()).into_iter().collect();
+            told.iter().for_each(|pid| send(*pid, Signal::SIGTERM));
             while has_children() {
+                // A process that was forked after the list was read is adopted when its parent ends.
+                for orphan in children(std::process::id()) {
+                    if told.insert(orphan) {
+                        send(orphan, Signal::SIGTERM);
+                    }
+                }
                 match self.next().await {
                     Signal::SIGCHLD => {}
+
                     signal => send_to_all(signal),
                 }
             }
@@ -134,35 +143,32 @@ fn has_children() -> bool {
     }
 }
 
+fn children(pid: u32) -> Vec<u32> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
+    let threads = threads.into_iter().flatten().flatten();
+    let lists: Vec<String> = threads
+        .filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok())
+        .collect();
+    let pids = lists.iter().flat_map(|list| list.split_whitespace());
+    pids.filter_map(|pid| pid.parse().ok()).collect()
+}
+
 /// The processes below one, which a shell would leave running.
 fn descendants(pid: u32) -> Vec<u32> {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let lists =
-        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
-    let children: Vec<u32> = lists
-        .flat_map(|list| {
-            list.split_whitespace()
-                .filter_map(|pid| pid.parse().ok())
-                .collect::<Vec<_>>()
-        })
-        .collect();
-    children
+    children(pid)
         .into_iter()
         .flat_map(|child| [vec![child], descendants(child)].concat())
         .collect()
 }
 
-fn send(child: &Child, signal: Signal) {
-    // It may have ended, and is not reaped yet.
-    let _ = kill(Pid::from_raw(child.id().cast_signed()), signal);
+fn send(pid: u32, signal: Signal) {
+    // It may have ended.
+    let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
 }
 
 /// Sends a signal to all processes below this one, which adopts those whose parents have ended.
 pub fn send_to_all(signal: Signal) {
     for pid in descendants(std::process::id()) {
-        let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+        send(pid, signal);
     }
 }

@@ -80,7 +80,8 @@ fn a_command_runs_under_a_lock_and_ends_with_it() {
         done(node, &["del", &key]);
         assert_eq!(holder.end(), (Vec::new(), Some(14)));
         // A signal ends the shell only. The lock is held until its child has ended, too.
-        let script = "sh -c 'trap \"echo ending; read _ < $0; echo ended; exit\" TERM; echo $MAREEDB_LOCK_KEY; sleep 600 & wait' $0; echo too late";
+        // So is a process that the child leaves behind after the signal. The key is printed where the trap is no longer set.
+        let script = "sh -c 'trap \"echo ending; read _ < $0; echo ended; trap - TERM; sleep 600 & exit\" TERM; (echo $MAREEDB_LOCK_KEY; exec sleep 600) & wait' $0; echo too late";
         let dir = tempfile::tempdir().unwrap();
         let fifo = dir.path().join("fifo");
         nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();

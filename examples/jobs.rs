@@ -1,7 +1,9 @@
 //! A job queue. Each job is done once, and that of a worker that dies comes back.
 //!
-//!     example-jobs add NAME TEXT
-//!     example-jobs work NAME MILLISECONDS
+//! ```text
+//! example-jobs add NAME TEXT
+//! example-jobs work NAME MILLISECONDS
+//! ```
 //!
 //! One transaction moves the oldest job from `ready/` to `running/`, under the worker's lease. When that ends, the job is put back.
 

@@ -1,8 +1,10 @@
 //! Seat bookings. A customer holds some seats, all or none, and pays before the hold ends. No seat is sold twice.
 //!
-//!     example-seats hold CUSTOMER SECONDS SEAT...
-//!     example-seats pay CUSTOMER SEAT...
-//!     example-seats count
+//! ```text
+//! example-seats hold CUSTOMER SECONDS SEAT...
+//! example-seats pay CUSTOMER SEAT...
+//! example-seats count
+//! ```
 
 #![allow(clippy::print_stdout, reason = "it tells what it does")]
 

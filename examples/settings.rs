@@ -1,8 +1,10 @@
 //! Settings for many services. Each keeps its own and the common ones in memory, and never sees half of a change.
 //!
-//!     example-settings set KEY=VALUE...      all at once; a key is common/NAME or SERVICE/NAME
-//!     example-settings follow SERVICE        prints the service's settings after each change
-//!     example-settings at TIME               what all settings were then, up to 30 days back
+//! ```text
+//! example-settings set KEY=VALUE...      all at once; a key is common/NAME or SERVICE/NAME
+//! example-settings follow SERVICE        prints the service's settings after each change
+//! example-settings at TIME               what all settings were then, up to 30 days back
+//! ```
 
 #![allow(clippy::print_stdout, reason = "it tells what it does")]
 

@@ -6,11 +6,24 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use std::path::PathBuf;
 
 /// Files whose messages are JSON documents of the REST API as they are.
-const DOCUMENTS: [&str; 4] = [
+const DOCUMENTS: [&str; 6] = [
+    "mareedb/v1/auth.proto",
+    "mareedb/v1/security.proto",
     "mareedb/v1/bft.proto",
     "mareedb/v1/reason.proto",
     "mareedb/v1/console.proto",
     "mareedb/v1/trust.proto",
+];
+/// Documents that clients send. A misspelt field would be a right that is silently not taken away.
+const REQUESTS: [&str; 8] = [
+    "AuthChange",
+    "UserChange",
+    "RoleChange",
+    "TokenChange",
+    "Rights",
+    "Policy",
+    "User",
+    "Role",
 ];
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
 
@@ -29,6 +42,7 @@ fn json_form(field: &FieldDescriptorProto) -> Option<&'static str> {
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let names = [
         "kv", "cluster", "node", "reason", "console", "vitals", "trust", "bft", "lease", "backup",
+        "auth", "security",
     ];
     let files = names.map(|name| format!("mareedb/v1/{name}.proto"));
     println!("cargo:rerun-if-changed=proto");
@@ -36,7 +50,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?).join("mareedb_v1.bin");
     // tonic's own option for this is ignored when it is handed compiled descriptors.
     std::fs::write(out, descriptors.encode_to_vec())?;
-    let mut builder = tonic_prost_build::configure().bytes(".");
+    let mut builder = tonic_prost_build::configure()
+        .bytes(".")
+        .skip_debug([".mareedb.v1.UserChange"]);
     for file in &descriptors.file {
         if !DOCUMENTS.contains(&file.name()) {
             continue;
@@ -49,7 +65,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                     builder = builder.field_attribute(format!("{path}.{}", field.name()), with);
                 }
             }
-            builder = builder.type_attribute(path, SERDE);
+            builder = builder.type_attribute(&path, SERDE);
+            if REQUESTS.contains(&message.name()) {
+                builder = builder.type_attribute(&path, "#[serde(deny_unknown_fields)]");
+            }
         }
     }
     builder.compile_fds(descriptors)?;

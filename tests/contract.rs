@@ -12,6 +12,7 @@ mod http_semantics;
 mod limits;
 #[path = "contract_members.rs"]
 mod members;
+mod peer;
 #[path = "contract_status.rs"]
 mod status;
 #[allow(dead_code, reason = "not every test program needs all of it")]

@@ -1,21 +1,18 @@
 //! Invalid and excessive input: it is refused or served, and never ends a daemon.
 
 use super::*;
-use futures::{SinkExt, StreamExt};
-use mareedb_gatewayd::peer::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
+use mareedb_gatewayd::peer::frame::{Call, Reply};
 use mareedb_ipc::wire::lasting::command::{Cause, Command, Rules, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
-use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, RandomId};
-use tokio::io::AsyncWriteExt;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId};
+use peer::{Peer, stranger};
 use tokio::net::TcpStream;
-use tokio_util::codec::Framed;
 
 #[test]
 fn input_that_would_end_a_daemon_is_refused_before_it() {
     block_on(async {
-        let bed = one_node().await;
+        let bed = support::healthy_three().await;
         let node = &bed.cluster.nodes[0];
         let pids = || ["consensusd", "storaged", "gatewayd"].map(|daemon| node.daemon_pid(daemon));
         let before = pids();
@@ -27,15 +24,24 @@ fn input_that_would_end_a_daemon_is_refused_before_it() {
         );
         assert_error(&txn(node, &large).await, 413, "VALUE_TOO_LARGE");
         // Over the protocol between nodes: bytes that are no command, and a command that only a leader may propose.
-        let view = node.get_json("/v1/node").await.unwrap();
-        assert!(view.is_object());
+        let member = open(&bed.cluster.nodes[1], stranger("stranger"))
+            .await
+            .identity;
         let lead = Command::Lead {
             node: NodeId(1),
             cause: Cause::NoLeader,
             rules: Rules::default(),
         };
         for command in [Bytes::from_static(&[0xff]), encode_command(&lead)] {
-            let reply = propose_as_peer(node, command).await;
+            let propose = Call::Propose {
+                group: FIRST_DATA_GROUP,
+                command,
+            };
+            let reply = open(node, member.clone())
+                .await
+                .call(propose)
+                .await
+                .unwrap();
             assert!(
                 matches!(&reply, Reply::Proposed(Err(ConsensusError::Refused(_)))),
                 "{reply:?}"
@@ -47,41 +53,10 @@ fn input_that_would_end_a_daemon_is_refused_before_it() {
     });
 }
 
-/// Proposes a command as another node's gatewayd would.
-async fn propose_as_peer(node: &Node, command: Bytes) -> Reply {
-    let mut stream = TcpStream::connect(node.grpc()).await.unwrap();
-    stream.write_all(MAGIC).await.unwrap();
-    let mut framed = Framed::new(stream, Codec);
-    let hello = PeerHello {
-        protocol: PEER_PROTOCOL,
-        start: RandomId(1),
-        identity: NodeIdentity {
-            name: "stranger".into(),
-            id: None,
-            incarnation: RandomId(1),
-            cluster: None,
-            addr: "127.0.0.1:1".into(),
-            rest_addr: "127.0.0.1:2".into(),
-            version: String::new(),
-        },
-        expected: None,
-    };
-    let open = Frame::Open(Box::new((Purpose::Client, hello)));
-    framed.send(open).await.unwrap();
-    let accepted = framed.next().await.unwrap().unwrap();
-    assert!(matches!(accepted, Frame::Accept(_)), "{accepted:?}");
-    let propose = Call::Propose {
-        group: FIRST_DATA_GROUP,
-        command,
-    };
-    framed
-        .send(Frame::Call(1, 5_000, Box::new(propose)))
-        .await
-        .unwrap();
-    match framed.next().await.unwrap().unwrap() {
-        Frame::Reply(1, reply) => *reply,
-        other => panic!("{other:?}"),
-    }
+/// Opens a stream as another node's gatewayd would.
+async fn open(node: &Node, identity: NodeIdentity) -> Peer<TcpStream> {
+    let stream = TcpStream::connect(node.grpc()).await.unwrap();
+    Peer::open(stream, identity).await.unwrap()
 }
 
 #[test]

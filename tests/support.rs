@@ -41,9 +41,15 @@ pub fn bed(count: u8, config: &str) -> Bed {
 
 /// Prepares `count` nodes of an executable of this version; nothing is started.
 pub fn bed_of(server: PathBuf, count: u8, config: &str) -> Bed {
+    let has_faults = server.ends_with("maree-db-server-faults");
     let bed = plain_bed_of(server, count, config);
     let mixed = bed.cluster.mix_io();
     mixed.expect("configurations can be written");
+    if has_faults {
+        bed.cluster
+            .allow_faults()
+            .expect("configurations can be written");
+    }
     bed
 }
 

@@ -34,11 +34,15 @@ pub enum ErrorCode {
     NotReady,
     /// The time ran out before the outcome was known: a write may have taken effect, or may still do so.
     OutcomeUnknown,
+    /// The request has no credentials where it needs some, or they do not hold; nothing was done.
+    Unauthenticated,
+    /// The user lacks the right; nothing was done.
+    PermissionDenied,
 }
 
 impl ErrorCode {
     /// All codes, in the order of the contract.
-    pub const ALL: [ErrorCode; 14] = [
+    pub const ALL: [ErrorCode; 16] = [
         ErrorCode::BadRequest,
         ErrorCode::KeyTooLarge,
         ErrorCode::ValueTooLarge,
@@ -53,6 +57,8 @@ impl ErrorCode {
         ErrorCode::NoQuorum,
         ErrorCode::NotReady,
         ErrorCode::OutcomeUnknown,
+        ErrorCode::Unauthenticated,
+        ErrorCode::PermissionDenied,
     ];
 
     /// The code as clients see it, such as `BAD_REQUEST`.
@@ -72,6 +78,8 @@ impl ErrorCode {
             ErrorCode::NoQuorum => "NO_QUORUM",
             ErrorCode::NotReady => "NOT_READY",
             ErrorCode::OutcomeUnknown => "OUTCOME_UNKNOWN",
+            ErrorCode::Unauthenticated => "UNAUTHENTICATED",
+            ErrorCode::PermissionDenied => "PERMISSION_DENIED",
         }
     }
 
@@ -86,7 +94,8 @@ impl ErrorCode {
             ErrorCode::IdempotencyKeyReused => 422,
             ErrorCode::Overloaded => 429,
             ErrorCode::QuotaExceeded => 507,
-            ErrorCode::Forbidden => 403,
+            ErrorCode::Unauthenticated => 401,
+            ErrorCode::Forbidden | ErrorCode::PermissionDenied => 403,
             ErrorCode::Unsupported => 501,
             ErrorCode::NoQuorum | ErrorCode::NotReady => 503,
             ErrorCode::OutcomeUnknown => 504,
@@ -104,7 +113,8 @@ impl ErrorCode {
             ErrorCode::PreconditionFailed => tonic::Code::FailedPrecondition,
             ErrorCode::RevisionCompacted => tonic::Code::OutOfRange,
             ErrorCode::Overloaded | ErrorCode::QuotaExceeded => tonic::Code::ResourceExhausted,
-            ErrorCode::Forbidden => tonic::Code::PermissionDenied,
+            ErrorCode::Unauthenticated => tonic::Code::Unauthenticated,
+            ErrorCode::Forbidden | ErrorCode::PermissionDenied => tonic::Code::PermissionDenied,
             ErrorCode::Unsupported => tonic::Code::Unimplemented,
             ErrorCode::NoQuorum | ErrorCode::NotReady => tonic::Code::Unavailable,
             ErrorCode::OutcomeUnknown => tonic::Code::DeadlineExceeded,
@@ -144,6 +154,12 @@ impl ErrorCode {
                 "Split the value, or raise limits.value_bytes_max and limits.request_bytes_max on all nodes."
             }
             ErrorCode::NotFound => "Check the key or the path.",
+            ErrorCode::Unauthenticated => {
+                "Give a token, a user with a password, or a user's certificate: docs/users.md."
+            }
+            ErrorCode::PermissionDenied => {
+                "maree-db-cli auth whoami shows your rights. An admin adds more: maree-db-cli user grant."
+            }
             ErrorCode::PreconditionFailed => {
                 "Read the key again and decide anew; nothing was written."
             }
@@ -198,7 +214,7 @@ mod tests {
     use super::*;
 
     /// The contract's table, written out a second time so that a mistake above is noticed.
-    const TABLE: [(&str, u16, i32); 14] = [
+    const TABLE: [(&str, u16, i32); 16] = [
         ("BAD_REQUEST", 400, 3),
         ("KEY_TOO_LARGE", 400, 3),
         ("VALUE_TOO_LARGE", 413, 3),
@@ -213,6 +229,8 @@ mod tests {
         ("NO_QUORUM", 503, 14),
         ("NOT_READY", 503, 14),
         ("OUTCOME_UNKNOWN", 504, 4),
+        ("UNAUTHENTICATED", 401, 16),
+        ("PERMISSION_DENIED", 403, 7),
     ];
 
     #[test]

@@ -26,6 +26,15 @@ pub mod v1 {
     /// Encoded descriptors of the package, for gRPC reflection.
     pub const FILE_DESCRIPTOR_SET: &[u8] =
         include_bytes!(concat!(env!("OUT_DIR"), "/mareedb_v1.bin"));
+
+    /// SEC-13: without the password.
+    impl std::fmt::Debug for UserChange {
+        fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            out.debug_struct("UserChange")
+                .field("name", &self.name)
+                .finish_non_exhaustive()
+        }
+    }
 }
 
 pub use v1::FILE_DESCRIPTOR_SET;

@@ -132,6 +132,30 @@ text_values! {
     }
 }
 text_values! {
+    /// Whether credentials count.
+    AuthMode {
+        /// Only for the power admin.
+        Off = "off",
+        /// They do, and who has none may do all but that.
+        On = "on",
+        /// They do, and who has none has only the rights that are named.
+        Closed = "closed",
+    }
+}
+text_values! {
+    /// A right that is not about keys.
+    Power {
+        /// Status, metrics and the console.
+        Monitor = "monitor",
+        /// Members, leadership, the licence and TamperLock's orders. It includes monitor.
+        Operator = "operator",
+        /// Backups, which have all keys, and restores.
+        Backup = "backup",
+        /// Users and their rights. It includes operator.
+        Admin = "admin",
+    }
+}
+text_values! {
     /// The state of TamperLock.
     TrustState {
         /// There is no chain yet.

@@ -127,7 +127,15 @@ async fn measure(args: &Args) -> Result<(), String> {
     );
     let new = LocalCluster::start(3, &args.dir.join("new"), "").await?;
     let (client, began) = (client_of(&new).await?, Instant::now());
-    client.restore(&path, None, |_, _| {}).await.map_err(text)?;
+    client
+        .restore(
+            &path,
+            None,
+            mareedb_client::backup::Users::Restore,
+            |_, _| {},
+        )
+        .await
+        .map_err(text)?;
     println!(
         "  restore into three nodes: {:.0} MB/s",
         speed(began.elapsed())

@@ -11,6 +11,9 @@ use std::process::ExitCode;
     about = "The measurements of Maree-DB"
 )]
 struct Cli {
+    /// The nodes require TLS. For failover and system; etcd stays without.
+    #[arg(long, global = true)]
+    tls: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -47,6 +50,13 @@ enum Command {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
+    if cli.tls {
+        if !matches!(cli.command, Command::Failover(_) | Command::System(_)) {
+            eprintln!("error: --tls is for failover and system");
+            return ExitCode::FAILURE;
+        }
+        mareedb_testbed::tls::require_for_new_nodes();
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

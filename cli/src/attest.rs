@@ -131,6 +131,7 @@ impl VerifyOption {
             create_revision: answer.create_revision,
             mod_revision: answer.mod_revision,
             version: answer.version,
+            ..v1::Item::default()
         }))
     }
 }

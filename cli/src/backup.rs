@@ -7,8 +7,8 @@ use crate::progress::Progress;
 use crate::transfer::json_line;
 use clap::{Args, Subcommand};
 use mareedb_api::v1::backup_record::Record;
-use mareedb_api::{time, v1};
-use mareedb_client::backup::{self, BackupError, Counts, FileError, Summary};
+use mareedb_api::{ErrorCode, time, v1};
+use mareedb_client::backup::{self, BackupError, Counts, FileError, Summary, Users};
 use mareedb_client::{Client, Connection};
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -97,6 +97,9 @@ pub struct Restore {
     /// Ends a restore that is under way. The cluster serves again, with a part of the keys.
     #[arg(long, conflicts_with = "file")]
     abandon: bool,
+    /// Leaves out the users of the backup. In a cluster without users of its own, its keys are then open to all.
+    #[arg(long, conflicts_with = "abandon")]
+    without_users: bool,
     #[command(flatten)]
     key: KeyOption,
 }
@@ -212,6 +215,18 @@ fn name_in(dir: &Path) -> PathBuf {
     path
 }
 
+/// A client of all members. But where there are users, the rights of a node's socket hold there alone.
+async fn with_members(connection: Connection) -> Result<Client, Failure> {
+    let client = Client::from(connection);
+    if client.connection().security().has_socket() {
+        let status = crate::node::get_status(client.connection()).await?;
+        if status.security.is_some_and(|it| it.auth_number > 0) {
+            return Ok(client);
+        }
+    }
+    Ok(client.with_members().await?)
+}
+
 async fn take(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
     let part = backup::part_of(path);
     match client.backup(path, secret, progress("backing up")).await {
@@ -324,7 +339,7 @@ impl Backup {
             )));
         }
         let secret = self.key.secret()?;
-        let client = Client::from(connect()?).with_members().await?;
+        let client = with_members(connect()?).await?;
         let path = if given.is_dir() {
             name_in(&given)
         } else {
@@ -349,18 +364,23 @@ impl Backup {
 }
 
 async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
-    let keys = match client.abandon_restore().await? {
-        Some(_) => Some(client.count(mareedb_client::prefix("")).await?),
+    let records = client.abandon_restore().await?;
+    let keys = match records {
+        // Who may restore need not be allowed to read.
+        Some(_) => client.count(mareedb_client::prefix("")).await.ok(),
         None => None,
     };
-    match (format, keys) {
+    match (format, records) {
         (Format::Json, _) => {
-            output::json(&serde_json::json!({ "abandoned": keys.is_some(), "keys": keys }))
+            output::json(&serde_json::json!({ "abandoned": records.is_some(), "keys": keys }))
         }
         (Format::Table, None) => output::line("no restore is under way"),
-        (Format::Table, Some(keys)) => output::line(&format!(
-            "abandoned: the cluster serves again, with only {keys} keys of the backup"
-        )),
+        (Format::Table, Some(records)) => {
+            let part = keys.map_or(format!("{records} records"), |keys| format!("{keys} keys"));
+            output::line(&format!(
+                "abandoned: the cluster serves again, with only {part} of the backup"
+            ))
+        }
     }
 }
 
@@ -373,15 +393,27 @@ impl Restore {
         // All of it first: a file that is not whole leaves the cluster untouched.
         backup::verify(&file, secret.as_deref(), progress("verifying"))
             .map_err(|error| file_failure(&file, &error))?;
-        let client = Client::from(connection).with_members().await?;
+        let client = with_members(connection).await?;
+        let users = if self.without_users {
+            Users::LeaveOut
+        } else {
+            Users::Restore
+        };
         match client
-            .restore(&file, secret.as_deref(), progress("restoring"))
+            .restore(&file, secret.as_deref(), users, progress("restoring"))
             .await
         {
             Ok(summary) => show("restored", &file, &summary, format),
             Err(BackupError::File(error)) => Err(file_failure(&file, &error)),
             Err(BackupError::Cluster(error)) => {
-                if error.code() != Some(mareedb_api::ErrorCode::PreconditionFailed) {
+                if !matches!(
+                    error.code(),
+                    Some(
+                        ErrorCode::PreconditionFailed
+                            | ErrorCode::Unauthenticated
+                            | ErrorCode::PermissionDenied
+                    )
+                ) {
                     output::to_stderr(
                         "note: the restore is not whole. The same command goes on where it has ended. maree-db-cli cluster status may name the cause.\n",
                     );

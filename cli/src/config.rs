@@ -10,28 +10,60 @@ const DEFAULT: &str = "127.0.0.1:7001";
 /// The configuration of this machine's node.
 pub const FILE: &str = "/etc/mareedb/maree-db.toml";
 
-/// The `given` endpoints, otherwise that of the configuration `config`, of this machine's configuration, or the default.
-///
-/// # Errors
-/// An endpoint is malformed, or the configuration cannot be used.
-pub fn endpoints(given: &[String], config: Option<&Path>) -> Result<Vec<String>, Failure> {
-    if given.is_empty() {
-        let node = configured(config.unwrap_or(Path::new(FILE)), config.is_some())?;
-        return Ok(vec![node]);
-    }
-    self::given(given)
+/// The nodes that a command talks to.
+#[derive(Debug)]
+pub struct Target {
+    /// Each `HOST:PORT`.
+    pub endpoints: Vec<String>,
+    /// Whether the user has named them.
+    pub is_given: bool,
+    /// Whether one was written with `https://`.
+    pub is_https: bool,
+    /// Whether one was written with `http://`.
+    pub is_http: bool,
+    /// The configuration of this machine's node, if it can be used.
+    pub local: Option<Config>,
 }
 
-/// The endpoints of the command line, completed.
-///
-/// # Errors
-/// One is malformed.
-pub fn given(given: &[String]) -> Result<Vec<String>, Failure> {
-    given.iter().map(|text| endpoint(text)).collect()
+impl Target {
+    /// The `given` endpoints, otherwise that of the configuration `config`, of this machine's configuration, or the default.
+    ///
+    /// # Errors
+    /// An endpoint is malformed, or none is given and the configuration cannot be used.
+    pub fn new(given: &[String], config: Option<&Path>) -> Result<Target, Failure> {
+        let file = config.unwrap_or(Path::new(FILE));
+        if !given.is_empty() {
+            return Target::given(given, mareedb_config::load(file).ok());
+        }
+        let local = configured(file, config.is_some())?;
+        let endpoints = vec![local.as_ref().map_or(DEFAULT.to_owned(), node_endpoint)];
+        Ok(Target {
+            endpoints,
+            ..Target::given(given, local)?
+        })
+    }
+
+    /// The `given` endpoints, which may be none.
+    ///
+    /// # Errors
+    /// One is malformed.
+    pub fn given(given: &[String], local: Option<Config>) -> Result<Target, Failure> {
+        let has = |scheme| given.iter().any(|text| text.contains(scheme));
+        Ok(Target {
+            endpoints: given
+                .iter()
+                .map(|text| endpoint(text))
+                .collect::<Result<_, _>>()?,
+            is_given: !given.is_empty(),
+            is_https: has("https://"),
+            is_http: has("http://"),
+            local,
+        })
+    }
 }
 
 /// Completes `HOST` or `HOST:PORT`.
-fn endpoint(text: &str) -> Result<String, Failure> {
+pub fn endpoint(text: &str) -> Result<String, Failure> {
     let bad = || {
         Failure::Usage(format!(
             "'{text}' is no endpoint: write HOST or HOST:PORT, for example 192.168.1.10:7001"
@@ -44,12 +76,10 @@ fn endpoint(text: &str) -> Result<String, Failure> {
             "an endpoint is empty: --endpoint and the variable MAREEDB_ENDPOINT take HOST or HOST:PORT, for example {DEFAULT}"
         )));
     }
-    if text.starts_with("https://") {
-        return Err(Failure::Usage(format!(
-            "'{text}': there is no TLS in this version; write HOST or HOST:PORT alone"
-        )));
-    }
-    let text = text.strip_prefix("http://").unwrap_or(text);
+    let text = text
+        .strip_prefix("http://")
+        .or(text.strip_prefix("https://"))
+        .unwrap_or(text);
     let text = text.strip_suffix('/').unwrap_or(text);
     if text.is_empty() || text.contains(['/', ' ', '@']) {
         return Err(bad());
@@ -76,15 +106,15 @@ fn endpoint(text: &str) -> Result<String, Failure> {
     }
 }
 
-/// The endpoint in a configuration file. `named`: by the user, so that it must exist.
-fn configured(path: &Path, named: bool) -> Result<String, Failure> {
+/// A configuration; `None`: the default endpoint is asked. `named`: by the user, so that it must exist.
+fn configured(path: &Path, named: bool) -> Result<Option<Config>, Failure> {
     match std::fs::read_to_string(path) {
-        Ok(text) => endpoint_of(&text, path),
+        Ok(text) => parse(&text, path).map(Some),
         Err(error) => {
             if let Some(note) = unreadable(path, named, &error)? {
                 output::to_stderr(&note);
             }
-            Ok(DEFAULT.to_owned())
+            Ok(None)
         }
     }
 }
@@ -113,10 +143,9 @@ fn unusable(why: &str) -> Failure {
     ))
 }
 
-fn endpoint_of(text: &str, path: &Path) -> Result<String, Failure> {
-    let config = mareedb_config::parse(text, &path.display().to_string())
-        .map_err(|faults| unusable(&faults.to_string()))?;
-    Ok(node_endpoint(&config))
+fn parse(text: &str, path: &Path) -> Result<Config, Failure> {
+    mareedb_config::parse(text, &path.display().to_string())
+        .map_err(|faults| unusable(&faults.to_string()))
 }
 
 /// The endpoint at which this machine reaches the node with these settings.
@@ -142,6 +171,10 @@ pub fn node_endpoint(config: &Config) -> String {
 mod tests {
     use super::*;
 
+    fn endpoints(given: &[String], config: Option<&Path>) -> Result<Vec<String>, Failure> {
+        Ok(Target::new(given, config)?.endpoints)
+    }
+
     #[test]
     fn endpoints_get_a_port_and_malformed_ones_are_refused() {
         let ok = |text: &str| endpoint(text).unwrap();
@@ -165,16 +198,16 @@ mod tests {
             assert!(endpoint(bad).is_err(), "{bad}");
         }
         assert!(usage_error(endpoint(" ")).contains("MAREEDB_ENDPOINT"));
-        assert!(usage_error(endpoint("https://db1")).contains("no TLS"));
+        assert_eq!(endpoint("https://db1").unwrap(), "db1:7001");
     }
 
     #[test]
     fn without_an_endpoint_the_local_configuration_is_used() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("maree-db.toml");
-        assert_eq!(configured(&path, false).unwrap(), DEFAULT);
+        assert_eq!(configured(&path, false).unwrap(), None);
         std::fs::write(&path, "[server]\nlisten_addr = \"127.0.9.9\"\n").unwrap();
-        assert_eq!(configured(&path, false).unwrap(), "127.0.9.9:7001");
+        assert!(configured(&path, false).unwrap().is_some());
         assert_eq!(endpoints(&[], Some(&path)).unwrap(), ["127.0.9.9:7001"]);
     }
 

@@ -12,8 +12,8 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use mareedb_api::rest::{Elections, NodeStatus};
 use mareedb_api::v1;
-use mareedb_client::Connection;
 use mareedb_client::Repeat;
+use mareedb_client::{Connection, Security};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::fs::{self, File, OpenOptions};
@@ -58,6 +58,7 @@ impl Command {
         self,
         settings: &Path,
         endpoints: Vec<String>,
+        security: Security,
         format: Format,
     ) -> Result<Exit, Failure> {
         let Command::Bundle { file } = self;
@@ -70,7 +71,7 @@ impl Command {
         let mut bundle = Bundle::default();
         // What was begun is removed with `to`.
         tokio::select! {
-            () = bundle.collect(settings, endpoints) => {}
+            () = bundle.collect(settings, endpoints, security) => {}
             _ = interrupted.recv() => return Ok(Exit::Interrupted),
             _ = terminated.recv() => return Ok(Exit::Terminated),
         }
@@ -153,9 +154,12 @@ struct Bundle {
 }
 
 impl Bundle {
-    async fn collect(&mut self, settings: &Path, given: Vec<String>) {
+    async fn collect(&mut self, settings: &Path, given: Vec<String>, security: Security) {
         progress("this machine is checked");
-        self.add("doctor.json", Ok(&doctor::report(settings, &given).await));
+        self.add(
+            "doctor.json",
+            Ok(&doctor::report(settings, &given, &security).await),
+        );
         self.settings(settings);
         progress("the journal's last hour");
         let journal = tokio::task::spawn_blocking(journal).await;
@@ -170,7 +174,7 @@ impl Bundle {
         }
         // Each endpoint gets its share of the time.
         let count = u32::try_from(endpoints.len()).unwrap_or(1);
-        let connection = Connection::new(endpoints, LIMIT * count);
+        let connection = Connection::secured(endpoints, LIMIT * count, security);
         progress("the cluster's status");
         let status = get_status(&connection).await;
         let documents = status
@@ -193,7 +197,7 @@ impl Bundle {
         progress("the cluster's overview and history");
         Box::pin(self.views(&connection)).await;
         progress("the nodes");
-        self.nodes(status.members).await;
+        self.nodes(&connection, &status).await;
     }
 
     /// What a node knows of the whole cluster. All is asked for at once.
@@ -218,12 +222,18 @@ impl Bundle {
     }
 
     /// What the nodes tell of themselves. All are asked at once, and one that does not answer holds up no other.
-    async fn nodes(&mut self, members: Vec<v1::Member>) {
+    async fn nodes(&mut self, connection: &Connection, status: &v1::ClusterStatusResponse) {
         let asking = LocalSet::new();
-        let parts = members.into_iter().map(|member| {
+        let parts = status.members.iter().cloned().map(|mut member| {
+            if connection.security().has_socket() && member.name == status.observed_by {
+                // The socket serves both protocols.
+                (member.addr, member.rest_addr) =
+                    (connection.endpoint().into(), connection.endpoint().into());
+            }
+            let connection = connection.to(&member.addr, LIMIT);
             let part = async move {
                 let mut part = Bundle::default();
-                part.node(&member).await;
+                part.node(&member, &connection).await;
                 part
             };
             asking.spawn_local(part)
@@ -244,11 +254,11 @@ impl Bundle {
     }
 
     /// What one node tells of itself.
-    async fn node(&mut self, member: &v1::Member) {
+    async fn node(&mut self, member: &v1::Member, connection: &Connection) {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         let name = member.name.replace(|c| !is_plain(c), "_");
         let file = |what: &str| format!("nodes/{name}/{what}");
-        let connection = Connection::new(vec![member.addr.clone()], LIMIT);
+
         let asked = connection.call(Repeat::Read, async |channel, _| {
             Connection::node(channel)
                 .status(v1::NodeStatusRequest {})
@@ -270,7 +280,7 @@ impl Bundle {
             &file("elections.json"),
             elections.as_ref().map_err(String::clone),
         );
-        let metrics = http::get(&member.rest_addr, "/metrics", LIMIT).await;
+        let metrics = http::get(connection.security(), &member.rest_addr, "/metrics", LIMIT).await;
         self.put(&file("metrics.txt"), metrics.map(|text| text.to_vec()));
     }
 

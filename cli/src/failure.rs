@@ -2,7 +2,7 @@
 
 use crate::output;
 use mareedb_api::{ApiError, ErrorCode, GRPC_PORT};
-use mareedb_client::Error;
+use mareedb_client::{Error, TLS_FAILS};
 use std::process::ExitCode;
 
 /// Exit codes.
@@ -108,9 +108,15 @@ impl Failure {
                 for (endpoint, why) in tried {
                     text.push_str(&format!("       {endpoint}: {why}\n"));
                 }
-                text.push_str(
-                    "       Check that a node runs there (systemctl status mareedb), or name another with --endpoint HOST:7001.\n",
-                );
+                let way_out = match tried.iter().any(|(_, why)| why.starts_with(TLS_FAILS)) {
+                    true => {
+                        "maree-db-cli cert show HOST:7001 shows a node's certificate. --ca FILE names its CA: docs/tls.md."
+                    }
+                    false => {
+                        "Check that a node runs there (systemctl status mareedb), or name another with --endpoint HOST:7001."
+                    }
+                };
+                text.push_str(&format!("       {way_out}\n"));
                 text
             }
             Failure::Command(_, note) => note.clone(),

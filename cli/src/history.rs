@@ -11,7 +11,7 @@ use mareedb_client::{Connection, Repeat};
 use std::ffi::OsString;
 use std::time::Duration;
 
-/// Shows a change in one line: time, revision, kind, key, value, and the value before.
+/// Shows a change in one line: time, revision, kind, key, value, the value before, and who made it.
 pub fn show_change(change: &v1::Change, keys_only: bool, format: Format) -> Result<Exit, Failure> {
     if format == Format::Json {
         let document = rest::Change::from_proto(change, Encoding::Base64)
@@ -33,6 +33,9 @@ pub fn show_change(change: &v1::Change, keys_only: bool, format: Format) -> Resu
                 .iter()
                 .map(|item| format!("(was {})", readable(&item.value))),
         );
+    }
+    if !change.by.is_empty() {
+        cells.push(format!("(by {})", readable(change.by.as_bytes())));
     }
     output::line(&cells.join("\t"))
 }

@@ -4,10 +4,10 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::Request;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
-use hyper::header::HOST;
+use hyper::header::{AUTHORIZATION, HOST};
 use hyper_util::rt::TokioIo;
+use mareedb_client::Security;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 /// The largest answer that is taken.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
@@ -16,16 +16,26 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 ///
 /// # Errors
 /// Nobody answers there within `limit`, or not with success.
-pub async fn get(address: &str, path: &str, limit: Duration) -> Result<Bytes, String> {
+pub async fn get(
+    security: &Security,
+    address: &str,
+    path: &str,
+    limit: Duration,
+) -> Result<Bytes, String> {
     let asked = async {
-        let stream = TcpStream::connect(address).await.map_err(text)?;
+        let stream = security.open(address, b"http/1.1").await.map_err(text)?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
         tokio::spawn(connection);
-        let request = Request::get(path)
+        let mut request = Request::get(path)
             .header(HOST, address)
             .body(Empty::<Bytes>::new())
             .map_err(text)?;
+        request.headers_mut().extend(
+            security
+                .authorization()
+                .map(|value| (AUTHORIZATION, value.clone())),
+        );
         let answer = sender.send_request(request).await.map_err(text)?;
         if !answer.status().is_success() {
             return Err(answer.status().to_string());

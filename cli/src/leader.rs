@@ -3,19 +3,16 @@
 use crate::cluster::get_status;
 use mareedb_api::v1;
 use mareedb_client::Connection;
-use std::time::Duration;
 
 /// The address of the node that leads a key, if it is another one than `asked` and can be reached from here.
-pub async fn elsewhere(asked: String, key: Vec<u8>, limit: Duration) -> Option<String> {
-    let status = get_status(&Connection::new(vec![asked], limit))
-        .await
-        .ok()?;
+pub async fn elsewhere(asked: Connection, key: Vec<u8>) -> Option<String> {
+    let status = get_status(&asked).await.ok()?;
     let leader = leader_of(&status, &key)?;
     if leader.name == status.observed_by {
         return None;
     }
     // Nodes may call each other by addresses that mean something else here, or nothing.
-    let there = Connection::new(vec![leader.addr.clone()], limit);
+    let there = asked.to(&leader.addr, asked.timeout());
     let there = get_status(&there).await.ok()?;
     let is_it = there.observed_by == leader.name && there.cluster_id == status.cluster_id;
     is_it.then(|| leader.addr.clone())

@@ -1,10 +1,13 @@
 //! `maree-db-cli`: the command line client, which uses only the public API.
 
 mod attest;
+mod auth;
 mod backup;
 mod bft;
+mod cert;
 mod cluster;
 mod config;
+mod connect;
 mod console;
 mod debug;
 mod doctor;
@@ -20,6 +23,7 @@ mod members;
 mod monitor;
 mod node;
 mod output;
+mod password;
 mod process;
 mod program;
 mod progress;
@@ -33,8 +37,10 @@ mod wait;
 mod watch;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use config::Target;
+use connect::Work;
 use failure::{Exit, Failure};
-use mareedb_client::Connection;
+use mareedb_client::{Connection, Security};
 use output::Format;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -72,6 +78,8 @@ struct Cli {
     /// Configuration file whose node is talked to when no endpoint is given; /etc/mareedb/maree-db.toml without it.
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
+    #[command(flatten)]
+    security: connect::Options,
     #[command(subcommand)]
     command: Command,
 }
@@ -113,6 +121,18 @@ enum Command {
     /// One node.
     #[command(subcommand)]
     Node(node::Command),
+    /// Certificates for TLS: a CA, and files for nodes and users.
+    #[command(subcommand)]
+    Cert(cert::Command),
+    /// Users: passwords, rights, tokens.
+    #[command(subcommand)]
+    User(auth::UserCommand),
+    /// Roles: rights that several users have.
+    #[command(subcommand)]
+    Role(auth::RoleCommand),
+    /// Whether credentials are asked for, and who still comes without.
+    #[command(subcommand)]
+    Auth(auth::Command),
     /// The history that nobody can rewrite unseen: status, proofs, seals, rebuilds.
     #[command(subcommand)]
     Tamperlock(tamperlock::Command),
@@ -127,6 +147,21 @@ enum Command {
     /// What somebody needs to help.
     #[command(subcommand)]
     Debug(debug::Command),
+}
+
+impl Command {
+    fn work(&self) -> Work {
+        use Command::{
+            Auth, Backup, Cert, Cluster, Debug, Doctor, Licence, Node, Restore, Role, Tamperlock,
+            User,
+        };
+        match self {
+            Tamperlock(tamperlock::Command::Receipt(_)) => Work::Keys,
+            Auth(_) | Backup(_) | Cert(_) | Cluster(_) | Debug(_) | Doctor | Licence(_)
+            | Node(_) | Restore(_) | Role(_) | Tamperlock(_) | User(_) => Work::Administration,
+            _ => Work::Keys,
+        }
+    }
 }
 
 /// Parses a duration up to 60 s.
@@ -255,11 +290,32 @@ fn run_to_end<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
 async fn run(cli: Cli) -> Result<Exit, Failure> {
     let format = cli.output;
     let file = cli.config.as_deref();
+    let work = cli.command.work();
     let connect = || -> Result<Connection, Failure> {
-        let endpoints = config::endpoints(&cli.endpoint, file)?;
-        Ok(Connection::new(endpoints, cli.timeout.unwrap_or(TIMEOUT)))
+        let target = Target::new(&cli.endpoint, file)?;
+        let security = cli.security.security(&target, work)?;
+        Ok(Connection::secured(
+            target.endpoints,
+            cli.timeout.unwrap_or(TIMEOUT),
+            security,
+        ))
     };
     let patient = || Ok(connect()?.with_timeout(cli.timeout.unwrap_or(LONG_WORK_TIMEOUT)));
+    let settings = file.unwrap_or(Path::new(config::FILE));
+    // For machines where something is wrong, which may be the configuration, or its disk.
+    let lenient = async || {
+        let target = Target::given(&cli.endpoint, doctor::settings(settings).await)?;
+        let security = cli
+            .security
+            .security(&target, work)
+            .unwrap_or_else(|failure| {
+                output::to_stderr(
+                    &(failure.text() + "note: nodes are asked without TLS and credentials\n"),
+                );
+                Security::default()
+            });
+        Ok::<_, Failure>((target.endpoints, security))
+    };
     match cli.command {
         Command::Put(put) => put.run(connect()?, format).await,
         Command::Get(get) => get.run(connect()?, format).await,
@@ -280,16 +336,17 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         Command::Tamperlock(command) => Box::pin(command.run(connect, format)).await,
         Command::Key(command) => command.run(format),
         Command::Licence(command) => command.run(connect()?, format).await,
-        // These are for machines where something is wrong, which may be the configuration.
+        Command::Cert(command) => command.run(settings, connect, format).await,
+        Command::User(command) => command.run(&connect()?, format).await,
+        Command::Role(command) => command.run(&connect()?, format).await,
+        Command::Auth(command) => command.run(&connect()?, format).await,
         Command::Doctor => {
-            let given = config::given(&cli.endpoint)?;
-            let file = file.unwrap_or(Path::new(config::FILE));
-            doctor::run(file, &given, format).await
+            let (given, security) = lenient().await?;
+            doctor::run(settings, &given, &security, format).await
         }
         Command::Debug(command) => {
-            let given = config::given(&cli.endpoint)?;
-            let file = file.unwrap_or(Path::new(config::FILE));
-            command.run(file, given, format).await
+            let (given, security) = lenient().await?;
+            command.run(settings, given, security, format).await
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::output::{self, Format};
 use crate::table::{ago, aligned, size};
 use clap::Subcommand;
 use mareedb_api::rest::NodeStatus;
-use mareedb_api::v1;
+use mareedb_api::{time, v1};
 use mareedb_client::Connection;
 use mareedb_client::Repeat;
 
@@ -19,19 +19,87 @@ pub enum Command {
 impl Command {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
         let Command::Status = self;
-        let status = connection
-            .call(Repeat::Read, async |channel, _| {
-                Connection::node(channel)
-                    .status(v1::NodeStatusRequest {})
-                    .await
-            })
-            .await?
-            .into_inner();
+        let status = get_status(&connection).await?;
         match format {
             Format::Table => output::bytes(screen(&status).as_bytes()),
             Format::Json => output::json(&NodeStatus::from(&status)),
         }
     }
+}
+
+/// The status of the node that answers.
+pub async fn get_status(connection: &Connection) -> Result<v1::NodeStatusResponse, Failure> {
+    let asked = connection.call(Repeat::Read, async |channel, _| {
+        Connection::node(channel)
+            .status(v1::NodeStatusRequest {})
+            .await
+    });
+    Ok(asked.await?.into_inner())
+}
+
+/// What protects the node.
+fn security(told: &v1::Security) -> String {
+    let mut lines = vec![format!("TLS: {}", told.tls_mode)];
+    if !told.certificate.is_empty() {
+        lines[0] += &format!(
+            ", certificate {:.16} until {:.10}",
+            told.certificate,
+            time::show(told.certificate_expires_unix_ms)
+        );
+    }
+    if !told.certificate_problem.is_empty() {
+        lines.push(format!(
+            "  The new file is not taken: {}",
+            told.certificate_problem
+        ));
+    }
+    lines.extend(
+        told.tls_problems
+            .iter()
+            .map(|why| format!("  It fails with {why}")),
+    );
+    if told.tls_mode == "permissive" {
+        lines.push(format!(
+            "  Connections without it: {} of clients, {} of nodes",
+            told.plain_clients, told.plain_peers
+        ));
+        let since =
+            |caller: &v1::PlainCaller| ago(crate::now_ms().saturating_sub(caller.at_unix_ms));
+        lines.extend(
+            told.plain_callers.iter().map(|caller| {
+                format!("  {} came without it {} ago", caller.address, since(caller))
+            }),
+        );
+    }
+    // SEC-12
+    let open = if told.is_open {
+        "; whoever reaches its ports may read and write all keys (docs/users.md)"
+    } else {
+        ""
+    };
+    lines.push(format!(
+        "Users: {}{open}",
+        if told.auth_mode.is_empty() {
+            "not read yet"
+        } else {
+            &told.auth_mode
+        }
+    ));
+    lines.push(format!(
+        "Sandbox: {}",
+        if told.sandbox_gap.is_empty() {
+            "on"
+        } else {
+            &told.sandbox_gap
+        }
+    ));
+    if !told.audit_problem.is_empty() {
+        lines.push(format!(
+            "The audit log is not written: {}",
+            told.audit_problem
+        ));
+    }
+    lines.join("\n") + "\n"
 }
 
 fn screen(status: &v1::NodeStatusResponse) -> String {
@@ -115,6 +183,7 @@ fn screen(status: &v1::NodeStatusResponse) -> String {
             ));
         }
     }
+    out.extend(status.security.as_ref().map(security));
     out
 }
 

@@ -139,8 +139,8 @@ fn leader_elsewhere(
     connection: &Connection,
     rest: &v1::RangeRequest,
 ) -> impl Future<Output = String> + use<> {
-    let (asked, limit) = (connection.endpoint().to_owned(), connection.timeout());
-    let found = leader::elsewhere(asked, rest.start.to_vec(), limit);
+    let asked = connection.to(connection.endpoint(), connection.timeout());
+    let found = leader::elsewhere(asked, rest.start.to_vec());
     async {
         match found.await {
             Some(addr) => addr,

@@ -54,7 +54,7 @@ pub struct Watch {
     /// Ends after so many changes, with the transaction of the last one.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Runs for each change, with the value as its input, and MAREEDB_KEY, MAREEDB_KIND and MAREEDB_REVISION.
+    /// Runs for each change, with the value as its input, and MAREEDB_KEY, MAREEDB_KIND, MAREEDB_REVISION and MAREEDB_BY.
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -92,6 +92,7 @@ fn run_for(command: &[OsString], change: &v1::Change) -> Result<(), Failure> {
         .args(&command[1..])
         .env("MAREEDB_KEY", OsStr::from_bytes(key))
         .env("MAREEDB_KIND", kind_of(change))
+        .env("MAREEDB_BY", &change.by)
         .env("MAREEDB_REVISION", change.revision.to_string())
         .stdin(Stdio::piped())
         .spawn()

@@ -2,9 +2,11 @@
 //!
 //! A node that does not answer uses up only its share of that time. [`Repeat`] says which requests may be sent again then.
 
+use crate::security::refused_certificate;
 use crate::tries::{Repeat, Tries};
-use crate::{Error, millis};
+use crate::{Channel, Error, Security, TLS_FAILS, millis};
 use mareedb_api::ErrorCode;
+use mareedb_api::v1::auth_client::AuthClient;
 use mareedb_api::v1::backups_client::BackupsClient;
 use mareedb_api::v1::cluster_client::ClusterClient;
 use mareedb_api::v1::kv_client::KvClient;
@@ -17,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 /// Attempts on top of one for each endpoint, for connections that break.
 const EXTRA_ATTEMPTS: usize = 3;
@@ -56,7 +58,12 @@ impl Node {
         })
     }
 
-    async fn link(&self, is_long: bool, until: Instant) -> Result<Link, String> {
+    async fn link(
+        &self,
+        security: &Security,
+        is_long: bool,
+        until: Instant,
+    ) -> Result<Link, String> {
         let known = match is_long {
             true => self
                 .long
@@ -69,23 +76,30 @@ impl Node {
         if let Some(link) = known {
             return Ok(link);
         }
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.endpoint))
-            .map_err(|error| error.to_string())?;
-        let endpoint = endpoint
-            .http2_keep_alive_interval(PING)
-            .keep_alive_timeout(PING);
+        let pinged = |endpoint: Endpoint| {
+            endpoint
+                .http2_keep_alive_interval(PING)
+                .keep_alive_timeout(PING)
+        };
         if is_long {
-            let endpoint = endpoint
-                .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(256 * STREAM_WINDOW_BYTES);
+            let tune = |endpoint| {
+                pinged(endpoint)
+                    .initial_stream_window_size(STREAM_WINDOW_BYTES)
+                    .initial_connection_window_size(256 * STREAM_WINDOW_BYTES)
+                    .connect_timeout(PING)
+            };
             // At once, so that all watches that come back in this moment share it.
-            let link = Arc::new(endpoint.connect_timeout(PING).connect_lazy());
+            let link = Arc::new(
+                security
+                    .channel(&self.endpoint, tune)
+                    .map_err(|error| error.to_string())?,
+            );
             self.long.lock().push(link.clone());
             return Ok(link);
         }
-        match timeout_at(until, endpoint.connect()).await {
+        match timeout_at(until, security.connect(&self.endpoint, pinged)).await {
             Ok(Ok(channel)) => Ok(self.short.lock().get_or_insert(Arc::new(channel)).clone()),
-            Ok(Err(error)) => Err(with_sources(&error)),
+            Ok(Err(error)) => Err(why_not_connected(&error)),
             Err(_) => Err("no connection in time".into()),
         }
     }
@@ -106,17 +120,35 @@ pub struct Connection {
     first: Arc<AtomicUsize>,
     /// Whether attempts go on after all endpoints were tried.
     is_persistent: bool,
+    security: Security,
 }
 
 impl Connection {
-    /// Connects to no endpoint yet. There has to be one at least, as `HOST:PORT`.
+    /// Connects to no endpoint yet. There has to be one at least, as `HOST:PORT`. It has neither TLS nor credentials.
     pub fn new(endpoints: Vec<String>, timeout: Duration) -> Connection {
+        Connection::secured(endpoints, timeout, Security::default())
+    }
+
+    /// The same with TLS or credentials.
+    pub fn secured(endpoints: Vec<String>, timeout: Duration, security: Security) -> Connection {
         Connection {
             nodes: endpoints.into_iter().map(Node::new).collect(),
             timeout,
             first: Arc::default(),
             is_persistent: false,
+            security,
         }
+    }
+
+    /// A connection to one endpoint alone, secured like this one.
+    #[must_use]
+    pub fn to(&self, endpoint: &str, timeout: Duration) -> Connection {
+        Connection::secured(vec![endpoint.to_owned()], timeout, self.security.clone())
+    }
+
+    /// How it connects.
+    pub fn security(&self) -> &Security {
+        &self.security
     }
 
     /// The same with more endpoints, which are asked when these do not answer.
@@ -238,7 +270,7 @@ impl Connection {
             // The endpoints that have not been tried in this round share the remaining time.
             let mut until =
                 began + (deadline - began) / u32::try_from(count - number % count).unwrap_or(1);
-            let goes_on = match node.link(wait.is_some(), until).await {
+            let goes_on = match node.link(&self.security, wait.is_some(), until).await {
                 Err(why) => tries.refused(&node.endpoint, why) < count || self.is_persistent,
                 Ok(link) => {
                     if !repeat.allowed() {
@@ -312,6 +344,11 @@ impl Connection {
         NodeClient::new(channel)
     }
 
+    /// A gRPC client for users and rights.
+    pub fn auth(channel: Channel) -> AuthClient<Channel> {
+        AuthClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
     /// A gRPC client for TamperLock.
     pub fn trust(channel: Channel) -> TrustClient<Channel> {
         TrustClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
@@ -331,9 +368,18 @@ fn sources<'a>(
 
 /// Why a request was not sent, if it failed since its connection could not be made anew.
 fn refusal(status: &tonic::Status) -> Option<String> {
-    sources(status)
-        .find(|error| error.is::<tonic::ConnectError>())
-        .map(with_sources)
+    let failed = sources(status).find(|error| error.is::<tonic::ConnectError>());
+    failed
+        .map(why_not_connected)
+        .or_else(|| refused_certificate(&with_sources(sources(status).next()?)))
+}
+
+fn why_not_connected(error: &(dyn std::error::Error + 'static)) -> String {
+    let text = with_sources(error);
+    match text.find(TLS_FAILS) {
+        Some(at) => text[at..].to_owned(),
+        None => refused_certificate(&text).unwrap_or(text),
+    }
 }
 
 /// The node's timeout, if the client waits until `until`.

@@ -21,20 +21,24 @@
 
 pub mod backup;
 mod connection;
+mod credentials;
 mod error;
 mod kv;
 mod lease;
 mod lock;
+mod security;
 mod tries;
 mod txn;
 mod watch;
 
 pub use connection::{Connection, idempotency_key};
+pub use credentials::Credentials;
 pub use error::Error;
 pub use kv::{List, Put, continue_after};
 pub use lease::Lease;
 pub use lock::Lock;
 pub use mareedb_api::{ApiError, ErrorCode, time, v1};
+pub use security::{Channel, Io, Security, TLS_FAILS, read_bundle};
 pub use tries::Repeat;
 pub use txn::{Txn, compare};
 pub use watch::{Event, Watch};
@@ -98,18 +102,30 @@ impl From<Connection> for Client {
 }
 
 impl Client {
-    /// Connects to one of these nodes, each `HOST:PORT` of gRPC, and adds the other members that answer now.
+    /// Connects to one of these nodes, each `HOST:PORT` of gRPC, and adds the other members that answer now. CA and credentials are those
+    /// of [`Credentials::find`].
+    ///
+    /// # Errors
+    /// None of them answers, or the credentials cannot be used.
+    pub async fn connect(
+        endpoints: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<Client, Error> {
+        Client::connect_with(endpoints, Security::new(&Credentials::find(None)?)?).await
+    }
+
+    /// The same with TLS and credentials of the program's own choice.
     ///
     /// # Errors
     /// None of them answers.
-    pub async fn connect(
+    pub async fn connect_with(
         endpoints: impl IntoIterator<Item = impl Into<String>>,
+        security: Security,
     ) -> Result<Client, Error> {
         let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
         if endpoints.is_empty() {
             return Err(Error::Other("no endpoint is given".into()));
         }
-        Client::from(Connection::new(endpoints, TIMEOUT))
+        Client::from(Connection::secured(endpoints, TIMEOUT, security))
             .with_members()
             .await
     }
@@ -123,7 +139,7 @@ impl Client {
         let cluster = &status.cluster_id;
         // Nodes may call each other by addresses that mean something else here, or nothing.
         let members = status.members.iter().map(async |member| {
-            let there = status_of(&member.addr).await?;
+            let there = status_of(&self.connection, &member.addr).await?;
             (there.cluster_id == *cluster).then(|| member.addr.clone())
         });
         Ok(Client {
@@ -156,8 +172,6 @@ async fn status(connection: &Connection) -> Result<v1::ClusterStatusResponse, Er
     Ok(connection.call(Repeat::Read, ask).await?.into_inner())
 }
 
-async fn status_of(endpoint: &str) -> Option<v1::ClusterStatusResponse> {
-    status(&Connection::new(vec![endpoint.to_owned()], STATUS_LIMIT))
-        .await
-        .ok()
+async fn status_of(like: &Connection, endpoint: &str) -> Option<v1::ClusterStatusResponse> {
+    status(&like.to(endpoint, STATUS_LIMIT)).await.ok()
 }

@@ -33,3 +33,5 @@ pub const TTL_MS_MIN: u64 = 100;
 pub const TTL_MS_MAX: u64 = 3_650 * 86_400_000;
 /// The largest key and value, together, that a key has written when it ends. Each of its versions and items carries them.
 pub const ON_EXPIRY_BYTES_MAX: usize = 16 << 10;
+/// Bytes of the name of a user or a role.
+pub const USER_BYTES_MAX: usize = 64;

@@ -10,6 +10,7 @@ mod nearest;
 mod problems;
 pub mod reference;
 mod schema;
+mod security;
 mod syntax;
 mod validate;
 
@@ -19,3 +20,6 @@ pub use load::{load, load_with, parse};
 pub use problems::{Problem, Problems};
 pub use schema::*;
 pub use validate::{MESSAGE_EXTRA_BYTES, why_never_found};
+
+/// The socket for administration, in `server.data_dir`.
+pub const ADMIN_SOCKET: &str = "admin.sock";

@@ -20,6 +20,10 @@ pub struct Config {
     pub limits: Limits,
     /// The node's own log output.
     pub log: Log,
+    /// Encryption of both ports.
+    pub tls: Tls,
+    /// Who has done what.
+    pub audit: Audit,
 }
 
 /// `[server]`
@@ -50,6 +54,10 @@ pub struct Server {
     pub origins: Vec<String>,
     /// Whether the list of slow requests has their keys, each up to its last `/`. Since 0.2.
     pub show_keys: bool,
+    /// Whether each daemon runs in a [sandbox](sandbox.md). Since 0.2.
+    pub sandbox: bool,
+    /// Further files and directories that daemons may read in their sandboxes, for example for a preloaded library. Since 0.2.
+    pub sandbox_reads: Vec<String>,
 }
 impl Default for Server {
     fn default() -> Self {
@@ -63,6 +71,8 @@ impl Default for Server {
             drain_ms: 5_000,
             origins: Vec::new(),
             show_keys: true,
+            sandbox: true,
+            sandbox_reads: Vec::new(),
         }
     }
 }
@@ -307,4 +317,63 @@ impl Default for Log {
             format: "text".into(),
         }
     }
+}
+
+/// `[tls]`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Tls {
+    /// `off`; `permissive`: both ports take connections with and without TLS; `required`: only health checks are answered without. Since 0.2, like all
+    /// of this section; how: [TLS](tls.md).
+    pub mode: TlsMode,
+    /// The node's key, its certificate and the CAs, in one PEM file. A new one is in use within two seconds.
+    pub file: String,
+    /// Another key with its certificate, which clients are shown; for example of a CA that browsers know.
+    pub public_file: Option<String>,
+}
+
+/// Which connections a node takes and makes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TlsMode {
+    /// Plain ones.
+    #[default]
+    Off,
+    /// Both.
+    Permissive,
+    /// Encrypted ones.
+    Required,
+}
+
+impl TlsMode {
+    /// The word in the configuration file.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            TlsMode::Off => "off",
+            TlsMode::Permissive => "permissive",
+            TlsMode::Required => "required",
+        }
+    }
+}
+
+impl Default for Tls {
+    fn default() -> Self {
+        Tls {
+            mode: TlsMode::Off,
+            file: "/etc/mareedb/node.pem".into(),
+            public_file: None,
+        }
+    }
+}
+
+/// `[audit]`
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Audit {
+    /// The [audit log](audit.md). Without it: `/var/log/mareedb/audit.jsonl` under the unit, else the node's own log. Since 0.2, like all of this section.
+    pub file: Option<String>,
+    /// Reads and writes of keys with one of these prefixes are logged, too.
+    pub prefixes: Vec<String>,
+    /// Whether a request that is to be logged is refused while `file` cannot be written.
+    pub strict: bool,
 }

@@ -27,6 +27,7 @@ pub(crate) fn validate(config: &Config) -> Findings {
     check_rings(&config.ipc, &config.limits, &mut findings);
     check_limits(&config.limits, &mut findings);
     check_level(&config.log.level, &mut findings);
+    crate::security::check_security(config, &mut findings);
     if !["text", "json"].contains(&config.log.format.as_str()) {
         add_finding(
             &mut findings,

@@ -124,6 +124,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         licence: sources
             .rows
             .map_or_else(String::new, |rows| rows.licence.clone()),
+        access: sources.rows.map(|rows| rows.policy.clone()),
         bft: None,
     }
 }

@@ -66,6 +66,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Record::Lease(v1::backup_record::Lease {
             lease: 1,
             ttl_ms: 100,
+            by: String::new(),
         }),
         Record::Item(item),
     ];

@@ -66,7 +66,7 @@ pub(crate) fn create(store: &Store) {
 pub(crate) fn make_likely(mut command: Command) -> Command {
     match &mut command {
         Command::OpenSession { session, .. } => session.0 %= 4,
-        Command::Write { origin, epoch, .. } => {
+        Command::Write { origin, epoch, .. } | Command::WriteBy { origin, epoch, .. } => {
             origin.session.0 %= 4;
             if *epoch % 8 != 7 {
                 *epoch = 1;
@@ -293,12 +293,14 @@ fn ops_of_level_3() -> Vec<Op> {
         mod_revision: Revision(2),
         version: 2,
         expiry: None,
+        by: String::new(),
     };
     let records = vec![
         Record::Lease {
             id: lease,
             ttl_ms,
             left_ms: 50,
+            by: String::new(),
         },
         Record::Item(item),
     ];

@@ -2,6 +2,7 @@
 
 use mareedb_api::{ApiError, v1};
 use mareedb_config::Config;
+use mareedb_gatewayd::access::Who;
 use mareedb_gatewayd::core::Core;
 use mareedb_gatewayd::links::Calls;
 use mareedb_gatewayd::peer::Peers;
@@ -71,30 +72,30 @@ pub fn run(bytes: &[u8]) {
     match which % 6 {
         0 => {
             if let Some(request) = decoded::<v1::PutRequest>(bytes) {
-                run_request(async |core| core.put(request).await.map(drop));
+                run_request(async |core| core.put(Who::itself(), request).await.map(drop));
             }
         }
         1 => {
             if let Some(request) = decoded::<v1::GetRequest>(bytes) {
-                run_request(async |core| core.get(request).await.map(drop));
+                run_request(async |core| core.get(Who::itself(), request).await.map(drop));
             }
         }
         2 => {
             if let Some(request) = decoded::<v1::DeleteRequest>(bytes) {
-                run_request(async |core| core.delete(request).await.map(drop));
+                run_request(async |core| core.delete(Who::itself(), request).await.map(drop));
             }
         }
         3 => {
             if let Some(request) = decoded::<v1::RangeRequest>(bytes) {
                 run_request(async |core| {
                     let limit = core.page_items(request.limit);
-                    core.page(&request, limit).await.map(drop)
+                    core.page(Who::itself(), &request, limit).await.map(drop)
                 });
             }
         }
         4 => {
             if let Some(request) = decoded::<v1::TxnRequest>(bytes) {
-                run_request(async |core| core.txn(request).await.map(drop));
+                run_request(async |core| core.txn(Who::itself(), request).await.map(drop));
             }
         }
         _ => drop(decoded::<v1::TransferLeadershipRequest>(bytes)),

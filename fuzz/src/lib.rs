@@ -18,6 +18,7 @@ pub mod peer_stream;
 pub mod records;
 pub mod rest;
 pub mod ring;
+pub mod security;
 pub mod snapshot;
 pub mod trust;
 pub mod unary;
@@ -43,7 +44,7 @@ macro_rules! targets {
     };
 }
 targets! {
-backup bft command config connection grpc import licence log_segments log_unit peer_frame peer_stream records rest ring snapshot trust unary wire }
+backup bft command config connection grpc import licence log_segments log_unit peer_frame peer_stream records rest ring security snapshot trust unary wire }
 
 /// Called at the start of a target: with `MAREE_SEEDS=DIR` it writes its seeds there and exits.
 pub fn start(name: &str) {

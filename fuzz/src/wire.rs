@@ -115,6 +115,7 @@ fn item() -> Item {
         mod_revision: Revision(2),
         version: 2,
         expiry: Some(Box::default()),
+        by: String::new(),
     }
 }
 
@@ -453,6 +454,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         can_finalize: true,
         level: 3,
         licence: String::new(),
+        access: None,
     };
     let from_consensus = [
         FromConsensus::View(Box::new(view)),

@@ -1,5 +1,6 @@
 //! Backups and restores, between the messages of the public contract and the state machine's records.
 
+use crate::access::Who;
 use crate::admission::Kind;
 use crate::core::{Core, Fresh, restoring, unexpected_answer};
 use crate::kv::convert::to_item;
@@ -41,8 +42,13 @@ fn to_message(record: Record) -> v1::BackupRecord {
             id,
             ttl_ms,
             left_ms,
+            by,
         } => (
-            Message::Lease(backup_record::Lease { lease: id, ttl_ms }),
+            Message::Lease(backup_record::Lease {
+                lease: id,
+                ttl_ms,
+                by,
+            }),
             left_ms,
         ),
         Record::IdempotencyKey {
@@ -101,6 +107,7 @@ impl Core {
                     create_revision: Revision(item.create_revision),
                     mod_revision: Revision(item.mod_revision),
                     version: item.version,
+                    by: item.by,
                     expiry: (item.lease != 0 || item.expires_unix_ms != 0)
                         .then(|| Box::new(expiry)),
                 })
@@ -109,6 +116,7 @@ impl Core {
                 id: lease.lease,
                 ttl_ms: lease.ttl_ms,
                 left_ms,
+                by: lease.by,
             },
             Some(Message::IdempotencyKey(used)) => Record::IdempotencyKey {
                 key: used.key,
@@ -130,6 +138,7 @@ impl Core {
     /// Pins this node's state, with all writes that were acknowledged before.
     pub(crate) async fn begin_backup(
         &self,
+        who: &Who,
         request: v1::BeginBackupRequest,
     ) -> Result<v1::BackupMoment, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
@@ -150,6 +159,7 @@ impl Core {
                 .unwrap_or_default(),
             id: to_bytes(moment.pin.0),
             clock_ms: moment.clock_ms,
+            policy: self.policy_to_back_up(who, deadline).await?,
         })
     }
 
@@ -193,6 +203,7 @@ impl Core {
     /// Adds the next records of a backup.
     pub(crate) async fn restore(
         &self,
+        who: &Who,
         request: v1::RestoreRequest,
     ) -> Result<v1::RestoreResponse, ApiError> {
         let (moment, deadline) = (
@@ -204,6 +215,9 @@ impl Core {
             self.status_at_watch_level(Fresh::Linearizable, deadline)
                 .await?;
         }
+        let policy = self
+            .policy_to_restore(who, moment.policy.clone(), deadline)
+            .await?;
         let since_ms = wall_ms().saturating_sub(moment.taken_unix_ms);
         let records = request
             .records
@@ -217,8 +231,21 @@ impl Core {
             records: records.collect::<Result<_, _>>()?,
             is_last: request.last,
         };
+        // ACCESS-4: a step without records shows that the cluster is empty, and keeps it so.
+        if let Some(policy) = policy {
+            let begin = RestoreStep {
+                first: 0,
+                records: Vec::new(),
+                is_last: false,
+                ..step
+            };
+            self.write_one(who, "restore", Op::Restore(Box::new(begin)), "", deadline)
+                .await
+                .map_err(step_error)?;
+            self.change_policy(who, policy).await?;
+        }
         match self
-            .write_one("restore", Op::Restore(Box::new(step)), "", deadline)
+            .write_one(who, "restore", Op::Restore(Box::new(step)), "", deadline)
             .await
             .map_err(step_error)?
         {
@@ -234,11 +261,12 @@ impl Core {
     /// Ends a restore that is under way.
     pub(crate) async fn abandon_restore(
         &self,
+        who: &Who,
         request: v1::AbandonRestoreRequest,
     ) -> Result<v1::AbandonRestoreResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
         let records = match self
-            .write_one("restore", Op::AbandonRestore, "", deadline)
+            .write_one(who, "restore", Op::AbandonRestore, "", deadline)
             .await?
         {
             (_, Some(OpResult::Restore { records, .. })) => Some(records),

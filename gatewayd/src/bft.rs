@@ -1,6 +1,7 @@
 //! BFT mode for clients (docs/bft.md): the status, guards, and attested reads. REST and gRPC both call this.
 
-use crate::core::Core;
+use crate::access::{Keys, Need, Who};
+use crate::core::{Core, Fresh};
 use crate::judge;
 use crate::tamperlock::{self, node_name, verifier_key};
 use bytes::Bytes;
@@ -27,7 +28,7 @@ pub(crate) fn status(core: &Core) -> Result<v1::BftStatus, ApiError> {
     Ok(document(&view, &tamperlock::chains(core, &view)))
 }
 
-fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes
         .iter()
         .fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
@@ -118,6 +119,7 @@ fn validator(view: &ClusterView, validator: &ValidatorView) -> v1::Validator {
 /// Has this node approve a guard. Returns the status, which shows the guard or who approves it so far.
 pub(crate) async fn set_guard(
     core: &Core,
+    who: &Who,
     request: v1::GuardRequest,
 ) -> Result<v1::BftStatus, ApiError> {
     core.require_bft("guards")?;
@@ -133,6 +135,7 @@ pub(crate) async fn set_guard(
         |view: &Option<Arc<ClusterView>>| Some(view.as_ref()?.bft.as_ref()?.guards.clone());
     let before = guards(&core.view());
     core.change_members(
+        who,
         MembersAction::Guard {
             prefix: request.prefix.into(),
             keys,
@@ -152,6 +155,7 @@ pub(crate) async fn set_guard(
 /// Reads a key, with the signatures of more validators than can lie.
 pub(crate) async fn attest(
     core: &Core,
+    who: &Who,
     request: v1::AttestRequest,
 ) -> Result<v1::Attestation, ApiError> {
     core.require_bft("attested reads")?;
@@ -163,9 +167,22 @@ pub(crate) async fn attest(
         )));
     }
     let deadline = core.deadline(request.timeout_ms)?;
+    let (_, entry) = core
+        .allow_keys(
+            who,
+            "get",
+            Need::Read(Keys::One(&request.key)),
+            Fresh::Linearizable,
+            deadline,
+        )
+        .await?;
     let attested = core
         .ask_attestation(&request.key, &request.nonce, deadline)
-        .await?;
+        .await;
+    if let Some(mut entry) = entry {
+        entry.end(attested.as_ref().map(|_| 0));
+    }
+    let attested = attested?;
     let view = core.view().ok_or_else(|| core.not_ready())?;
     let validators = attested.signers.into_iter().map(|signer| v1::Attestor {
         key: key_text(&view, signer.node, &signer.public_key),

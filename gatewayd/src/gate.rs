@@ -6,6 +6,8 @@
 //! none for the largest answer, ranges and transactions are refused, too; not reads of one key, since there is capacity for small answers
 //! longer.
 
+use crate::access::routes::{self, Rule};
+use crate::access::{Client, Entrance, Transport};
 use crate::answers::{self, AnswerBody, AnswerKind, OpenRequest};
 use crate::byte_budget::{self, Metered, RequestCapacity};
 use crate::core::Core;
@@ -22,6 +24,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_config::TlsMode;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,8 +62,7 @@ pub struct Gate {
     connected_at: ConnectedAt,
     /// Counts the connection's requests.
     requests: Arc<Requests>,
-    /// Whether the client is on this machine.
-    is_local: bool,
+    client: Arc<Client>,
 }
 
 impl Gate {
@@ -77,18 +79,36 @@ impl Gate {
             body_limit,
             connected_at,
             requests: Arc::default(),
-            is_local: false,
+            // Until its connection is known.
+            client: Arc::new(Client {
+                is_local: false,
+                ..Client::local(Transport::Plain)
+            }),
         }
     }
 
-    /// The gate of a connection that was made then. `is_local`: from this machine.
-    pub fn for_connection(&self, connected_at: ConnectedAt, is_local: bool) -> Gate {
+    /// The gate of a connection that was made then.
+    pub fn for_connection(&self, connected_at: ConnectedAt) -> Gate {
         Gate {
             connected_at,
-            is_local,
             requests: Arc::default(),
             ..self.clone()
         }
+    }
+
+    /// The same, once it is known who has made the connection.
+    pub fn of(self, client: Arc<Client>) -> Gate {
+        Gate { client, ..self }
+    }
+
+    /// Who has made the connection.
+    pub fn client(&self) -> &Arc<Client> {
+        &self.client
+    }
+
+    /// Whether the connection lacks TLS, which this node requires.
+    pub fn lacks_tls(&self) -> bool {
+        self.client.transport == Transport::Plain && self.core.config.tls.mode == TlsMode::Required
     }
 
     /// Counts the connection's requests.
@@ -174,7 +194,7 @@ impl Service<Request<Incoming>> for Gate {
         BoxFuture<'static, Result<Response<AnswerBody>, Infallible>>,
     >;
 
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
+    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let open = self.requests.open();
         let version = request.version();
         if self.port == Port::Grpc && !is_grpc(request.headers()) {
@@ -188,8 +208,20 @@ impl Service<Request<Incoming>> for Gate {
         } else {
             Api::Rest
         };
+        let rule = match self.port {
+            Port::Grpc => routes::of_call(path),
+            Port::Rest => routes::of_route(request.method(), path),
+        };
+        if rule != Rule::Health {
+            if self.lacks_tls() {
+                return Either::Left(ready(Ok(
+                    self.with_headers(error_answer(needs_tls(), self.port.into()), version)
+                )));
+            }
+            self.client.count_if_plain(&self.core.peers().tls.plain);
+        }
         // BFT-20: else a node could give the approvals of all others, as their client.
-        if self.core.is_bft() && !self.is_local && changes_cluster(path) {
+        if self.core.is_bft() && !self.client.is_local && changes_cluster(path) {
             let error = ApiError::new(
                 ErrorCode::Forbidden,
                 "in BFT mode a node takes orders only from its own machine; nothing was done",
@@ -218,7 +250,8 @@ impl Service<Request<Incoming>> for Gate {
                 return Either::Left(ready(Ok(self.with_headers(full, version))));
             }
         }
-        let answer = self.serve(request, capacity, api, kind);
+        let entrance = Entrance::new(&mut request, rule, self.port, self.client.clone());
+        let answer = self.serve(request, entrance, capacity, api, kind);
         Either::Right(Box::pin(async move {
             let _open = open;
             answer.await
@@ -275,6 +308,7 @@ impl Gate {
     fn serve(
         &self,
         request: Request<Incoming>,
+        entrance: Entrance,
         capacity: Option<Arc<RequestCapacity>>,
         api: Api,
         kind: AnswerKind,
@@ -300,8 +334,16 @@ impl Gate {
         let gate = self.clone();
         let open_request = OpenRequest::begin();
         async move {
+            // The routes do nothing before `answer` is awaited.
+            let entry = match entrance.enter(&gate.core).await {
+                Ok(entry) => entry,
+                Err(error) => {
+                    return Ok(gate.with_headers(error_answer(error, gate.port.into()), version));
+                }
+            };
             let mut response = answer.await?;
             drop(capacity);
+            entrance.leave(entry, &response);
             if api == Api::Grpc
                 && let Some(error) = grpc::error_without_details(&gate.core, response.headers())
             {
@@ -318,6 +360,22 @@ impl Gate {
 enum Api {
     Rest,
     Grpc,
+}
+
+impl From<Port> for Api {
+    fn from(port: Port) -> Api {
+        match port {
+            Port::Rest => Api::Rest,
+            Port::Grpc => Api::Grpc,
+        }
+    }
+}
+
+fn needs_tls() -> ApiError {
+    ApiError::bad_request(
+        "this node takes only TLS: use https:// on the same port; nothing was done",
+    )
+    .with_remedy("maree-db-cli and curl need the CA: --ca ca.pem, --cacert ca.pem.")
 }
 
 /// The operation as which a request is counted; `None`: it takes no slot.

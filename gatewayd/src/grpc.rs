@@ -1,9 +1,11 @@
 //! The gRPC services.
 
+mod auth;
 mod data;
 mod trust;
 mod watch;
 
+use crate::access::Who;
 use crate::answers;
 use crate::console::Console;
 use crate::core::Core;
@@ -11,6 +13,7 @@ use crate::elections;
 use crate::health;
 use crate::licence;
 use crate::status::{self, Boards};
+use mareedb_api::v1::auth_server::AuthServer;
 
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt};
@@ -70,6 +73,7 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
         .add_service(LeasesServer::new(services.clone()))
         .add_service(LocksServer::new(services.clone()).max_decoding_message_size(limit))
         .add_service(BackupsServer::new(services.clone()).max_decoding_message_size(limit))
+        .add_service(AuthServer::new(services.clone()))
         .add_service(ClusterServer::new(services.clone()))
         .add_service(NodeServer::new(services.clone()))
         .add_service(TrustServer::new(services.clone()))
@@ -97,6 +101,15 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(mareedb_api::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+}
+
+/// The caller, as the gate has found it.
+fn who_of<T>(request: &Request<T>) -> Who {
+    request
+        .extensions()
+        .get()
+        .cloned()
+        .expect("each request passes the gate")
 }
 
 /// The message of a request, with a timeout.
@@ -171,6 +184,7 @@ impl RangeLeft {
     async fn next_page(
         self,
         core: &Core,
+        who: &Who,
     ) -> Result<(v1::RangeResponse, Option<RangeLeft>), ApiError> {
         let RangeLeft {
             mut request,
@@ -189,7 +203,7 @@ impl RangeLeft {
             }
         };
         let limit = core.page_items(left);
-        let page = core.page_by(&request, limit, deadline).await?;
+        let page = core.page_by(who, &request, limit, deadline).await?;
         let bytes: usize = page.items.iter().map(approximate_bytes).sum();
         let left = left.saturating_sub(page.items.len() as u64);
         let range_left = page.next.filter(|_| left > 0).map(|next| {
@@ -241,24 +255,28 @@ impl Kv for Services {
         &self,
         request: Request<v1::PutRequest>,
     ) -> Result<Response<v1::PutResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("put", self.core.put(request)).await
+        self.measure("put", self.core.put(&who, request)).await
     }
 
     async fn get(
         &self,
         request: Request<v1::GetRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("get", self.core.get(request)).await
+        self.measure("get", self.core.get(&who, request)).await
     }
 
     async fn delete(
         &self,
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("delete", self.core.delete(request)).await
+        self.measure("delete", self.core.delete(&who, request))
+            .await
     }
 
     type RangeStream = BoxStream<'static, Result<v1::RangeResponse, Status>>;
@@ -268,13 +286,14 @@ impl Kv for Services {
         &self,
         request: Request<v1::RangeRequest>,
     ) -> Result<Response<Self::RangeStream>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         let all = RangeLeft::of(request);
         let services = self.clone();
         let pages = stream::unfold(Some(all), move |range_left: Option<RangeLeft>| {
-            let services = services.clone();
+            let (services, who) = (services.clone(), who.clone());
             async move {
-                let page = range_left?.next_page(&services.core);
+                let page = range_left?.next_page(&services.core, &who);
                 Some(match services.measure("range", page).await {
                     Ok(page) => {
                         let (page, range_left) = page.into_inner();
@@ -291,8 +310,9 @@ impl Kv for Services {
         &self,
         request: Request<v1::TxnRequest>,
     ) -> Result<Response<v1::TxnResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("txn", self.core.txn(request)).await
+        self.measure("txn", self.core.txn(&who, request)).await
     }
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
@@ -310,16 +330,18 @@ impl Kv for Services {
         &self,
         request: Request<v1::RangeRequest>,
     ) -> Result<Response<v1::CountResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("range", self.core.count(request)).await
+        self.measure("range", self.core.count(&who, request)).await
     }
 
     async fn delete_range(
         &self,
         request: Request<v1::DeleteRangeRequest>,
     ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("delete", self.core.delete_range(request))
+        self.measure("delete", self.core.delete_range(&who, request))
             .await
     }
 
@@ -327,16 +349,19 @@ impl Kv for Services {
         &self,
         request: Request<v1::VersionsRequest>,
     ) -> Result<Response<v1::VersionsResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("range", self.core.versions(request)).await
+        self.measure("range", self.core.versions(&who, request))
+            .await
     }
 
     async fn retention(
         &self,
         request: Request<v1::RetentionRequest>,
     ) -> Result<Response<v1::RetentionResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("retention", self.core.retention(request))
+        self.measure("retention", self.core.retention(&who, request))
             .await
     }
 }
@@ -354,7 +379,9 @@ impl Cluster for Services {
         &self,
         request: Request<v1::TransferLeadershipRequest>,
     ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+        who.does(format_args!("transfer leadership to '{}'", request.to));
         let transfer = async {
             let deadline = self.core.deadline(request.timeout_ms)?;
             let leader = self.core.transfer_to(&request.to, deadline).await?;
@@ -367,13 +394,14 @@ impl Cluster for Services {
         &self,
         request: Request<v1::AddNodeRequest>,
     ) -> Result<Response<v1::JobsResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         let action = MembersAction::Add {
             addr: request.addr,
             replaces: request.replace,
             reads_only: request.reads_only,
         };
-        self.change_members("add_node", action, request.timeout_ms)
+        self.change_members(&who, "add_node", action, request.timeout_ms)
             .await
     }
 
@@ -381,12 +409,13 @@ impl Cluster for Services {
         &self,
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::JobsResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         let action = MembersAction::Remove {
             name: request.name,
             force: request.force,
         };
-        self.change_members("remove_node", action, request.timeout_ms)
+        self.change_members(&who, "remove_node", action, request.timeout_ms)
             .await
     }
 
@@ -394,9 +423,10 @@ impl Cluster for Services {
         &self,
         request: Request<v1::CancelJobRequest>,
     ) -> Result<Response<v1::JobsResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         let action = MembersAction::Cancel { name: request.name };
-        self.change_members("cancel_job", action, request.timeout_ms)
+        self.change_members(&who, "cancel_job", action, request.timeout_ms)
             .await
     }
 
@@ -404,8 +434,9 @@ impl Cluster for Services {
         &self,
         request: Request<v1::JobsRequest>,
     ) -> Result<Response<v1::JobsResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.change_members("jobs", MembersAction::Jobs, request.timeout_ms)
+        self.change_members(&who, "jobs", MembersAction::Jobs, request.timeout_ms)
             .await
     }
 
@@ -413,19 +444,26 @@ impl Cluster for Services {
         &self,
         request: Request<v1::FinalizeRequest>,
     ) -> Result<Response<v1::JobsResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.change_members("finalize", MembersAction::Finalize, request.timeout_ms)
-            .await
+        self.change_members(
+            &who,
+            "finalize",
+            MembersAction::Finalize,
+            request.timeout_ms,
+        )
+        .await
     }
 
     async fn install_licence(
         &self,
         request: Request<v1::InstallLicenceRequest>,
     ) -> Result<Response<v1::Licence>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         let installed = async {
             let deadline = self.core.deadline(request.timeout_ms)?;
-            licence::install(&self.core, &request.file, deadline).await
+            licence::install(&self.core, &who, &request.file, deadline).await
         };
         self.measure("install_licence", installed).await
     }
@@ -434,10 +472,15 @@ impl Cluster for Services {
         &self,
         request: Request<v1::DrainNodeRequest>,
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         let drained = async {
             let deadline = self.core.deadline(request.timeout_ms)?;
             let (drains, dry_run) = (!request.undrain, request.dry_run);
+            who.does(format_args!(
+                "drain {}: {drains}, dry run: {dry_run}",
+                request.name
+            ));
             self.core
                 .drain(&request.name, drains, dry_run, deadline)
                 .await?;
@@ -457,9 +500,13 @@ impl Cluster for Services {
         &self,
         request: Request<v1::GuardRequest>,
     ) -> Result<Response<v1::BftStatus>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("set_guard", crate::bft::set_guard(&self.core, request))
-            .await
+        self.measure(
+            "set_guard",
+            crate::bft::set_guard(&self.core, &who, request),
+        )
+        .await
     }
 
     async fn overview(
@@ -492,13 +539,14 @@ impl Cluster for Services {
 impl Services {
     async fn change_members(
         &self,
+        who: &Who,
         what: &'static str,
         action: MembersAction,
         timeout_ms: u64,
     ) -> Result<Response<v1::JobsResponse>, Status> {
         let changed = async {
             let deadline = self.core.deadline(timeout_ms)?;
-            self.core.change_members(action, deadline).await
+            self.core.change_members(who, action, deadline).await
         };
         self.measure(what, changed).await
     }
@@ -582,10 +630,12 @@ mod tests {
         let max = core.answer_bytes.max();
         assert!(core.answer_bytes.take(max, max));
         let last_page_bytes = Some(1 << 20);
-        let late = range_left(1, last_page_bytes).next_page(&core).await;
+        let late = range_left(1, last_page_bytes)
+            .next_page(&core, Who::itself())
+            .await;
         let code = late.err().map(|late| late.code);
         assert_eq!(code, Some(ErrorCode::Overloaded));
-        let mut page = pin!(range_left(60_000, last_page_bytes).next_page(&core));
+        let mut page = pin!(range_left(60_000, last_page_bytes).next_page(&core, Who::itself()));
         assert!(poll!(page.as_mut()).is_pending());
         assert!(node.has_no_call(), "nothing is read before");
         core.answer_bytes.release(max);
@@ -593,7 +643,7 @@ mod tests {
         assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
         // The first page does not wait: the gate has checked the capacity.
         assert!(core.answer_bytes.take(max - (2 << 20), max));
-        let mut first = pin!(range_left(60_000, None).next_page(&core));
+        let mut first = pin!(range_left(60_000, None).next_page(&core, Who::itself()));
         let asked = node.next_call(first.as_mut()).await;
         assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
     }

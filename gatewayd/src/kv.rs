@@ -1,5 +1,6 @@
 //! The key-value operations in the messages of the public contract, for REST and gRPC.
 
+use crate::access::Who;
 use crate::admission::Kind;
 use crate::core::{Core, Freshness};
 use bytes::Bytes;
@@ -81,6 +82,7 @@ impl Core {
 
     async fn transact(
         &self,
+        who: &Who,
         mut txn: Txn,
         identity: Identity<'_>,
         deadline: Instant,
@@ -100,13 +102,14 @@ impl Core {
                 }
             }
         }
-        self.carry_out("txn", txn, idempotency, signature, deadline)
+        self.carry_out(who, "txn", txn, idempotency, signature, deadline)
             .await
     }
 
     /// Carries out one operation that nobody has signed. Returns its revision and its result.
     pub(crate) async fn write_one(
         &self,
+        who: &Who,
         operation: &'static str,
         op: Op,
         idempotency_key: &str,
@@ -115,7 +118,7 @@ impl Core {
         let txn = Txn::from(op);
         let idempotency = new_idempotency_key(&txn, idempotency_key)?;
         let mut done = self
-            .carry_out(operation, txn, idempotency, None, deadline)
+            .carry_out(who, operation, txn, idempotency, None, deadline)
             .await?;
         Ok((done.revision.0, done.results.pop()))
     }
@@ -146,6 +149,7 @@ impl Core {
 
     async fn carry_out(
         &self,
+        who: &Who,
         operation: &'static str,
         txn: Txn,
         idempotency: Option<IdempotencyKey>,
@@ -158,7 +162,7 @@ impl Core {
         let slot = self.admit(Kind::Write)?;
         let (is_keyed, is_signed) = (idempotency.is_some(), signature.is_some());
         let done = self
-            .write(operation, txn, idempotency, signature, deadline)
+            .write(who, operation, txn, idempotency, signature, deadline)
             .await;
         let done = done.map_err(|error| {
             if is_signed {
@@ -179,6 +183,7 @@ impl Core {
     /// Carries out one operation on a key if the condition holds.
     async fn write_if(
         &self,
+        who: &Who,
         key: &Bytes,
         condition: &Condition,
         op: Op,
@@ -214,7 +219,7 @@ impl Core {
             // A transaction can compare with one revision: the one that the key has. If that changes a moment later, the new one is none of
             // these: revisions only grow, and who lists them has seen them all.
             // Boxed, since it is rare, and would take most of this future's memory.
-            let now = Box::pin(self.revision_of(key, deadline)).await?;
+            let now = Box::pin(self.revision_of(who, key, deadline)).await?;
             let revision = revisions.iter().find(|revision| **revision == now);
             let one = Condition {
                 if_match: Some(Versions::Of(vec![*revision.unwrap_or(first)])),
@@ -223,7 +228,7 @@ impl Core {
             txn.compare = one.compares(key);
         }
         let done = self
-            .carry_out(operation, txn, idempotency, signature, deadline)
+            .carry_out(who, operation, txn, idempotency, signature, deadline)
             .await?;
         if !done.succeeded {
             return Err(condition.not_met(key));
@@ -232,13 +237,25 @@ impl Core {
     }
 
     /// Reads the revision of a key's last change; 0: it is absent.
-    async fn revision_of(&self, key: &Bytes, deadline: Instant) -> Result<u64, ApiError> {
+    async fn revision_of(
+        &self,
+        who: &Who,
+        key: &Bytes,
+        deadline: Instant,
+    ) -> Result<u64, ApiError> {
         let query = Query::Get {
             key: key.clone(),
             revision: None,
         };
         let found = self
-            .read(Kind::Get, key, query, Freshness::Linearizable, deadline)
+            .read(
+                who,
+                Kind::Get,
+                key,
+                query,
+                Freshness::Linearizable,
+                deadline,
+            )
             .await?;
         let item = found.items.first();
         Ok(item.map_or(0, |item| item.mod_revision.0))
@@ -248,9 +265,13 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn put(&self, request: v1::PutRequest) -> Result<v1::PutResponse, ApiError> {
+    pub async fn put(
+        &self,
+        who: &Who,
+        request: v1::PutRequest,
+    ) -> Result<v1::PutResponse, ApiError> {
         let condition = Condition::of(request.if_absent, request.if_mod_revision);
-        self.put_if(request, &condition).await
+        self.put_if(who, request, &condition).await
     }
 
     /// [`Core::put`] under this condition in place of the request's own.
@@ -259,6 +280,7 @@ impl Core {
     /// See docs/errors.md.
     pub async fn put_if(
         &self,
+        who: &Who,
         request: v1::PutRequest,
         condition: &Condition,
     ) -> Result<v1::PutResponse, ApiError> {
@@ -281,7 +303,7 @@ impl Core {
             signature: &request.signature,
         };
         let done = self
-            .write_if(&key, condition, op, identity, request.timeout_ms)
+            .write_if(who, &key, condition, op, identity, request.timeout_ms)
             .await?;
         Ok(v1::PutResponse {
             revision: done.revision.0,
@@ -292,9 +314,13 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn delete(&self, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, ApiError> {
+    pub async fn delete(
+        &self,
+        who: &Who,
+        request: v1::DeleteRequest,
+    ) -> Result<v1::DeleteResponse, ApiError> {
         let condition = Condition::of(false, request.if_mod_revision);
-        self.delete_if(request, &condition).await
+        self.delete_if(who, request, &condition).await
     }
 
     /// [`Core::delete`] under this condition in place of the request's own.
@@ -303,6 +329,7 @@ impl Core {
     /// See docs/errors.md.
     pub async fn delete_if(
         &self,
+        who: &Who,
         request: v1::DeleteRequest,
         condition: &Condition,
     ) -> Result<v1::DeleteResponse, ApiError> {
@@ -314,7 +341,7 @@ impl Core {
             signature: &request.signature,
         };
         let done = self
-            .write_if(&key, condition, op, identity, request.timeout_ms)
+            .write_if(who, &key, condition, op, identity, request.timeout_ms)
             .await?;
         let deleted = matches!(
             done.results.first(),
@@ -330,7 +357,11 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md; an absent key is no error here.
-    pub async fn get(&self, request: v1::GetRequest) -> Result<v1::GetResponse, ApiError> {
+    pub async fn get(
+        &self,
+        who: &Who,
+        request: v1::GetRequest,
+    ) -> Result<v1::GetResponse, ApiError> {
         self.check_key(format_args!("the key"), &request.key)?;
         let deadline = self.deadline(request.timeout_ms)?;
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
@@ -341,11 +372,11 @@ impl Core {
         let query = Query::Get {
             key: request.key.clone(),
             revision: self
-                .revision_for(request.revision, request.at_unix_ms, deadline)
+                .revision_for(who, request.revision, request.at_unix_ms, deadline)
                 .await?,
         };
         let response = self
-            .read(kind, &request.key, query, freshness, deadline)
+            .read(who, kind, &request.key, query, freshness, deadline)
             .await?;
         Ok(v1::GetResponse {
             age_ms: self.age_ms(freshness, response.applied_index),
@@ -484,7 +515,7 @@ mod tests {
             timeout_ms: 1,
             ..v1::RangeRequest::default()
         };
-        let page = core.page(&request, 1).await;
+        let page = core.page(Who::itself(), &request, 1).await;
         assert_eq!(
             page.err().map(|error| error.code),
             Some(ErrorCode::NotReady)

@@ -1,5 +1,6 @@
 //! Leases: grants, renewals, revocations, looks. And the proposals that end what is due. All that counts is in the log (ADR 41).
 
+use crate::access::{Grant, Keys, Need, Who};
 use crate::admission::Kind;
 use crate::core::{Core, Fresh, lease_unknown, unexpected_answer};
 use crate::kv::convert::check_ttl;
@@ -54,6 +55,7 @@ async fn propose_renewals(core: Arc<Core>) {
         // LEASE-3: the answer is the outcome of an entry that is younger than the request.
         let done = core
             .write(
+                Who::itself(),
                 "renew",
                 Txn::from(Op::Renew { leases }),
                 None,
@@ -84,11 +86,16 @@ fn to_lease(lease: &LeaseStatus) -> v1::Lease {
 
 impl Core {
     /// Makes a lease.
-    pub(crate) async fn grant(&self, request: v1::GrantRequest) -> Result<v1::Lease, ApiError> {
+    pub(crate) async fn grant(
+        &self,
+        who: &Who,
+        request: v1::GrantRequest,
+    ) -> Result<v1::Lease, ApiError> {
         let (ttl_ms, deadline) = (request.ttl_ms, self.deadline(request.timeout_ms)?);
         check_ttl(format_args!("the lease"), ttl_ms)?;
         let (lease, _) = self
             .write_one(
+                who,
                 "grant",
                 Op::Grant { ttl_ms },
                 &request.idempotency_key,
@@ -105,9 +112,11 @@ impl Core {
     /// Gives a lease its whole TTL again.
     pub(crate) async fn renew(
         self: &Arc<Self>,
+        who: &Who,
         request: v1::LeaseRequest,
     ) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
+        self.allow_lease(who, "renew", lease, deadline).await?;
         // To renew twice does no harm.
         let unknown = ApiError::new(
             ErrorCode::OutcomeUnknown,
@@ -147,35 +156,100 @@ impl Core {
     /// Ends a lease with its keys.
     pub(crate) async fn revoke(
         &self,
+        who: &Who,
         request: v1::LeaseRequest,
     ) -> Result<v1::RevokeResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
+        self.allow_lease(who, "revoke", request.lease, deadline)
+            .await?;
         let op = Op::Revoke {
             lease: request.lease,
         };
         let (revision, mut result) = self
-            .write_one("revoke", op, &request.idempotency_key, deadline)
+            .write_one(who, "revoke", op, &request.idempotency_key, deadline)
             .await?;
         // The lease has ended. If this fails, the leader ends the rest of its keys.
         while let Some(OpResult::End { more: true }) = result {
-            let done = self.write_one("revoke", Op::EndDue, "", deadline).await;
+            let done = self
+                .write_one(Who::itself(), "revoke", Op::EndDue, "", deadline)
+                .await;
             result = done.ok().and_then(|(_, result)| result);
         }
         Ok(v1::RevokeResponse { revision })
+    }
+
+    /// ACCESS-1: a lease is its user's, since its end deletes keys. One that was granted without a user is everybody's who may write its keys. One
+    /// that has ended is left to the request: a repeat gets its first outcome.
+    async fn allow_lease(
+        &self,
+        who: &Who,
+        call: &'static str,
+        lease: u64,
+        deadline: Instant,
+    ) -> Result<Arc<Grant>, ApiError> {
+        let (grant, _) = self
+            .allow_keys(who, call, Need::AnyKey, Fresh::Linearizable, deadline)
+            .await?;
+        if grant.writes(Keys::Prefix(b"")) {
+            return Ok(grant);
+        }
+        let find = async |fresh| {
+            Ok::<_, ApiError>(
+                self.leases_from(lease, 1, fresh, deadline)
+                    .await?
+                    .pop()
+                    .filter(|first| first.id == lease),
+            )
+        };
+        // Its user never changes, so this node's copy will do once it has the lease.
+        let found = match find(Fresh::Local).await? {
+            None => find(Fresh::Linearizable).await?,
+            found => found,
+        };
+        let is_allowed = match found {
+            // No lease is granted later with a smaller id. One with a larger id is nobody's yet.
+            None if lease
+                > self
+                    .replica_status(Fresh::Local, deadline)
+                    .await?
+                    .revision
+                    .0 =>
+            {
+                return Err(lease_unknown(lease));
+            }
+            None => find(Fresh::Local).await?.is_none(),
+            Some(status) if !status.by.is_empty() => status.by == grant.user,
+            Some(_) => {
+                let question = Question::LeaseKeys {
+                    lease,
+                    limit: self.page_items(0),
+                };
+                let keys = self
+                    .inquire(question, Fresh::Linearizable, deadline)
+                    .await?;
+                matches!(keys, Answer::LeaseKeys(keys, false) if keys.iter().all(|key| grant.writes(Keys::One(key))))
+            }
+        };
+        if !is_allowed {
+            return Err(self.deny(
+                who,
+                &grant,
+                call,
+                &format!("use the lease {lease}, which is somebody else's"),
+            ));
+        }
+        Ok(grant)
     }
 
     async fn leases_from(
         &self,
         from: u64,
         limit: u32,
+        fresh: Fresh,
         deadline: Instant,
     ) -> Result<Vec<LeaseStatus>, ApiError> {
         match self
-            .inquire(
-                Question::Leases { from, limit },
-                Fresh::Linearizable,
-                deadline,
-            )
+            .inquire(Question::Leases { from, limit }, fresh, deadline)
             .await?
         {
             Answer::Leases(leases) => Ok(leases),
@@ -186,11 +260,16 @@ impl Core {
     /// Reads a lease with its keys.
     pub(crate) async fn look_at_lease(
         &self,
+        who: &Who,
         request: v1::LeaseRequest,
     ) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
+        let grant = self.allow_lease(who, "leases", lease, deadline).await?;
         let _slot = self.admit(Kind::Other)?;
-        let first = self.leases_from(lease, 1, deadline).await?.pop();
+        let first = self
+            .leases_from(lease, 1, Fresh::Linearizable, deadline)
+            .await?
+            .pop();
         let status = first
             .filter(|first| first.id == lease)
             .ok_or_else(|| lease_unknown(lease))?;
@@ -200,7 +279,10 @@ impl Core {
         };
         match self.inquire(question, Fresh::Local, deadline).await? {
             Answer::LeaseKeys(keys, more) => Ok(v1::Lease {
-                keys,
+                keys: keys
+                    .into_iter()
+                    .filter(|key| grant.reads(Keys::One(key)))
+                    .collect(),
                 more,
                 ..to_lease(&status)
             }),
@@ -211,17 +293,34 @@ impl Core {
     /// Reads a page of the leases.
     pub(crate) async fn list_leases(
         &self,
+        who: &Who,
         request: v1::ListLeasesRequest,
     ) -> Result<v1::ListLeasesResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        let _slot = self.admit(Kind::Other)?;
-        let leases = self
-            .leases_from(
-                request.after.saturating_add(1),
-                self.page_items(request.limit),
-                deadline,
-            )
+        let (grant, _) = self
+            .allow_keys(who, "leases", Need::AnyKey, Fresh::Linearizable, deadline)
             .await?;
+        let _slot = self.admit(Kind::Other)?;
+        let is_shown =
+            |lease: &LeaseStatus| lease.by == grant.user || grant.reads(Keys::Prefix(b""));
+        let mut after = request.after;
+        // An empty page is the last one.
+        let leases = loop {
+            let mut page = self
+                .leases_from(
+                    after.saturating_add(1),
+                    self.page_items(request.limit),
+                    Fresh::Linearizable,
+                    deadline,
+                )
+                .await?;
+            let Some(last) = page.last() else { break page };
+            after = last.id;
+            page.retain(is_shown);
+            if !page.is_empty() {
+                break page;
+            }
+        };
         Ok(v1::ListLeasesResponse {
             leases: leases.iter().map(to_lease).collect(),
         })
@@ -265,6 +364,7 @@ pub(crate) async fn end_what_is_due(core: Arc<Core>) {
                 sleep(if left.is_zero() { turn } else { Duration::ZERO }).await;
                 while let Ok(done) = core
                     .write(
+                        Who::itself(),
                         "expire",
                         Txn::from(Op::EndDue),
                         None,

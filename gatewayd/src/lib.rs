@@ -3,8 +3,11 @@
 //! Deliberately absent: the data directory. What must survive this process is with the client (an idempotency key), in the
 //! state machine (sessions), or with consensusd.
 
+pub mod access;
+mod admin_socket;
 pub mod admission;
 pub mod answers;
+mod audit;
 pub mod authority;
 mod backup;
 mod bft;
@@ -26,7 +29,9 @@ mod lock;
 pub mod metrics;
 pub mod pauses;
 pub mod peer;
+mod rate;
 pub mod rest;
+mod security;
 pub mod serve;
 pub mod session;
 pub mod shutdown;
@@ -34,6 +39,7 @@ pub mod slow;
 pub mod status;
 pub mod stream;
 mod tamperlock;
+pub mod tls;
 pub mod unary;
 pub mod vitals;
 mod watch;
@@ -121,6 +127,8 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
     let calls = Calls::new(client.clone(), readers.clone());
     let peers = Peers::new(inheritance.start(), peer.clone(), bulk.clone());
     let core = Core::new(calls.clone(), peers.clone(), Sessions::new(), config);
+    security::start(core.clone())?;
+    tokio::spawn(core.clone().follow_policy());
     let board = inheritance.board();
     core.pauses.count_from(board.reader().get(Gauge::AwakeUs));
     #[cfg(feature = "faults")]
@@ -167,6 +175,12 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
         tokio::join!(
             looking,
             judging,
+            admin_socket::serve(
+                context.clone(),
+                boards,
+                rest_router.clone(),
+                grpc_router.clone()
+            ),
             serve(context.clone(), rest, rest_router, Port::Rest),
             serve(context, grpc, grpc_router, Port::Grpc),
             searching,
@@ -174,7 +188,9 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
     });
     let bell = inheritance.bell(Waiter::Gateway);
     inheritance.ring_all_bells();
-    main_loop(pump, bell, &wake, &core, &board, stop, serving).await
+    let ended = main_loop(pump, bell, &wake, &core, &board, stop, serving).await;
+    core.audit.write_sums();
+    ended
 }
 
 /// The main loop: moves messages, beats, handles signals. Ends when all connections have.

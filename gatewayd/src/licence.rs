@@ -1,6 +1,7 @@
-//! The licence, as it is shown. This is the only place where a node reads it, and nothing else depends on it: server/tests/structure.rs holds the code to
+//! The licence, as it is shown. SEC-16: this is the only place where a node reads it, and nothing else depends on it: server/tests/structure.rs holds the code to
 //! that.
 
+use crate::access::Who;
 use crate::core::Core;
 use mareedb_api::values::LicenceState;
 use mareedb_api::{ApiError, v1};
@@ -58,14 +59,19 @@ fn describe(text: &str, there: usize, now: SystemTime) -> v1::Licence {
 ///
 /// # Errors
 /// It is no licence, or the cluster cannot write at this moment.
-pub async fn install(core: &Core, file: &[u8], deadline: Instant) -> Result<v1::Licence, ApiError> {
+pub async fn install(
+    core: &Core,
+    who: &Who,
+    file: &[u8],
+    deadline: Instant,
+) -> Result<v1::Licence, ApiError> {
     let refused = |problem: Problem| {
         ApiError::bad_request(problem.to_string()).with_remedy("Nothing was changed.")
     };
     Licence::read(file).map_err(refused)?;
     let text = as_text(file).map_err(refused)?;
     let action = MembersAction::InstallLicence { text: text.clone() };
-    core.change_members(action, deadline).await?;
+    core.change_members(who, action, deadline).await?;
     // So that whoever asks this node next sees it.
     let mut views = core.calls().watch_view();
     let shows =

@@ -2,6 +2,7 @@
 //!
 //! Nothing of this is in a node's memory: a client can go on waiting at another one, and could do all of it by itself.
 
+use crate::access::Who;
 use crate::core::{Core, about_to_stop};
 use crate::kv::{continue_at, display_key, left_ms};
 use crate::pauses;
@@ -23,15 +24,22 @@ impl Core {
     /// Reads who holds a lock, and who waits for it.
     pub(crate) async fn holders(
         &self,
+        who: &Who,
         request: v1::HoldersRequest,
     ) -> Result<v1::HoldersResponse, ApiError> {
         self.check_key(format_args!("the lock's name"), &request.name)?;
-        self.queue_of(&request.name, false, self.deadline(request.timeout_ms)?)
-            .await
+        self.queue_of(
+            who,
+            &request.name,
+            false,
+            self.deadline(request.timeout_ms)?,
+        )
+        .await
     }
 
     async fn queue_of(
         &self,
+        who: &Who,
         name: &[u8],
         keys_only: bool,
         deadline: Instant,
@@ -46,7 +54,9 @@ impl Core {
         };
         let mut items = Vec::new();
         loop {
-            let page = self.page_by(&request, self.page_items(0), deadline).await?;
+            let page = self
+                .page_by(who, &request, self.page_items(0), deadline)
+                .await?;
             // Others are keys of programs, or of a lock whose name begins with this one's.
             items.extend(
                 page.items
@@ -67,6 +77,7 @@ impl Core {
     /// Waits for a lock.
     pub(crate) async fn lock(
         self: &Arc<Self>,
+        who: &Who,
         request: v1::LockRequest,
     ) -> Result<v1::LockResponse, ApiError> {
         self.check_key(format_args!("the lock's name"), &request.name)?;
@@ -79,7 +90,7 @@ impl Core {
             .with_remedy("Ask again and again, with a lease and keep_place."));
         }
         match (request.lease, request.ttl_ms, request.keep_place) {
-            (1.., 0, true) => return self.lock_with_lease(&request).await,
+            (1.., 0, true) => return self.lock_with_lease(who, &request).await,
             (1.., 0, false) | (0, 1.., false) => {}
             _ => {
                 return Err(ApiError::bad_request(
@@ -88,11 +99,11 @@ impl Core {
             }
         }
         // In a task of its own, which leaves the queue also when the client has gone.
-        let (core, (answer, answered)) = (self.clone(), oneshot::channel());
+        let (core, who, (answer, answered)) = (self.clone(), who.clone(), oneshot::channel());
         tokio::spawn(pauses::serve(self.pauses.connection(), async move {
             match request.lease {
-                0 => core.lock_with_ttl(request, answer).await,
-                _ => drop(answer.send(core.lock_with_lease(&request).await)),
+                0 => core.lock_with_ttl(&who, request, answer).await,
+                _ => drop(answer.send(core.lock_with_lease(&who, &request).await)),
             }
         }));
         answered.await.unwrap_or_else(|_| Err(about_to_stop()))
@@ -101,6 +112,7 @@ impl Core {
     /// Grants a lease, and waits for the lock with it.
     async fn lock_with_ttl(
         self: &Arc<Self>,
+        who: &Who,
         mut request: v1::LockRequest,
         mut answer: oneshot::Sender<Result<v1::LockResponse, ApiError>>,
     ) {
@@ -112,11 +124,14 @@ impl Core {
             request.idempotency_key.clone(),
         );
         request.lease = match self
-            .grant(v1::GrantRequest {
-                ttl_ms,
-                idempotency_key,
-                timeout_ms,
-            })
+            .grant(
+                who,
+                v1::GrantRequest {
+                    ttl_ms,
+                    idempotency_key,
+                    timeout_ms,
+                },
+            )
             .await
         {
             Ok(granted) => granted.lease,
@@ -130,18 +145,18 @@ impl Core {
         let renew = async {
             if is_repeatable {
                 // The grant may be that of an earlier attempt.
-                let _ = self.renew(about.clone()).await;
+                let _ = self.renew(who, about.clone()).await;
             }
             loop {
                 sleep(Duration::from_millis(ttl_ms / 3)).await;
                 // If the lease ends, so does the wait.
-                let _ = self.renew(about.clone()).await;
+                let _ = self.renew(who, about.clone()).await;
             }
         };
         let wait = async {
-            let held = self.lock_with_lease(&request).await?;
+            let held = self.lock_with_lease(who, &request).await?;
             // The client's time begins now.
-            self.renew(about.clone()).await.map(|_| held)
+            self.renew(who, about.clone()).await.map(|_| held)
         };
         let is_held = tokio::select! {
         held = wait => held.is_ok() & answer.send(held).is_ok(),
@@ -149,16 +164,16 @@ impl Core {
         never = renew => never,
         };
         if !is_held && !is_repeatable {
-            let _ = self.revoke(about).await;
+            let _ = self.revoke(who, about).await;
         }
     }
 
     /// While the data directory has the file `lock-keys-adopted`, a holder's key with the request's value is taken for its own: to show that tests
     /// find that.
     #[cfg(feature = "faults")]
-    async fn adopted(&self, request: &v1::LockRequest) -> Option<v1::LockResponse> {
+    async fn adopted(&self, who: &Who, request: &v1::LockRequest) -> Option<v1::LockResponse> {
         std::fs::metadata(format!("{}/lock-keys-adopted", self.config.server.data_dir)).ok()?;
-        let queue = self.queue_of(&request.name, false, self.deadline(0).ok()?);
+        let queue = self.queue_of(who, &request.name, false, self.deadline(0).ok()?);
         let holder = queue.await.ok()?.items.into_iter().next()?;
         (holder.value == request.value).then_some(v1::LockResponse {
             key: holder.key,
@@ -172,6 +187,7 @@ impl Core {
     /// LEASE-5: this write may come late, when a repeat of the request waits at another node, or has been given the lock.
     async fn leave_queue(
         &self,
+        who: &Who,
         (key, put_at): (&Bytes, u64),
         before: &v1::Item,
         timeout_ms: u64,
@@ -191,15 +207,16 @@ impl Core {
             timeout_ms,
             ..v1::TxnRequest::default()
         };
-        Ok(self.txn(request).await?.succeeded)
+        Ok(self.txn(who, request).await?.succeeded)
     }
 
     async fn lock_with_lease(
         self: &Arc<Self>,
+        who: &Who,
         request: &v1::LockRequest,
     ) -> Result<v1::LockResponse, ApiError> {
         #[cfg(feature = "faults")]
-        if let Some(held) = self.adopted(request).await {
+        if let Some(held) = self.adopted(who, request).await {
             return Ok(held);
         }
         let until = Instant::now() + Duration::from_millis(request.wait_ms);
@@ -213,11 +230,11 @@ impl Core {
             timeout_ms,
             ..v1::PutRequest::default()
         };
-        let put_at = self.put(put).await?.revision;
+        let put_at = self.put(who, put).await?.revision;
         loop {
             let deadline = self.deadline(timeout_ms)?;
             // LEASE-5: one read shows both that the own key is still there, and that none is older.
-            let queue = self.queue_of(&request.name, true, deadline).await?;
+            let queue = self.queue_of(who, &request.name, true, deadline).await?;
             let Some(place) = queue.items.iter().position(|item| item.key == key) else {
                 let why = format!(
                     "{} was deleted while it waited, or its lease has ended",
@@ -236,7 +253,11 @@ impl Core {
             if Instant::now() >= until {
                 let before = &queue.items[place - 1];
                 let leaves = !request.keep_place && queue.items[place].mod_revision == put_at;
-                if leaves && !self.leave_queue((&key, put_at), before, timeout_ms).await? {
+                if leaves
+                    && !self
+                        .leave_queue(who, (&key, put_at), before, timeout_ms)
+                        .await?
+                {
                     continue;
                 }
                 let why = format!(
@@ -257,7 +278,7 @@ impl Core {
                 ..v1::WatchRequest::default()
             };
             let changed = async {
-                let mut watch = Watch::open(self, watched).await?;
+                let mut watch = Watch::open(self, who, watched).await?;
                 loop {
                     match watch.next().await? {
                         message if message.stale => return Err(self.not_ready()),

@@ -1,22 +1,25 @@
 //! Accepts connections, and finds out what each of them speaks.
 
+use crate::access::{Client, Transport};
 use crate::answers::Watchdog;
 use crate::core::Core;
 use crate::gate::Gate;
 use crate::pauses::{self, AcceptQueue};
 use crate::peer::{self, Peers, frame::MAGIC};
 use crate::stream::ClientStream;
+use crate::tls::{HANDSHAKE, Renewals, Socket};
 use crate::unary::ClientSocket;
 use axum::Router;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use mareedb_config::TlsMode;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::SockRef;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -116,7 +119,7 @@ pub async fn serve(context: ServerContext, listener: TcpListener, router: Router
         // Peers need no slot: one is taken once it is known that the connection is a client's.
         let (context, gate, slots) = (
             context.clone(),
-            gate.for_connection(queue.on_accepted(), is_local(&stream)),
+            gate.for_connection(queue.on_accepted()),
             slots.clone(),
         );
         connections.spawn(async move {
@@ -134,34 +137,114 @@ pub async fn serve(context: ServerContext, listener: TcpListener, router: Router
     }
 }
 
-async fn serve_connection(
-    context: ServerContext,
-    mut stream: TcpStream,
-    gate: Gate,
-    slots: Arc<Semaphore>,
-    port: Port,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    stream.set_nodelay(true)?;
-    keep_alive(&stream)?;
+type Served = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+
+/// Finds out who has made a connection, and what it speaks. `None`: it was closed before, as by a check whether the port is open.
+async fn open(
+    context: &ServerContext,
+    stream: TcpStream,
+) -> io::Result<Option<(Socket, Client, Vec<u8>)>> {
+    let (tls, from) = (&context.peers.tls, stream.peer_addr()?.ip().to_canonical());
+    let mut client = Client {
+        address: Some(from),
+        is_local: is_local(&stream),
+        ..Client::local(Transport::Plain)
+    };
+    let mut first = [0];
+    let mut socket: Socket =
+        if tls.mode() != TlsMode::Off && stream.peek(&mut first).await? > 0 && first == [HANDSHAKE]
+        {
+            let secured = tls.accept(stream, from).await.inspect_err(|error| {
+                if let Some(why) = mareedb_tls::failure(error) {
+                    context
+                        .core
+                        .audit
+                        .handshake_failed(from, &mareedb_tls::explain(why));
+                }
+            })?;
+            client.transport = if secured.is_node {
+                Transport::Node
+            } else {
+                Transport::Tls
+            };
+            client.certificate = secured.certificate;
+            secured.socket
+        } else {
+            Box::new(stream)
+        };
+    Ok(first_bytes(&mut socket)
+        .await
+        .ok()
+        .map(|first| (socket, client, first)))
+}
+
+/// Awaits the beginning of a connection. `None`: it takes too long (SEC-6), or the node stops.
+async fn in_time<T>(context: &ServerContext, beginning: impl Future<Output = T>) -> Option<T> {
     let mut stop = context.stop.clone();
-    let client = context.clients.subscribe();
     let idle = async {
         let _ = stop.wait_for(|stop| *stop).await;
         sleep(IDLE_LIMIT).await;
     };
-    let first = tokio::select! {
-        first = timeout(FIRST_BYTES_LIMIT, first_bytes(&mut stream)) => first?,
-        () = idle => return Ok(()),
+    tokio::select! {
+    begun = timeout(FIRST_BYTES_LIMIT, beginning) => begun.ok(),
+    () = idle => None,
+    }
+}
+
+/// Serves a connection of `admin.sock`, behind the gate of REST or that of gRPC. It needs no slot: an operator gets in when all are taken.
+pub(crate) async fn serve_admin(
+    context: ServerContext,
+    mut stream: Socket,
+    [rest, grpc]: [Gate; 2],
+) -> Served {
+    let _client = context.clients.subscribe();
+    let Some(Ok(first)) = in_time(&context, first_bytes(&mut stream)).await else {
+        return Ok(());
     };
-    let Ok(first) = first else {
-        // Closed before it had sent enough: often a check whether the port is open.
+    let watchdog = Watchdog::new(Duration::from_millis(
+        context.core.config.limits.timeout_ms_max,
+    ));
+    let renewals = context.peers.tls.renewals();
+    if first == PREFACE {
+        return serve_http(
+            &context,
+            ClientStream::http2(first, stream, true),
+            grpc,
+            renewals,
+            &watchdog,
+            true,
+        )
+        .await;
+    }
+    let stream = ClientStream::http1(first, stream, rest.requests());
+    serve_http(&context, stream, rest, renewals, &watchdog, false).await
+}
+
+async fn serve_connection(
+    context: ServerContext,
+    stream: TcpStream,
+    gate: Gate,
+    slots: Arc<Semaphore>,
+    port: Port,
+) -> Served {
+    stream.set_nodelay(true)?;
+    keep_alive(&stream)?;
+    // Of the streams of other nodes only replies are sent here.
+    SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+    let (connected, renewals) = (context.clients.subscribe(), context.peers.tls.renewals());
+    // Boxed: a handshake takes some kilobytes, for a moment.
+    let Some((stream, client, first)) = in_time(&context, Box::pin(open(&context, stream)))
+        .await
+        .transpose()?
+        .flatten()
+    else {
         return Ok(());
     };
     if port == Port::Grpc && first == MAGIC {
-        drop(client);
+        drop(connected);
         tokio::select! {
-            served = peer::serve(context.core.clone(), context.peers.clone(), stream) => served?,
-            () = context.all_clients_gone() => {}
+        served = Box::pin(peer::serve(context.core.clone(), context.peers.clone(), stream, client, renewals)) => served?,
+        () = context.all_clients_gone() => {}
         }
         return Ok(());
     }
@@ -169,25 +252,32 @@ async fn serve_connection(
     let Ok(_slot) = slots.try_acquire_owned() else {
         return Ok(());
     };
-    SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+    let gate = gate.of(Arc::new(client));
     // A client may take as long to read as a request may take.
     let limit = Duration::from_millis(context.core.config.limits.timeout_ms_max);
     let watchdog = Watchdog::new(limit);
     if first != PREFACE {
         let stream = ClientStream::http1(first, stream, gate.requests());
-        return serve_http(&context, stream, gate, &watchdog, false).await;
+        return serve_http(&context, stream, gate, renewals, &watchdog, false).await;
     }
-    if port == Port::Rest {
-        let stream = ClientStream::http2(first, stream, false);
-        return serve_http(&context, stream, gate, &watchdog, true).await;
+    // The gate refuses all of it but health checks.
+    if port == Port::Rest || gate.lacks_tls() {
+        let stream = ClientStream::http2(first, stream, port == Port::Grpc);
+        return serve_http(&context, stream, gate, renewals, &watchdog, true).await;
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
-    let socket = ClientSocket::new(context.core.clone(), stream, near, watchdog.answers());
+    let socket = ClientSocket::new(
+        context.core.clone(),
+        gate.client().clone(),
+        stream,
+        near,
+        watchdog.answers(),
+    );
     // A task of its own, which ends with this one: hyper has nothing to do for most requests.
     let mut serving = JoinSet::new();
     serving.spawn(pauses::serve(gate.connected_at(), socket.run()));
-    let stream = ClientStream::http2(first, far, true);
-    let served = serve_http(&context, stream, gate, &watchdog, true).await;
+    let stream = ClientStream::http2(first, Box::new(far) as Socket, true);
+    let served = serve_http(&context, stream, gate, renewals, &watchdog, true).await;
     if served.is_err() {
         // The client still learns why, and which calls were carried out.
         let _ = timeout(IDLE_LIMIT, serving.join_next()).await;
@@ -200,16 +290,16 @@ async fn serve_connection(
 }
 
 /// Has hyper serve a connection.
-async fn serve_http<S>(
+async fn serve_http(
     context: &ServerContext,
-    stream: ClientStream<S>,
+    stream: ClientStream<Socket>,
     gate: Gate,
+    renewals: Renewals,
     watchdog: &Watchdog,
     is_http2: bool,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) -> Served {
+    let client = gate.client().clone();
+    let certificate = client.certificate.as_ref();
     let (pauses, connected_at) = (context.core.pauses.clone(), gate.connected_at());
     let mut stop = context.stop.clone();
     let mut shutdown = context.core.shutdown.watch();
@@ -250,14 +340,15 @@ where
     };
     let unread = "the client does not read what it has asked for";
     tokio::select! {
-        served = watchdog.serve(served) => served.unwrap_or_else(|| Err(unread.into())),
-        () = watchdog.unread_answer() => Err(unread.into()),
-    }
+            served = watchdog.serve(served) => served.unwrap_or_else(|| Err(unread.into())),
+            () = watchdog.unread_answer() => Err(unread.into()),
+    () = context.peers.tls.outdated(renewals, certificate), if certificate.is_some() => Err("its certificate may count no more".into()),
+        }
 }
 
 /// Reads as much as shows what the connection speaks: eight bytes, less than the shortest request, or the whole preface of HTTP/2, since
 /// hyper would wait for its rest without end.
-async fn first_bytes(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+async fn first_bytes(stream: &mut Socket) -> io::Result<Vec<u8>> {
     let mut first = vec![0; MAGIC.len()];
     stream.read_exact(&mut first).await?;
     if PREFACE.starts_with(&first) {
@@ -311,6 +402,8 @@ mod tests {
             stop: stopping,
             clients: Arc::default(),
         };
+        context.core.offer_policy(&bytes::Bytes::new());
+        context.core.access.confirm();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let serving = tokio::spawn(serve(context, listener, router, Port::Grpc));

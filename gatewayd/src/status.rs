@@ -220,6 +220,14 @@ pub fn node(core: &Core, boards: &Boards) -> Result<v1::NodeStatusResponse, ApiE
                 _ => StorageIo::IoUring.as_str().to_owned(),
             },
             io_reason: node.without_io_uring,
+            encrypted: node.is_encrypted,
+        }),
+        security: Some(v1::Security {
+            sandbox: node.sandbox.is_on,
+            landlock: node.sandbox.landlock,
+            seccomp: node.sandbox.has_seccomp,
+            sandbox_gap: node.sandbox.gap().unwrap_or_default().into(),
+            ..crate::security::status(core)
         }),
     })
 }

@@ -18,6 +18,7 @@ mod memory;
 #[cfg(test)]
 mod model;
 mod outbox;
+pub mod posted;
 mod protocol;
 mod receiver;
 mod ring;
@@ -44,5 +45,6 @@ pub use samples::{SAMPLE_BYTES_MAX, SampleStore, Series};
 pub use sender::Sender;
 pub use status::{
     CorruptLink, DaemonState, DaemonStatus, GroupDigest, LastExit, LinkUsage, LogEnd, NodeStatus,
+    SandboxStatus,
 };
 pub use topology::{Lane, LinkId, RING_BYTES, RingSizes, Role, Topology, Waiter};

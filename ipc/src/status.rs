@@ -68,6 +68,47 @@ pub struct NodeStatus {
     pub version: String,
     /// Why the log is not written over io_uring, if that was left to the node.
     pub without_io_uring: Option<String>,
+    /// The daemons' sandboxes.
+    pub sandbox: SandboxStatus,
+    /// Whether the data directory is on a device of dm-crypt.
+    pub is_encrypted: bool,
+}
+
+/// What the daemons' sandboxes are made of.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxStatus {
+    /// `server.sandbox`
+    pub is_on: bool,
+    /// The kernel's version of Landlock; 0: it has none.
+    pub landlock: u32,
+    /// Whether the kernel filters system calls.
+    pub has_seccomp: bool,
+}
+
+impl SandboxStatus {
+    /// What they do not close, for people; `None`: nothing that matters.
+    pub fn gap(self) -> Option<&'static str> {
+        Some(match self {
+            SandboxStatus { is_on: false, .. } => {
+                "the daemons run without sandboxes: server.sandbox is off"
+            }
+            SandboxStatus {
+                has_seccomp: false,
+                landlock: 0,
+                ..
+            } => "the daemons run without sandboxes: there is no Landlock and no seccomp here",
+            SandboxStatus {
+                has_seccomp: false, ..
+            } => "each daemon can make any system call: there is no seccomp here",
+            SandboxStatus { landlock: 0, .. } => {
+                "each daemon can open all files of the node's user: there is no Landlock here"
+            }
+            SandboxStatus { landlock: ..4, .. } => {
+                "storaged can reach the network through io_uring: Landlock closes TCP from Linux 6.7 on"
+            }
+            _ => return None,
+        })
+    }
 }
 
 /// A hash over a replica's state, to compare replicas.

@@ -367,3 +367,17 @@ tests:
     - {labels: '{alertname="MareeValidatorLies",validator="n3"}', value: 1}
     - {labels: '{alertname="MareeValidatorSilent",validator="n3"}', value: 1}
     - {labels: '{alertname="MareeBftHalted"}', value: 1}
+
+- name: the certificate of n1 ends in twenty days, and n2 cannot write its audit log
+  interval: 1m
+  input_series:
+  - {series: 'mareedb_certificate_expiry_seconds{job="mareedb",instance="n1"}', values: '1728000-60x10'}
+  - {series: 'mareedb_certificate_expiry_seconds{job="mareedb",instance="n2"}', values: '2592000-60x10'}
+  - {series: 'mareedb_audit_failing{job="mareedb",instance="n1"}', values: '0x10'}
+  - {series: 'mareedb_audit_failing{job="mareedb",instance="n2"}', values: '1x10'}
+  promql_expr_test:
+  - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+    eval_time: 10m
+    exp_samples:
+    - {labels: '{alertname="MareeCertificateExpires",instance="n1"}', value: 1}
+    - {labels: '{alertname="MareeAuditFails",instance="n2"}', value: 1}

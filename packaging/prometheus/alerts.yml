@@ -196,3 +196,18 @@ groups:
     annotations:
       summary: "{{ $labels.validator }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} does not vote."
       runbook: docs/runbooks/validator.md
+
+  - alert: MareeCertificateExpires
+    expr: mareedb_certificate_expiry_seconds < 21 * 86400
+    labels: {severity: ticket}
+    annotations:
+      summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
+      runbook: docs/runbooks/certificate.md
+
+  - alert: MareeAuditFails
+    expr: mareedb_audit_failing == 1
+    for: 5m
+    labels: {severity: ticket}
+    annotations:
+      summary: "{{ $labels.instance }} cannot write its audit log."
+      runbook: docs/runbooks/audit.md

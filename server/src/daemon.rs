@@ -5,13 +5,16 @@
 
 use super::logging::{self, Level};
 use super::output::Output;
+use super::threads;
 use mareedb_config::Config;
 use mareedb_ipc::{
     BoardWriter, Cell, DaemonError, ExitCode, Gauge, InheritError, Inheritance, NodeStatus, Role,
 };
 use mareedb_supervisor::level::SharedLevel;
+use mareedb_supervisor::sandbox;
 use nix::sys::prctl;
-use nix::sys::signal::{SigHandler, SigSet, SigmaskHow, Signal, signal};
+use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::ffi::CString;
 use std::io::Write;
@@ -66,13 +69,27 @@ pub fn run() -> ExitCode {
     code
 }
 
-/// Names the process, opens its log, and returns the configuration.
+/// Names the process, completes its sandbox, opens its log, and returns the configuration.
 fn prepare(role: Role, inheritance: &Inheritance) -> Result<Config, String> {
     name_process(role)?;
     let config: Config = serde_json::from_str(inheritance.config_json())
         .map_err(|error| format!("the inherited configuration: {error}"))?;
+    if role == Role::Gateway {
+        forbid_cores();
+    }
+    if config.server.sandbox {
+        sandbox::filter_calls(role).map_err(|error| {
+            format!("cannot enter the sandbox: {error}. server.sandbox = false runs without it")
+        })?;
+    }
     start_log(role, &config)?;
     Ok(config)
+}
+
+/// SEC-13: keys and passwords pass through gatewayd. A limit of one byte stops also cores that go to a program, which 0 does not.
+fn forbid_cores() {
+    // It fails only where the limit is 0.
+    let _ = setrlimit(Resource::RLIMIT_CORE, 1, 1);
 }
 
 fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
@@ -141,16 +158,8 @@ fn start_log(role: Role, config: &Config) -> Result<(), String> {
         .unwrap_or_else(|| config.log.level.clone());
     let level = logging::install(role.name(), &config.log, &text)?;
     if let Some(shared) = shared {
-        // The thread takes no signal but SIGHUP: daemons that read SIGTERM from a descriptor block it in their own threads only,
-        // and the kernel would deliver it to this one. A thread has its creator's mask from its first instruction on.
-        let mask = SigSet::all()
-            .thread_swap_mask(SigmaskHow::SIG_BLOCK)
-            .map_err(|errno| errno.to_string())?;
-        let thread = std::thread::Builder::new()
-            .name("log-level".to_owned())
-            .spawn(move || follow_log_level(&shared, &level));
-        mask.thread_set_mask().map_err(|errno| errno.to_string())?;
-        thread.map_err(|error| error.to_string())?;
+        threads::spawn("log-level", move || follow_log_level(&shared, &level))
+            .map_err(|error| error.to_string())?;
     }
     Ok(())
 }

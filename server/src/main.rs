@@ -4,6 +4,8 @@
 //! daemon of the role that it inherits. Nothing else lives here.
 
 mod allocator;
+mod audit_file;
+mod certificates;
 mod daemon;
 mod logging;
 mod node;
@@ -11,6 +13,7 @@ mod others;
 mod output;
 mod recover;
 mod settings;
+mod threads;
 mod verify;
 
 use mareedb_ipc::Inheritance;

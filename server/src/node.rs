@@ -1,10 +1,11 @@
 //! The command line of the node, as an operator or systemd starts it.
 
 use super::recover::{self, Format, Recover};
-use super::{logging, settings, verify};
+use super::{audit_file, certificates, logging, settings, verify};
 use clap::Parser;
 use mareedb_config::Config;
 use mareedb_ipc::ExitCode;
+use mareedb_ipc::posted::CERTIFICATES_FD;
 use mareedb_supervisor::{Options, Reload};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -75,6 +76,17 @@ pub fn run() -> ExitCode {
     if arguments.verify {
         return verify::run(&config, arguments.output);
     }
+    let certificates = match certificates::load(&config) {
+        Ok(certificates) => certificates,
+        Err(problem) => {
+            logging::print_errors(&problem.text);
+            return if arguments.check {
+                ExitCode::Config
+            } else {
+                problem.code
+            };
+        }
+    };
     if arguments.check {
         let _ = writeln!(std::io::stdout(), "{}: ok", arguments.config.display());
         return ExitCode::Done;
@@ -87,7 +99,26 @@ pub fn run() -> ExitCode {
         }
     };
     recover::withdraw_needless(&config);
+    let mut for_gateway = Vec::new();
+    let files = (|| {
+        if let Some(first) = certificates {
+            for_gateway.push((
+                CERTIFICATES_FD,
+                certificates::follow(config.clone(), first)?,
+            ));
+        }
+        let audit = audit_file::path(&config).map(|path| audit_file::start(path, &mut for_gateway));
+        audit.transpose()
+    })();
+    let _audit = match files {
+        Ok(audit) => audit,
+        Err(error) => {
+            tracing::error!("memory, descriptors or threads are short: {error}");
+            return ExitCode::Failed;
+        }
+    };
     let options = Options {
+        for_gateway,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         reload: Some(reload(arguments.config, config.clone(), level)),
         ..Options::default()

@@ -180,3 +180,24 @@ fn each_id_stands_at_its_rule_and_in_a_test() {
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
+
+#[test]
+fn each_test_of_the_threat_model_exists() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let page = std::fs::read_to_string(root.join("docs/threat-model.md")).unwrap();
+    let mut files = Vec::new();
+    sources(&root, &root, &mut files);
+    let cells = page.lines().filter_map(|line| line.split('|').nth(3));
+    let names: Vec<&str> = cells
+        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
+        .collect();
+    assert!(names.len() > 15);
+    for name in names {
+        assert!(
+            files
+                .iter()
+                .any(|file| file.text.contains(&format!("fn {name}("))),
+            "{name}"
+        );
+    }
+}

@@ -157,6 +157,8 @@ fn sup_2_a_daemon_whose_supervisor_is_gone_ends_at_its_start() {
             started_unix_ms: 0,
             version: String::new(),
             without_io_uring: None,
+            sandbox: Default::default(),
+            is_encrypted: false,
         };
         memory.board().put(Cell::Node, &node);
         let plan = memory.plan(Role::Gateway, &Extras::default());

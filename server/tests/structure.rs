@@ -65,7 +65,7 @@ fn libraries_are_used_only_in_their_folders() {
     assert!(violations.is_empty(), "{violations:#?}");
 }
 
-/// Nothing depends on the licence: nodes carry its text, and one file reads it for the status.
+/// SEC-16. Nothing depends on the licence: nodes carry its text, and one file reads it for the status.
 #[test]
 fn the_licence_is_only_shown() {
     // Who names it, beside the crate itself, the client and tests: the row, the request, the view, and what answers requests.
@@ -75,6 +75,7 @@ fn the_licence_is_only_shown() {
         "consensusd/src/host/bft/mod.rs",
         "consensusd/src/members/rows.rs",
         "consensusd/src/view.rs",
+        "gatewayd/src/access/routes.rs",
         "gatewayd/src/console/overview.rs",
         "gatewayd/src/grpc.rs",
         "gatewayd/src/lib.rs",

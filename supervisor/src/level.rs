@@ -8,7 +8,7 @@ use mareedb_config::LEVEL_BYTES_MAX;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::FileExt;
 
 /// The environment variable with the number of the inherited descriptor.
@@ -31,11 +31,7 @@ impl SharedLevel {
 
     /// What a daemon has inherited; `None`: it runs without a supervisor.
     pub fn from_env() -> Option<SharedLevel> {
-        let fd: RawFd = std::env::var(LEVEL_FD).ok()?.parse().ok()?;
-        // SAFETY: the variable is set only by our supervisor, for a descriptor that it leaves open for the life of this process; it is only
-        // looked at for the duplication, and a number that names nothing is an error of fcntl.
-        let inherited = unsafe { BorrowedFd::borrow_raw(fd) };
-        let file = File::from(inherited.try_clone_to_owned().ok()?);
+        let file = mareedb_ipc::posted::inherited(LEVEL_FD)?.into();
         Some(SharedLevel { file })
     }
 

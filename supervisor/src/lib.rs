@@ -16,19 +16,22 @@ mod memory;
 pub mod notify;
 pub mod os_checks;
 pub mod plan;
+pub mod sandbox;
 pub mod signals;
 pub mod sockets;
 pub mod spawn;
 pub mod start_error;
 
+mod admin_socket;
 mod dns;
+mod encryption;
 mod exits;
 mod node;
 mod retry;
 mod slot;
 mod threads;
 
-use mareedb_config::{Config, bounds};
+use mareedb_config::{ADMIN_SOCKET, Config, bounds};
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::{ExitCode, NodeMemory, RING_BYTES, RingSizes, Topology};
 use node::{Node, Resources};
@@ -54,6 +57,8 @@ pub struct Options {
     pub wait_limit_ms: u64,
     /// Called at SIGHUP; `None`: a reload is refused.
     pub reload: Option<Reload>,
+    /// Further descriptors that gatewayd inherits, each with the variable that names it.
+    pub for_gateway: Vec<(&'static str, std::os::fd::OwnedFd)>,
 }
 
 impl Default for Options {
@@ -65,6 +70,7 @@ impl Default for Options {
             start_limit_ms: 60_000,
             wait_limit_ms: 5000,
             reload: None,
+            for_gateway: Vec::new(),
         }
     }
 }
@@ -165,9 +171,21 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
              production list the nodes in cluster.peers"
         );
     }
+    let sandbox = sandbox::status(config);
+    if let Some(gap) = sandbox.gap() {
+        tracing::warn!("{gap} (docs/sandbox.md)");
+    }
     options.policy.stop_limit_ms = config.server.stop_limit_ms;
     options.policy.drain_ms = config.server.drain_ms;
+    let admin_socket = admin_socket::AdminSocket::bind(data_dir).inspect_err(|error| {
+        tracing::warn!(
+            "there is no {ADMIN_SOCKET} in the data directory, which the first admin needs: {error}"
+        );
+    });
     let resources = Resources {
+        admin_socket: admin_socket.ok(),
+        for_gateway: std::mem::take(&mut options.for_gateway),
+        is_encrypted: encryption::is_encrypted(data_dir),
         lock,
         sockets,
         memory,
@@ -177,6 +195,8 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         executable,
         start,
         without_io_uring: log_io.io_uring_unusable,
+        sandboxes: sandbox::Sandboxes::of(config),
+        sandbox,
     };
     Node::new(resources, config.server.hang_limit_ms, options)
         .map_err(|error| internal("cannot watch the daemons", &error).into())

@@ -112,7 +112,7 @@ fn chown_command(dir: &Path) -> String {
 
 /// Directories that the node creates in its data directory, where other files may lie too, such as the `lost+found` of a file
 /// system.
-const NODE_DIRS: [&str; 2] = ["log", "state"];
+pub(crate) const NODE_DIRS: [&str; 2] = ["log", "state"];
 
 /// Checks that the node may read and write all files in its data directory. Files that a start by another user has left, root
 /// mostly, would be met one by one, by daemons that start again and again.

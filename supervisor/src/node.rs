@@ -3,20 +3,25 @@
 //! It watches signals, a timer, and the pidfd of each daemon, turns what it sees into [`Event`]s, and performs the [`Action`]s
 //! that the policy returns. Everything that must outlive a daemon is held here: rings, boards, sockets, the lock.
 
+use crate::admin_socket::AdminSocket;
 use crate::exits::{classify, describe_kill, final_code};
 use crate::level::{LEVEL_FD, SharedLevel};
 use crate::lock::DirLock;
 use crate::notify::Notifier;
 use crate::plan::{Action, Event, Limits, Millis, START_ORDER, State, decide, index_of};
+use crate::sandbox::Sandboxes;
 use crate::signals::{Request, Signals};
 use crate::slot::Slot;
 use crate::sockets::Sockets;
 use crate::spawn::{Executable, ExitStatus, Process, spawn};
 use crate::start_error::error_text;
 use crate::{Options, Reload};
+use mareedb_ipc::posted::ADMIN_FD;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{BoardWriter, Cell, ExitCode, Extras, Gauge, NodeMemory, NodeStatus, Role};
+use mareedb_ipc::{
+    BoardWriter, Cell, ExitCode, Extras, Gauge, NodeMemory, NodeStatus, Role, SandboxStatus,
+};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::signal::Signal;
 use nix::sys::time::TimeSpec;
@@ -25,6 +30,7 @@ use nix::sys::wait::{Id, WaitPidFlag, waitid, waitpid};
 use nix::unistd::Pid;
 use std::collections::VecDeque;
 use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 const TOKEN_SIGNALS: u64 = 100;
@@ -36,6 +42,10 @@ const TICKS_PER_MEASURE: u64 = 20;
 
 /// What the supervisor owns for the whole life of the node.
 pub(crate) struct Resources {
+    /// Before the lock, so that it is removed while that is held.
+    pub admin_socket: Option<AdminSocket>,
+    pub for_gateway: Vec<(&'static str, OwnedFd)>,
+    pub is_encrypted: bool,
     pub lock: DirLock,
     pub sockets: Sockets,
     pub memory: NodeMemory,
@@ -46,6 +56,9 @@ pub(crate) struct Resources {
     pub start: RandomId,
     /// Why the log is not written over io_uring, if that was left to the node.
     pub without_io_uring: Option<String>,
+    /// `None`: they are switched off.
+    pub sandboxes: Option<Sandboxes>,
+    pub sandbox: SandboxStatus,
 }
 
 pub(crate) struct Node {
@@ -91,6 +104,8 @@ impl Node {
                 started_unix_ms: wall_ms(),
                 version: options.version.clone(),
                 without_io_uring: resources.without_io_uring.clone(),
+                sandbox: resources.sandbox,
+                is_encrypted: resources.is_encrypted,
             },
         );
         let slots = START_ORDER.map(|role| Slot::new(role, resources.memory.read_board(role)));
@@ -268,10 +283,14 @@ impl Node {
 
     fn start(&mut self, role: Role) -> io::Result<()> {
         let mut extras = Extras::default();
+        let mut named = vec![(LEVEL_FD, self.resources.level.fd())];
         match role {
             Role::Gateway => {
                 extras.rest = Some(self.resources.sockets.rest());
                 extras.grpc = Some(self.resources.sockets.grpc());
+                let (socket, others) = (&self.resources.admin_socket, &self.resources.for_gateway);
+                named.extend(socket.iter().map(|socket| (ADMIN_FD, socket.fd())));
+                named.extend(others.iter().map(|(name, fd)| (*name, fd.as_raw_fd())));
             }
             Role::Storage => extras.lock = Some(self.resources.lock.fd()),
             _ => {}
@@ -279,8 +298,14 @@ impl Node {
         let plan = self.resources.memory.plan(role, &extras);
         let index = index_of(role);
         self.slots[index].starting();
-        let level = (LEVEL_FD, self.resources.level.fd());
-        let process = spawn(&self.resources.executable, role, plan, &[level])?;
+
+        let process = spawn(
+            &self.resources.executable,
+            role,
+            plan,
+            &named,
+            self.resources.sandboxes.as_ref(),
+        )?;
         let ended = EpollEvent::new(EpollFlags::EPOLLIN, index as u64);
         if let Err(errno) = self.epoll.add(&process, ended) {
             process.kill_and_reap();

@@ -10,6 +10,7 @@
 //! - Each daemon leads a process group of its own, so that Ctrl-C in a terminal reaches the supervisor alone.
 
 use crate::notify::VARIABLES;
+use crate::sandbox::{Sandbox, Sandboxes};
 use mareedb_ipc::{InheritPlan, Role};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
@@ -137,6 +138,7 @@ pub fn spawn(
     role: Role,
     inherit: InheritPlan,
     extra: &[(&str, RawFd)],
+    sandboxes: Option<&Sandboxes>,
 ) -> io::Result<Process> {
     assert_eq!(
         gettid(),
@@ -144,6 +146,9 @@ pub fn spawn(
         "SUP-2: daemons are started by the main thread"
     );
     let supervisor = getpid();
+    let sandbox = sandboxes
+        .map(|all| all.prepare(role, executable.fd.as_fd()))
+        .transpose()?;
     let mut fds = inherit.fds;
     fds.extend(extra.iter().map(|(_, fd)| *fd));
     let mut command = Command::new(format!("/proc/self/fd/{}", executable.fd.as_raw_fd()));
@@ -162,7 +167,7 @@ pub fn spawn(
     if std::env::var_os(STACK).is_none() {
         command.env(STACK, STACK_BYTES.to_string());
     }
-    // SAFETY: between fork and exec only system calls are made: prctl, getppid, sigprocmask, fcntl. Nothing allocates or locks; the
+    // SAFETY: between fork and exec only system calls are made: prctl, getppid, sigprocmask, fcntl, and those of the sandbox. Nothing allocates or locks; the
     // vector was built before the fork.
     unsafe {
         command.pre_exec(move || {
@@ -178,7 +183,7 @@ pub fn spawn(
                 let flags = FdFlag::from_bits_retain(fcntl(fd, FcntlArg::F_GETFD)?);
                 fcntl(fd, FcntlArg::F_SETFD(flags & !FdFlag::FD_CLOEXEC))?;
             }
-            Ok(())
+            Ok(sandbox.as_ref().map_or(Ok(()), Sandbox::enter)?)
         });
     }
     let child = command.spawn()?;

@@ -170,6 +170,7 @@ impl Cluster {
                 child: None,
             });
         }
+        nodes.iter().try_for_each(crate::tls::prepare)?;
         Ok(Cluster { nodes })
     }
 
@@ -187,6 +188,19 @@ impl Cluster {
             node.add_setting("storage", "io = \"threads\"")?;
         }
         Ok(())
+    }
+
+    /// Lets all daemons read the data directory, where files ask the node with faults for them.
+    ///
+    /// # Errors
+    /// The configurations cannot be written.
+    pub fn allow_faults(&self) -> io::Result<()> {
+        self.nodes.iter().try_for_each(|node| {
+            node.add_setting(
+                "server",
+                &format!("sandbox_reads = [\"{}\"]", node.data.display()),
+            )
+        })
     }
 
     /// Sets `cluster.bft_mode` on all nodes.

@@ -7,12 +7,13 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 /// One keep-alive connection to a node's REST port, opened when it is needed.
 pub struct Client {
     addr: SocketAddr,
     connection: Option<SendRequest<Full<Bytes>>>,
+    /// What the connection's requests carry.
+    authorization: Option<http::HeaderValue>,
 }
 
 /// A whole HTTP response.
@@ -60,27 +61,30 @@ impl Client {
         Client {
             addr,
             connection: None,
+            authorization: None,
         }
     }
 
-    /// The open connection, or a new one.
-    async fn connection(&mut self) -> Result<&mut SendRequest<Full<Bytes>>, RequestError> {
+    /// Opens a connection, unless one is open.
+    async fn connect(&mut self) -> Result<(), RequestError> {
         let reusable = match self.connection.as_mut() {
             Some(connection) => connection.ready().await.is_ok(),
             None => false,
         };
         if !reusable {
-            let stream = TcpStream::connect(self.addr)
+            let security = crate::tls::security(self.addr);
+            let stream = security
+                .open(&self.addr.to_string(), b"http/1.1")
                 .await
                 .map_err(RequestError::Connect)?;
-            stream.set_nodelay(true).map_err(RequestError::Connect)?;
+            self.authorization = security.authorization().cloned();
             let (sender, connection) = handshake(TokioIo::new(stream))
                 .await
                 .map_err(|error| RequestError::ConnectionLost(error.to_string()))?;
             tokio::spawn(connection);
             self.connection = Some(sender);
         }
-        Ok(self.connection.as_mut().expect("set above"))
+        Ok(())
     }
 
     /// Sends one request and waits for the whole response. An error closes the connection.
@@ -99,13 +103,20 @@ impl Client {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let request = request
+        let mut request = request
             .body(Full::new(body))
             .map_err(|error| RequestError::ConnectionLost(error.to_string()))?;
         let exchange = async {
+            self.connect().await?;
+            request.headers_mut().extend(
+                self.authorization
+                    .clone()
+                    .map(|value| (http::header::AUTHORIZATION, value)),
+            );
             let response = self
-                .connection()
-                .await?
+                .connection
+                .as_mut()
+                .expect("it is open")
                 .send_request(request)
                 .await
                 .map_err(|error| RequestError::ConnectionLost(error.to_string()))?;

@@ -121,7 +121,7 @@ fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
         tokio::select! {
             biased;
             () = half.notified() => {}
-            _ = db.restore(&path, secret, |_, _| half.notify_one()) => panic!("it has several pages"),
+            _ = db.restore(&path, secret, mareedb_client::backup::Users::Restore, |_, _| half.notify_one()) => panic!("it has several pages"),
         }
         assert!(
             cli(node, &["get", "a"])

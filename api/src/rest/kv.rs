@@ -28,6 +28,9 @@ pub struct Item {
     /// What is written when it ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_expiry: Option<OnExpiry>,
+    /// The user who last wrote it; left out if none is known.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub by: String,
 }
 
 /// A put that is made when a key ends.
@@ -104,6 +107,7 @@ impl Item {
             create_revision: Decimal(item.create_revision),
             mod_revision: Decimal(item.mod_revision),
             version: item.version,
+            by: item.by.clone(),
             expires_unix_ms: (item.expires_unix_ms != 0).then_some(item.expires_unix_ms),
             lease: (item.lease != 0).then_some(Decimal(item.lease)),
             on_expiry: item
@@ -122,6 +126,7 @@ impl Item {
             create_revision: self.create_revision.0,
             mod_revision: self.mod_revision.0,
             version: self.version,
+            by: self.by.clone(),
             expires_unix_ms: self.expires_unix_ms.unwrap_or(0),
             lease: self.lease.unwrap_or_default().0,
             on_expiry: self

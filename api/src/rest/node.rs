@@ -5,7 +5,7 @@ use crate::v1;
 use serde::{Deserialize, Serialize};
 
 /// Status of the node that answers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// 1; raised when a field changes its meaning.
     pub schema_version: u32,
@@ -31,6 +31,9 @@ pub struct NodeStatus {
     pub groups: Vec<LocalReplica>,
     /// The node's disk.
     pub disk: Disk,
+    /// What protects it; null of a release that has nothing.
+    #[serde(default)]
+    pub security: Option<v1::Security>,
 }
 
 /// A daemon of the node.
@@ -118,6 +121,9 @@ pub struct Disk {
     /// Why io_uring is not used though the configuration allows it; null when it is, or was not asked for.
     #[serde(default)]
     pub io_reason: Option<String>,
+    /// Whether it is a device of dm-crypt. Other encryption is not seen.
+    #[serde(default)]
+    pub encrypted: bool,
 }
 
 impl From<&v1::NodeStatusResponse> for NodeStatus {
@@ -135,6 +141,7 @@ impl From<&v1::NodeStatusResponse> for NodeStatus {
             links: status.links.iter().map(Link::from).collect(),
             groups: status.groups.iter().map(LocalReplica::from).collect(),
             disk: status.disk.as_ref().map(Disk::from).unwrap_or_default(),
+            security: status.security.clone(),
         }
     }
 }
@@ -194,6 +201,7 @@ impl From<&v1::Disk> for Disk {
             fsync_us_p99: disk.fsync_us_p99,
             io: disk.io.clone(),
             io_reason: disk.io_reason.clone(),
+            encrypted: disk.encrypted,
         }
     }
 }
@@ -252,7 +260,9 @@ mod tests {
                 fsync_us_p99: 4,
                 io: "threads".into(),
                 io_reason: None,
+                encrypted: false,
             }),
+            security: None,
         };
         let document = NodeStatus::from(&status);
         let json = serde_json::to_value(&document).unwrap();

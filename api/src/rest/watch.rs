@@ -26,6 +26,9 @@ pub struct Change {
     /// An expiry made the change; left out otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expired: bool,
+    /// The user who made it; left out if none is known.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub by: String,
     /// What a put has written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub item: Option<Item>,
@@ -46,6 +49,7 @@ impl Change {
             },
             key: encoding.write(&change.key)?,
             expired: change.expired,
+            by: change.by.clone(),
             item: Item::of(change.item.as_ref(), encoding)?,
             previous: Item::of(change.previous.as_ref(), encoding)?,
         })

@@ -5,7 +5,9 @@ use crate::outcome::Outcome;
 use ::http::uri::PathAndQuery;
 use bytes::Bytes;
 use mareedb_api::v1;
+use mareedb_client::{Channel, Io};
 use mareedb_testbed::http::{self, percent_encode};
+use mareedb_testbed::tls::security;
 use prost::Message;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -13,8 +15,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tonic::transport::{Channel, Endpoint};
 
 #[allow(
     missing_docs,
@@ -102,14 +102,18 @@ impl Client {
             _ if api == Api::MareeRest => Connection::Rest(Box::new(http::Client::new(addr))),
             GrpcClient::Minimal => Connection::Minimal(Box::new(Minimal::connect(addr).await?)),
             GrpcClient::Rust if api == Api::MareeGrpc => Connection::Rust(
-                mareedb_client::Connection::new(vec![addr.to_string()], REQUEST_TIMEOUT).into(),
+                mareedb_client::Connection::secured(
+                    vec![addr.to_string()],
+                    REQUEST_TIMEOUT,
+                    security(addr),
+                )
+                .into(),
             ),
             GrpcClient::Tonic | GrpcClient::Rust => {
-                let channel = Endpoint::from_shared(format!("http://{addr}"))
-                    .map_err(|error| error.to_string())?
-                    .tcp_nodelay(true)
-                    .timeout(REQUEST_TIMEOUT)
-                    .connect()
+                let channel = security(addr)
+                    .connect(&addr.to_string(), |endpoint| {
+                        endpoint.timeout(REQUEST_TIMEOUT)
+                    })
                     .await
                     .map_err(|error| format!("{addr}: {error}"))?;
                 Connection::Tonic(Box::new(tonic::client::Grpc::new(channel)))
@@ -333,7 +337,7 @@ fn etcd_put((key, value): (Bytes, Bytes)) -> etcd::RequestOp {
 /// A connection with [`Http2`], with one call at a time.
 struct Minimal {
     addr: SocketAddr,
-    stream: TcpStream,
+    stream: Box<dyn Io>,
     http2: Http2,
     buffer: Vec<u8>,
 }
@@ -341,8 +345,10 @@ struct Minimal {
 impl Minimal {
     async fn connect(addr: SocketAddr) -> Result<Minimal, String> {
         let with_addr = |error: io::Error| format!("{addr}: {error}");
-        let stream = TcpStream::connect(addr).await.map_err(with_addr)?;
-        stream.set_nodelay(true).map_err(with_addr)?;
+        let stream = security(addr)
+            .open(&addr.to_string(), b"h2")
+            .await
+            .map_err(with_addr)?;
         Ok(Minimal {
             addr,
             stream,
@@ -376,6 +382,7 @@ impl Minimal {
         let with_addr = |error: io::Error| format!("{}: {error}", self.addr);
         let sent = self.stream.write_all_buf(&mut self.http2.out).await;
         sent.map_err(with_addr)?;
+        self.stream.flush().await.map_err(with_addr)?;
         let bytes = self.stream.read(&mut self.buffer).await;
         let bytes = match bytes.map_err(with_addr)? {
             0 => return Err(format!("{}: the connection was closed", self.addr)),

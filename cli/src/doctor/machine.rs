@@ -7,7 +7,7 @@ use crate::config::node_endpoint;
 use crate::program;
 use mareedb_api::v1;
 use mareedb_client::Connection;
-use mareedb_client::Repeat;
+use mareedb_client::{Repeat, Security};
 use mareedb_config::{Config, Problems};
 use nix::unistd::{Uid, User, geteuid};
 use std::fs;
@@ -36,20 +36,20 @@ pub struct Machine {
     pub user: Option<Uid>,
     /// The limits of the node, of its unit, or of this process.
     pub limits: Option<Limits>,
+    /// How nodes are asked.
+    pub security: Security,
 }
 
 impl Machine {
     /// Looks at the machine. The findings are those on the file.
-    pub async fn look(file: &Path) -> (Machine, Vec<Finding>) {
-        let path = file.to_owned();
-        let read = tokio::task::spawn_blocking(move || mareedb_config::load(&path));
-        let (config, findings) = match tokio::time::timeout(LIMIT, read).await {
-            Ok(Ok(Ok(config))) => {
+    pub async fn look(file: &Path, security: &Security) -> (Machine, Vec<Finding>) {
+        let (config, findings) = match load(file).await {
+            Some(Ok(config)) => {
                 let what = format!("{} has no fault", file.display());
                 (config, vec![Finding::ok("configuration", what)])
             }
-            Ok(Ok(Err(problems))) => (Config::default(), of_problems(&problems)),
-            _ => {
+            Some(Err(problems)) => (Config::default(), of_problems(&problems)),
+            None => {
                 let what = format!("{} cannot be read in time", file.display());
                 let why = "The node would not start, either.";
                 let remedy = "Look at the disk or the server that has the file: dmesg";
@@ -60,7 +60,7 @@ impl Machine {
         let is_configured = findings.iter().all(|finding| finding.level == Level::Ok);
         // Without its settings nobody knows where it listens.
         let node = if is_configured {
-            node(&config).await
+            node(&config, security).await
         } else {
             None
         };
@@ -98,6 +98,7 @@ impl Machine {
             pid,
             user,
             limits,
+            security: security.clone(),
         };
         (machine, findings)
     }
@@ -106,6 +107,18 @@ impl Machine {
     pub fn data_dir(&self) -> &Path {
         Path::new(&self.config.server.data_dir)
     }
+}
+
+/// `None`: it cannot be read in time.
+async fn load(file: &Path) -> Option<Result<Config, Problems>> {
+    let path = file.to_owned();
+    let read = tokio::task::spawn_blocking(move || mareedb_config::load(&path));
+    tokio::time::timeout(LIMIT, read).await.ok()?.ok()
+}
+
+/// The settings, if they can be used.
+pub async fn settings(file: &Path) -> Option<Config> {
+    load(file).await?.ok()
 }
 
 fn of_problems(problems: &Problems) -> Vec<Finding> {
@@ -137,8 +150,8 @@ fn of_problems(problems: &Problems) -> Vec<Finding> {
 }
 
 /// The node that answers where these settings let it listen.
-async fn node(config: &Config) -> Option<v1::NodeStatusResponse> {
-    let connection = Connection::new(vec![node_endpoint(config)], LIMIT);
+async fn node(config: &Config, security: &Security) -> Option<v1::NodeStatusResponse> {
+    let connection = Connection::secured(vec![node_endpoint(config)], LIMIT, security.clone());
     let asked = connection.call(Repeat::Read, async |channel, _| {
         Connection::node(channel)
             .status(v1::NodeStatusRequest {})

@@ -8,14 +8,17 @@ mod machine;
 mod network;
 mod node;
 mod process;
+mod security;
 mod system;
 
 pub use finding::Report;
+pub use machine::settings;
 
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use finding::{Finding, Level};
 use machine::Machine;
+use mareedb_client::Security;
 use std::path::Path;
 use std::time::Duration;
 
@@ -29,8 +32,13 @@ const LIMIT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The output cannot be written.
-pub async fn run(file: &Path, endpoints: &[String], format: Format) -> Result<Exit, Failure> {
-    let report = report(file, endpoints).await;
+pub async fn run(
+    file: &Path,
+    endpoints: &[String],
+    security: &Security,
+    format: Format,
+) -> Result<Exit, Failure> {
+    let report = report(file, endpoints, security).await;
     let shown = match format {
         Format::Table => output::bytes(report.text().as_bytes()),
         Format::Json => output::json(&report),
@@ -42,8 +50,8 @@ pub async fn run(file: &Path, endpoints: &[String], format: Format) -> Result<Ex
 }
 
 /// The findings of all checks.
-pub async fn report(file: &Path, endpoints: &[String]) -> Report {
-    let (machine, mut findings) = Machine::look(file).await;
+pub async fn report(file: &Path, endpoints: &[String], security: &Security) -> Report {
+    let (machine, mut findings) = Machine::look(file, security).await;
     // What only the settings tell is not guessed.
     let of_settings: [Check; 3] = [
         ("data directory", files::directory),
@@ -78,6 +86,7 @@ pub async fn report(file: &Path, endpoints: &[String]) -> Report {
         .is_none_or(|status| status.members.is_empty());
     let is_told = is_alone && !refused.is_empty();
     findings.extend(refused);
+    findings.extend(security::findings(&machine));
     let notices = own.iter().chain(&status).map(|status| &status.notices[..]);
     let notices = notices.collect::<Vec<_>>().concat();
     findings.extend(node::daemons(&machine, &notices));

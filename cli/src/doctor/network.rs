@@ -9,15 +9,14 @@ use crate::config::node_endpoint;
 use crate::http;
 use mareedb_api::v1;
 use mareedb_api::v1::vitals_client::VitalsClient;
-use mareedb_client::Connection;
-use mareedb_config::Config;
+use mareedb_client::{Connection, Security};
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tonic::transport::Endpoint;
 
 /// Time for one other node.
 pub const LIMIT: Duration = Duration::from_secs(3);
@@ -43,7 +42,7 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
         let is_ours = match (&taken, ours) {
             (Some(_), None) => matches!(machine.silent, Silent::Runs(pid) if is_silent(pid)),
             (Some(_), Some(node)) if setting == "server.rest_port" => {
-                is_rest_of(config, node).await
+                is_rest_of(machine, node).await
             }
             (Some(_), node) => node.is_some(),
             (None, _) => false,
@@ -66,13 +65,22 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
 }
 
 /// Whether the REST port is that of the node which answers gRPC.
-async fn is_rest_of(config: &Config, node: &v1::NodeStatusResponse) -> bool {
+async fn is_rest_of(machine: &Machine, node: &v1::NodeStatusResponse) -> bool {
+    let config = &machine.config;
     let endpoint = node_endpoint(config);
     let host = endpoint
         .rsplit_once(':')
         .map_or("127.0.0.1", |(host, _)| host);
     let address = format!("{host}:{}", config.server.rest_port);
-    let answer = http::get(&address, "/v1/node", LIMIT).await;
+    let answer = http::get(&machine.security, &address, "/v1/node", LIMIT).await;
+    // It does not tell who it is, as this node would not.
+    let is_guarded = node
+        .security
+        .as_ref()
+        .is_some_and(|it| it.auth_mode == "closed" || it.tls_mode == "required");
+    if is_guarded && answer.is_err() {
+        return true;
+    }
     let answer = answer
         .ok()
         .and_then(|answer| serde_json::from_slice(&answer).ok());
@@ -147,7 +155,11 @@ pub async fn peers(machine: &Machine, members: &[v1::Member]) -> Vec<Finding> {
     all.remove(&own_endpoint);
     let mut calls = JoinSet::new();
     for peer in all {
-        calls.spawn(call(peer, machine.config.cluster.consensus_port));
+        calls.spawn(call(
+            peer,
+            machine.config.cluster.consensus_port,
+            machine.security.clone(),
+        ));
     }
     let mut called: Vec<Called> = calls.join_all().await.into_iter().flatten().collect();
     called.sort_by(|one, two| one.peer.cmp(&two.peer));
@@ -166,8 +178,8 @@ pub async fn peers(machine: &Machine, members: &[v1::Member]) -> Vec<Finding> {
 }
 
 /// Calls another node; `None`: the address is this node's own.
-async fn call(peer: String, own_port: u16) -> Option<Called> {
-    let ahead = match tokio::time::timeout(LIMIT, reach(&peer, own_port)).await {
+async fn call(peer: String, own_port: u16, security: Security) -> Option<Called> {
+    let ahead = match tokio::time::timeout(LIMIT, reach(&peer, own_port, &security)).await {
         Ok(Ok(None)) => return None,
         Ok(Ok(Some(ahead))) => Ok(ahead),
         Ok(Err(why)) => Err(why),
@@ -177,7 +189,11 @@ async fn call(peer: String, own_port: u16) -> Option<Called> {
 }
 
 /// The offset of a node's clock, if it tells; `Ok(None)`: it is this node itself.
-async fn reach(peer: &str, own_port: u16) -> Result<Option<Option<(f64, f64)>>, Unreachable> {
+async fn reach(
+    peer: &str,
+    own_port: u16,
+    security: &Security,
+) -> Result<Option<Option<(f64, f64)>>, Unreachable> {
     let address = match tokio::net::lookup_host(peer).await {
         Ok(mut found) => found.next().ok_or(Unreachable::NoAddress)?,
         Err(_) => return Err(Unreachable::NoAddress),
@@ -193,13 +209,12 @@ async fn reach(peer: &str, own_port: u16) -> Result<Option<Option<(f64, f64)>>, 
         }
         Err(error) => return Err(Unreachable::Silent(error.to_string())),
     }
-    Ok(Some(ahead(address).await))
+    Ok(Some(ahead(peer, security).await))
 }
 
 /// Asks for a node's time twice: the first question pays for the connection.
-async fn ahead(address: SocketAddr) -> Option<(f64, f64)> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-    let mut client = VitalsClient::new(endpoint.connect().await.ok()?);
+async fn ahead(peer: &str, security: &Security) -> Option<(f64, f64)> {
+    let mut client = VitalsClient::new(security.channel(peer, |endpoint| endpoint).ok()?);
     let mut ahead = None;
     for _ in 0..2 {
         let (before, began) = (SystemTime::now(), Instant::now());
@@ -279,7 +294,11 @@ fn clocks(called: &[Called], most_ms: u64) -> Vec<Finding> {
 /// What this node says of itself and of its cluster; `None`: it does not answer.
 pub async fn own_status(machine: &Machine) -> Option<v1::ClusterStatusResponse> {
     machine.node.as_ref()?;
-    let own = Connection::new(vec![node_endpoint(&machine.config)], LIMIT);
+    let own = Connection::secured(
+        vec![node_endpoint(&machine.config)],
+        LIMIT,
+        machine.security.clone(),
+    );
     get_status(&own).await.ok()
 }
 
@@ -290,7 +309,13 @@ pub async fn status(machine: &Machine, given: &[String]) -> Option<v1::ClusterSt
         endpoints.push(node_endpoint(&machine.config));
         endpoints.extend(machine.config.cluster.peers.iter().cloned());
     }
-    get_status(&Connection::new(endpoints, LIMIT)).await.ok()
+    get_status(&Connection::secured(
+        endpoints,
+        LIMIT,
+        machine.security.clone(),
+    ))
+    .await
+    .ok()
 }
 
 /// Checks what the cluster says of itself, and the versions of its members. `own`: the name of this node, whose daemons are checked
@@ -432,11 +457,13 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
-        let called = call(address.clone(), 1).await.unwrap();
+        let called = call(address.clone(), 1, Security::default()).await.unwrap();
         assert_eq!(called.ahead, Err(Unreachable::Refused));
         let found = unreachable(&called).unwrap();
         assert!(found.what.contains(&address) && found.remedy.contains("systemctl start"));
-        let nowhere = call("no-such-host.invalid:7001".into(), 1).await.unwrap();
+        let nowhere = call("no-such-host.invalid:7001".into(), 1, Security::default())
+            .await
+            .unwrap();
         assert_eq!(nowhere.ahead, Err(Unreachable::NoAddress));
     }
 }

@@ -6,6 +6,7 @@ use crate::progress::Progress;
 use bytes::Bytes;
 use mareedb_api::keys::{after_prefix, next_key};
 use mareedb_api::v1;
+use mareedb_client::{Channel, Credentials, Security};
 use prost::Message;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -13,7 +14,6 @@ use std::io::Write;
 use std::time::Duration;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 /// Keys of a page at first. Pages that are too large are asked for again, with half as many.
@@ -102,7 +102,12 @@ async fn end_of(etcd: &mut Grpc<Channel>, id: i64) -> Result<u64, Status> {
 }
 
 /// Writes the keys with a prefix as JSON lines.
-pub(super) async fn copy(url: &str, prefix: &Bytes, out: &mut impl Write) -> Result<(), Failure> {
+pub(super) async fn copy(
+    url: &str,
+    credentials: &Credentials,
+    prefix: &Bytes,
+    out: &mut impl Write,
+) -> Result<(), Failure> {
     let failed = |why: &dyn std::fmt::Display, way_out: &str| {
         Failure::Local(format!(
             "{url}: {why}; nothing was imported\n       {way_out}"
@@ -114,29 +119,35 @@ pub(super) async fn copy(url: &str, prefix: &Bytes, out: &mut impl Write) -> Res
                 "Run it again while etcd does not compact, or prefix by prefix (--prefix)."
             }
             why if why.contains("user name") || why.contains("permission") => {
-                "This version gives no password: start an etcd without users from a snapshot of it."
+                "No password is sent: give --etcd-cert of a user, or start an etcd from a snapshot."
+            }
+            why if why.contains("TLS") => {
+                "Give its CA and a client's key with its certificate: --etcd-ca, --etcd-cert."
             }
             _ => "Give the client URL of an etcd 3 that runs, for example http://10.0.0.5:2379.",
         };
         failed(&status.message(), way_out)
     };
-    if url.starts_with("https://") {
-        return Err(failed(
-            &"there is no TLS in this version",
-            "Put etcd grpc-proxy or another TLS proxy in between, or start an etcd from a snapshot.",
-        ));
-    }
-    let address = if url.contains("://") {
-        url.to_owned()
+    let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
+    let security = if scheme == "https" {
+        Security::with_tls(credentials)
     } else {
-        format!("http://{url}")
+        Security::new(credentials)
+    }?;
+    let address = address.trim_end_matches('/');
+    let has_port = address
+        .rsplit_once(':')
+        .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    let address = if has_port {
+        address.to_owned()
+    } else {
+        format!("{address}:2379")
     };
-    let endpoint = Endpoint::from_shared(address)
+    let channel = security
+        .channel(&address, |endpoint| {
+            endpoint.connect_timeout(crate::TIMEOUT).timeout(TIME_LIMIT)
+        })
         .map_err(|_| refused(Status::invalid_argument("it is no URL")))?;
-    let channel = endpoint
-        .connect_timeout(crate::TIMEOUT)
-        .timeout(TIME_LIMIT)
-        .connect_lazy();
     let mut etcd = Grpc::new(channel).max_decoding_message_size(PAGE_BYTES_MAX);
     // To etcd one zero byte is the first key, and the end of all.
     let or_zero = |key: Bytes| {

@@ -37,6 +37,12 @@ pub struct Import {
     /// Reads all keys of this etcd, at one revision, for example http://10.0.0.5:2379.
     #[arg(long, value_name = "URL", conflicts_with_all = ["file", "format"])]
     etcd: Option<String>,
+    /// Of an etcd with TLS: its CA.
+    #[arg(long, value_name = "FILE", requires = "etcd")]
+    etcd_ca: Option<PathBuf>,
+    /// Of an etcd with TLS: one file with a client's key and certificate.
+    #[arg(long, value_name = "FILE", requires = "etcd")]
+    etcd_cert: Option<PathBuf>,
     /// Of an etcd: only the keys that begin with it.
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     prefix: Option<OsString>,
@@ -197,8 +203,14 @@ impl Import {
         let spool = || tempfile::tempfile().map_err(|error| local(&std::env::temp_dir(), error));
         if let Some(url) = &self.etcd {
             let mut file = spool()?;
+            let credentials = mareedb_client::Credentials {
+                ca: self.etcd_ca.clone(),
+                cert: self.etcd_cert.clone(),
+                ..Default::default()
+            };
             etcd::copy(
                 url,
+                &credentials,
                 &self.prefix.as_ref().map(bytes_of).unwrap_or_default(),
                 &mut file,
             )

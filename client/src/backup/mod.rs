@@ -34,6 +34,15 @@ impl From<io::Error> for BackupError {
     }
 }
 
+/// What a restore does with the users of a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Users {
+    /// They come before its first key, unless the cluster has users of its own.
+    Restore,
+    /// They are left out.
+    LeaveOut,
+}
+
 /// A backup, whole or on its way.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Summary {
@@ -117,7 +126,12 @@ fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Taking
 impl Client {
     /// The connection with that node first which has this name or, without one, does not lead the data; and the cluster's id.
     async fn source(&self, name: Option<&str>) -> (Connection, String) {
-        let statuses = futures::future::join_all(self.connection.endpoints().map(status_of)).await;
+        let statuses = futures::future::join_all(
+            self.connection
+                .endpoints()
+                .map(|at| status_of(&self.connection, at)),
+        )
+        .await;
         let mut nodes = self
             .connection
             .endpoints()
@@ -226,13 +240,26 @@ impl Client {
         &self,
         path: &Path,
         secret: Option<&[u8]>,
+        users: Users,
         mut progress: impl FnMut(&v1::BackupMoment, Counts),
     ) -> Result<Summary, BackupError> {
         let mut reader = open(path, secret)?;
-        let moment = Some(reader.moment.clone());
+        let mut moment = reader.moment.clone();
+        let policy = Some(std::mem::take(&mut moment.policy))
+            .filter(|_| users == Users::Restore)
+            .unwrap_or_default();
         let step = async |first, records: &[v1::BackupRecord], last| {
+            // ACCESS-4: with the step that begins it.
+            let policy = if first == 0 && records.is_empty() {
+                policy.clone()
+            } else {
+                Bytes::new()
+            };
             let request = v1::RestoreRequest {
-                moment: moment.clone(),
+                moment: Some(v1::BackupMoment {
+                    policy,
+                    ..moment.clone()
+                }),
                 first,
                 records: records.to_vec(),
                 last,
@@ -322,7 +349,10 @@ async fn copy(
             return Ok(None);
         };
         let request = v1::ReadBackupRequest {
-            moment: Some(moment.clone()),
+            moment: Some(v1::BackupMoment {
+                policy: Bytes::new(),
+                ..moment.clone()
+            }),
             cursor,
             timeout_ms: 0,
         };

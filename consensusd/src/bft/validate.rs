@@ -77,7 +77,7 @@ impl Judge<'_> {
                 check_session(session, author)?;
                 require(node == author, "a session for another node")
             }
-            Ok(Command::Write { origin, txn, .. }) => {
+            Ok(Command::Write { origin, txn, .. } | Command::WriteBy { origin, txn, .. }) => {
                 check_origin(origin, author)?;
                 guards::check(self.config, &txn, None)
             }

@@ -11,7 +11,7 @@ use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::NodeId;
 
 use mareedb_ipc::wire::lasting::members::{
-    Job, JobKind, MembersAction, MembersError, MembersReply, MembersRequest, RefusalKind,
+    Act, Job, JobKind, MembersAction, MembersError, MembersReply, MembersRequest, RefusalKind,
 };
 use mareedb_ipc::wire::peer::DownReason;
 
@@ -131,9 +131,13 @@ impl Host {
                 }
                 Found::Write(next) => {
                     if !std::mem::replace(&mut waiting.is_logged, true) {
-                        tracing::info!(by = waiting.request.by, action = ?waiting.request.action, "an operator changes the cluster");
+                        tracing::info!(by = waiting.request.by, action = %waiting.request.action, "an operator changes the cluster");
                     }
-                    changes = Some((next, waiting.call));
+                    let act = Act {
+                        by: waiting.request.by.clone(),
+                        what: waiting.request.action.to_string(),
+                    };
+                    changes = Some((next.change_by(rows, &act), waiting.call));
                     left.push(waiting);
                 }
                 Found::Wait => left.push(waiting),
@@ -141,10 +145,10 @@ impl Host {
         }
         self.requests = left;
         self.reach_for_newcomers();
-        let Some((next, call)) = changes else {
+        let Some((txn, call)) = changes else {
             return false;
         };
-        self.write_rows(next.change(rows), Some(call));
+        self.write_rows(txn, Some(call));
         true
     }
 
@@ -213,6 +217,16 @@ impl Host {
                 "See docs/bft.md.",
             )),
             MembersAction::Finalize => requests::finalize(rows, seen),
+            MembersAction::SetPolicy {
+                replaces, policy, ..
+            } => {
+                let next = || Rows {
+                    policy: policy.clone().into(),
+                    ..rows.clone()
+                };
+                requests::is_next_policy(&rows.policy, replaces, policy)
+                    .map(|is_next| is_next.then(next))
+            }
             MembersAction::InstallLicence { text } => Ok((rows.licence != *text).then(|| Rows {
                 licence: text.clone(),
                 ..rows.clone()
@@ -258,6 +272,10 @@ impl Host {
             .and_then(|peer| peer.hello.clone());
         let Some(hello) = hello else {
             let why = match peer.and_then(|peer| peer.down_reason) {
+                Some(DownReason::Tls) => {
+                    "TLS fails between them, and maree-db-cli node status says why on each"
+                        .to_owned()
+                }
                 Some(why) => format!("{why:?}").to_lowercase(),
                 None => "no answer".to_owned(),
             };

@@ -200,6 +200,11 @@ impl Host {
             clock_ahead: self.clocks.is_ahead(),
             now,
         });
+        if self.rows.read_at().is_some() {
+            // There are no rows yet.
+            view.access.get_or_insert_default();
+        }
+        self.note_leader(&view, now);
         self.show_validator(&mut view);
         if apart.is_some() {
             view.ready = false;

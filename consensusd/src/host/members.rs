@@ -11,6 +11,7 @@ use crate::rt::sleep;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::Txn;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest};
+use mareedb_ipc::wire::lasting::members::POLICY_ROW;
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::{META_GROUP, NodeId};
 use std::sync::Arc;
@@ -47,7 +48,8 @@ impl RowWatch {
 /// Reads all rows, at one revision, once `applied` is applied: a restarted storaged may be behind for a moment.
 async fn read_rows(link: Arc<LogLink>, applied: u64) -> Result<Option<Rows>, String> {
     let mut items = Vec::new();
-    let (mut start, mut revision) = (Bytes::new(), None);
+    // The acts are before it, and only gateways read them.
+    let (mut start, mut revision) = (Bytes::from(POLICY_ROW), None);
     loop {
         let request = ReadRequest {
             group: META_GROUP,

@@ -10,10 +10,15 @@ use super::Host;
 use crate::failpoint::{Failpoint, failpoint};
 use crate::peers::PEERS_MAX;
 use crate::replica::Replica;
+use mareedb_config::TlsMode;
+
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PeerHello};
+use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{META_GROUP, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// After so long without a leader that it knows, a node may have missed a change of the members.
+const UNLED_MS: u64 = 10_000;
 /// A member that does not answer at its address for so long is looked for at this node's `cluster.peers`, and where nodes were discovered.
 const SILENT_MS: u64 = 5_000;
 /// A node that is no member is dialled for so long after its last frame.
@@ -23,6 +28,8 @@ const CALLERS_MAX: usize = PEERS_MAX / 4;
 
 #[derive(Default)]
 pub(super) struct Reach {
+    /// When a member that this node knows has last led.
+    led_at: u64,
     /// Members that do not answer at the address of their row, and since when.
     silent: BTreeMap<NodeId, u64>,
     /// Addresses that others have named as their own, and when they last did: nodes that are no members, and members at another address.
@@ -160,12 +167,31 @@ impl Host {
         }
         // A node that is not in this node's rows yet is reached at the address that it names, or not at all.
         let known = sender.id.and_then(|id| self.rpc.addresses().get(id));
+        if known.is_none() && !self.takes_strangers() {
+            return None;
+        }
         let addr = known.unwrap_or_else(|| sender.addr.clone());
         if let Some(id) = sender.id.filter(|_| failpoint(Failpoint::CopyCounts)) {
             self.rpc.addresses().moved(id, &sender.addr);
             return Some(sender.addr.clone());
         }
         self.peers.is_run(&addr, from.start).then_some(addr)
+    }
+
+    /// Notes that a member leads which this node knows.
+    pub(super) fn note_leader(&mut self, view: &ClusterView, now: u64) {
+        let leader = view.group(META_GROUP).and_then(|meta| meta.leader);
+        if leader.is_some_and(|leader| view.member(leader).is_some()) {
+            self.reach.led_at = now;
+        }
+    }
+
+    /// Whether a node counts that is in no row here (MEM-2). SEC-4: a removed node still has its certificate. So where certificates count, the rows of a
+    /// known leader come first.
+    fn takes_strangers(&self) -> bool {
+        self.config.tls.mode != TlsMode::Required
+            || self.bft.is_some()
+            || self.now() >= self.reach.led_at + UNLED_MS
     }
 
     /// Nodes without a cluster that have called lately: name and address.

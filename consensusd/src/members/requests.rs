@@ -344,6 +344,24 @@ pub fn cancel(rows: &Rows, voters: &BTreeSet<NodeId>, name: &str) -> Result<Rows
     Ok(next)
 }
 
+/// Checks that a policy was made from the one that is in force. `false`: it is in force itself, since it was asked for twice.
+///
+/// # Errors
+/// Somebody has changed it meanwhile.
+pub fn is_next_policy(
+    present: &[u8],
+    replaces: &[u8; 32],
+    policy: &[u8],
+) -> Result<bool, MembersError> {
+    if present != policy && mareedb_trust::hash::sha256(&[present]) != *replaces {
+        return Err(refused(
+            "somebody else has changed the users meanwhile",
+            "Try again.",
+        ));
+    }
+    Ok(present != policy)
+}
+
 /// The rows with the next level.
 ///
 /// # Errors

@@ -6,6 +6,7 @@ use crate::bootstrap::{Facts, InitialCluster, Member};
 use crate::failpoint::{Failpoint, failpoint};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Op, Txn};
+use mareedb_ipc::wire::lasting::members::{ACT_ROWS, Act, POLICY_ROW};
 use mareedb_ipc::wire::{NodeId, RandomId, WireError, decode_first, encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,8 @@ const CLUSTER: &str = "cluster";
 const NODE: &str = "node/";
 const LICENCE: &str = "licence";
 const VERSION: u8 = 1;
+/// An act is overwritten after so many changes.
+const ACTS: u64 = 10_000;
 /// Replicas of the first members have the numbers of their nodes. Later ones get numbers from here on, none of them twice (RAFT-5).
 const FIRST_REPLICA_NUMBER: u32 = 1 << 16;
 
@@ -93,6 +96,8 @@ pub struct Rows {
     pub nodes: BTreeMap<NodeId, NodeRow>,
     /// The row `licence`: the text that an operator has installed; empty: none has. Only shown.
     pub licence: String,
+    /// The row `auth`: users and rights, which only gateways decode; empty: there are none.
+    pub policy: Bytes,
 }
 
 fn value<T: Serialize>(row: &T) -> Bytes {
@@ -111,6 +116,7 @@ impl Rows {
             cluster,
             nodes,
             licence: String::new(),
+            policy: Bytes::new(),
         }
     }
 
@@ -133,6 +139,7 @@ impl Rows {
                 .map(|member| (member.id, row(member)))
                 .collect(),
             licence: String::new(),
+            policy: Bytes::new(),
         }
     }
 
@@ -143,7 +150,7 @@ impl Rows {
     pub fn read<'a>(
         items: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
     ) -> Result<Option<Rows>, WireError> {
-        let mut cluster = None;
+        let (mut cluster, mut policy) = (None, Bytes::new());
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
         for (key, value) in items {
             // Keys of later versions are passed over.
@@ -152,6 +159,8 @@ impl Rows {
             };
             if key == CLUSTER {
                 cluster = Some(parse(value)?);
+            } else if key == POLICY_ROW {
+                policy = parse(value)?;
             } else if key == LICENCE {
                 licence = parse(value).unwrap_or_default();
             } else if let Some(id) = key.strip_prefix(NODE).and_then(|id| id.parse().ok()) {
@@ -162,6 +171,7 @@ impl Rows {
             cluster,
             nodes,
             licence,
+            policy,
         }))
     }
 
@@ -177,9 +187,26 @@ impl Rows {
         let is_licensed = self.licence != before.licence;
         let is_changed = |id: &NodeId, row: &NodeRow| before.nodes.get(id) != Some(row);
         let mut txn = self.write(compared, is_changed, is_licensed);
+        if self.policy != before.policy {
+            txn.success.push(Op::Put {
+                key: POLICY_ROW.into(),
+                value: value(&self.policy),
+            });
+        }
         if failpoint(Failpoint::RowsUncompared) {
             txn.compare.clear();
         }
+        txn
+    }
+
+    /// [`Rows::change`] by an operator, with the record of it.
+    pub fn change_by(self, before: &Rows, act: &Act) -> Txn {
+        let key = format!("{ACT_ROWS}{:04}", before.cluster.changes % ACTS).into();
+        let mut txn = self.change(before);
+        txn.success.push(Op::Put {
+            key,
+            value: value(act),
+        });
         txn
     }
 

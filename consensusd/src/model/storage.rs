@@ -457,6 +457,7 @@ fn read_all(state: &State) -> ReadResponse {
         mod_revision: Revision(1),
         version: 1,
         expiry: None,
+        by: String::new(),
     };
     ReadResponse {
         items: state.map.iter().map(item).collect(),
@@ -545,9 +546,10 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
                     }
                     Command::OpenSession { .. } => Outcome::SessionOpen,
                     Command::Tick => Outcome::Ticked,
-                    Command::Split { .. } | Command::Seal | Command::Signed { .. } => {
-                        Outcome::Unsupported
-                    }
+                    Command::Split { .. }
+                    | Command::Seal
+                    | Command::Signed { .. }
+                    | Command::WriteBy { .. } => Outcome::Unsupported,
                     Command::Lead { .. } => Outcome::Led,
                     Command::Raise { level } => {
                         state.level = level;

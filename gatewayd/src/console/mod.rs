@@ -154,6 +154,7 @@ impl Console {
             restarts: self.vitals.restarts(now_ms),
             chains: tamperlock::chains(&self.core, view),
             is_bft: self.core.is_bft(),
+            requires_tls: self.core.config.tls.mode == mareedb_config::TlsMode::Required,
             is_restoring: self
                 .core
                 .is_restoring
@@ -289,7 +290,11 @@ impl Console {
         });
         let deadline = Instant::now() + ASK_LIMIT;
         let jobs = if moves {
-            let asked = self.core.change_members(MembersAction::Jobs, deadline);
+            let asked = self.core.change_members(
+                crate::access::Who::itself(),
+                MembersAction::Jobs,
+                deadline,
+            );
             let answer = timeout_at(deadline, asked).await;
             match answer {
                 Ok(Ok(answer)) => answer.jobs,

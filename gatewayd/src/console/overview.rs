@@ -578,6 +578,7 @@ mod tests {
             chains: Vec::new(),
             is_bft: false,
             is_restoring: false,
+            requires_tls: false,
         };
         let view = crate::core::tests::view(1, 1);
         let judgement = judge(&scene, &view, Vec::new());

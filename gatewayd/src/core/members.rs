@@ -1,6 +1,7 @@
 //! Changes of the members: the node that leads the cluster carries them out. And drains, which concern one node.
 
 use super::{AttemptError, Core, FORWARD_LIMIT, Leader, RETRY_DELAY};
+use crate::access::Who;
 use crate::judge::LAGGING_MS;
 use crate::peer::frame::{Call, Reply};
 use http::uri::Authority;
@@ -101,12 +102,13 @@ impl Core {
     /// The request is malformed, the change is refused, or nobody leads until `deadline`.
     pub async fn change_members(
         &self,
+        who: &Who,
         action: MembersAction,
         deadline: Instant,
     ) -> Result<v1::JobsResponse, ApiError> {
         check_addr(&action)?;
         let mut request = MembersRequest {
-            by: String::new(),
+            by: who.does(&action),
             wait_ms: 0,
             action,
         };

@@ -5,6 +5,7 @@ mod chain;
 mod errors;
 mod inquiry;
 mod members;
+mod policy;
 mod read;
 mod read_index;
 mod staleness;
@@ -91,6 +92,9 @@ pub struct Core {
     pub metrics: crate::metrics::Metrics,
     /// The nodes that were discovered.
     pub discovery: Discovery,
+    /// Who may do what.
+    pub access: crate::access::Access,
+    pub(crate) audit: crate::audit::Audit,
     /// Whether a restore was under way when this node has last looked.
     pub(crate) is_restoring: std::sync::atomic::AtomicBool,
     /// The watches of this node.
@@ -158,6 +162,7 @@ impl Core {
         sessions: Arc<Sessions>,
         config: Config,
     ) -> Arc<Core> {
+        peers.tls.configure(&config);
         if config.cluster.bft_mode {
             peers.forward_nothing();
         }
@@ -177,6 +182,8 @@ impl Core {
             request_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_BODIES)),
             answer_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_ANSWERS)),
             discovery: Discovery::new(&config),
+            access: crate::access::Access::default(),
+            audit: crate::audit::Audit::new(&config),
             is_restoring: false.into(),
             feed: crate::watch::Feed::default(),
             renewals: crate::lease::Renewals::default(),
@@ -192,6 +199,10 @@ impl Core {
     /// Streams to other nodes.
     pub fn peers(&self) -> &Peers {
         &self.peers
+    }
+
+    pub(crate) fn shared_peers(&self) -> Arc<Peers> {
+        self.peers.clone()
     }
 
     /// Takes a slot among the requests in flight.

@@ -3,7 +3,10 @@
 
 use super::errors::{consensus_error, read_error};
 use super::trace::Trace;
-use super::{AttemptError, BUSY_RETRY_DELAY, Core, Freshness, Leader, RETRY_DELAY, about_to_stop};
+use super::{
+    AttemptError, BUSY_RETRY_DELAY, Core, Fresh, Freshness, Leader, RETRY_DELAY, about_to_stop,
+};
+use crate::access::{Need, Who};
 use crate::admission::Kind;
 use crate::metrics::Hop;
 use crate::peer::frame::{Call, Reply};
@@ -99,6 +102,38 @@ impl Core {
     /// # Errors
     /// The reader's error, OVERLOADED, or, after `deadline`, NO_QUORUM or NOT_READY.
     pub async fn read(
+        &self,
+        who: &Who,
+        kind: Kind,
+        key: &[u8],
+        query: Query,
+        freshness: Freshness,
+        deadline: Instant,
+    ) -> Result<ReadResponse, ApiError> {
+        let fresh = if freshness == Freshness::Stale {
+            Fresh::Local
+        } else {
+            Fresh::Linearizable
+        };
+        let (_, entry) = self
+            .allow_keys(
+                who,
+                operation(&query),
+                Need::of_query(&query),
+                fresh,
+                deadline,
+            )
+            .await?;
+        let found = self
+            .read_allowed(kind, key, query, freshness, deadline)
+            .await;
+        if let Some(mut entry) = entry {
+            entry.end(found.as_ref().map(|found| found.revision.0));
+        }
+        found
+    }
+
+    async fn read_allowed(
         &self,
         kind: Kind,
         key: &[u8],

@@ -1,6 +1,7 @@
 //! Requests over real rings, with the test as consensusd.
 
 use super::*;
+use crate::access::Who;
 use crate::links::Pump;
 use crate::links::tests::{Consensus, gateway, later};
 use crate::status::Boards;
@@ -35,8 +36,11 @@ impl TestNode {
         let node = NodeInProcess::small("{}");
         let pump = gateway(&node);
         let (calls, peers) = (pump.calls.clone(), pump.peers.clone());
+        let core = Core::new(calls, peers, Sessions::new(), config);
+        core.offer_policy(&Bytes::new());
+        core.access.confirm();
         TestNode {
-            core: Core::new(calls, peers, Sessions::new(), config),
+            core,
             pump,
             consensus: Consensus::new(&node),
             _node: node,
@@ -179,6 +183,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         licence: String::new(),
         bft: None,
         level: mareedb_ipc::wire::lasting::command::LEVEL,
+        access: None,
     }
 }
 
@@ -201,7 +206,7 @@ async fn once_1_a_refusal_says_nothing_of_an_earlier_proposal() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let core = node.core.clone();
-        let write = core.write("put", put(), None, None, later());
+        let write = core.write(Who::itself(), "put", put(), None, None, later());
         tokio::pin!(write);
         let (mut call, _) = node.first_proposal(write.as_mut()).await;
         if let Some(before) = before {
@@ -221,7 +226,7 @@ async fn once_1_a_write_is_proposed_again_at_once_when_the_leader_changes() {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
     let core = node.core.clone();
-    let write = core.write("put", put(), None, None, later());
+    let write = core.write(Who::itself(), "put", put(), None, None, later());
     tokio::pin!(write);
     let (first, command) = node.first_proposal(write.as_mut()).await;
     // It is never answered: this node hands over, and leads again.
@@ -242,7 +247,7 @@ async fn traced_write(config: Config) -> v1::SlowPart {
     txn.success = vec![Op::Delete {
         key: Bytes::from_static(b"orders/17"),
     }];
-    let write = core.write("delete", txn, None, None, later());
+    let write = core.write(Who::itself(), "delete", txn, None, None, later());
     tokio::pin!(write);
     let (call, command) = node.first_proposal(write.as_mut()).await;
     let Ok(Command::Write { origin, .. }) = decode(&command) else {
@@ -319,7 +324,14 @@ async fn a_read_is_sent_again_at_once_when_the_leader_changes() {
         key: Bytes::from_static(b"k"),
         revision: None,
     };
-    let read = core.read(Kind::Get, b"k", query, Freshness::Linearizable, later());
+    let read = core.read(
+        Who::itself(),
+        Kind::Get,
+        b"k",
+        query,
+        Freshness::Linearizable,
+        later(),
+    );
     tokio::pin!(read);
     let index = |call| match call {
         ToConsensus::ReadIndex { call, .. } => call,
@@ -351,7 +363,7 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
     };
     let freshness = Freshness::AtMost(Duration::from_secs(3600));
     let deadline = Instant::now() + Duration::from_secs(3);
-    let read = core.read(Kind::Other, b"", query, freshness, deadline);
+    let read = core.read(Who::itself(), Kind::Other, b"", query, freshness, deadline);
     tokio::pin!(read);
     let (mut open, mut asked) = (Vec::new(), 0);
     loop {

@@ -2,7 +2,8 @@
 
 use super::errors::{consensus_error, refusal};
 use super::trace::Trace;
-use super::{AttemptError, Core, FORWARD_LIMIT, Leader, RETRY_DELAY};
+use super::{AttemptError, Core, FORWARD_LIMIT, Fresh, Leader, RETRY_DELAY};
+use crate::access::{Need, Who};
 use crate::metrics::Hop;
 use crate::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Reply};
@@ -24,6 +25,42 @@ impl Core {
     /// The state machine's refusal; after `deadline` NO_QUORUM or NOT_READY if it was certainly not proposed, else OUTCOME_UNKNOWN.
     pub async fn write(
         &self,
+        who: &Who,
+        operation: &'static str,
+        txn: Txn,
+        idempotency: Option<IdempotencyKey>,
+        signature: Option<Box<ClientSignature>>,
+        deadline: Instant,
+    ) -> Result<TxnResult, ApiError> {
+        let (grant, entry) = self
+            .allow_keys(
+                who,
+                operation,
+                Need::Txn(&txn),
+                Fresh::Linearizable,
+                deadline,
+            )
+            .await?;
+        let done = self
+            .write_by(
+                &grant.user,
+                operation,
+                txn,
+                idempotency,
+                signature,
+                deadline,
+            )
+            .await;
+        if let Some(mut entry) = entry {
+            entry.end(done.as_ref().map(|done| done.revision.0));
+        }
+        done
+    }
+
+    /// `by`: the user, who is allowed to; empty: none.
+    async fn write_by(
+        &self,
+        by: &str,
         operation: &'static str,
         txn: Txn,
         idempotency: Option<IdempotencyKey>,
@@ -31,7 +68,8 @@ impl Core {
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
         let connected_at = self.pauses.connection();
-        if txn.needs_watch_level() {
+        let needs_level = txn.needs_watch_level() || !by.is_empty();
+        if needs_level {
             // MEM-6: a node that does not know the operation would end on it.
             self.await_watch_level(deadline).await?;
         }
@@ -53,6 +91,13 @@ impl Core {
                             idempotency_key: key,
                             txn,
                             signature,
+                        },
+                        (idempotency, _) if !by.is_empty() => Command::WriteBy {
+                            origin,
+                            epoch,
+                            idempotency,
+                            txn,
+                            by: by.into(),
                         },
                         (idempotency, _) => Command::Write {
                             origin,
@@ -106,7 +151,7 @@ impl Core {
                         rerouted("the range of the key was split or moved")
                     }
                     // All members have the level, and the group logs it in a moment.
-                    Outcome::Unsupported if txn.needs_watch_level() => {
+                    Outcome::Unsupported if needs_level => {
                         request = None;
                         rerouted("the group has not logged its level yet")
                     }

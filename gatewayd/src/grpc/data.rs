@@ -1,6 +1,6 @@
 //! The gRPC services of leases, locks and backups.
 
-use super::{Services, with_timeout};
+use super::{Services, who_of, with_timeout};
 use mareedb_api::v1;
 use mareedb_api::v1::backups_server::Backups;
 use mareedb_api::v1::leases_server::Leases;
@@ -13,32 +13,37 @@ impl Leases for Services {
         &self,
         request: Request<v1::GrantRequest>,
     ) -> Result<Response<v1::Lease>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("grant", self.core.grant(request)).await
+        self.measure("grant", self.core.grant(&who, request)).await
     }
 
     async fn renew(
         &self,
         request: Request<v1::LeaseRequest>,
     ) -> Result<Response<v1::Lease>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("renew", self.core.renew(request)).await
+        self.measure("renew", self.core.renew(&who, request)).await
     }
 
     async fn revoke(
         &self,
         request: Request<v1::LeaseRequest>,
     ) -> Result<Response<v1::RevokeResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("revoke", self.core.revoke(request)).await
+        self.measure("revoke", self.core.revoke(&who, request))
+            .await
     }
 
     async fn look(
         &self,
         request: Request<v1::LeaseRequest>,
     ) -> Result<Response<v1::Lease>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("leases", self.core.look_at_lease(request))
+        self.measure("leases", self.core.look_at_lease(&who, request))
             .await
     }
 
@@ -46,8 +51,10 @@ impl Leases for Services {
         &self,
         request: Request<v1::ListLeasesRequest>,
     ) -> Result<Response<v1::ListLeasesResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("leases", self.core.list_leases(request)).await
+        self.measure("leases", self.core.list_leases(&who, request))
+            .await
     }
 }
 
@@ -57,16 +64,19 @@ impl Locks for Services {
         &self,
         request: Request<v1::LockRequest>,
     ) -> Result<Response<v1::LockResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("lock", self.core.lock(request)).await
+        self.measure("lock", self.core.lock(&who, request)).await
     }
 
     async fn holders(
         &self,
         request: Request<v1::HoldersRequest>,
     ) -> Result<Response<v1::HoldersResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("range", self.core.holders(request)).await
+        self.measure("range", self.core.holders(&who, request))
+            .await
     }
 }
 
@@ -76,8 +86,9 @@ impl Backups for Services {
         &self,
         request: Request<v1::BeginBackupRequest>,
     ) -> Result<Response<v1::BackupMoment>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("backup", self.core.begin_backup(request))
+        self.measure("backup", self.core.begin_backup(&who, request))
             .await
     }
 
@@ -93,16 +104,19 @@ impl Backups for Services {
         &self,
         request: Request<v1::RestoreRequest>,
     ) -> Result<Response<v1::RestoreResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("restore", self.core.restore(request)).await
+        self.measure("restore", self.core.restore(&who, request))
+            .await
     }
 
     async fn abandon_restore(
         &self,
         request: Request<v1::AbandonRestoreRequest>,
     ) -> Result<Response<v1::AbandonRestoreResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("restore", self.core.abandon_restore(request))
+        self.measure("restore", self.core.abandon_restore(&who, request))
             .await
     }
 }

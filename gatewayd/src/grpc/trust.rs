@@ -1,6 +1,6 @@
 //! The gRPC service of TamperLock.
 
-use super::{Services, with_timeout};
+use super::{Services, who_of, with_timeout};
 use crate::tamperlock;
 use mareedb_api::v1;
 use mareedb_api::v1::trust_server::Trust;
@@ -62,8 +62,9 @@ impl Trust for Services {
         &self,
         request: Request<v1::AttestRequest>,
     ) -> Result<Response<v1::Attestation>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("get", crate::bft::attest(&self.core, request))
+        self.measure("get", crate::bft::attest(&self.core, &who, request))
             .await
     }
 
@@ -79,7 +80,12 @@ impl Trust for Services {
         &self,
         request: Request<v1::RebuildRequest>,
     ) -> Result<Response<v1::OrderResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+        who.does(format_args!(
+            "rebuild '{}' from '{}'",
+            request.node, request.from
+        ));
         Ok(Response::new(
             tamperlock::rebuild(&self.core, request).await?,
         ))
@@ -89,7 +95,9 @@ impl Trust for Services {
         &self,
         request: Request<v1::ReleaseRequest>,
     ) -> Result<Response<v1::OrderResponse>, Status> {
+        let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+        who.does(format_args!("release '{}'", request.node));
         Ok(Response::new(
             tamperlock::release(&self.core, request).await?,
         ))

@@ -2,6 +2,7 @@
 //! would keep 80 MiB, and 10 GiB once they have been sent a value of 1 MiB.
 
 use super::Services;
+use crate::access::Who;
 use crate::watch::Watch;
 use axum::body::Body;
 use axum::extract::Request;
@@ -41,6 +42,11 @@ fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
 
 async fn open(services: &Services, request: Request) -> Result<Watch, Status> {
     let (core, decoder) = (&services.core, ProstDecoder::default());
+    let who: Who = request
+        .extensions()
+        .get()
+        .cloned()
+        .expect("each request passes the gate");
     let mut messages = Streaming::new_request(
         decoder,
         request.into_body(),
@@ -54,7 +60,7 @@ async fn open(services: &Services, request: Request) -> Result<Watch, Status> {
     // To its end: a body that is dropped before resets the stream.
     messages.trailers().await?;
     Ok(services
-        .measure("watch", Watch::open(core, request))
+        .measure("watch", Watch::open(core, &who, request))
         .await?
         .into_inner())
 }

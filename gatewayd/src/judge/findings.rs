@@ -225,7 +225,11 @@ fn no_leadership(scene: &Scene<'_>, view: &ClusterView, voters: &Voters) -> Opti
         });
         let others = others.take(2);
         Some(others.fold(found, |found, other| {
-            let page = format!("http://{}/cluster", other.rest_addr);
+            let page = format!(
+                "{}://{}/cluster",
+                if scene.requires_tls { "https" } else { "http" },
+                other.rest_addr
+            );
             found.open(
                 format!("See it from {}, if that answers you:", other.name),
                 page,
@@ -234,7 +238,11 @@ fn no_leadership(scene: &Scene<'_>, view: &ClusterView, voters: &Voters) -> Opti
     } else if meta_leader.is_none() || !leaderless.is_empty() {
         let what = format!("no leader of {}", leaderless.join(", "));
         if let Some((other, leader)) = scene.led_elsewhere(view) {
-            let page = format!("http://{}/cluster", other.rest_addr);
+            let page = format!(
+                "{}://{}/cluster",
+                if scene.requires_tls { "https" } else { "http" },
+                other.rest_addr
+            );
             return Some(
                 finding("NO_LEADER", what)
                     .level(level::BAD)
@@ -275,6 +283,9 @@ fn are(missing: usize) -> String {
 /// A member that is down.
 fn down(scene: &Scene<'_>, view: &ClusterView, member: &MemberView) -> v1::Reason {
     let (name, host) = (&member.name, host(&member.addr));
+    if scene.down_reason(&member.addr) == Some(DownReason::Tls) {
+        return super::security::tls_fails(&view.me.name, name);
+    }
     if let Some(third) = scene.between(view, member) {
         return link_cut(&view.me.name, name, &third.name, host);
     }

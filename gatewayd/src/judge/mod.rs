@@ -8,6 +8,7 @@ mod chains;
 mod explain;
 mod findings;
 mod headline;
+mod security;
 mod told;
 pub(crate) mod words;
 
@@ -41,6 +42,8 @@ pub(crate) struct Scene<'a> {
     pub(crate) is_bft: bool,
     /// Whether a restore is under way.
     pub(crate) is_restoring: bool,
+    /// Whether this node requires TLS.
+    pub(crate) requires_tls: bool,
 }
 
 /// Who was not heard for so long is silent.
@@ -165,8 +168,13 @@ pub(crate) fn judge(
     let (full, by_vitals): (Vec<_>, Vec<_>) = by_vitals
         .into_iter()
         .partition(|found| found.code == "DISK_FULL");
+    let (expiring, by_vitals): (Vec<_>, Vec<_>) = by_vitals.into_iter().partition(|found| {
+        found.code == security::CERTIFICATE_EXPIRES && found.level == level::WARN
+    });
     let of_chains = chains::findings(view, &scene.chains);
-    if verdict == Verdict::Healthy && !(full.is_empty() && of_chains.is_empty()) {
+    if verdict == Verdict::Healthy
+        && !(full.is_empty() && of_chains.is_empty() && expiring.is_empty())
+    {
         verdict = Verdict::Degraded;
     }
     // Where a quarantine is the cause, neither an election nor patience helps.
@@ -184,6 +192,7 @@ pub(crate) fn judge(
     unsteady.extend(failed.filter_map(|found| found.node.clone()));
     reasons.extend(of_chains);
     reasons.extend(full);
+    reasons.extend(expiring);
     unsteady.extend(
         bft::unsound(view)
             .filter(|member| member.online)

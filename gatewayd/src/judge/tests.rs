@@ -44,6 +44,7 @@ impl World {
             chains: self.chains.iter().map(document).collect(),
             is_bft: self.view.bft.is_some(),
             is_restoring: false,
+            requires_tls: false,
         };
         let by_vitals = by_vitals(&scene, &self.view);
         let judgement = judge(&scene, &self.view, by_vitals);

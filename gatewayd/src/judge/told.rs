@@ -49,6 +49,7 @@ pub(crate) fn by_vitals(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason
         }
     }
     found.extend(cut_links(scene, view));
+    found.extend(super::security::findings(scene, view));
     found
 }
 

@@ -107,6 +107,7 @@ pub(crate) fn to_item(item: Item) -> v1::Item {
         create_revision: item.create_revision.0,
         mod_revision: item.mod_revision.0,
         version: item.version,
+        by: item.by,
         expires_unix_ms: expiry.unix_ms,
         lease: expiry.lease,
         on_expiry: expiry
@@ -122,6 +123,7 @@ pub(crate) fn to_change(change: Change) -> v1::Change {
         item: change.item.map(to_item),
         previous: change.previous.map(to_item),
         expired: change.kind.is_expiry,
+        by: change.by,
     }
 }
 

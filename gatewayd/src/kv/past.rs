@@ -1,6 +1,7 @@
 //! The past: the revision of a time, the versions of a key, and how long history is kept.
 
 use super::convert::to_change;
+use crate::access::{Keys, Need, Who};
 use crate::admission::Kind;
 use crate::core::{Core, Fresh, unexpected_answer};
 use mareedb_api::{ApiError, time, v1};
@@ -18,6 +19,7 @@ impl Core {
     /// The revision that a request names, by its number or by a time; `None`: the present.
     pub(crate) async fn revision_for(
         &self,
+        who: &Who,
         revision: u64,
         at_unix_ms: u64,
         deadline: Instant,
@@ -26,7 +28,7 @@ impl Core {
             (0, 0) => Ok(None),
             (_, 0) => Ok(Some(Revision(revision))),
             // Boxed, since it is rare, and would take most of a read's memory.
-            (0, _) => Box::pin(self.revision_at(at_unix_ms, deadline))
+            (0, _) => Box::pin(self.revision_at(who, at_unix_ms, deadline))
                 .await
                 .map(Some),
             _ => Err(ApiError::bad_request(
@@ -37,7 +39,12 @@ impl Core {
 
     /// The last revision of a millisecond, once the group's clock has passed it: then no write can change what is read there (LIN-3). The clock
     /// of a group that nobody writes to is moved by an empty transaction.
-    async fn revision_at(&self, unix_ms: u64, deadline: Instant) -> Result<Revision, ApiError> {
+    async fn revision_at(
+        &self,
+        who: &Who,
+        unix_ms: u64,
+        deadline: Instant,
+    ) -> Result<Revision, ApiError> {
         let future = || {
             ApiError::bad_request(format!(
                 "{} lies in the future: it is {} here",
@@ -57,7 +64,7 @@ impl Core {
         }
         loop {
             let reached = self
-                .carry_out("txn", Txn::default(), None, None, deadline)
+                .carry_out(who, "txn", Txn::default(), None, None, deadline)
                 .await;
             let reached = reached.map_err(super::as_read_error)?.revision;
             if reached >= wanted {
@@ -77,10 +84,15 @@ impl Core {
     /// See docs/errors.md.
     pub async fn versions(
         &self,
+        who: &Who,
         request: v1::VersionsRequest,
     ) -> Result<v1::VersionsResponse, ApiError> {
         self.check_key(format_args!("the key"), &request.key)?;
         let deadline = self.deadline(request.timeout_ms)?;
+        let need = Need::Read(Keys::One(&request.key));
+        let (_, entry) = self
+            .allow_keys(who, "history", need, Fresh::Linearizable, deadline)
+            .await?;
         let _slot = self.admit(Kind::Other)?;
         let question = Question::Versions {
             key: request.key,
@@ -91,10 +103,11 @@ impl Core {
             }),
             limit: self.page_items(request.limit),
         };
-        match self
-            .inquire(question, Fresh::Linearizable, deadline)
-            .await?
-        {
+        let answer = self.inquire(question, Fresh::Linearizable, deadline).await;
+        if let Some(mut entry) = entry {
+            entry.end(answer.as_ref().map(|_| 0));
+        }
+        match answer? {
             Answer::Versions(changes, more) => Ok(v1::VersionsResponse {
                 changes: changes.into_iter().map(to_change).collect(),
                 more,
@@ -109,18 +122,37 @@ impl Core {
     /// See docs/errors.md.
     pub async fn retention(
         &self,
+        who: &Who,
         request: v1::RetentionRequest,
     ) -> Result<v1::RetentionResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
+        let (grant, _) = self
+            .allow_keys(
+                who,
+                "retention",
+                Need::AnyKey,
+                Fresh::Linearizable,
+                deadline,
+            )
+            .await?;
         if let Some(v1::RetainedPrefix {
             prefix, history_ms, ..
         }) = request.set
         {
-            self.write_one("retention", Op::Retain { prefix, history_ms }, "", deadline)
-                .await?;
+            self.write_one(
+                who,
+                "retention",
+                Op::Retain { prefix, history_ms },
+                "",
+                deadline,
+            )
+            .await?;
         }
         let status = self.replica_status(Fresh::Linearizable, deadline).await?;
-        let prefixes = status.retained.into_iter();
+        let prefixes = status
+            .retained
+            .into_iter()
+            .filter(|(prefix, ..)| grant.reads(Keys::Prefix(prefix)));
         Ok(v1::RetentionResponse {
             oldest_revision: status.oldest.0,
             prefixes: prefixes

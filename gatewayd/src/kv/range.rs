@@ -2,6 +2,7 @@
 
 use super::convert::{self, to_item};
 use super::{BOUND_BYTES_MAX, TXN_BOUND_BYTES_MAX, check_bounds, freshness};
+use crate::access::Who;
 use crate::admission::Kind;
 use crate::core::{Core, unexpected_answer};
 use bytes::Bytes;
@@ -99,14 +100,20 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn page(&self, request: &v1::RangeRequest, limit: u32) -> Result<Page, ApiError> {
+    pub async fn page(
+        &self,
+        who: &Who,
+        request: &v1::RangeRequest,
+        limit: u32,
+    ) -> Result<Page, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        self.page_by(request, limit, deadline).await
+        self.page_by(who, request, limit, deadline).await
     }
 
     /// [`Core::page`] with a deadline that is known already.
     pub(crate) async fn page_by(
         &self,
+        who: &Who,
         request: &v1::RangeRequest,
         limit: u32,
         deadline: Instant,
@@ -121,7 +128,7 @@ impl Core {
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
         let max_bytes = u32::try_from(self.config.limits.page_bytes_max).unwrap_or(u32::MAX);
         let revision = self
-            .revision_for(request.revision, request.at_unix_ms, deadline)
+            .revision_for(who, request.revision, request.at_unix_ms, deadline)
             .await?;
         let query = if order == Order::Key {
             Query::Range {
@@ -158,7 +165,7 @@ impl Core {
             }))
         };
         let response = self
-            .read(Kind::Other, &start, query, freshness, deadline)
+            .read(who, Kind::Other, &start, query, freshness, deadline)
             .await?;
         let last = response.items.last().filter(|_| response.more);
         Ok(Page {
@@ -175,6 +182,7 @@ impl Core {
     /// See docs/errors.md.
     pub async fn count(
         &self,
+        who: &Who,
         mut request: v1::RangeRequest,
     ) -> Result<v1::CountResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
@@ -182,7 +190,7 @@ impl Core {
         let mut count = 0;
         loop {
             let page = self
-                .page_by(&request, self.page_items(0), deadline)
+                .page_by(who, &request, self.page_items(0), deadline)
                 .await
                 .map_err(|error| match count {
                     1.. if Instant::now() >= deadline => ApiError::new(
@@ -211,6 +219,7 @@ impl Core {
     /// See docs/errors.md; OUTCOME_UNKNOWN also if only a part is deleted.
     pub async fn delete_range(
         &self,
+        who: &Who,
         request: v1::DeleteRangeRequest,
     ) -> Result<v1::DeleteRangeResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
@@ -245,7 +254,7 @@ impl Core {
                 in_parts: true,
             };
             let done = self
-                .write_one("delete", op, &key, deadline)
+                .write_one(who, "delete", op, &key, deadline)
                 .await
                 .map_err(|error| match part {
                     0 => error,

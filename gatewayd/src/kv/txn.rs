@@ -3,6 +3,7 @@
 use super::convert::{self, Lifetime, to_result};
 use super::range::{bounds, key_range};
 use super::{Identity, TXN_BOUND_BYTES_MAX, check_bounds};
+use crate::access::Who;
 use crate::core::Core;
 use mareedb_api::v1;
 use mareedb_api::{ApiError, ErrorCode};
@@ -34,7 +35,11 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn txn(&self, request: v1::TxnRequest) -> Result<v1::TxnResponse, ApiError> {
+    pub async fn txn(
+        &self,
+        who: &Who,
+        request: v1::TxnRequest,
+    ) -> Result<v1::TxnResponse, ApiError> {
         let limits = &self.config.limits;
         let operations = request
             .compare
@@ -74,11 +79,11 @@ impl Core {
         }
         // Before the write, so that an error means that nothing was done. Boxed, since it is rare.
         let [success, failure] = if has_past {
-            Box::pin(self.read_past(past, deadline)).await?
+            Box::pin(self.read_past(who, past, deadline)).await?
         } else {
             Default::default()
         };
-        let done = self.transact(txn, identity, deadline).await?;
+        let done = self.transact(who, txn, identity, deadline).await?;
         let mut results: Vec<_> = done.results.into_iter().map(to_result).collect();
         for (at, result) in if done.succeeded { success } else { failure } {
             results.insert(at.min(results.len()), result);
@@ -93,6 +98,7 @@ impl Core {
     /// Carries out the reads of the past of both lists.
     async fn read_past(
         &self,
+        who: &Who,
         lists: [Vec<(usize, v1::Op)>; 2],
         deadline: Instant,
     ) -> Result<[Vec<(usize, v1::OpResult)>; 2], ApiError> {
@@ -107,13 +113,16 @@ impl Core {
                         at_unix_ms,
                     })) => {
                         let timeout_ms = super::left_ms(deadline);
-                        let found = self.get(v1::GetRequest {
-                            key,
-                            revision,
-                            at_unix_ms,
-                            timeout_ms,
-                            ..v1::GetRequest::default()
-                        });
+                        let found = self.get(
+                            who,
+                            v1::GetRequest {
+                                key,
+                                revision,
+                                at_unix_ms,
+                                timeout_ms,
+                                ..v1::GetRequest::default()
+                            },
+                        );
                         Kind::Get(op_result::Get {
                             item: found.await?.item,
                         })
@@ -137,7 +146,7 @@ impl Core {
                             ..v1::RangeRequest::default()
                         };
                         let page = self
-                            .page_by(&request, self.page_items(limit), deadline)
+                            .page_by(who, &request, self.page_items(limit), deadline)
                             .await?;
                         Kind::Range(op_result::Range {
                             items: page.items,
@@ -357,7 +366,7 @@ mod tests {
         let mut node = TestNode::new(config);
         node.set_leaders(1, 1);
         let core = node.core.clone();
-        let txn = core.txn(request);
+        let txn = core.txn(Who::itself(), request);
         tokio::pin!(txn);
         let (_, command) = node.first_proposal(txn.as_mut()).await;
         let command: Command = decode(&command).unwrap();
@@ -388,14 +397,14 @@ mod tests {
         };
         let beyond = KEY_BYTES_MAX + 1;
         for request in [range(beyond, 0), range(0, beyond)] {
-            let result = poll!(pin!(core.txn(request)));
+            let result = poll!(pin!(core.txn(Who::itself(), request)));
             let Poll::Ready(Err(error)) = result else {
                 panic!("{result:?}");
             };
             assert_eq!(error.code, ErrorCode::KeyTooLarge);
             assert!(node.has_no_call());
         }
-        let longest = core.txn(range(KEY_BYTES_MAX, KEY_BYTES_MAX));
+        let longest = core.txn(Who::itself(), range(KEY_BYTES_MAX, KEY_BYTES_MAX));
         node.first_proposal(pin!(longest)).await;
     }
 

@@ -2,26 +2,30 @@
 
 use super::clock;
 use super::frame::{Call, Codec, Frame, Reply};
-use super::{Peers, WAITING_BYTES_MAX, approximate_bytes, rejection};
+use super::{Peers, TLS, WAITING_BYTES_MAX, approximate_bytes, rejection};
+use crate::access::{Client, Transport};
 use crate::core::Core;
 use crate::core::trace::leader_steps;
 use crate::links::Written;
 use crate::metrics::Metrics;
 use crate::pauses::ConnectedAt;
 use crate::slow::{Part, WriteId};
+use crate::tls::{PlainKind, Renewals, Socket};
 use bytes::Bytes;
 use futures::{FutureExt, SinkExt, StreamExt};
 use mareedb_ipc::wire::gateway::{AdminRequest, Until, WriteSteps};
 use mareedb_ipc::wire::lasting::command::Command;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::lasting::hello::PeerHello;
+use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PeerHello};
+use mareedb_ipc::wire::lasting::members::{
+    MembersAction, MembersError, MembersRequest, RefusalKind,
+};
 use mareedb_ipc::wire::peer::{PeerIn, Way};
 use mareedb_ipc::wire::{GroupId, NodeId, decode_record};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::codec::{Framed, FramedRead, FramedWrite};
@@ -37,8 +41,14 @@ const PAGE_BYTES: usize = 2 << 20;
 ///
 /// # Errors
 /// The stream broke, or its bytes are no frames.
-pub async fn serve(core: Arc<Core>, peers: Arc<Peers>, stream: TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
+pub(crate) async fn serve(
+    core: Arc<Core>,
+    peers: Arc<Peers>,
+    stream: Socket,
+    client: Client,
+    renewals: Renewals,
+) -> io::Result<()> {
+    let from = client.address.ok_or(io::ErrorKind::NotConnected)?;
     let mut framed = Framed::new(stream, Codec);
     let first = timeout(HELLO_LIMIT, framed.next())
         .await
@@ -47,6 +57,31 @@ pub async fn serve(core: Arc<Core>, peers: Arc<Peers>, stream: TcpStream) -> io:
         return Err(io::Error::other("a peer stream begins with a hello"));
     };
     let (purpose, hello) = *open;
+    let certificate = client.certificate.as_ref();
+    let tls_problem = match (client.transport, certificate) {
+        (Transport::Node, Some(certificate)) => {
+            peers.tls.why_not_of(certificate, &hello.identity.name)
+        }
+        (Transport::Plain, _) => peers
+            .tls
+            .why_not_plain()
+            .map(|why| format!("the node that was dialled takes no stream without: {why}")),
+        // SEC-4
+        _ => Some("a stream between nodes needs a node's certificate".into()),
+    };
+    if let Some(why) = tls_problem {
+        core.audit
+            .peer_refused(from, &format!("{}: {TLS}{why}", hello.identity.name));
+        // Release 0.1 would take a rejection for that of another cluster.
+        return if hello.has_release(0, 2) {
+            framed.send(Frame::Reject(format!("{TLS}{why}"))).await
+        } else {
+            Ok(())
+        };
+    }
+    let _plain = certificate
+        .is_none()
+        .then(|| peers.tls.plain.open(PlainKind::Peer, from));
     // The port is older than this process, and consensusd may need a moment to report this node's identity. A rejection would look like
     // another cluster, and make the peer wait longer.
     let _ = timeout(HELLO_LIMIT, peers.wait_for_identity()).await;
@@ -59,6 +94,8 @@ pub async fn serve(core: Arc<Core>, peers: Arc<Peers>, stream: TcpStream) -> io:
     let recovered = peers.recovered_without(&hello);
     if let Some(why) = recovered.or_else(|| rejection(&mine.identity, &hello)) {
         if peers.is_news(&hello.identity.addr, &why) {
+            core.audit
+                .peer_refused(from, &format!("{}: {why}", hello.identity.name));
             tracing::warn!(
                 peer = hello.identity.name,
                 addr = hello.identity.addr,
@@ -76,21 +113,30 @@ pub async fn serve(core: Arc<Core>, peers: Arc<Peers>, stream: TcpStream) -> io:
             Some(way) => serve_frames(&peers, hello, way, framed).await,
             // BFT-10: what another node asks for would be signed by this one.
             None if core.is_bft() => framed.for_each(async |_| {}).map(Ok).await,
-            None => serve_calls(core, connected_at, framed).await,
+            None => {
+                serve_calls(
+                    core,
+                    connected_at,
+                    (&hello.identity, certificate.is_some()),
+                    framed,
+                )
+                .await
+            }
         }
     };
     tokio::select! {
-        served = served => served,
-        // FORM-2: the peer dials again, and gets the new identity, maybe of another cluster than its own.
-        _ = identities.changed() => Ok(()),
-    }
+            served = served => served,
+            // FORM-2: the peer dials again, and gets the new identity, maybe of another cluster than its own.
+            _ = identities.changed() => Ok(()),
+    () = peers.tls.outdated(renewals, certificate) => Ok(()),
+        }
 }
 
 async fn serve_frames(
     peers: &Peers,
     hello: PeerHello,
     way: Way,
-    mut framed: Framed<TcpStream, Codec>,
+    mut framed: Framed<Socket, Codec>,
 ) -> io::Result<()> {
     // Moved into each message and back, not copied.
     let mut from = Box::new(hello);
@@ -139,13 +185,52 @@ impl ReplyBacklog {
     }
 }
 
+/// SEC-4: the reply to a call that a node may not make; `None`: it may. Only members ask, and who was removed still has its certificate.
+fn refusal(core: &Core, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -> Option<Reply> {
+    let is_member = core.view().is_some_and(|view| {
+        let member = caller
+            .id
+            .filter(|id| Some(*id) != view.me.id)
+            .and_then(|id| view.member(id));
+        caller.cluster == view.me.cluster && member.is_some_and(|member| member.name == caller.name)
+    });
+    // ACCESS-3
+    let sets_policy = matches!(
+        call,
+        Call::Members(MembersRequest {
+            action: MembersAction::SetPolicy { .. },
+            ..
+        })
+    );
+    if is_member && (has_tls || !sets_policy) {
+        return None;
+    }
+    // As of a node that is not ready: this one may learn of the caller in a moment.
+    Some(match call {
+        Call::Clock => return None,
+        Call::Propose { .. } | Call::ProposeSoon { .. } | Call::Command(_) => {
+            Reply::Proposed(Err(ConsensusError::NotReady))
+        }
+        Call::Read(_) => Reply::Read(Err(ConsensusError::NotReady)),
+        Call::ReadIndex { .. } => Reply::Index(Err(ConsensusError::NotReady)),
+        Call::Transfer { .. } | Call::Drain(_) => Reply::Transferred(Err(ConsensusError::NotReady)),
+        Call::Members(_) => Reply::Members(Err(MembersError::new(
+            RefusalKind::NotReady,
+            "the leader does not take this node for a member",
+            "Ask another node.",
+        ))),
+    })
+}
+
+/// `caller`: with whether its stream has TLS.
 async fn serve_calls(
     core: Arc<Core>,
     connected_at: ConnectedAt,
-    framed: Framed<TcpStream, Codec>,
+    caller: (&NodeIdentity, bool),
+    framed: Framed<Socket, Codec>,
 ) -> io::Result<()> {
     let pauses = core.pauses.clone();
-    let (read, write) = framed.into_inner().into_split();
+    let (read, write) = tokio::io::split(framed.into_inner());
     let (mut source, mut sink) = (FramedRead::new(read, Codec), FramedWrite::new(write, Codec));
     let (replies, mut queue) = mpsc::channel::<Frame>(CALLS_MAX);
     let backlog = ReplyBacklog::default();
@@ -173,6 +258,10 @@ async fn serve_calls(
             let Ok(slot) = replies.clone().reserve_owned().await else {
                 return Ok(());
             };
+            if let Some(refusal) = refusal(&core, caller, &call) {
+                slot.send(backlog.add(number, refusal));
+                continue;
+            }
             // ONCE-2: calls that waited during a pause are lost with their stream, and sent again if somebody still waits.
             let Some(propose_until) = core.pauses.permit(connected_at) else {
                 return Err(io::Error::other("this node has stood still"));
@@ -325,7 +414,9 @@ fn check(core: &Core, group: GroupId, command: &Bytes) -> Result<Option<WriteId>
             Err(ConsensusError::Refused(why.into()))
         }
         // All replicas apply what is in the log: only commands that decode, and that gateways send, get there.
-        Ok(Command::Write { origin, .. }) => Ok(Some(origin.into())),
+        Ok(Command::Write { origin, .. } | Command::WriteBy { origin, .. }) => {
+            Ok(Some(origin.into()))
+        }
         Ok(Command::OpenSession { .. }) => Ok(None),
         Ok(_) => Err(ConsensusError::Refused("no command of a gateway".into())),
         Err(error) => Err(ConsensusError::Refused(error.to_string())),
@@ -357,6 +448,7 @@ mod tests {
                 mod_revision: Revision(1),
                 version: 1,
                 expiry: None,
+                by: String::new(),
             }],
             elections: Vec::new(),
             more: false,

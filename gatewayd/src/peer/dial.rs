@@ -2,13 +2,17 @@
 
 use super::clock::{ASK_INTERVAL, CLOCK_CALL, Clock};
 use super::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
-use super::{LiveStream, Peers, SendQueue, approximate_bytes, down_reason, rejection};
+use super::{
+    LiveStream, Peers, SendQueue, TLS, approximate_bytes, down_reason, rejection, tls_problem,
+};
 use crate::pauses::ConnectedAt;
+use crate::tls::Socket;
 use futures::stream::SplitSink;
 use futures::{SinkExt, StreamExt};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::hello::PeerHello;
 use mareedb_ipc::wire::peer::{DownReason, PeerIn};
+use mareedb_tls::Certificate;
 use parking_lot::Mutex;
 use socket2::SockRef;
 use std::collections::HashMap;
@@ -16,7 +20,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{sleep, timeout};
@@ -37,7 +40,15 @@ const UNSENT_BYTES_MAX: u32 = 128 << 10;
 /// A longer command is sent by itself, before the clock that goes with it.
 const LARGE_BYTES: usize = 16 << 10;
 
-type Sink = SplitSink<Framed<TcpStream, Codec>, Frame>;
+type Sink = SplitSink<Framed<Socket, Codec>, Frame>;
+
+/// A stream after the hellos.
+struct Connected {
+    stream: Framed<Socket, Codec>,
+    hello: PeerHello,
+    /// `None`: it has no TLS.
+    certificate: Option<Certificate>,
+}
 
 pub(super) struct Dial {
     pub(super) peers: Arc<Peers>,
@@ -74,8 +85,13 @@ impl Dial {
         let mut backoff = BACKOFF_MIN;
         let mut reported = None;
         loop {
+            let renewals = self.peers.tls.renewals();
             match self.connect().await {
-                Ok((stream, hello)) => {
+                Ok(Connected {
+                    stream,
+                    hello,
+                    certificate,
+                }) => {
                     backoff = BACKOFF_MIN;
                     reported = None;
                     // Frames of the last stream are lost with it.
@@ -85,6 +101,7 @@ impl Dial {
                     let hello = Box::new(hello);
                     *self.queue.live.lock() = Some(LiveStream {
                         hello: hello.clone(),
+                        is_plain: certificate.is_none(),
                         calls: HashMap::new(),
                     });
                     let guard = UpGuard(&self);
@@ -95,7 +112,11 @@ impl Dial {
                         };
                         self.peers.send_to_consensus(&message, way);
                     }
-                    if let Err(error) = self.run_stream(stream, &mut waiting).await {
+                    let ended = tokio::select! {
+                    ended = self.run_stream(stream, &mut waiting) => ended,
+                    () = self.peers.tls.outdated(renewals, certificate.as_ref()) => Ok(()),
+                    };
+                    if let Err(error) = ended {
                         tracing::debug!(addr = self.addr, purpose = ?self.purpose, %error, "stream ended");
                     }
                     drop(guard);
@@ -122,14 +143,44 @@ impl Dial {
         }
     }
 
+    /// Connects with TLS if this node has any. Without, if that may be and the other node has none, or a certificate does not hold.
+    async fn connect(&self) -> io::Result<Connected> {
+        let tls = &self.peers.tls;
+        let mut connected = match (tls.node(), tls.why_not_plain()) {
+            (None, Some(why)) => Err(io::Error::other(format!(
+                "{TLS}{why}, and tls.mode is off here"
+            ))),
+            (node, _) => self.connect_by(node.is_some()).await,
+        };
+        let mut problem = connected.as_ref().err().and_then(tls_problem);
+        if problem.is_some() && tls.node().is_some() && tls.why_not_plain().is_none() {
+            let has_none = connected
+                .as_ref()
+                .err()
+                .and_then(mareedb_tls::failure)
+                .is_some_and(mareedb_tls::is_plain);
+            problem.take_if(|_| has_none);
+            connected = self.connect_by(false).await;
+        }
+        let mut known = self.queue.tls_problem.lock();
+        if let Some(why) = problem
+            .as_ref()
+            .filter(|_| problem != *known && self.purpose == Purpose::Peer)
+        {
+            tracing::warn!(addr = self.addr, "TLS with that node fails: {why}");
+        }
+        *known = problem;
+        connected
+    }
+
     /// Connects and exchanges hellos; asks for the peer's clock, if its release has one.
-    async fn connect(&self) -> io::Result<(Framed<TcpStream, Codec>, PeerHello)> {
+    async fn connect_by(&self, has_tls: bool) -> io::Result<Connected> {
         let late = |_| io::Error::from(io::ErrorKind::TimedOut);
         let mine = self
             .peers
             .hello(self.node)
             .ok_or_else(|| io::Error::other("no identity yet"))?;
-        let mut stream = timeout(CONNECT_LIMIT, TcpStream::connect(&self.addr))
+        let stream = timeout(CONNECT_LIMIT, TcpStream::connect(&self.addr))
             .await
             .map_err(late)??;
         stream.set_nodelay(true)?;
@@ -141,9 +192,18 @@ impl Dial {
         if self.purpose == Purpose::Client {
             SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
         }
-        stream.write_all(MAGIC).await?;
+        let (stream, certificate): (Socket, _) = if has_tls {
+            let (stream, certificate) = timeout(CONNECT_LIMIT, self.peers.tls.connect(stream))
+                .await
+                .map_err(late)??;
+            (stream, Some(certificate))
+        } else {
+            (Box::new(stream), None)
+        };
         let me = mine.identity.clone();
         let mut framed = Framed::new(stream, Codec);
+        // In one write with the hello: a second one would meet the reset of a node that refuses the certificate, and hide why.
+        framed.write_buffer_mut().extend_from_slice(MAGIC);
         framed
             .send(Frame::Open(Box::new((self.purpose, mine))))
             .await?;
@@ -160,18 +220,30 @@ impl Dial {
             Some(Err(error)) => return Err(error),
             None => return Err(io::ErrorKind::ConnectionReset.into()),
         };
+        if let Some(why) = certificate
+            .as_ref()
+            .and_then(|it| self.peers.tls.why_not_of(it, &hello.identity.name))
+        {
+            return Err(io::Error::other(format!("{TLS}{why}")));
+        }
         if !self.has_clock(&hello) {
             // The node may be back at an older release.
             *self.clock.lock() = Clock::default();
-            return Ok((framed, hello));
+            return Ok(Connected {
+                stream: framed,
+                hello,
+                certificate,
+            });
         }
         let ask = self.clock.lock().for_start(hello.start).ask();
         framed.send(ask).await?;
         let answer = timeout(HELLO_LIMIT, framed.next()).await.map_err(late)?;
         match answer.transpose()? {
-            Some(Frame::Reply(CLOCK_CALL, reply)) if self.on_clock_reply(&reply) => {
-                Ok((framed, hello))
-            }
+            Some(Frame::Reply(CLOCK_CALL, reply)) if self.on_clock_reply(&reply) => Ok(Connected {
+                stream: framed,
+                hello,
+                certificate,
+            }),
             _ => Err(io::Error::other("the peer does not answer with its clock")),
         }
     }
@@ -234,7 +306,7 @@ impl Dial {
 
     async fn run_stream(
         &self,
-        stream: Framed<TcpStream, Codec>,
+        stream: Framed<Socket, Codec>,
         waiting: &mut UnboundedReceiver<Frame>,
     ) -> io::Result<()> {
         let pauses = &self.peers.pauses;

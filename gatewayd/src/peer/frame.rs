@@ -316,6 +316,7 @@ mod tests {
             mod_revision: revision,
             version: u64::MAX,
             expiry: None,
+            by: String::new(),
         };
         Reply::Read(Ok(Ok(ReadResponse {
             items: vec![item; items],

@@ -7,7 +7,7 @@ mod clock;
 mod dial;
 pub mod frame;
 
-pub use accept::serve;
+pub(crate) use accept::serve;
 
 use crate::links::{OnDrop, deliver};
 use crate::pauses::Pauses;
@@ -34,6 +34,8 @@ use tokio::time::{Instant, timeout_at};
 const TARGETS_MAX: usize = 256;
 /// How a rejection begins of a node whose cluster was recovered without it.
 const RECOVERED: &str = "RECOVERED";
+/// How a rejection begins that is about certificates, or their lack.
+const TLS: &str = "TLS: ";
 /// Bytes that may wait for one stream.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 
@@ -50,6 +52,7 @@ pub struct Peers {
     identities: watch::Sender<u64>,
     /// Peers' clocks may show a pause that this node's does not.
     pub(crate) pauses: Arc<Pauses>,
+    pub(crate) tls: crate::tls::Tls,
 }
 
 #[derive(Default)]
@@ -77,6 +80,8 @@ struct DialledStream {
 pub(crate) struct LiveStream {
     /// The other node's hello.
     pub(crate) hello: Box<PeerHello>,
+    /// Whether it has no TLS.
+    pub(crate) is_plain: bool,
     /// Open calls by number.
     pub(crate) calls: HashMap<u64, OpenCall>,
 }
@@ -97,6 +102,8 @@ pub(crate) struct SendQueue {
     live: Arc<Mutex<Option<LiveStream>>>,
     /// Why the last attempt to connect failed; `None`: it did not.
     down: Arc<Mutex<Option<DownReason>>>,
+    /// Why TLS has failed at the last attempt; `None`: it has not, or the other node has none and need not.
+    tls_problem: Arc<Mutex<Option<String>>>,
 }
 
 /// Why a call got no answer.
@@ -140,6 +147,7 @@ impl Peers {
             consensus_runs: AtomicU64::new(0),
             identities: watch::Sender::new(0),
             pauses: Pauses::new(),
+            tls: crate::tls::Tls::default(),
         })
     }
 
@@ -236,6 +244,7 @@ impl Peers {
             bytes: Arc::default(),
             live: Arc::default(),
             down: Arc::default(),
+            tls_problem: Arc::default(),
         };
         let dial = dial::Dial {
             peers: self.clone(),
@@ -368,6 +377,29 @@ impl Peers {
         down.collect()
     }
 
+    /// The peers with which TLS fails, each with the cause.
+    pub(crate) fn tls_problems(&self) -> Vec<String> {
+        let inner = self.inner.lock();
+        let problems = inner.dialled.iter().filter_map(|(addr, streams)| {
+            let why = streams
+                .get(&Purpose::Peer)?
+                .queue
+                .tls_problem
+                .lock()
+                .clone()?;
+            Some(format!("{addr}: {why}"))
+        });
+        problems.collect()
+    }
+
+    /// Whether a node is to be asked without TLS, as its stream shows.
+    pub(crate) fn is_plain(&self, addr: &str) -> bool {
+        let live = self
+            .queue(addr, Purpose::Peer)
+            .and_then(|queue| Some(queue.live.lock().as_ref()?.is_plain));
+        live.unwrap_or(self.tls.node().is_none())
+    }
+
     /// Number of peers with a live stream.
     pub fn connected(&self) -> usize {
         let inner = self.inner.lock();
@@ -462,9 +494,22 @@ pub(crate) fn rejection(me: &NodeIdentity, hello: &PeerHello) -> Option<String> 
     None
 }
 
+/// Why a connection has failed for TLS, at this end or by the other one's word; `None`: for something else.
+fn tls_problem(error: &std::io::Error) -> Option<String> {
+    let told = || {
+        Some(crate::judge::words::bounded(
+            error.to_string().strip_prefix(TLS)?,
+        ))
+    };
+    mareedb_tls::failure(error)
+        .map(mareedb_tls::explain)
+        .or_else(told)
+}
+
 /// What consensusd is to know of why a connection failed.
 pub(crate) fn down_reason(error: &std::io::Error) -> DownReason {
     match error.kind() {
+        _ if tls_problem(error).is_some() => DownReason::Tls,
         std::io::ErrorKind::ConnectionRefused => DownReason::Refused,
         std::io::ErrorKind::ConnectionReset | std::io::ErrorKind::UnexpectedEof => {
             DownReason::Closed

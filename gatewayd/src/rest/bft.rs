@@ -4,7 +4,9 @@ use super::App;
 use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
+use crate::access::Who;
 use crate::bft;
+use axum::Extension;
 use axum::extract::State;
 use axum::response::Response;
 use base64::Engine;
@@ -17,7 +19,12 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
     Ok(json(&bft::status(&app.core)?))
 }
 
-async fn approve(app: &App, params: &Params, keys: Vec<Bytes>) -> Result<Response, Failure> {
+async fn approve(
+    app: &App,
+    who: &Who,
+    params: &Params,
+    keys: Vec<Bytes>,
+) -> Result<Response, Failure> {
     let prefix = params.bytes("prefix");
     params.finish()?;
     let prefix = prefix.ok_or_else(|| {
@@ -28,11 +35,12 @@ async fn approve(app: &App, params: &Params, keys: Vec<Bytes>) -> Result<Respons
         keys,
         timeout_ms: params.timeout_ms(),
     };
-    Ok(json(&bft::set_guard(&app.core, request).await?))
+    Ok(json(&bft::set_guard(&app.core, who, request).await?))
 }
 
 pub(super) async fn set_guard(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     // A plus of base64 that was not percent-encoded has become a space.
@@ -43,12 +51,13 @@ pub(super) async fn set_guard(
     let keys = keys.collect::<Result<_, _>>().map_err(|_| {
         ApiError::bad_request("keys are public keys in base64, with commas between them")
     })?;
-    approve(&app, &params, keys).await
+    approve(&app, &who, &params, keys).await
 }
 
 pub(super) async fn end_guard(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    approve(&app, &params, Vec::new()).await
+    approve(&app, &who, &params, Vec::new()).await
 }

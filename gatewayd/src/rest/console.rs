@@ -3,6 +3,9 @@
 use super::App;
 use super::query::Params;
 use super::reply::{Failure, json};
+use crate::access::{Need, Who};
+use crate::core::Fresh;
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, header};
@@ -10,8 +13,11 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use futures::StreamExt;
+use mareedb_api::values::Power;
 use std::io::Write;
 use std::sync::OnceLock;
+use tokio::time::Instant;
 
 /// The page with all that it needs. It is made from the folder web/, and loads nothing from other servers.
 const PAGE: &str = include_str!("../../assets/console.html");
@@ -79,13 +85,28 @@ pub(super) async fn history(State(app): State<App>, params: Params) -> Result<Re
 
 pub(super) async fn events(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     params.finish()?;
     let last = headers.get("last-event-id");
     let last = last.and_then(|id| id.to_str().ok()?.trim().parse().ok());
-    let events = app.console.events(last).await?;
+    // ACCESS-1
+    let events = app.console.events(last).await?.take_while(move |_| {
+        let (core, who) = (app.core.clone(), who.clone());
+        async move {
+            core.allow(
+                &who,
+                "monitor",
+                Need::Power(Power::Monitor),
+                Fresh::Local,
+                Instant::now(),
+            )
+            .await
+            .is_ok()
+        }
+    });
     let headers = [
         (header::CONTENT_TYPE, "text/event-stream"),
         (header::CACHE_CONTROL, "no-store"),

@@ -6,7 +6,9 @@ use super::conversion::{convert, convert_answer};
 use super::query::Params;
 use super::reply::{Failure, Json, json};
 use super::{App, token};
+use crate::access::Who;
 use crate::kv::{Page, left_ms};
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
@@ -66,6 +68,7 @@ fn signature(headers: &HeaderMap) -> Result<String, ApiError> {
 
 pub(super) async fn put(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     uri: Uri,
     params: Params,
     headers: HeaderMap,
@@ -101,7 +104,7 @@ pub(super) async fn put(
             app.core.check_value(format_args!("the value"), bytes)?;
         }
         (request.value, request.timeout_ms) = read_body(&app.core, body, deadline).await?;
-        let done = app.core.put_if(request, &condition).await?;
+        let done = app.core.put_if(&who, request, &condition).await?;
         Ok(json(&PutAnswer {
             key,
             revision: Decimal(done.revision),
@@ -112,6 +115,7 @@ pub(super) async fn put(
 
 pub(super) async fn get(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     uri: Uri,
     params: Params,
     headers: HeaderMap,
@@ -128,11 +132,11 @@ pub(super) async fn get(
                 timeout_ms: params.timeout_ms(),
             };
             return Ok(json(
-                &Box::pin(crate::bft::attest(&app.core, request)).await?,
+                &Box::pin(crate::bft::attest(&app.core, &who, request)).await?,
             ));
         }
         if let Some(limit) = params.number("history")? {
-            return Box::pin(versions(&app, &params, key, limit)).await;
+            return Box::pin(versions(&app, &who, &params, key, limit)).await;
         }
         let request = v1::GetRequest {
             key: key.clone(),
@@ -143,7 +147,7 @@ pub(super) async fn get(
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let v1::GetResponse { item, age_ms } = app.core.get(request).await?;
+        let v1::GetResponse { item, age_ms } = app.core.get(&who, request).await?;
         let item = item.ok_or_else(|| {
             let age = age_ms
                 .map(|ms| format!(" (as of at most {ms} ms ago)"))
@@ -189,6 +193,7 @@ pub(super) async fn get(
 /// `GET /v1/kv/{key}?history=N`
 async fn versions(
     app: &App,
+    who: &Who,
     params: &Params,
     key: bytes::Bytes,
     limit: u64,
@@ -200,7 +205,7 @@ async fn versions(
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    let (found, encoding) = (app.core.versions(request).await?, params.encoding());
+    let (found, encoding) = (app.core.versions(who, request).await?, params.encoding());
     let document = convert_answer(&app.core, found.encoded_len(), move || {
         Ok(Json::of(&Versions {
             changes: Change::all(&found.changes, encoding)?,
@@ -220,6 +225,7 @@ fn number_headers<const N: usize>(all: [(&'static str, Option<u64>); N]) -> Head
 
 pub(super) async fn delete_range(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
@@ -247,7 +253,7 @@ pub(super) async fn delete_range(
             .into());
         }
         Ok(json(&DeleteRangeAnswer::from(
-            app.core.delete_range(request).await?,
+            app.core.delete_range(&who, request).await?,
         )))
     };
     app.core
@@ -259,6 +265,7 @@ pub(super) async fn delete_range(
 /// Reads how far back the past can be read; PUT and DELETE set that for a prefix first.
 pub(super) async fn retention(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     method: Method,
     params: Params,
 ) -> Result<Response, Failure> {
@@ -287,10 +294,13 @@ pub(super) async fn retention(
         });
         let kept = app
             .core
-            .retention(v1::RetentionRequest {
-                set,
-                timeout_ms: params.timeout_ms(),
-            })
+            .retention(
+                &who,
+                v1::RetentionRequest {
+                    set,
+                    timeout_ms: params.timeout_ms(),
+                },
+            )
             .await?;
         Ok(json(
             &Retention::from_proto(&kept, params.encoding()).map_err(not_text)?,
@@ -310,6 +320,7 @@ fn revision_header(revision: u64) -> (HeaderName, HeaderValue) {
 
 pub(super) async fn delete(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     uri: Uri,
     params: Params,
     headers: HeaderMap,
@@ -324,7 +335,7 @@ pub(super) async fn delete(
             timeout_ms: params.timeout_ms(),
             ..v1::DeleteRequest::default()
         };
-        let done = app.core.delete_if(request, &condition).await?;
+        let done = app.core.delete_if(&who, request, &condition).await?;
         Ok(json(&DeleteAnswer::from(&done)))
     };
     app.core
@@ -333,7 +344,11 @@ pub(super) async fn delete(
         .await
 }
 
-pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+pub(super) async fn list(
+    State(app): State<App>,
+    Extension(who): Extension<Who>,
+    params: Params,
+) -> Result<Response, Failure> {
     let answer = async {
         let mut request = v1::RangeRequest {
             start: params.bytes("start").unwrap_or_default(),
@@ -357,7 +372,7 @@ pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Respo
         let counts = params.flag("count")?;
         params.finish()?;
         if counts {
-            let count = Box::pin(app.core.count(request)).await?;
+            let count = Box::pin(app.core.count(&who, request)).await?;
             return Ok((
                 [revision_header(count.revision)],
                 json(&CountAnswer::from(count)),
@@ -369,7 +384,7 @@ pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Respo
             crate::kv::continue_at(&mut request, revision, next);
         }
         let limit = app.core.page_items(request.limit);
-        let page = app.core.page(&request, limit).await?;
+        let page = app.core.page(&who, &request, limit).await?;
         let Page {
             items,
             revision,
@@ -402,6 +417,7 @@ pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Respo
 
 pub(super) async fn txn(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     params: Params,
     headers: HeaderMap,
     body: Body,
@@ -428,7 +444,7 @@ pub(super) async fn txn(
         (request.idempotency_key, request.signature) = (idempotency_key, signature);
         // It may have waited for a thread.
         request.timeout_ms = left_ms(deadline);
-        let done = app.core.txn(request).await?;
+        let done = app.core.txn(&who, request).await?;
         let document = convert(done.encoded_len(), move || {
             let document = TxnAnswer::from_proto(&done, encoding)
                 .map_err(|error| encoding_error(&done, error))?;

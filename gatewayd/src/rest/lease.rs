@@ -5,6 +5,8 @@ use super::kv::{idempotency_key, not_text};
 use super::query::Params;
 use super::reply::{Failure, json};
 use super::{App, LEASES, LOCKS};
+use crate::access::Who;
+use axum::Extension;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -49,6 +51,7 @@ fn document(lease: &v1::Lease, params: &Params) -> Result<Lease, ApiError> {
 
 async fn grant(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     mut params: Params,
     headers: HeaderMap,
     body: Body,
@@ -64,7 +67,10 @@ async fn grant(
             idempotency_key: idempotency_key(&headers)?,
             timeout_ms: params.timeout_ms(),
         };
-        Ok(json(&document(&app.core.grant(request).await?, &params)?))
+        Ok(json(&document(
+            &app.core.grant(&who, request).await?,
+            &params,
+        )?))
     };
     app.core
         .metrics
@@ -74,6 +80,7 @@ async fn grant(
 
 async fn renew(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
@@ -81,7 +88,7 @@ async fn renew(
     let answer = async {
         let lease = app
             .core
-            .renew(lease_request(&id, &params, &headers)?)
+            .renew(&who, lease_request(&id, &params, &headers)?)
             .await?;
         Ok(json(&document(&lease, &params)?))
     };
@@ -93,6 +100,7 @@ async fn renew(
 
 async fn revoke(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
@@ -100,7 +108,7 @@ async fn revoke(
     let answer = async {
         let done = app
             .core
-            .revoke(lease_request(&id, &params, &headers)?)
+            .revoke(&who, lease_request(&id, &params, &headers)?)
             .await?;
         Ok(json(&RevokeAnswer {
             revision: Decimal(done.revision),
@@ -114,6 +122,7 @@ async fn revoke(
 
 async fn look(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
@@ -121,7 +130,7 @@ async fn look(
     let answer = async {
         let lease = app
             .core
-            .look_at_lease(lease_request(&id, &params, &headers)?)
+            .look_at_lease(&who, lease_request(&id, &params, &headers)?)
             .await?;
         Ok(json(&document(&lease, &params)?))
     };
@@ -131,7 +140,11 @@ async fn look(
         .await
 }
 
-async fn list(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+async fn list(
+    State(app): State<App>,
+    Extension(who): Extension<Who>,
+    params: Params,
+) -> Result<Response, Failure> {
     let answer = async {
         let request = v1::ListLeasesRequest {
             after: params.number("after")?.unwrap_or(0),
@@ -139,7 +152,7 @@ async fn list(State(app): State<App>, params: Params) -> Result<Response, Failur
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let found = app.core.list_leases(request).await?.leases;
+        let found = app.core.list_leases(&who, request).await?.leases;
         let leases = found.iter().map(|lease| document(lease, &params));
         Ok(json(&Leases {
             leases: leases.collect::<Result<_, _>>()?,
@@ -158,6 +171,7 @@ fn name_of(uri: &Uri) -> Result<Bytes, ApiError> {
 
 async fn lock(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     uri: Uri,
     mut params: Params,
     headers: HeaderMap,
@@ -178,7 +192,7 @@ async fn lock(
         params.finish()?;
         // Checked before the write: what cannot be answered is not done.
         params.encoding().write(&request.name).map_err(not_text)?;
-        let held = app.core.lock(request).await?;
+        let held = app.core.lock(&who, request).await?;
         let key = params.encoding().write(&held.key).map_err(not_text)?;
         Ok(json(&LockAnswer {
             key,
@@ -192,15 +206,23 @@ async fn lock(
         .await
 }
 
-async fn holders(State(app): State<App>, uri: Uri, params: Params) -> Result<Response, Failure> {
+async fn holders(
+    State(app): State<App>,
+    Extension(who): Extension<Who>,
+    uri: Uri,
+    params: Params,
+) -> Result<Response, Failure> {
     let answer = async {
         params.finish()?;
         let found = app
             .core
-            .holders(v1::HoldersRequest {
-                name: name_of(&uri)?,
-                timeout_ms: params.timeout_ms(),
-            })
+            .holders(
+                &who,
+                v1::HoldersRequest {
+                    name: name_of(&uri)?,
+                    timeout_ms: params.timeout_ms(),
+                },
+            )
             .await?;
         Ok(json(
             &Holders::from_proto(&found, params.encoding()).map_err(not_text)?,

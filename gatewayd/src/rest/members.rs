@@ -3,7 +3,9 @@
 use super::App;
 use super::query::Params;
 use super::reply::{Failure, json};
+use crate::access::Who;
 use crate::licence;
+use axum::Extension;
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequest, FromRequestParts, Path, Request, State};
 use axum::http::request::Parts;
@@ -47,19 +49,29 @@ impl FromRequestParts<App> for Name {
     }
 }
 
-async fn change(app: &App, params: Params, action: MembersAction) -> Result<Response, Failure> {
+async fn change(
+    app: &App,
+    who: &Who,
+    params: Params,
+    action: MembersAction,
+) -> Result<Response, Failure> {
     let deadline = app.core.deadline(params.timeout_ms())?;
     params.finish()?;
-    let jobs = app.core.change_members(action, deadline).await?;
+    let jobs = app.core.change_members(who, action, deadline).await?;
     Ok(json(&Jobs::from(&jobs)))
 }
 
-pub(super) async fn jobs(State(app): State<App>, params: Params) -> Result<Response, Failure> {
-    change(&app, params, MembersAction::Jobs).await
+pub(super) async fn jobs(
+    State(app): State<App>,
+    Extension(who): Extension<Who>,
+    params: Params,
+) -> Result<Response, Failure> {
+    change(&app, &who, params, MembersAction::Jobs).await
 }
 
 pub(super) async fn add(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     let action = MembersAction::Add {
@@ -67,36 +79,40 @@ pub(super) async fn add(
         replaces: params.text("replace").unwrap_or_default(),
         reads_only: params.flag("reads_only")?,
     };
-    change(&app, params, action).await
+    change(&app, &who, params, action).await
 }
 
 pub(super) async fn remove(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     Name(name): Name,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     let force = params.flag("force")?;
-    change(&app, params, MembersAction::Remove { name, force }).await
+    change(&app, &who, params, MembersAction::Remove { name, force }).await
 }
 
 pub(super) async fn cancel(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     Name(name): Name,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    change(&app, params, MembersAction::Cancel { name }).await
+    change(&app, &who, params, MembersAction::Cancel { name }).await
 }
 
 pub(super) async fn finalize(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    change(&app, params, MembersAction::Finalize).await
+    change(&app, &who, params, MembersAction::Finalize).await
 }
 
 /// The body is the file as it came.
 pub(super) async fn install_licence(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     params: Params,
     body: Body,
 ) -> Result<Response, Failure> {
@@ -107,7 +123,7 @@ pub(super) async fn install_licence(
         let what = format!("a licence has at most {BYTES_MAX} bytes");
         return Err(ApiError::bad_request(what).into());
     };
-    let licence = licence::install(&app.core, &file, deadline).await?;
+    let licence = licence::install(&app.core, &who, &file, deadline).await?;
     Ok(json(&Licence::from(&licence)))
 }
 

@@ -2,6 +2,7 @@
 
 mod bft;
 mod chains;
+mod security;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -46,6 +47,7 @@ pub(super) fn text(core: &Core, boards: &Boards) -> String {
     );
     appends(&mut out, &core.calls().appends(), view);
     storage(&mut out, boards);
+    security::security(&mut out, core);
     let known = view.map_or_else(Vec::new, |view| tamperlock::chains(core, view));
     let me = view.map_or("", |view| &view.me.name);
     chains::chains(&mut out, &known, me, wall_ms());

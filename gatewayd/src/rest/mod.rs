@@ -1,5 +1,6 @@
 //! The REST API on axum.
 
+mod auth;
 mod bft;
 mod body;
 mod condition;
@@ -78,6 +79,7 @@ pub fn router(app: App) -> Router {
             get(kv::retention).put(kv::retention).delete(kv::retention),
         )
         .merge(lease::routes())
+        .merge(auth::routes())
         .route("/v1/cluster", get(cluster))
         .route("/v1/cluster/overview", get(console::overview))
         .route("/v1/cluster/history", get(console::history))

@@ -5,11 +5,13 @@
 //! clients send neither, and links to a page are allowed.
 
 use super::{App, Failure};
+use crate::core::Core;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use mareedb_api::{AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, LEASE_HEADER, REVISION_HEADER};
+use std::net::IpAddr;
 
 const FETCH_SITE: &str = "sec-fetch-site";
 const FETCH_MODE: &str = "sec-fetch-mode";
@@ -27,7 +29,7 @@ pub(super) async fn check_origin(State(app): State<App>, request: Request, next:
         .filter(|origin| is_allowed(allowed, origin))
     else {
         let host = request.uri().authority().map(|host| host.as_str());
-        if is_cross_site(method, headers, host) {
+        if is_cross_site(method, headers, host) || may_be_rebound(&app.core, method, headers) {
             return forbidden(headers).into_response();
         }
         return next.run(request).await;
@@ -92,6 +94,34 @@ fn is_cross_site(method: &Method, headers: &HeaderMap, http2_host: Option<&str>)
         return true;
     };
     http2_host != Some(host) && !is(header::HOST.as_str(), host) && !is(FORWARDED_HOST, host)
+}
+
+/// SEC-11: whether a page writes whose site may only have made its name lead here (DNS rebinding). That takes a name, and no TLS.
+fn may_be_rebound(core: &Core, method: &Method, headers: &HeaderMap) -> bool {
+    let origin = headers.get(header::ORIGIN).filter(|_| !method.is_safe());
+    let origin = origin.and_then(|origin| Uri::try_from(origin.as_bytes()).ok());
+    let Some(host) = origin
+        .as_ref()
+        .filter(|it| it.scheme_str() != Some("https"))
+        .and_then(Uri::host)
+    else {
+        return false;
+    };
+    let (name, machine) = (
+        core.view().map(|view| view.me.name.clone()),
+        nix::unistd::gethostname().unwrap_or_default(),
+    );
+    let own = [
+        Some("localhost"),
+        name.as_deref(),
+        core.config.server.advertise_addr.as_deref(),
+        machine.to_str(),
+    ];
+    host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
+        && !own
+            .into_iter()
+            .flatten()
+            .any(|own| own.eq_ignore_ascii_case(host))
 }
 
 fn forbidden(headers: &HeaderMap) -> Failure {

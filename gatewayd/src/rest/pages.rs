@@ -13,10 +13,14 @@ macro_rules! manual {
 const OPENAPI: &str = include_str!("../../assets/openapi.json");
 
 /// Pages of the manual to which findings lead: whoever looks at a cluster in trouble may have no other way to them.
-const MANUAL: [(&str, &str); 15] = [
+const MANUAL: [(&str, &str); 19] = [
+    manual!("audit.md"),
     manual!("bft.md"),
     manual!("discovery.md"),
     manual!("members.md"),
+    manual!("tls.md"),
+    manual!("users.md"),
+    manual!("runbooks/certificate.md"),
     manual!("runbooks/chain-mismatch.md"),
     manual!("runbooks/clock.md"),
     manual!("runbooks/copy-behind.md"),
@@ -82,6 +86,9 @@ mod tests {
             "/v1/tamperlock/seal",
             "/v1/tamperlock/rebuild",
             "/v1/tamperlock/release",
+            "/v1/auth",
+            "/v1/auth/whoami",
+            "/v1/auth/acts",
             "/v1/node",
             "/healthz",
             "/readyz",

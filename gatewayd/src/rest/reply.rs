@@ -1,6 +1,6 @@
 //! Answers as HTTP: documents, and errors with their code.
 
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use mareedb_api::ApiError;
 use serde::Serialize;
@@ -75,6 +75,15 @@ impl IntoResponse for Failure {
                 .headers_mut()
                 .insert(header::RETRY_AFTER, seconds.into());
         }
+        if self.status == StatusCode::UNAUTHORIZED {
+            // A browser then asks for user and password.
+            let challenge = HeaderValue::from_static("Basic realm=\"Maree-DB\", charset=\"UTF-8\"");
+            response
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, challenge);
+        }
+        // For the audit log.
+        response.extensions_mut().insert(self.error.code);
         response
     }
 }

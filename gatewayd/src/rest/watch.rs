@@ -4,7 +4,9 @@ use super::App;
 use super::kv::{header_text, not_text};
 use super::query::Params;
 use super::reply::Failure;
+use crate::access::Who;
 use crate::watch::{CLUSTER_DIGITS, Watch};
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri, header};
@@ -150,6 +152,7 @@ fn add_events(
 
 pub(super) async fn watch(
     State(app): State<App>,
+    Extension(who): Extension<Who>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
@@ -159,7 +162,7 @@ pub(super) async fn watch(
             &["key", "prefix", "start", "end"],
         )?;
         Ok((
-            Watch::open(&app.core, request(&params, &headers)?).await?,
+            Watch::open(&app.core, &who, request(&params, &headers)?).await?,
             params.encoding(),
         ))
     };

@@ -1,6 +1,7 @@
 //! Requests about chains over real rings, with the test as consensusd.
 
 use super::*;
+use crate::access::Who;
 use crate::core::tests::{TestNode, view};
 use crate::links::tests::later;
 use bytes::Bytes;
@@ -392,7 +393,7 @@ async fn a_node_in_quarantine_is_not_ready_and_refuses_stale_reads_at_once() {
         consistency: consistency.into(),
         ..v1::GetRequest::default()
     };
-    let stale = poll!(pin!(core.get(get(v1::Consistency::Stale))));
+    let stale = poll!(pin!(core.get(Who::itself(), get(v1::Consistency::Stale))));
     let std::task::Poll::Ready(Err(refused)) = stale else {
         panic!("{stale:?}");
     };
@@ -402,7 +403,7 @@ async fn a_node_in_quarantine_is_not_ready_and_refuses_stale_reads_at_once() {
     );
     assert!(refused.remedy.contains("tamperlock status"), "{refused:?}");
     // The leader is asked as ever.
-    let linearizable = pin!(core.get(get(v1::Consistency::Linearizable)));
+    let linearizable = pin!(core.get(Who::itself(), get(v1::Consistency::Linearizable)));
     answer_read_index(&mut node, linearizable, 1).await;
 }
 

@@ -1,6 +1,7 @@
 //! Carries out the calls.
 
 use super::headers::{Head, Method};
+use crate::access::Who;
 use crate::core::Core;
 use crate::grpc;
 use bytes::{Buf, Bytes, BytesMut};
@@ -54,7 +55,12 @@ impl Method {
 }
 
 /// Carries out a call whose whole body this is, and counts it.
-pub async fn carry_out(core: Arc<Core>, head: Head, body: Bytes) -> Result<Answer, ApiError> {
+pub async fn carry_out(
+    core: Arc<Core>,
+    who: Who,
+    head: Head,
+    body: Bytes,
+) -> Result<Answer, ApiError> {
     let message = message(body, core.body_bytes_max()).map_err(|error| match error {
         Unreadable::TooLarge => core.too_large("message"),
         Unreadable::Broken(error) => error,
@@ -65,7 +71,10 @@ pub async fn carry_out(core: Arc<Core>, head: Head, body: Bytes) -> Result<Answe
         ($request:ty, $answer:path, $call:ident) => {{
             let mut request: $request = decode(message)?;
             grpc::fill_timeout(&core, head.timeout_ms, &mut request.timeout_ms);
-            let answer = core.metrics.measure(what, core.$call(request), code).await;
+            let answer = core
+                .metrics
+                .measure(what, core.$call(&who, request), code)
+                .await;
             answer.map($answer)
         }};
     }

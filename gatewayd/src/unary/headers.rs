@@ -4,7 +4,9 @@
 //! not see it. Clients write such blocks once they know that the server has no table; until then, and for whatever is unusual, hyper does.
 
 use super::huffman;
+use crate::access::Credential;
 use bytes::{BufMut, BytesMut};
+use std::sync::Arc;
 
 /// Blocks that are remembered: a client has one for each method.
 const KNOWN_MAX: usize = 8;
@@ -12,6 +14,8 @@ const KNOWN_MAX: usize = 8;
 const BLOCK_BYTES_MAX: usize = 1 << 10;
 /// The longest name or value that matters.
 const TEXT_BYTES_MAX: usize = 32;
+/// The longest header with a token.
+const TOKEN_BYTES_MAX: usize = 128;
 /// Entries of the static table.
 const STATIC_MAX: usize = 61;
 /// An update of the table's size to 0.
@@ -31,12 +35,14 @@ pub enum Method {
 }
 
 /// The headers of a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
     /// What is called.
     pub method: Method,
     /// The client's deadline (`grpc-timeout`).
     pub timeout_ms: Option<u64>,
+    /// Its token. Other credentials are for hyper: blocks are remembered here, and a password is not to be.
+    pub token: Option<Arc<Credential>>,
 }
 
 /// What is known of a connection's headers.
@@ -53,7 +59,7 @@ impl Headers {
     /// The call that a whole block of headers begins. `None`: it is for hyper.
     pub fn recognise(&mut self, block: &[u8]) -> Option<Head> {
         if let Some((_, head)) = self.known.iter().find(|(known, _)| known == block) {
-            return Some(*head);
+            return Some(head.clone());
         }
         if block.first().is_some_and(|first| first & 0xe0 == 0x20) {
             self.has_no_table =
@@ -63,9 +69,9 @@ impl Headers {
         }
         let head = self.parse(block)?;
         if self.known.len() < KNOWN_MAX {
-            self.known.push((block.to_vec(), head));
+            self.known.push((block.to_vec(), head.clone()));
         } else {
-            self.known[self.next] = (block.to_vec(), head);
+            self.known[self.next] = (block.to_vec(), head.clone());
             self.next = (self.next + 1) % KNOWN_MAX;
         }
         Some(head)
@@ -116,7 +122,7 @@ impl Headers {
         if block.len() > BLOCK_BYTES_MAX {
             return None;
         }
-        let (mut method, mut timeout_ms) = (None, None);
+        let (mut method, mut timeout_ms, mut token) = (None, None, None);
         let (mut is_post, mut is_grpc) = (false, false);
         let mut rest = Reader(block);
         while !rest.0.is_empty() {
@@ -125,8 +131,8 @@ impl Headers {
                     is_post = true;
                     continue;
                 }
-                // `GET`, `/`, `/index.html`.
-                Field::Indexed(2 | 4 | 5) => return None,
+                // `GET`, `/`, `/index.html`, an empty `authorization`.
+                Field::Indexed(2 | 4 | 5 | 23) => return None,
                 Field::Indexed(_) => continue,
                 Field::Literal(name, value) => (name, value),
             };
@@ -148,6 +154,12 @@ impl Headers {
                     let text = String::from_utf8(value.short()).ok()?;
                     timeout_ms = Some(crate::grpc::parse_timeout_ms(&text)?);
                 }
+                Name::Authorization => {
+                    let credential = Credential::parse(&value.up_to(TOKEN_BYTES_MAX));
+                    if !credential.is_token() || token.replace(Arc::new(credential)).is_some() {
+                        return None;
+                    }
+                }
                 Name::Encoding if value.short() == b"identity" => {}
                 Name::Encoding | Name::Unusual => return None,
                 Name::Other => {}
@@ -156,6 +168,7 @@ impl Headers {
         let head = Head {
             method: method?,
             timeout_ms,
+            token,
         };
         (is_post && is_grpc).then_some(head)
     }
@@ -174,6 +187,7 @@ enum Name {
     Path,
     ContentType,
     Timeout,
+    Authorization,
     Encoding,
     /// hyper knows what to do with it.
     Unusual,
@@ -188,6 +202,7 @@ impl Name {
             b":authority" | b":scheme" => Name::Other,
             b"content-type" => Name::ContentType,
             b"grpc-timeout" => Name::Timeout,
+            b"authorization" => Name::Authorization,
             b"grpc-encoding" => Name::Encoding,
             b"te" | b"user-agent" | b"grpc-accept-encoding" => Name::Other,
             b"content-length" | b"content-encoding" | b"connection" | b"transfer-encoding"
@@ -204,6 +219,7 @@ impl Name {
         match index {
             1 | 6 | 7 => Name::Other,
             4 | 5 => Name::Path,
+            23 => Name::Authorization,
             31 => Name::ContentType,
             // Other names with a colon; content-encoding, content-length, expect, host, transfer-encoding.
             2 | 3 | 8..=14 | 26 | 28 | 35 | 38 | 57 => Name::Unusual,
@@ -234,11 +250,15 @@ struct Text<'a> {
 impl Text<'_> {
     /// The string; one that is none, or too long to be any that matters, is not empty and equals none of those.
     fn short(&self) -> Vec<u8> {
+        self.up_to(TEXT_BYTES_MAX)
+    }
+
+    fn up_to(&self, bytes_max: usize) -> Vec<u8> {
         const NONE_OF_THOSE: &[u8] = b"?";
         let short = if self.is_huffman {
-            huffman::decode(self.bytes, TEXT_BYTES_MAX)
+            huffman::decode(self.bytes, bytes_max)
         } else {
-            (self.bytes.len() <= TEXT_BYTES_MAX).then(|| self.bytes.to_vec())
+            (self.bytes.len() <= bytes_max).then(|| self.bytes.to_vec())
         };
         short.unwrap_or_else(|| NONE_OF_THOSE.to_vec())
     }
@@ -326,7 +346,11 @@ mod tests {
     }
 
     fn head(method: Method, timeout_ms: Option<u64>) -> Option<Head> {
-        Some(Head { method, timeout_ms })
+        Some(Head {
+            method,
+            timeout_ms,
+            token: None,
+        })
     }
 
     #[test]

@@ -14,9 +14,11 @@ mod huffman;
 #[cfg(test)]
 mod tests;
 
+use crate::access::{Client, Who};
 use crate::answers::{self, AnswerCapacity, AnswerKind, ClientAnswers, OpenRequest};
 use crate::byte_budget::{self, RequestCapacity};
 use crate::core::Core;
+use crate::tls::Socket;
 use bytes::{Buf, Bytes, BytesMut};
 use calls::{Answer, carry_out};
 use connection::{Connection, Event, Violation, WAITING_MAX};
@@ -35,7 +37,6 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::io::poll_read_buf;
 
@@ -66,7 +67,8 @@ type Outcome = (u32, Result<Result<Answer, ApiError>, Aborted>);
 /// A client's socket.
 pub struct ClientSocket {
     core: Arc<Core>,
-    socket: TcpStream,
+    client: Arc<Client>,
+    socket: Socket,
     /// hyper is at the other end; `None`: it has closed the connection.
     hyper: Option<DuplexStream>,
     connection: Connection,
@@ -95,13 +97,15 @@ impl ClientSocket {
     /// Serves `socket`, whose preface was read, and leaves to hyper, at the other end of the pipe, what is not served here.
     pub fn new(
         core: Arc<Core>,
-        socket: TcpStream,
+        client: Arc<Client>,
+        socket: Socket,
         hyper: DuplexStream,
         answers: ClientAnswers,
     ) -> ClientSocket {
         let limit = Duration::from_millis(core.config.limits.timeout_ms_max);
         ClientSocket {
             core,
+            client,
             socket,
             hyper: Some(hyper),
             connection: Connection::default(),
@@ -205,6 +209,8 @@ impl ClientSocket {
                 self.connection.send_waiting();
             }
         }
+        // TLS may have kept some of it.
+        let _ = Pin::new(&mut self.socket).poll_flush(context)?;
         if has_moved {
             self.release_written();
         }
@@ -324,6 +330,7 @@ impl ClientSocket {
 
     /// A call begins: it is refused before its message is read if there is no place for it.
     fn begin(&mut self, stream: u32, head: Head) {
+        self.client.count_if_plain(&self.core.peers().tls.plain);
         if self.core.admission.is_full() {
             let overloaded =
                 OVERLOADED.get_or_init(|| error_headers(&self.core.overloaded()).freeze());
@@ -354,12 +361,12 @@ impl ClientSocket {
                 };
                 self.incoming.insert(stream, incoming);
             }
-            Err(error) => self.refuse(stream, head, &error),
+            Err(error) => self.refuse(stream, &head, &error),
         }
     }
 
     /// Answers a call that was not carried out, and counts it.
-    fn refuse(&mut self, stream: u32, head: Head, error: &ApiError) {
+    fn refuse(&mut self, stream: u32, head: &Head, error: &ApiError) {
         let (what, code) = (head.method.operation(), error.code.as_str());
         self.core.metrics.count_request(what, code, Duration::ZERO);
         self.connection.fail(stream, &error_headers(error));
@@ -379,7 +386,7 @@ impl ClientSocket {
         };
         if let Some(error) = error {
             if let Some(incoming) = self.incoming.remove(&stream) {
-                self.refuse(stream, incoming.head, &error);
+                self.refuse(stream, &incoming.head, &error);
             }
             return;
         }
@@ -396,17 +403,18 @@ impl ClientSocket {
             return;
         };
         let Incoming {
-            head,
+            mut head,
             capacity,
             body,
             _open,
             ..
         } = incoming;
+        let who = Who::new(self.client.clone(), head.token.take());
         let (core, body) = (self.core.clone(), body.freeze());
         let (abort, registration) = AbortHandle::new_pair();
         self.aborts.insert(stream, abort);
         self.running.push(Box::pin(async move {
-            let outcome = Abortable::new(carry_out(core, head, body), registration).await;
+            let outcome = Abortable::new(carry_out(core, who, head, body), registration).await;
             drop((capacity, _open));
             (stream, outcome)
         }));

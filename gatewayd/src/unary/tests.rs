@@ -6,8 +6,12 @@ use frames::{flag, kind};
 use mareedb_config::Config;
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, sink};
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
+
+fn local() -> Arc<Client> {
+    Arc::new(Client::local(crate::access::Transport::Plain))
+}
 
 /// The frames of calls that are cancelled at once, each followed by one that is answered if `has_answers`.
 fn cancelled(calls: usize, has_answers: bool) -> BytesMut {
@@ -39,7 +43,7 @@ async fn serve(core: Arc<Core>, bytes: BytesMut) -> io::Result<()> {
     let (near, _hyper) = duplex(64 << 10);
     let limit = Duration::from_secs(10);
     let answers = Watchdog::new(limit).answers();
-    let served = ClientSocket::new(core, socket, near, answers).run();
+    let served = ClientSocket::new(core, local(), Box::new(socket), near, answers).run();
     let sent = async {
         // It fails if the connection is closed before.
         let _ = asked.write_all(&bytes).await;
@@ -61,7 +65,7 @@ async fn only_a_client_that_does_nothing_but_cancel_is_cut_off() {
     answered.unwrap();
 }
 
-/// A served socket, its client with a receive buffer of this size, and hyper's end of the pipe.
+/// A served socket, its client, with buffers of this size between them, and hyper's end of the pipe.
 async fn connect(core: Arc<Core>, buffer: u32) -> (ClientSocket, TcpStream, DuplexStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = TcpSocket::new_v4().unwrap();
@@ -71,10 +75,13 @@ async fn connect(core: Arc<Core>, buffer: u32) -> (ClientSocket, TcpStream, Dupl
         .await
         .unwrap();
     let (socket, _) = listener.accept().await.unwrap();
+    SockRef::from(&socket)
+        .set_send_buffer_size(buffer as usize)
+        .unwrap();
     let (near, hyper) = duplex(64 << 10);
     let answers = Watchdog::new(Duration::from_secs(60)).answers();
     (
-        ClientSocket::new(core, socket, near, answers),
+        ClientSocket::new(core, local(), Box::new(socket), near, answers),
         client,
         hyper,
     )
@@ -145,9 +152,7 @@ async fn a_client_that_opens_no_window_for_hypers_data_is_cut_off() {
 async fn a_large_answer_has_its_turn_beside_a_long_stream_of_hypers() {
     let node = TestNode::new(Config::default());
     let (mut socket, mut client, mut hyper) = connect(node.core.clone(), 4 << 10).await;
-    SockRef::from(&socket.socket)
-        .set_send_buffer_size(4 << 10)
-        .unwrap();
+
     let mut block = BytesMut::from(&b"\x83\x86"[..]);
     headers::put_field(&mut block, b":path", b"/mareedb.v1.Kv/Get");
     headers::put_field(&mut block, b"content-type", b"application/grpc");

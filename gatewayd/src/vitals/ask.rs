@@ -2,13 +2,18 @@
 
 use super::{Told, Vitals};
 use crate::core::Core;
+use crate::tls::Socket;
+use hyper_util::rt::TokioIo;
 use mareedb_api::v1;
 use mareedb_api::v1::vitals_client::VitalsClient;
+use mareedb_ipc::wire::view::MemberView;
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{BOUNDS_US, SAMPLE_BYTES_MAX, Series};
 use prost::Message;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 
@@ -36,6 +41,7 @@ pub(super) struct Asker {
 struct Asked {
     addr: String,
     client: VitalsClient<Channel>,
+    is_plain: bool,
     next: Instant,
     /// Whether it has told what it remembers of others.
     has_told_others: bool,
@@ -59,6 +65,7 @@ impl Asker {
                 since_unix_ms,
                 step_s: 10,
                 others: !asked.has_told_others,
+                anonymous: false,
                 slow_since_unix_ms,
             };
             async move {
@@ -113,24 +120,80 @@ impl Asker {
         };
         self.members.retain(|name, asked| {
             others().any(|member| member.name == *name && member.addr == asked.addr)
+                && asked.is_plain == core.peers().is_plain(&asked.addr)
         });
         for member in others() {
             if self.members.contains_key(&member.name) {
                 continue;
             }
-            let Ok(endpoint) = Endpoint::from_shared(format!("http://{}", member.addr)) else {
+            let is_plain = core.peers().is_plain(&member.addr);
+            let Some(client) = client(core, member, is_plain) else {
                 continue;
             };
-            let channel = endpoint.connect_timeout(ANSWER_LIMIT).connect_lazy();
             let asked = Asked {
                 addr: member.addr.clone(),
-                client: VitalsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX),
+                client,
+                is_plain,
                 next: Instant::now(),
                 has_told_others: false,
             };
             self.members.insert(member.name.clone(), asked);
         }
     }
+}
+
+/// A client of a member. It connects when it is used, with this node's certificate unless `is_plain`.
+fn client(core: &Core, member: &MemberView, is_plain: bool) -> Option<VitalsClient<Channel>> {
+    let (peers, member) = (core.shared_peers(), Arc::new(member.clone()));
+    let endpoint = Endpoint::from_shared(format!("http://{}", member.addr)).ok()?;
+    let connect = tower::service_fn(move |_| {
+        let (peers, member) = (peers.clone(), member.clone());
+        async move {
+            let stream = TcpStream::connect(&member.addr).await?;
+            stream.set_nodelay(true)?;
+            if is_plain {
+                return Ok(TokioIo::new(Box::new(stream) as Socket));
+            }
+            let (stream, certificate) = peers.tls.connect(stream).await?;
+            peers
+                .tls
+                .why_not_of(&certificate, &member.name)
+                .map_or(Ok(TokioIo::new(stream)), |why| {
+                    Err(std::io::Error::other(why))
+                })
+        }
+    });
+    let channel = endpoint
+        .connect_timeout(ANSWER_LIMIT)
+        .connect_with_connector_lazy(connect);
+    Some(VitalsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))
+}
+
+/// Asks all other members now. Returns their names, each with its answer if it gave one.
+pub(crate) async fn ask_others(
+    core: &Core,
+    request: v1::VitalsRequest,
+) -> Vec<(String, Option<v1::VitalsResponse>)> {
+    let Some(view) = core.view() else {
+        return Vec::new();
+    };
+    let others = view
+        .members
+        .iter()
+        .filter(|member| Some(member.id) != view.me.id);
+    let answers = others.map(|member| {
+        let client =
+            client(core, member, core.peers().is_plain(&member.addr)).filter(|_| member.online);
+        let (name, request) = (member.name.clone(), request.clone());
+        async move {
+            let told = match client {
+                Some(mut client) => ask(&mut client, request).await.ok(),
+                None => None,
+            };
+            (name, told.map(|told| told.vitals))
+        }
+    });
+    futures::future::join_all(answers.collect::<Vec<_>>()).await
 }
 
 /// Why a member has told nothing.

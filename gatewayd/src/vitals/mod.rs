@@ -12,6 +12,7 @@ mod record;
 use crate::core::Core;
 use crate::status::{self, Boards};
 use ask::Asker;
+pub(crate) use ask::ask_others;
 use counters::quantile_us;
 pub(crate) use counters::{DISK, FAILURES, STEPS};
 use mareedb_api::v1;
@@ -178,6 +179,9 @@ impl Vitals {
             .parts(request.slow_since_unix_ms.max(hour_ago));
         // What is later is from before the clock was set back, and was told then.
         told.slow.retain(|part| part.at_unix_ms <= now_ms);
+        if request.anonymous {
+            told.anonymous = self.core.access.anonymous.lately(&told.node);
+        }
         if request.others {
             let others = self.others.lock();
             let others = others.hours.iter().filter(|(node, _)| **node != told.node);

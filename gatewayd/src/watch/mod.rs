@@ -10,6 +10,7 @@ mod watchers;
 
 pub(crate) use feed::Feed;
 
+use crate::access::{Need, Who};
 use crate::answers;
 use crate::core::{Core, Fresh, unexpected_answer};
 use crate::kv::convert::to_change;
@@ -153,6 +154,7 @@ fn wish(request: &v1::WatchRequest) -> Result<Wish, ApiError> {
 /// A watch, which ends when it is dropped.
 pub(crate) struct Watch {
     core: Arc<Core>,
+    who: Who,
     id: u64,
     wish: Arc<Wish>,
     wake: Arc<Notify>,
@@ -174,11 +176,12 @@ impl Drop for Watch {
 /// The revision after which a watch begins, and the newest one of this node.
 async fn beginning(
     core: &Core,
+    who: &Who,
     request: &v1::WatchRequest,
     deadline: Instant,
 ) -> Result<(Revision, Revision), ApiError> {
     let Some(from) = core
-        .revision_for(request.from_revision, request.from_unix_ms, deadline)
+        .revision_for(who, request.from_revision, request.from_unix_ms, deadline)
         .await?
     else {
         let newest = core
@@ -215,6 +218,7 @@ impl Watch {
     /// Begins a watch.
     pub(crate) async fn open(
         core: &Arc<Core>,
+        who: &Who,
         request: v1::WatchRequest,
     ) -> Result<Watch, ApiError> {
         let (wish, deadline) = (
@@ -231,7 +235,20 @@ impl Watch {
                 "progress_ms is {progress_ms}, from 100 to 60000"
             )));
         }
-        let (from, newest) = beginning(core, &request, deadline).await?;
+        let (_, entry) = core
+            .allow_keys(
+                who,
+                "watch",
+                Need::Ranges(wish.filter.ranges()),
+                Fresh::Local,
+                deadline,
+            )
+            .await?;
+        let begun = beginning(core, who, &request, deadline).await;
+        if let Some(mut entry) = entry {
+            entry.end(begun.as_ref().map(|(from, _)| from.0));
+        }
+        let (from, newest) = begun?;
         // Who is too late is told so before the first message: over REST by the status.
         let first = ChangesQuestion {
             after: Position::after(from),
@@ -249,6 +266,7 @@ impl Watch {
         Ok(Watch {
             id: Feed::add(core, wish.clone(), from, wake.clone(), (newest, rebuild))?,
             core: core.clone(),
+            who: who.clone(),
             wish,
             wake,
             progress: Duration::from_millis(progress_ms),
@@ -294,6 +312,13 @@ impl Watch {
             };
             // WATCH-3: progress is the cursor of this very watch.
             if !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at {
+                // ACCESS-1: after the changes were read. Boxed like the above.
+                let need = Need::Ranges(self.wish.filter.ranges());
+                Box::pin(
+                    self.core
+                        .allow(&self.who, "watch", need, Fresh::Local, progress_at),
+                )
+                .await?;
                 return Ok(self.message(changes, &cursor, is_stale));
             }
             if self.core.feed.watchers.lock().is_idle(self.id) {

@@ -127,8 +127,7 @@ proptest! {
                         key: key(number),
                         kind: ChangeKind { is_deletion, is_expiry: false },
                         item: None,
-                        previous: None,
-                    }));
+                        previous: None, by: String::new() }));
                 }
                 Step::Feed(revisions) => world.feed(revisions),
                 Step::Skip if world.matched.is_none() => world.watchers.skip_to(world.newest),

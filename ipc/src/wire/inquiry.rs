@@ -201,6 +201,8 @@ pub struct Change {
     pub key: Bytes,
     /// What was done.
     pub kind: ChangeKind,
+    /// The user who did it; empty: none is known.
+    pub by: String,
     /// What a put has written, if that was asked for.
     pub item: Option<Item>,
     /// What the key held before, if that was asked for.
@@ -213,7 +215,7 @@ impl Change {
         /// The numbers of a change and of its items.
         const NUMBERS: usize = 96;
         let items = self.item.iter().chain(&self.previous);
-        NUMBERS + self.key.len() + items.map(Item::bytes).sum::<usize>()
+        NUMBERS + self.key.len() + self.by.len() + items.map(Item::bytes).sum::<usize>()
     }
 }
 
@@ -252,7 +254,7 @@ pub struct ReplicaStatus {
 }
 
 /// A lease that lives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseStatus {
     /// Its id.
     pub id: u64,
@@ -260,6 +262,8 @@ pub struct LeaseStatus {
     pub ttl_ms: u64,
     /// It does not end before this time, in milliseconds since 1970.
     pub unix_ms: u64,
+    /// The user who has granted it; empty: none is known.
+    pub by: String,
 }
 
 /// The moment that a backup shows.

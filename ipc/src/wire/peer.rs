@@ -77,4 +77,6 @@ pub enum DownReason {
     Rejected,
     /// The peer refused us: its cluster goes on for ours, which has lost its majority.
     Recovered,
+    /// One of the two does not take the other's certificate, or its lack of one.
+    Tls,
 }

@@ -35,6 +35,8 @@ pub struct ClusterView {
     pub level: u32,
     /// The text of the licence that was installed; empty: none was.
     pub licence: String,
+    /// Users and rights, as a gateway has encoded them; empty: there are none. `None`: they are not read yet.
+    pub access: Option<bytes::Bytes>,
     /// The validators; `None`: the cluster is in Raft mode, or has no genesis yet.
     pub bft: Option<BftView>,
 }

@@ -241,6 +241,7 @@ mod tests {
             mod_revision: Revision(revision),
             version: 2,
             expiry: None,
+            by: String::new(),
         }
     }
 

@@ -104,6 +104,7 @@ mod tests {
             mod_revision: Revision(3),
             version,
             expiry: None,
+            by: String::new(),
         };
         let id = |key, version| violation(key, &item(version)).map(|(id, _)| id);
         assert_eq!(id("once.1.4", 1), None);

@@ -114,7 +114,9 @@ pub(super) fn apply(
             }
             once::expire_keys(batch, &context)?;
             let kind = match command {
-                Command::Write { .. } | Command::Signed { .. } => Kind::Write,
+                Command::Write { .. } | Command::Signed { .. } | Command::WriteBy { .. } => {
+                    Kind::Write
+                }
                 _ => Kind::Other,
             };
             let outcome = run(batch, command, &context)?;
@@ -143,9 +145,9 @@ pub(super) fn repeated_outcome(
         Command::Lead { .. } => encode(&Outcome::Led).into(),
         Command::Raise { .. } => raised(batch),
         Command::Seal => sealed(batch),
-        Command::Write { origin, .. } | Command::Signed { origin, .. } => {
-            once::repeated_outcome(batch, origin)?
-        }
+        Command::Write { origin, .. }
+        | Command::Signed { origin, .. }
+        | Command::WriteBy { origin, .. } => once::repeated_outcome(batch, origin)?,
     };
     Ok(Some(outcome))
 }
@@ -205,6 +207,18 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
             idempotency,
             txn,
         } => once::write(batch, origin, epoch, idempotency, false, &txn, context)?,
+        Command::WriteBy {
+            origin,
+            epoch,
+            idempotency,
+            txn,
+            by,
+        } => {
+            batch.by = by;
+            let outcome = once::write(batch, origin, epoch, idempotency, false, &txn, context);
+            batch.by.clear();
+            outcome?
+        }
         Command::Signed {
             origin,
             epoch,

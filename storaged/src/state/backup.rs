@@ -52,6 +52,7 @@ fn record(
                 id: keys::parse_lease(key).ok_or_else(damaged)?,
                 ttl_ms: lease.ttl_ms,
                 left_ms,
+                by: lease.by,
             })
         }
         b'i' => {

@@ -76,6 +76,8 @@ pub(super) struct Batch<'a> {
     unhashed: Unhashed,
     /// What the entry at hand has written so far.
     pub(super) written: Written,
+    /// The user of the entry at hand; empty: it has none.
+    pub(super) by: String,
     /// What the entries before have written.
     listed: ChangeList,
     pub(super) state: StateRecord,
@@ -113,6 +115,7 @@ impl<'a> Batch<'a> {
             savepoint: None,
             unhashed: Unhashed::new(entries),
             written: Written::default(),
+            by: String::new(),
             listed: ChangeList::default(),
             state,
         }
@@ -241,8 +244,9 @@ impl<'a> Batch<'a> {
             // Nobody watches a restore.
             if self.state.clock > self.state.extension.changes_since {
                 for write in writes {
-                    self.bytes += write.key.len() as u64;
-                    self.listed.add(self.state.clock, &write.key, write.kind());
+                    self.bytes += (write.key.len() + self.by.len()) as u64;
+                    self.listed
+                        .add(self.state.clock, &write.key, write.kind(), &self.by);
                 }
             }
         }

@@ -1,6 +1,6 @@
 //! What has changed after a revision, for watches (ADR 40).
 //!
-//! A batch lists revision, key and kind of its changes in a `c` pair, or in a few. Values are not in it: they are read from the versions, as of the
+//! A batch lists revision, key, kind and user of its changes in a `c` pair, or in a few. Values are not in it: they are read from the versions, as of the
 //! change's revision and the one before. Replicas cut their batches differently, so these pairs are in no digest. Merges drop them with the
 //! versions of their time ([`super::horizon`]).
 
@@ -23,8 +23,11 @@ const PAIR_BYTES: usize = if cfg!(test) { 40 } else { 4 << 10 };
 /// After so many changes, wanted or not, a page ends with the revision at hand: other reads wait meanwhile.
 const LOOK_AT_ONCE: usize = if cfg!(test) { 7 } else { 2_000 };
 
-/// The value of a `b` pair: the kind of the change, and the revision of the version that it has superseded.
-pub(super) type RetainedChange = (ChangeKind, Option<Revision>);
+/// The value of a `b` pair: the kind of the change, the revision of the version that it has superseded, and its user.
+pub(super) type RetainedChange<'a> = (ChangeKind, Option<Revision>, &'a str);
+
+/// A change in a `c` pair: its revision, kind, user and key.
+type Listed<'a> = (Revision, ChangeKind, &'a str, &'a [u8]);
 
 /// The changes of a batch, as they are written.
 #[derive(Default)]
@@ -36,8 +39,8 @@ pub(super) struct ChangeList {
 
 impl ChangeList {
     /// Adds a change. They come in the order of their revisions, then of their keys.
-    pub(super) fn add(&mut self, revision: Revision, key: &[u8], kind: ChangeKind) {
-        encode_into(&(revision, kind, key.len()), &mut self.open);
+    pub(super) fn add(&mut self, revision: Revision, key: &[u8], kind: ChangeKind, by: &str) {
+        encode_into(&(revision, kind, by, key.len()), &mut self.open);
         self.open.extend_from_slice(key);
         self.last = revision;
         if self.open.len() >= PAIR_BYTES {
@@ -61,16 +64,14 @@ impl ChangeList {
 }
 
 /// The changes in the value of a `c` pair.
-pub(super) fn listed(
-    mut rest: &[u8],
-) -> impl Iterator<Item = Result<(Revision, ChangeKind, &[u8]), StoreError>> {
+pub(super) fn listed(mut rest: &[u8]) -> impl Iterator<Item = Result<Listed<'_>, StoreError>> {
     std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
         }
         Some(
-            match decode_first::<(Revision, ChangeKind, &[u8])>(std::mem::take(&mut rest)) {
-                Ok((change, after)) if keys::is_user_key(change.2) => {
+            match decode_first::<Listed<'_>>(std::mem::take(&mut rest)) {
+                Ok((change, after)) if keys::is_user_key(change.3) => {
                     rest = after;
                     Ok(change)
                 }
@@ -102,16 +103,12 @@ impl Reading<'_> {
         Ok(item)
     }
 
-    fn change(
-        &self,
-        revision: Revision,
-        kind: ChangeKind,
-        key: &[u8],
-    ) -> Result<Change, StoreError> {
+    fn change(&self, (revision, kind, by, key): Listed<'_>) -> Result<Change, StoreError> {
         let mut change = Change {
             revision,
             key: Bytes::copy_from_slice(key),
             kind,
+            by: by.to_owned(),
             item: None,
             previous: None,
         };
@@ -127,12 +124,8 @@ impl Reading<'_> {
     }
 
     /// Takes the next change, or ends the page before it.
-    fn take(
-        &mut self,
-        revision: Revision,
-        kind: ChangeKind,
-        key: &[u8],
-    ) -> Result<ControlFlow<()>, StoreError> {
+    fn take(&mut self, listed: Listed<'_>) -> Result<ControlFlow<()>, StoreError> {
+        let (revision, kind, _, key) = listed;
         // WATCH-4: the one place that compares with the cursor.
         if !self.question.after.is_before(revision, key) {
             return Ok(ControlFlow::Continue(()));
@@ -150,7 +143,7 @@ impl Reading<'_> {
         if !self.question.filter.matches(key, kind) {
             return Ok(ControlFlow::Continue(()));
         }
-        let mut change = self.change(revision, kind, key)?;
+        let mut change = self.change(listed)?;
         self.bytes += change.bytes();
         if self.bytes > self.bytes_max {
             let changes = &mut self.page.changes;
@@ -190,8 +183,7 @@ impl Reading<'_> {
             .range(Bound::Included(keys::changes(from, 0)), after_prefix(b"c"))
         {
             for change in listed(&pair?.1) {
-                let (revision, kind, key) = change?;
-                if self.take(revision, kind, key)?.is_break() {
+                if self.take(change?)?.is_break() {
                     return Ok(());
                 }
             }
@@ -209,10 +201,8 @@ impl Reading<'_> {
             let (pair, value) = pair?;
             let (revision, key) = keys::parse_retained_change(&pair)
                 .ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
-            if self
-                .take(revision, records::read::<RetainedChange>(&value)?.0, key)?
-                .is_break()
-            {
+            let (kind, _, by) = records::read::<RetainedChange<'_>>(&value)?;
+            if self.take((revision, kind, by, key))?.is_break() {
                 break;
             }
         }
@@ -270,6 +260,32 @@ pub(super) fn page(
     Ok(Ok(reading.page))
 }
 
+/// The user who has deleted a key at a revision; empty: none is known. No version says it.
+fn deleted_by(view: &View, key: &[u8], revision: Revision) -> Result<String, StoreError> {
+    if let Ok(Some(id)) = view.retained_for(
+        &[(key, &[key, &[0]].concat()[..])],
+        Revision(revision.0 - 1),
+        view.state.changes_since,
+    ) {
+        let Some(change) = view.pin.get(&keys::retained_change(id, revision, key))? else {
+            return Ok(String::new());
+        };
+        return Ok(records::read::<RetainedChange<'_>>(&change)?.2.to_owned());
+    }
+    let from = Bound::Included(keys::changes(revision, 0));
+    let Some(pair) = view.pin.range(from, after_prefix(b"c")).next() else {
+        return Ok(String::new());
+    };
+    for change in listed(&pair?.1) {
+        // All changes of a revision have one user.
+        let (at, _, by, _) = change?;
+        if at == revision {
+            return Ok(by.to_owned());
+        }
+    }
+    Ok(String::new())
+}
+
 /// The changes of one key before a revision that are kept, newest first, and whether there are more. Whether an expiry made one is not known.
 pub(super) fn of_key(
     view: &View,
@@ -287,10 +303,15 @@ pub(super) fn of_key(
             is_deletion: item.is_none(),
             is_expiry: false,
         };
+        let by = match &item {
+            Some(item) => item.by.clone(),
+            None => deleted_by(view, key, revision)?,
+        };
         let change = Change {
             revision,
             key: key.clone(),
             kind,
+            by,
             item,
             previous: None,
         };

@@ -157,7 +157,8 @@ pub(super) fn grant(
             "there are {LEASES_MAX} leases, and no more can be: revoke some"
         )));
     }
-    add_lease(batch, context.revision.0, ttl_ms, ttl_ms, context)?;
+    let by = batch.by.clone();
+    add_lease(batch, context.revision.0, ttl_ms, ttl_ms, by, context)?;
     Ok(OpResult::Done)
 }
 
@@ -167,6 +168,7 @@ pub(super) fn add_lease(
     id: u64,
     ttl_ms: u64,
     left_ms: u64,
+    by: String,
     context: &ApplyContext,
 ) -> Result<(), StoreError> {
     let due_ms = due_after(&batch.state, left_ms);
@@ -176,6 +178,7 @@ pub(super) fn add_lease(
         unix_ms: context.unix_ms + left_ms,
         look_ms: due_ms,
         has_expired: None,
+        by,
     };
     batch.put(keys::lease(id), &lease)?;
     add_due(batch, due_ms, Due::Lease(id));

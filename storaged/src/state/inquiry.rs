@@ -81,7 +81,8 @@ impl Store {
             Question::Leases { from, limit } => Ok(leases(
                 &view,
                 *from,
-                (*limit as usize).min(bytes_max / NUMBERS_BYTES),
+                (*limit as usize)
+                    .min(bytes_max / (NUMBERS_BYTES + mareedb_config::bounds::USER_BYTES_MAX)),
             )?),
             Question::LeaseKeys { lease, limit } => {
                 Ok(lease_keys(&view, *lease, *limit as usize, bytes_max)?)
@@ -134,6 +135,7 @@ fn leases(view: &View, from: u64, limit: usize) -> Result<Answer, StoreError> {
             ttl_ms,
             unix_ms,
             has_expired,
+            by,
             ..
         } = records::read(&value)?;
         if has_expired.is_none() {
@@ -141,6 +143,7 @@ fn leases(view: &View, from: u64, limit: usize) -> Result<Answer, StoreError> {
                 id,
                 ttl_ms,
                 unix_ms,
+                by,
             });
         }
     }

@@ -187,6 +187,7 @@ pub(super) fn versions<'a>(
             modified,
             value: None,
             expiry: None,
+            by: String::new(),
             ..version
         });
         found.push(version);

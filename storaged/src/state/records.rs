@@ -35,7 +35,7 @@ const HEAD_BYTES: usize = 5;
 /// A logged time that never comes.
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// A version of a key. Its expiry, if it has one, stands behind the other fields.
+/// A version of a key. Its expiry and its user, if it has either, stand behind the other fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Version {
     pub(super) create: Revision,
@@ -45,6 +45,9 @@ pub(super) struct Version {
     pub(super) value: Option<Bytes>,
     #[serde(skip)]
     pub(super) expiry: Option<Box<Expiry>>,
+    /// Who wrote it; empty: no user is known.
+    #[serde(skip)]
+    pub(super) by: String,
 }
 
 /// A [`Version`] that borrows its value.
@@ -55,19 +58,25 @@ pub(super) struct VersionRef<'a> {
     pub(super) version: u64,
     pub(super) value: Option<&'a [u8]>,
     pub(super) expiry: Option<Box<Expiry>>,
+    pub(super) by: &'a str,
 }
 
 impl VersionRef<'_> {
     pub(super) fn decode(bytes: &[u8]) -> Result<VersionRef<'_>, StoreError> {
         let ((create, modified, version, value), rest) =
             decode_first(bytes).map_err(|error| StoreError::Damaged(error.to_string()))?;
-        let expiry = (!rest.is_empty()).then(|| read(rest)).transpose()?;
+        let (expiry, by) = if rest.is_empty() {
+            (None, "")
+        } else {
+            read(rest)?
+        };
         Ok(VersionRef {
             create,
             modified,
             version,
             value,
             expiry,
+            by,
         })
     }
 }
@@ -81,6 +90,7 @@ impl Version {
             version,
             value,
             expiry,
+            by,
         } = VersionRef::decode(bytes)?;
         let value = value.map(|value| {
             if value.len() >= LARGE_BYTES {
@@ -95,6 +105,7 @@ impl Version {
             version,
             value,
             expiry,
+            by: by.to_owned(),
         })
     }
 
@@ -103,10 +114,10 @@ impl Version {
         const NUMBERS: usize = 40;
         let expiry = self.expiry.as_deref();
         let bytes = self.value.as_ref().map_or(0, Bytes::len) + expiry.map_or(0, Expiry::bytes);
-        let mut out = Vec::with_capacity(NUMBERS + bytes);
+        let mut out = Vec::with_capacity(NUMBERS + bytes + self.by.len());
         encode_into(self, &mut out);
-        if let Some(expiry) = expiry {
-            encode_into(expiry, &mut out);
+        if expiry.is_some() || !self.by.is_empty() {
+            encode_into(&(expiry, &self.by), &mut out);
         }
         out.into()
     }
@@ -120,6 +131,7 @@ impl Version {
             mod_revision: self.modified,
             version: self.version,
             expiry: self.expiry,
+            by: self.by,
         })
     }
 }
@@ -136,6 +148,8 @@ pub(super) struct Lease {
     pub(super) look_ms: u64,
     /// Set once it has ended, while its keys go: whether nobody has revoked it.
     pub(super) has_expired: Option<bool>,
+    /// Who has granted it; empty: no user is known.
+    pub(super) by: String,
 }
 
 /// A prefix whose history is kept longer.
@@ -449,7 +463,7 @@ pub(super) fn is_record(key: &[u8], value: &[u8]) -> bool {
         }
         Some(b'b') => {
             keys::parse_retained_change(key).is_some()
-                && read::<changes::RetainedChange>(value).is_ok()
+                && read::<changes::RetainedChange<'_>>(value).is_ok()
         }
         Some(b'c') => {
             keys::parse_changes(key).is_some()
@@ -496,6 +510,7 @@ mod tests {
                 version: 2,
                 value: Some(Bytes::from(vec![7; len])),
                 expiry: None,
+                by: String::new(),
             };
             let bytes = Bytes::from(encode(&version));
             let decoded = Version::decode(&bytes).unwrap();

@@ -102,6 +102,7 @@ fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String>
         return Some("a key with an impossible expiry".into());
     }
     txn_checks::invalid_sizes(item.key.len(), item.value.len())
+        .or_else(|| txn_checks::invalid_user(&item.by))
         .or_else(|| txn_checks::invalid_on_expiry(expiry?.on_expiry.as_ref()?))
 }
 
@@ -145,10 +146,12 @@ fn check(
                 id,
                 ttl_ms,
                 left_ms,
+                by,
             } => {
                 let is_new = leases.insert(*id) && batch.get(&keys::lease(*id))?.is_none();
                 let is_possible = is_new && (1..above.0).contains(id) && left_ms <= ttl_ms;
                 txn_checks::invalid_ttl(*ttl_ms)
+                    .or_else(|| txn_checks::invalid_user(by))
                     .or_else(|| (!is_possible).then(|| "an impossible lease".into()))
             }
             Record::IdempotencyKey { key, outcome, .. } => {
@@ -194,6 +197,7 @@ fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(),
                 version: item.version,
                 value: Some(item.value.clone()),
                 expiry,
+                by: item.by.clone(),
             };
             write::restore(batch, &item.key, &version);
         }
@@ -201,7 +205,8 @@ fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(),
             id,
             ttl_ms,
             left_ms,
-        } => expiry::add_lease(batch, *id, *ttl_ms, *left_ms, context)?,
+            by,
+        } => expiry::add_lease(batch, *id, *ttl_ms, *left_ms, by.clone(), context)?,
         Record::IdempotencyKey {
             key,
             fingerprint,

@@ -101,11 +101,9 @@ pub(super) fn keep(batch: &mut Batch, write: &KeyWrite, old: Option<(&VersionRef
         return;
     };
     let revision = batch.state.clock;
-    let change: RetainedChange = (write.kind(), old.map(|(old, _)| old.modified));
-    batch.add_history(
-        keys::retained_change(id, revision, &write.key),
-        encode(&change).into(),
-    );
+    let change: RetainedChange<'_> = (write.kind(), old.map(|(old, _)| old.modified), &batch.by);
+    let change = encode(&change).into();
+    batch.add_history(keys::retained_change(id, revision, &write.key), change);
     if let Some((old, raw)) = old {
         let key = keys::superseded(&write.key, old.modified, revision);
         batch.add_history(Past::Retained.key(key), raw.clone());
@@ -173,7 +171,7 @@ impl Replica {
                 }
                 let (revision, key) = keys::parse_retained_change(&pair)
                     .ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
-                if let (_, Some(before)) = records::read::<RetainedChange>(&change)? {
+                if let (_, Some(before), _) = records::read::<RetainedChange<'_>>(&change)? {
                     removals.insert(
                         Past::Retained.key(keys::superseded(key, before, revision)),
                         None,

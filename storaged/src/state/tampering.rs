@@ -49,6 +49,7 @@ impl Replica {
             version: 1,
             value: Some(value.into()),
             expiry: None,
+            by: String::new(),
         };
         batch.put(key, &version)
     }

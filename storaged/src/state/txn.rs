@@ -56,10 +56,12 @@ pub(super) fn transact(
             epoch: context.range.epoch,
         });
     }
-    if batch.state.level < WATCH_LEVEL && txn.needs_watch_level() {
+    if batch.state.level < WATCH_LEVEL && (txn.needs_watch_level() || !batch.by.is_empty()) {
         return Ok(Outcome::Unsupported);
     }
-    if let Some(message) = txn_checks::invalid_reason(txn) {
+    if let Some(message) =
+        txn_checks::invalid_user(&batch.by).or_else(|| txn_checks::invalid_reason(txn))
+    {
         return Ok(Outcome::Invalid { message });
     }
     if batch.state.extension.is_restoring()

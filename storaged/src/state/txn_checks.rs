@@ -4,7 +4,9 @@
 //! with a raised limit would disagree about an entry in the meantime (DET-1).
 
 use super::keys::KEY_BYTES_MAX;
-use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, VALUE_BYTES_MAX};
+use mareedb_config::bounds::{
+    ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX,
+};
 use mareedb_ipc::wire::lasting::command::{CompareTarget, Op, Txn};
 use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
 use mareedb_ipc::wire::lasting::log::KeyRange;
@@ -41,6 +43,11 @@ pub(super) fn is_in_range(txn: &Txn, range: &KeyRange) -> bool {
 pub(super) fn invalid_ttl(ttl_ms: u64) -> Option<String> {
     let is_valid = (TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms);
     (!is_valid).then(|| format!("a TTL of {ttl_ms} ms, {TTL_MS_MIN} to {TTL_MS_MAX}"))
+}
+
+pub(super) fn invalid_user(by: &str) -> Option<String> {
+    let is_valid = by.len() <= USER_BYTES_MAX && by.bytes().all(|byte| byte.is_ascii_graphic());
+    (!is_valid).then(|| "an impossible name of a user".into())
 }
 
 fn invalid_life(life: Life) -> Option<String> {

@@ -185,7 +185,10 @@ fn may_be_leaf_of(leaf: &Leaf, entry: &LogEntry) -> bool {
     };
     match unstamp(payload) {
         Ok((stamp, _)) if leaf.revision < stamp.revision.0 => false,
-        Ok((_, Command::Write { txn, .. } | Command::Signed { txn, .. })) => {
+        Ok((
+            _,
+            Command::Write { txn, .. } | Command::Signed { txn, .. } | Command::WriteBy { txn, .. },
+        )) => {
             let mut branches = [&txn.success, &txn.failure].into_iter();
             // A write that is repeated or refused writes nothing.
             leaf.kind == Kind::Write

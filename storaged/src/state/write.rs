@@ -114,6 +114,7 @@ pub(super) fn put(
         version: old.as_ref().map_or(1, |old| old.version + 1),
         value: Some(value.clone()),
         expiry,
+        by: batch.by.clone(),
     };
     let old = old.as_ref().zip(before.as_ref());
     if let Some((old, raw)) = old {
@@ -185,6 +186,7 @@ pub(super) fn delete(batch: &mut Batch, key: &Bytes, cause: Cause) -> Result<boo
         version: old.version,
         value: None,
         expiry: None,
+        by: String::new(),
     };
     let history = keys::history(key, revision);
     // A deletion is superseded at once: no current version is left.

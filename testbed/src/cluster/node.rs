@@ -113,7 +113,7 @@ impl Node {
         fs::write(&self.config, lines.collect::<String>())?;
         (self.host, self.advertised) = (to.host, to.advertised);
         self.launcher.clone_from(&to.launcher);
-        Ok(())
+        crate::tls::prepare(self)
     }
 
     /// Starts the supervisor; its error output is appended to [`Node::log`].

@@ -39,6 +39,9 @@ pub struct Args {
     /// BFT mode, with seven nodes unless `--nodes` has more. The last two lie, in another way each round.
     #[arg(long)]
     pub bft: bool,
+    /// The nodes require TLS.
+    #[arg(long)]
+    pub tls: bool,
     /// Faults: all, none, or a list of names and families, for example kill,net-oneway.
     #[arg(long, default_value = "all")]
     pub faults: String,

@@ -164,7 +164,7 @@ pub struct Target {
 
 enum Connection {
     Rest(Box<mareedb_testbed::http::Client>),
-    Grpc(grpc::Connection),
+    Grpc(Box<grpc::Connection>),
 }
 
 /// A client of all nodes, with one connection at a time.
@@ -336,7 +336,7 @@ impl Connection {
             Api::Rest => {
                 Connection::Rest(Box::new(mareedb_testbed::http::Client::new(target.rest)))
             }
-            Api::Grpc => Connection::Grpc(grpc::Connection::new(target.grpc)),
+            Api::Grpc => Connection::Grpc(Box::new(grpc::Connection::new(target.grpc))),
         }
     }
 }

@@ -182,6 +182,7 @@ impl TestCluster {
         )
         .map_err(to_text)?;
         prepared.mix_io().map_err(to_text)?;
+        prepared.allow_faults().map_err(to_text)?;
         if setup.is_bft {
             prepared.set_bft_mode().map_err(to_text)?;
         }

@@ -39,6 +39,9 @@ fn run(args: &Args) -> Result<(), String> {
     if args.build {
         build()?;
     }
+    if args.tls {
+        mareedb_testbed::tls::require_for_new_nodes();
+    }
     let server = sibling_executable(SERVER_WITH_FAULTS).map_err(|error| error.to_string())?;
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -63,6 +66,8 @@ fn build() -> Result<(), String> {
         "--bin",
         SERVER_WITH_FAULTS,
     ]);
+    // It makes the certificates.
+    command.args(["-p", "maree-db-cli", "--bin", "maree-db-cli"]);
     if !cfg!(debug_assertions) {
         command.arg("--release");
     }

@@ -216,8 +216,15 @@ impl Programs {
         });
         let client = |number: usize| {
             Client::from(
-                Connection::new(endpoints.to_vec(), TIMEOUT)
-                    .with_first(endpoints[number % endpoints.len()].clone()),
+                Connection::secured(
+                    endpoints.to_vec(),
+                    TIMEOUT,
+                    endpoints[0]
+                        .parse()
+                        .map(mareedb_testbed::tls::security)
+                        .unwrap_or_default(),
+                )
+                .with_first(endpoints[number % endpoints.len()].clone()),
             )
         };
         let (mut watching, mut working) = (JoinSet::new(), JoinSet::new());

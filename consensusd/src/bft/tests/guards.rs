@@ -142,6 +142,7 @@ fn no_key_is_written_when_another_one_ends() {
         mod_revision: Revision(1),
         version: 1,
         expiry: Some(Box::new(expiry)),
+        by: String::new(),
     };
     for op in [
         expiring("k", Life::Ttl(100), on_expiry),

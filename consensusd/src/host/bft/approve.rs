@@ -5,6 +5,7 @@ use super::super::admin::{Waiting, not_ready};
 use crate::bft::config::{Change, ClusterConfig, PublicKey};
 use crate::bft::{GROUP, Validator};
 use crate::bootstrap::{Facts, incarnation_of};
+use crate::members::requests::is_next_policy;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, RefusalKind};
@@ -12,6 +13,8 @@ use mareedb_ipc::wire::{NodeId, encode};
 
 /// Name of the record with the text of the licence.
 pub(super) const LICENCE: &str = "licence";
+/// Name of the record with users and rights.
+pub(super) const POLICY: &str = "auth";
 
 fn refused(why: impl Into<String>) -> MembersError {
     MembersError::new(
@@ -85,8 +88,15 @@ impl Host {
         self.reach_for_newcomers();
     }
 
-    /// `None`: it waits for the node that is to be added.
+    /// `None`: it waits for the node that is to be added, or for the disk.
     fn approve(&mut self, waiting: &Waiting, now: u64) -> Option<Result<(), MembersError>> {
+        // Also before this node has joined, so that it is never open.
+        if let MembersAction::SetPolicy {
+            replaces, policy, ..
+        } = &waiting.request.action
+        {
+            return self.save_policy(replaces, policy);
+        }
         let Some(config) = self.validator().map(Validator::config) else {
             return Some(Err(not_ready("this node has no configuration yet")));
         };
@@ -100,6 +110,7 @@ impl Host {
                 self.bft.as_mut()?.licence.clone_from(text);
                 return Some(Ok(()));
             }
+            MembersAction::SetPolicy { .. } => unreachable!("it is answered above"),
             MembersAction::Cancel { name } => return Some(cancel(self.validator_mut()?, name)),
             MembersAction::Add {
                 reads_only: true, ..
@@ -138,6 +149,25 @@ impl Host {
             );
             validator.approve(change).map_err(refused)
         }))
+    }
+
+    /// `None`: it is not on the disk yet.
+    fn save_policy(
+        &mut self,
+        replaces: &[u8; 32],
+        policy: &[u8],
+    ) -> Option<Result<(), MembersError>> {
+        let bft = self.bft.as_mut().filter(|bft| bft.next_policy.is_none())?;
+        match is_next_policy(bft.policy.as_ref()?, replaces, policy) {
+            Ok(true) => {}
+            other => return Some(other.map(drop)),
+        }
+        let value = encode(bft.next_policy.insert(policy.to_vec().into())).into();
+        self.save_record(NodeRecord {
+            name: POLICY.into(),
+            value,
+        });
+        None
     }
 
     fn bft_jobs(&self) -> Vec<Job> {

@@ -51,6 +51,10 @@ pub(super) struct Bft {
     shown: Option<u64>,
     /// The text of the licence. Each node keeps its own.
     licence: String,
+    /// Its users and rights, as they are on the disk: no other node's operator has a say in them. `None`: they are not read yet.
+    policy: Option<bytes::Bytes>,
+    /// Those that are being saved.
+    next_policy: Option<bytes::Bytes>,
 }
 
 impl Bft {
@@ -105,6 +109,7 @@ impl Host {
         let mut read = || {
             bft.saved = read_record(records, GENESIS)?;
             bft.anchors = read_record(records, ANCHORS)?;
+            bft.policy = Some(read_record(records, approve::POLICY)?.unwrap_or_default());
             Ok(())
         };
         let read = read();
@@ -117,6 +122,9 @@ impl Host {
     }
 
     pub(super) fn bft_record_saved(&mut self, name: &str) {
+        if let Some(bft) = self.bft.as_mut().filter(|_| name == approve::POLICY) {
+            bft.policy = bft.next_policy.take();
+        }
         if let Some(founder) = self
             .bft
             .as_mut()
@@ -326,6 +334,7 @@ impl Host {
             return;
         };
         view.licence.clone_from(&bft.licence);
+        view.access.clone_from(&bft.policy);
         view.can_finalize = false;
         let Some(validator) = self.validator() else {
             if let Some((message, awaited)) = bft.founder.as_ref().and_then(Founder::awaited) {

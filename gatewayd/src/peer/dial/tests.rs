@@ -11,6 +11,7 @@ use mareedb_ipc::world::up_us;
 use mareedb_ipc::{Lane, Outbox, Receiver, Role, Sender};
 use std::collections::BTreeMap;
 use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;

@@ -128,6 +128,7 @@ fn replies() -> Vec<(Reply, &'static str)> {
             mod_revision: Revision(2),
             version: 3,
             expiry: None,
+            by: String::new(),
         }],
         elections: vec![(
             REVISION,

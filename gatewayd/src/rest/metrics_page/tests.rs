@@ -81,6 +81,7 @@ fn a_leader_without_a_quorum_is_shown_as_none() {
         licence: String::new(),
         bft: None,
         level: mareedb_ipc::wire::lasting::command::LEVEL,
+        access: None,
     };
     let node = v1::NodeStatusResponse {
         groups: vec![v1::LocalReplica {
@@ -167,6 +168,8 @@ fn page_of_a_new_node() -> String {
         started_unix_ms: 0,
         version: String::new(),
         without_io_uring: None,
+        sandbox: Default::default(),
+        is_encrypted: false,
     };
     node.memory().board().put(Cell::Node, &supervisor);
     let mut own = node.attach(Role::Gateway);

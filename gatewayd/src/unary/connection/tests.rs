@@ -83,6 +83,7 @@ fn a_put_is_taken_out_and_answered_and_hyper_gets_the_rest() {
     let head = Head {
         method: Method::Put,
         timeout_ms: None,
+        token: None,
     };
     assert_eq!(
         taken,

@@ -93,6 +93,19 @@ pub enum Command {
         /// Of key and transaction.
         signature: Box<ClientSignature>,
     },
+    /// A [`Command::Write`] of a user. Since level 3.
+    WriteBy {
+        /// Exactly-once identity of the request.
+        origin: SessionRef,
+        /// The range epoch that the gateway routed by.
+        epoch: u64,
+        /// The client's idempotency key, when it gave one.
+        idempotency: Option<IdempotencyKey>,
+        /// What to do.
+        txn: Txn,
+        /// The user, whose rights the gateway has checked.
+        by: String,
+    },
 }
 
 /// A client's signature of a write (docs/formats/bft.md).
@@ -116,7 +129,7 @@ pub const LEVEL: u32 = 3;
 pub const WATCH_LEVEL: u32 = 3;
 
 /// How many kinds of commands this version knows; a later one has a higher number in its first byte.
-const COMMANDS: u32 = 8;
+const COMMANDS: u32 = 9;
 
 /// Whether a log entry's payload has a command that a newer version has added.
 pub fn is_newer(payload: &[u8]) -> bool {

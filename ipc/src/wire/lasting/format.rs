@@ -106,6 +106,20 @@ fn commands() {
         // 0.2.0
         (Command::Raise { level: 1 }, "0501"),
         (Command::Seal, "06"),
+        (
+            Command::WriteBy {
+                origin: SessionRef {
+                    session: RandomId(1),
+                    sequence: 2,
+                    low_water: 1,
+                },
+                epoch: 1,
+                idempotency: None,
+                txn: Txn::default(),
+                by: "al".into(),
+            },
+            "08010201010000000002616c",
+        ),
     ]);
 }
 
@@ -118,6 +132,7 @@ fn outcomes() {
         mod_revision: Revision(300),
         version: 2,
         expiry: None,
+        by: String::new(),
     };
     let results = vec![
         OpResult::Put,
@@ -172,6 +187,7 @@ fn item(expiry: Option<Expiry>) -> Item {
         mod_revision: Revision(3),
         version: 2,
         expiry: expiry.map(Box::new),
+        by: String::new(),
     }
 }
 
@@ -254,6 +270,7 @@ fn operations_of_level_3() {
             id: 4,
             ttl_ms: 5,
             left_ms: 6,
+            by: String::new(),
         },
         Record::IdempotencyKey {
             key: "i".into(),

@@ -8,10 +8,10 @@ use serde::ser::SerializeTuple;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
-/// No key has this version. In its place it says that the version and an expiry follow, so that an item without one has the bytes of release 0.1.0.
+/// No key has this version. In its place it says that the version, an expiry and a user follow, so that an item without those has the bytes of release 0.1.0.
 const EXTENDED: u64 = 0;
 /// The most fields of an item's encoding.
-const FIELDS_MAX: usize = 7;
+const FIELDS_MAX: usize = 8;
 
 /// A key with its value and history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,12 +28,17 @@ pub struct Item {
     pub version: u64,
     /// When the key ends; `None`: never. Since level 3.
     pub expiry: Option<Box<Expiry>>,
+    /// The user who last wrote it; empty: none is known. Since level 3.
+    pub by: String,
 }
 
 impl Item {
-    /// Bytes of its key, its value and its expiry.
+    /// Bytes of its key, its value, its expiry and its user.
     pub fn bytes(&self) -> usize {
-        self.key.len() + self.value.len() + self.expiry.as_deref().map_or(0, Expiry::bytes)
+        self.key.len()
+            + self.value.len()
+            + self.by.len()
+            + self.expiry.as_deref().map_or(0, Expiry::bytes)
     }
 }
 
@@ -50,12 +55,13 @@ impl Serialize for Item {
         fields.serialize_element(&ValueRef(&self.value))?;
         fields.serialize_element(&self.create_revision)?;
         fields.serialize_element(&self.mod_revision)?;
-        if self.expiry.is_none() && self.version != EXTENDED {
+        if self.expiry.is_none() && self.by.is_empty() && self.version != EXTENDED {
             fields.serialize_element(&self.version)?;
         } else {
             fields.serialize_element(&EXTENDED)?;
             fields.serialize_element(&self.version)?;
             fields.serialize_element(&self.expiry)?;
+            fields.serialize_element(&self.by)?;
         }
         fields.end()
     }
@@ -83,9 +89,11 @@ impl<'de> Visitor<'de> for Fields {
             mod_revision: next(&mut fields)?,
             version: next(&mut fields)?,
             expiry: None,
+            by: String::new(),
         };
         if item.version == EXTENDED {
             (item.version, item.expiry) = (next(&mut fields)?, next(&mut fields)?);
+            item.by = next(&mut fields)?;
         }
         Ok(item)
     }

@@ -1,11 +1,12 @@
 //! Requests that change the members, which gateways forward to the node that leads the cluster. Sent between nodes since release 0.2.
 
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// A request with who asks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersRequest {
-    /// The user; empty while there are none.
+    /// Who asks, and from where, for people.
     pub by: String,
     /// How long it may wait for a node that is to be added, in milliseconds. Who asks is gone later.
     pub wait_ms: u32,
@@ -53,6 +54,61 @@ pub enum MembersAction {
         /// Ed25519 keys of which one has to sign each write there; none: the guard ends.
         keys: Vec<[u8; 32]>,
     },
+    /// Replaces the users and their rights. Since level 3.
+    SetPolicy {
+        /// SHA-256 of the policy that this one was made from. If that is no longer in force, it is refused.
+        replaces: [u8; 32],
+        /// As the gateway has encoded it.
+        policy: Vec<u8>,
+        /// What is changed, for people.
+        what: String,
+    },
+}
+
+/// What it does, for people, and without secrets.
+impl fmt::Display for MembersAction {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            MembersAction::Jobs => write!(out, "list the jobs"),
+            MembersAction::Add {
+                addr,
+                replaces,
+                reads_only,
+            } => {
+                write!(out, "add the node at {addr}")?;
+                if !replaces.is_empty() {
+                    write!(out, " in place of {replaces}")?;
+                }
+                out.write_str(if *reads_only { " for reads only" } else { "" })
+            }
+            MembersAction::Remove { name, force: false } => write!(out, "remove {name}"),
+            MembersAction::Remove { name, force: true } => write!(out, "remove {name} by force"),
+            MembersAction::Cancel { name } => write!(out, "cancel the change of {name}"),
+            MembersAction::Finalize => write!(out, "finish the upgrade"),
+            MembersAction::InstallLicence { .. } => write!(out, "install a licence"),
+            MembersAction::Guard { prefix, keys } => write!(
+                out,
+                "guard '{}' by {} keys",
+                prefix.escape_ascii(),
+                keys.len()
+            ),
+            MembersAction::SetPolicy { what, .. } => out.write_str(what),
+        }
+    }
+}
+
+/// The row with the users and their rights (docs/formats/rows.md).
+pub const POLICY_ROW: &str = "auth";
+/// The beginning of the rows that are an [`Act`].
+pub const ACT_ROWS: &str = "act/";
+
+/// What an operator has done to the rows. It is written in the same transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Act {
+    /// [`MembersRequest::by`]
+    pub by: String,
+    /// The action, for people.
+    pub what: String,
 }
 
 /// The changes that are under way, or those that a request has begun.

@@ -17,6 +17,8 @@ pub enum Record {
         ttl_ms: u64,
         /// What was left of that.
         left_ms: u64,
+        /// The user who has granted it; empty: none is known.
+        by: String,
     },
     /// A client's idempotency key, so that a repeat stays one.
     IdempotencyKey {
@@ -41,7 +43,7 @@ impl Record {
     pub fn bytes(&self) -> usize {
         match self {
             Record::Item(item) => item.bytes(),
-            Record::Lease { .. } => 0,
+            Record::Lease { by, .. } => by.len(),
             Record::IdempotencyKey { key, outcome, .. } => key.len() + outcome.len(),
             Record::Retention { prefix, .. } => prefix.len(),
         }

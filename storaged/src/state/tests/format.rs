@@ -33,6 +33,7 @@ fn each_value_has_the_bytes_that_it_always_had() {
             unix_ms: 6,
             on_expiry: None,
         })),
+        by: String::new(),
     };
     let version_is = |version: &Version, bytes| {
         let bytes = Bytes::from(hex(bytes));
@@ -50,6 +51,7 @@ fn each_value_has_the_bytes_that_it_always_had() {
         unix_ms: 5,
         look_ms: 6,
         has_expired: Some(false),
+        by: String::new(),
     };
     is_written_as(&lease, "ac02 04 05 06 01 00");
     let outcome = Bytes::from_static(b"o");

@@ -28,6 +28,7 @@ fn version(revision: u64, bytes: usize) -> Bytes {
         version: revision,
         value: Some(value),
         expiry: None,
+        by: String::new(),
     };
     encode(&version).into()
 }

@@ -9,7 +9,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -57,9 +56,14 @@ pub(super) async fn put(target: Target, key: &str, value: &str, random: &mut Ran
 }
 
 async fn send(addr: SocketAddr, start: &[u8], pause: Duration, end: &[u8]) -> io::Result<()> {
-    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(addr));
-    let mut stream = connecting.await??;
-    stream.set_nodelay(true)?;
+    let (security, endpoint) = (mareedb_testbed::tls::security(addr), addr.to_string());
+    let protocol: &[u8] = if start.starts_with(b"PRI") {
+        b"h2"
+    } else {
+        b"http/1.1"
+    };
+    let mut stream =
+        tokio::time::timeout(CONNECT_TIMEOUT, security.open(&endpoint, protocol)).await??;
     stream.write_all(start).await?;
     tokio::time::sleep(pause).await;
     stream.write_all(end).await?;

@@ -4,10 +4,10 @@ use super::{ANSWER_TIMEOUT, Compare, Condition, Failure, Item, Reply, Request, S
 use bytes::Bytes;
 use mareedb_api::v1::kv_client::KvClient;
 use mareedb_api::{ApiError, v1};
+use mareedb_client::Channel;
 use mareedb_history::Consistency;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tonic::transport::{Channel, Endpoint};
 
 /// A connection to one node, opened when it is needed.
 pub(super) struct Connection {
@@ -58,11 +58,14 @@ impl Connection {
             let unconnected = |why: &dyn std::fmt::Display| {
                 Failure::NoEffect(format!("not connected: {}: {why}", self.addr))
             };
-            let endpoint = Endpoint::from_shared(format!("http://{}", self.addr))
-                .map_err(|error| unconnected(&error))?
-                .tcp_nodelay(true)
-                .connect_timeout(Duration::from_secs(1));
-            let channel = tokio::time::timeout(ANSWER_TIMEOUT, endpoint.connect())
+            let (security, endpoint) = (
+                mareedb_testbed::tls::security(self.addr),
+                self.addr.to_string(),
+            );
+            let connecting = security.connect(&endpoint, |endpoint| {
+                endpoint.connect_timeout(Duration::from_secs(1))
+            });
+            let channel = tokio::time::timeout(ANSWER_TIMEOUT, connecting)
                 .await
                 .map_err(|error| unconnected(&error))?
                 .map_err(|error| unconnected(&error))?;

@@ -183,6 +183,7 @@ fn item(key: &'static str) -> Item {
         mod_revision: Revision(2),
         version: 2,
         expiry: None,
+        by: String::new(),
     }
 }
 
@@ -235,6 +236,7 @@ fn a_step_with_a_record_that_no_backup_has_changes_nothing() {
         id,
         ttl_ms,
         left_ms,
+        by: String::new(),
     };
     let retention = |prefix: &'static str, history_ms| Record::Retention {
         prefix: prefix.into(),

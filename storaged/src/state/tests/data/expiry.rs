@@ -27,6 +27,7 @@ pub(super) fn check(rig: &Rig) {
         id: *id,
         ttl_ms: lease.ttl_ms,
         unix_ms: lease.unix_ms,
+        by: lease.by.clone(),
     });
     let (from, limit) = (0, u32::MAX);
     assert_eq!(

@@ -82,6 +82,14 @@ fn check_versions(rig: &Rig, key: &Bytes, limit: u32) {
                 .all(|it| it.kind.is_deletion == it.item.is_none() && it.revision < before)
         );
         assert!(!more || page.len() == limit as usize);
+        for told in &page {
+            let mut changes = rig.model.changes.iter();
+            let made = changes.find(|it| (it.revision, &it.key) == (told.revision, key));
+            assert!(
+                made.is_none_or(|made| made.by == told.by),
+                "{told:?} was {made:?}"
+            );
+        }
         found.extend(page.into_iter().map(|it| (it.revision, it.item)));
         if !more {
             return assert_eq!(found, expected, "the versions of {key:?} since {oldest}");

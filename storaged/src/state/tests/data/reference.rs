@@ -14,6 +14,7 @@ pub(super) type Items = BTreeMap<Bytes, Item>;
 
 #[derive(Clone)]
 pub(super) struct Lease {
+    pub(super) by: String,
     pub(super) ttl_ms: u64,
     pub(super) due_ms: u64,
     pub(super) unix_ms: u64,
@@ -26,6 +27,8 @@ pub(super) struct Lease {
 #[derive(Clone, Default)]
 pub(super) struct Model {
     pub(super) now: Items,
+    /// The user of the write at hand.
+    pub(super) by: String,
     pub(super) leases: BTreeMap<u64, Lease>,
     /// All since `since`, in order, with both items.
     pub(super) changes: Vec<Change>,
@@ -221,6 +224,7 @@ impl Model {
             mod_revision: self.revision,
             version: previous.as_ref().map_or(0, |it| it.version) + 1,
             expiry: expiry.map(Box::new),
+            by: self.by.clone(),
         });
         self.now
             .extend(item.clone().map(|item| (key.clone(), item)));
@@ -236,6 +240,7 @@ impl Model {
                 kind,
                 item,
                 previous,
+                by: self.by.clone(),
             };
             self.written.insert(key.clone(), change);
         }
@@ -313,6 +318,7 @@ impl Model {
                     unix_ms,
                     look_ms: due_ms,
                     ended: None,
+                    by: self.by.clone(),
                 };
                 self.leases.insert(self.revision.0, lease);
                 OpResult::Done

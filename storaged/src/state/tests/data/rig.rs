@@ -90,7 +90,29 @@ impl Rig {
     pub(super) fn propose(&mut self, elapsed_ms: u32, txn: impl Into<Txn>) -> Outcome {
         let txn = txn.into();
         self.unix_ms += u64::from(elapsed_ms);
-        self.append_write(elapsed_ms, None, txn.clone());
+        let number = self.log.len();
+        self.model.by = ["", "anna", "bob"][number % 3].into();
+        match write(number as u64, number as u64, None, txn.clone()) {
+            Command::Write {
+                origin,
+                epoch,
+                idempotency,
+                txn,
+            } if !self.model.by.is_empty() => {
+                let by = self.model.by.clone();
+                self.append(
+                    elapsed_ms,
+                    &Command::WriteBy {
+                        origin,
+                        epoch,
+                        idempotency,
+                        txn,
+                        by,
+                    },
+                );
+            }
+            command => self.append(elapsed_ms, &command),
+        }
         let outcome = self.model.transact(&txn);
         self.outcomes.push(outcome.clone());
         outcome

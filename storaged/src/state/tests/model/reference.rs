@@ -43,6 +43,7 @@ pub(super) fn item(key: &Bytes, current: &Version) -> Item {
         mod_revision: current.modified,
         version: current.version,
         expiry: None,
+        by: String::new(),
     }
 }
 
@@ -124,6 +125,7 @@ impl Model {
                 Outcome::Ticked
             }
             Command::Split { .. } => Outcome::Unsupported,
+            Command::WriteBy { .. } => unreachable!("the tests of level 3 have users"),
             Command::Seal => unreachable!("the tests of the chain have seals"),
             Command::Signed { .. } => unreachable!("the tests of BFT mode have signed writes"),
             Command::Raise { level } => {

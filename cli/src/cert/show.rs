@@ -1,0 +1,171 @@
+//! Shows certificates: those of a file, or those that a node shows to clients.
+
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format, readable};
+use crate::table::aligned;
+use mareedb_api::time;
+use mareedb_client::{TLS_FAILS, read_bundle};
+use mareedb_tls::Certificate;
+use mareedb_tls::rustls::pki_types::CertificateDer;
+use serde::Serialize;
+use std::io;
+use std::net::{IpAddr, TcpStream, ToSocketAddrs};
+use std::path::Path;
+use x509_parser::extensions::GeneralName;
+use x509_parser::parse_x509_certificate;
+
+/// A certificate.
+#[derive(Serialize)]
+pub struct Shown {
+    /// Its file, or the endpoint that shows it.
+    source: String,
+    /// Its node or user as a URI, or else its subject.
+    names: String,
+    pub is_ca: bool,
+    addresses: Vec<String>,
+    issuer: String,
+    expires_unix_ms: u64,
+    pub sha256: String,
+}
+
+/// The host names and IP addresses of a certificate.
+pub fn addresses(der: &CertificateDer<'_>) -> Vec<String> {
+    let parsed = parse_x509_certificate(der).ok();
+    let names = parsed
+        .as_ref()
+        .and_then(|(_, it)| it.subject_alternative_name().ok()?);
+    let address = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(readable(name.as_bytes())),
+        GeneralName::IPAddress(bytes) => {
+            let (short, long) = (
+                <[u8; 4]>::try_from(bytes).map(IpAddr::from),
+                <[u8; 16]>::try_from(bytes).map(IpAddr::from),
+            );
+            short.or(long).ok().map(|address| address.to_string())
+        }
+        _ => None,
+    };
+    names
+        .iter()
+        .flat_map(|names| &names.value.general_names)
+        .filter_map(address)
+        .collect()
+}
+
+fn of<'a>(
+    source: &str,
+    all: impl Iterator<Item = &'a CertificateDer<'static>>,
+) -> Result<Vec<Shown>, Failure> {
+    let shown = |der| {
+        let (read, (_, parsed)) = (Certificate::read(der)?, parse_x509_certificate(der).ok()?);
+        let names = read
+            .identity
+            .map_or_else(|| parsed.subject().to_string(), |it| it.to_string());
+        Some(Shown {
+            source: source.into(),
+            names: readable(names.as_bytes()),
+            is_ca: parsed.is_ca(),
+            addresses: addresses(der),
+            issuer: readable(parsed.issuer().to_string().as_bytes()),
+            expires_unix_ms: read.expires_unix_s.saturating_mul(1_000),
+            sha256: read.fingerprint,
+        })
+    };
+    let all: Option<Vec<Shown>> = all.map(shown).collect();
+    all.filter(|all| !all.is_empty()).ok_or_else(|| {
+        Failure::Local(format!(
+            "{source} has no certificate, or one that is not X.509 version 3"
+        ))
+    })
+}
+
+/// Those of a file, that of its key first.
+pub fn of_file(path: &Path) -> Result<Vec<Shown>, Failure> {
+    of(
+        &path.strip_prefix(".").unwrap_or(path).display().to_string(),
+        read_bundle(path)?.0.certificates(),
+    )
+}
+
+fn of_node(endpoint: &str) -> io::Result<Vec<CertificateDer<'static>>> {
+    let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());
+    for address in endpoint.to_socket_addrs()? {
+        connected = connected.or_else(|_| TcpStream::connect_timeout(&address, crate::TIMEOUT));
+    }
+    let mut stream = connected?;
+    stream.set_read_timeout(Some(crate::TIMEOUT))?;
+    let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
+    mareedb_tls::shown_by(&mut stream, host.trim_matches(['[', ']']))
+}
+
+/// One line for each.
+pub fn table(all: &[Shown]) -> String {
+    let row = |it: &Shown| {
+        vec![
+            it.source.clone(),
+            it.names.clone(),
+            format!("{:.10}", time::show(it.expires_unix_ms)),
+            it.addresses.join(", "),
+        ]
+    };
+    let head = ["FILE", "NAMES", "UNTIL", "ADDRESSES"]
+        .map(str::to_owned)
+        .to_vec();
+    aligned(
+        &[head]
+            .into_iter()
+            .chain(all.iter().map(row))
+            .collect::<Vec<_>>(),
+    )
+}
+
+fn screen(it: &Shown) -> String {
+    let left = match it.expires_unix_ms.checked_sub(crate::now_ms()) {
+        Some(ms) => format!("{} days left", ms / 86_400_000),
+        None => "expired".into(),
+    };
+    let lines = [
+        (if it.is_ca { "CA:" } else { "Names:" }, it.names.clone()),
+        ("Addresses:", it.addresses.join(", ")),
+        ("Issuer:", it.issuer.clone()),
+        (
+            "Until:",
+            format!("{} ({left})", time::show(it.expires_unix_ms)),
+        ),
+        ("SHA-256:", it.sha256.clone()),
+    ];
+    let lines = lines.into_iter().filter(|(_, value)| !value.is_empty());
+    aligned(
+        &lines
+            .map(|(name, value)| vec![name.into(), value])
+            .collect::<Vec<_>>(),
+    )
+}
+
+pub fn run(what: &str, format: Format) -> Result<Exit, Failure> {
+    // A file's name is not to be looked up as a host.
+    let all = if Path::new(what).exists() || !what.contains(':') && what.parse::<IpAddr>().is_err()
+    {
+        of_file(Path::new(what))?
+    } else {
+        let endpoint = crate::config::endpoint(what)?;
+        let shown = of_node(&endpoint).map_err(|error| match mareedb_tls::failure(&error) {
+            Some(why) => Failure::Local(format!(
+                "{endpoint}: {TLS_FAILS}{}",
+                mareedb_tls::explain(why)
+            )),
+            None => Failure::NoConnection(vec![(endpoint.clone(), error.to_string())]),
+        })?;
+        of(&endpoint, shown.iter())?
+    };
+    match format {
+        Format::Json => output::json(&all),
+        Format::Table => output::bytes(
+            all.iter()
+                .map(screen)
+                .collect::<Vec<_>>()
+                .join("\n")
+                .as_bytes(),
+        ),
+    }
+}

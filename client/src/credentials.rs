@@ -1,0 +1,146 @@
+//! Finds a client's CA and credentials in the environment and in a file (docs/users.md).
+
+use crate::Error;
+use serde::Deserialize;
+use std::path::{Path, PathBuf};
+
+/// Whom a client trusts, and who it is. SEC-13: it has no `Debug`.
+#[derive(Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Credentials {
+    /// A PEM file with the CAs of the nodes. With it, connections have TLS.
+    pub ca: Option<PathBuf>,
+    /// A PEM file with a user's key and certificate. Its CAs are trusted, unless `ca` is set.
+    pub cert: Option<PathBuf>,
+    /// A token.
+    pub token: Option<String>,
+    /// The user whose password is given.
+    pub user: Option<String>,
+    /// The password.
+    pub password: Option<String>,
+}
+
+fn variable(name: &str) -> Option<String> {
+    let value = std::env::var_os(name)?;
+    Some(value.to_string_lossy().into_owned()).filter(|value| !value.is_empty())
+}
+
+/// `~/.config/mareedb/credentials.toml`, if it is there.
+fn default_file() -> Option<PathBuf> {
+    let dir = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"))?;
+    Some(Path::new(&dir).join("mareedb/credentials.toml")).filter(|file| file.exists())
+}
+
+impl Credentials {
+    /// Those of the variables `MAREEDB_CA`, `MAREEDB_CERT`, `MAREEDB_TOKEN`, `MAREEDB_USER` and `MAREEDB_PASSWORD`, or else of a file: this one, that
+    /// of `MAREEDB_CREDENTIALS`, or `~/.config/mareedb/credentials.toml`. A file that is given here comes before the variables.
+    ///
+    /// # Errors
+    /// The file cannot be used.
+    pub fn find(file: Option<&Path>) -> Result<Credentials, Error> {
+        let variables = Credentials {
+            ca: variable("MAREEDB_CA").map(PathBuf::from),
+            cert: variable("MAREEDB_CERT").map(PathBuf::from),
+            token: variable("MAREEDB_TOKEN"),
+            user: variable("MAREEDB_USER"),
+            password: variable("MAREEDB_PASSWORD"),
+        };
+        Ok(
+            match (
+                file,
+                variable("MAREEDB_CREDENTIALS")
+                    .map(PathBuf::from)
+                    .or_else(default_file),
+            ) {
+                (Some(file), _) => Credentials::read(file)?.or(variables),
+                (None, Some(file)) => variables.or(Credentials::read(&file)?),
+                (None, None) => variables,
+            },
+        )
+    }
+
+    fn read(file: &Path) -> Result<Credentials, Error> {
+        let text = std::fs::read_to_string(file).map_err(|error| error.to_string());
+        let parsed = text.and_then(|text| Credentials::parse(&text, file.parent().unwrap_or(file)));
+        parsed.map_err(|why| Error::Other(format!("{}: {why}", file.display())))
+    }
+
+    /// Reads a file's text. Its paths begin at `dir`.
+    ///
+    /// # Errors
+    /// The line that is wrong, without its text: that may be a secret.
+    pub fn parse(text: &str, dir: &Path) -> Result<Credentials, String> {
+        let mut read: Credentials = toml::from_str(text).map_err(|error| {
+            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+            let line = 1 + before.filter(|byte| *byte == b'\n').count();
+            format!("line {line} is not like token = \"maree_...\"; the names are ca, cert, token, user and password")
+        })?;
+        for path in [&mut read.ca, &mut read.cert].into_iter().flatten() {
+            *path = dir.join(&path);
+        }
+        Ok(read)
+    }
+
+    /// Whether they say who the client is.
+    pub fn name_a_user(&self) -> bool {
+        self.cert.is_some() || self.token.is_some() || self.user.is_some()
+    }
+
+    /// These, and what they lack from others. Two users are never mixed.
+    #[must_use]
+    pub fn or(self, others: Credentials) -> Credentials {
+        let ca = self.ca.clone().or(others.ca.clone());
+        if !self.name_a_user() {
+            return Credentials {
+                ca,
+                password: self.password.or(others.password),
+                ..others
+            };
+        }
+        let fits = others.user.is_none() || others.user == self.user;
+        Credentials {
+            ca,
+            password: self.password.or(others.password.filter(|_| fits)),
+            ..self
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Credentials, String> {
+        Credentials::parse(text, Path::new("/home"))
+    }
+
+    #[test]
+    fn a_file_is_read_as_people_save_it_and_no_error_shows_a_secret() {
+        let read = parse("\u{feff}ca = 'ca.pem'\r\ntoken = \"maree_1_2\"\r\n").unwrap();
+        assert_eq!(
+            (read.ca, read.token),
+            (Some("/home/ca.pem".into()), Some("maree_1_2".into()))
+        );
+        for text in ["\ntoken = hunter22", "\nhunter22 = 'x'", "\npassword = 22"] {
+            let why = parse(text).err().unwrap();
+            assert!(why.starts_with("line 2") && !why.contains("22"), "{why}");
+        }
+    }
+
+    #[test]
+    fn the_password_of_one_user_is_not_sent_for_another() {
+        let file = parse("ca = '/ca'\nuser = 'anna'\npassword = 'hers'").unwrap();
+        let login = |user: &str| {
+            Credentials {
+                user: Some(user.into()),
+                ..Credentials::default()
+            }
+            .or(file.clone())
+        };
+        assert!(login("anna") == file);
+        assert_eq!(
+            (login("ben").ca, login("ben").password),
+            (file.ca.clone(), None)
+        );
+    }
+}

@@ -1,0 +1,328 @@
+//! How a connection is made: with TLS or without, and with which credentials.
+
+use crate::{Credentials, Error};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hyper_util::rt::TokioIo;
+use mareedb_tls::rustls::ClientConfig;
+use mareedb_tls::rustls::pki_types::ServerName;
+use mareedb_tls::{Bundle, FILE_BYTES_MAX};
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_rustls::TlsConnector;
+use tonic::body::Body;
+use tonic::codegen::http::header::AUTHORIZATION;
+use tonic::codegen::http::{HeaderValue, Request, Uri};
+use tonic::transport::{self, Endpoint};
+use tower::Service;
+use tower::util::BoxService;
+
+type Connector = BoxService<Uri, TokioIo<Box<dyn Io>>, io::Error>;
+
+/// Bytes in both directions.
+pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
+
+/// How connections are made. The default has neither TLS nor credentials.
+#[derive(Clone, Default)]
+pub struct Security {
+    tls: Option<Arc<ClientConfig>>,
+    /// Whether a node with which TLS fails is asked without.
+    may_be_plain: bool,
+    authorization: Option<HeaderValue>,
+    /// An endpoint, and the socket that stands for it.
+    socket: Option<Arc<(String, PathBuf)>>,
+}
+
+/// A gRPC connection. Its requests carry the credentials.
+#[derive(Clone)]
+pub struct Channel {
+    inner: transport::Channel,
+    authorization: Option<HeaderValue>,
+}
+
+impl Service<Request<Body>> for Channel {
+    type Response = <transport::Channel as Service<Request<Body>>>::Response;
+    type Error = transport::Error;
+    type Future = transport::channel::ResponseFuture;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(value) = &self.authorization {
+            request.headers_mut().insert(AUTHORIZATION, value.clone());
+        }
+        self.inner.call(request)
+    }
+}
+
+/// Reads a PEM file.
+///
+/// # Errors
+/// Its name, and what is wrong with it.
+pub fn read_bundle(path: &Path) -> Result<(Bundle, Vec<u8>), Error> {
+    let mut bytes = Vec::new();
+    let read = File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
+    read.map_err(|error| Error::Other(format!("{}: {error}", path.display())))?;
+    let bundle =
+        Bundle::parse(&bytes).map_err(|why| Error::Other(format!("{} {why}", path.display())))?;
+    Ok((bundle, bytes))
+}
+
+fn tls_of(credentials: &Credentials) -> Result<ClientConfig, Error> {
+    let read = |path: &Option<PathBuf>| {
+        path.as_deref()
+            .map(|path| Ok::<_, Error>(read_bundle(path)?.0))
+            .transpose()
+    };
+    let (ca, own) = (read(&credentials.ca)?, read(&credentials.cert)?);
+    let name = |path: &Option<PathBuf>| {
+        path.as_deref()
+            .map_or("this system".into(), |path| path.display().to_string())
+    };
+    if let Some(own) = &own {
+        let unfit = |why: &dyn std::fmt::Display| {
+            Error::Other(format!("{} {why}", name(&credentials.cert)))
+        };
+        let until_ms = own
+            .certificate()
+            .map_err(|why| unfit(&why))?
+            .expires_unix_s
+            .saturating_mul(1_000);
+        if until_ms < crate::millis(std::time::UNIX_EPOCH.elapsed().unwrap_or_default()) {
+            return Err(unfit(&format_args!(
+                "has a certificate that expired at {}: maree-db-cli cert renew makes a new one",
+                crate::time::show(until_ms)
+            )));
+        }
+    }
+    let authorities = match (&ca, &own) {
+        (Some(ca), _) => ca.authorities.clone(),
+        (None, Some(own)) if !own.authorities.is_empty() => own.authorities.clone(),
+        _ => rustls_native_certs::load_native_certs().certs,
+    };
+    mareedb_tls::client(&authorities, own.as_ref())
+        .map_err(|why| Error::Other(format!("{} {why}", name(&credentials.ca))))
+}
+
+fn authorization_of(credentials: &Credentials) -> Result<Option<HeaderValue>, Error> {
+    let text = match (&credentials.token, &credentials.user, &credentials.password) {
+        (None, None, _) => return Ok(None),
+        (Some(token), None, _) => format!(
+            "Bearer {}",
+            token.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
+        ),
+        (None, Some(user), Some(password)) => {
+            format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
+        }
+        (None, Some(user), None) => {
+            return Err(Error::Other(format!(
+                "{user} has no password here: set MAREEDB_PASSWORD"
+            )));
+        }
+        (Some(_), Some(_), _) => {
+            return Err(Error::Other(
+                "both a token and a user are given: one is wanted".into(),
+            ));
+        }
+    };
+    let mut value = HeaderValue::try_from(text).map_err(|_| {
+        Error::Other("the token has a line end or another control character in it".into())
+    })?;
+    value.set_sensitive(true);
+    Ok(Some(value))
+}
+
+/// Connects to a socket whose path may have more than the 107 bytes of an address.
+fn connect_unix(path: &Path) -> io::Result<std::os::unix::net::UnixStream> {
+    let dir = File::open(path.parent().unwrap_or(path))?;
+    let short = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
+    std::os::unix::net::UnixStream::connect(short.join(path.file_name().unwrap_or_default()))
+}
+
+async fn connect_tcp(endpoint: &str) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(endpoint).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+impl Security {
+    /// With TLS if there is a CA or a certificate.
+    ///
+    /// # Errors
+    /// A file cannot be used, or the credentials are not whole.
+    pub fn new(credentials: &Credentials) -> Result<Security, Error> {
+        if credentials.ca.is_some() || credentials.cert.is_some() {
+            return Security::with_tls(credentials);
+        }
+        Ok(Security {
+            authorization: authorization_of(credentials)?,
+            ..Security::default()
+        })
+    }
+
+    /// With TLS. Without a CA, those of this system are trusted.
+    ///
+    /// # Errors
+    /// As [`Security::new`].
+    pub fn with_tls(credentials: &Credentials) -> Result<Security, Error> {
+        Ok(Security {
+            tls: Some(Arc::new(tls_of(credentials)?)),
+            authorization: authorization_of(credentials)?,
+            ..Security::default()
+        })
+    }
+
+    /// The same, which asks a node without TLS if that fails. For a cluster on its way to TLS.
+    #[must_use]
+    pub fn or_plain(self) -> Security {
+        Security {
+            may_be_plain: true,
+            ..self
+        }
+    }
+
+    /// The same, which reaches this endpoint through a node's `admin.sock`, if that can be opened now.
+    #[must_use]
+    pub fn through_socket(self, endpoint: &str, path: PathBuf) -> Security {
+        let socket = connect_unix(&path)
+            .is_ok()
+            .then(|| Arc::new((endpoint.to_owned(), path)));
+        Security { socket, ..self }
+    }
+
+    /// Whether an endpoint is reached through a socket.
+    pub fn has_socket(&self) -> bool {
+        self.socket.is_some()
+    }
+
+    /// The header `authorization`.
+    pub fn authorization(&self) -> Option<&HeaderValue> {
+        self.authorization.as_ref()
+    }
+
+    /// Connects to `HOST:PORT`, for a protocol as ALPN names it.
+    ///
+    /// # Errors
+    /// Of the network, of TLS; or credentials would leave this machine unencrypted.
+    pub async fn open(&self, endpoint: &str, protocol: &[u8]) -> io::Result<Box<dyn Io>> {
+        if let Some((_, path)) = self.socket.as_deref().filter(|(own, _)| own == endpoint) {
+            let stream = connect_unix(path)?;
+            stream.set_nonblocking(true)?;
+            return Ok(Box::new(UnixStream::from_std(stream)?));
+        }
+        let mut stream = connect_tcp(endpoint).await?;
+        if let Some(config) = &self.tls {
+            let host = endpoint
+                .rsplit_once(':')
+                .map_or(endpoint, |(host, _)| host)
+                .trim_matches(['[', ']']);
+            let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+            let connector = TlsConnector::from(config.clone());
+            match connector
+                .with_alpn(vec![protocol.to_vec()])
+                .connect(name, stream)
+                .await
+            {
+                Ok(stream) => return Ok(Box::new(stream)),
+                Err(_) if self.may_be_plain => stream = connect_tcp(endpoint).await?,
+                Err(error) => {
+                    let why = mareedb_tls::failure(&error)
+                        .map_or_else(|| error.to_string(), mareedb_tls::explain);
+                    return Err(io::Error::other(format!("{TLS_FAILS}{why}")));
+                }
+            }
+        }
+        let (own, other) = (stream.local_addr()?.ip(), stream.peer_addr()?.ip());
+        if self.authorization.is_some() && own != other && !other.to_canonical().is_loopback() {
+            return Err(io::Error::other(format!(
+                "{TLS_FAILS}credentials are not sent to another machine without it"
+            )));
+        }
+        Ok(Box::new(stream))
+    }
+
+    /// A channel to `HOST:PORT`, which connects when it is used. `tune` sets its limits.
+    ///
+    /// # Errors
+    /// The endpoint is malformed.
+    pub fn channel(
+        &self,
+        endpoint: &str,
+        tune: impl FnOnce(Endpoint) -> Endpoint,
+    ) -> Result<Channel, transport::Error> {
+        let (tuned, connector) = self.parts(endpoint, tune)?;
+        Ok(self.wrap(tuned.connect_with_connector_lazy(connector)))
+    }
+
+    /// The same, connected.
+    ///
+    /// # Errors
+    /// As [`Security::open`].
+    pub async fn connect(
+        &self,
+        endpoint: &str,
+        tune: impl FnOnce(Endpoint) -> Endpoint,
+    ) -> Result<Channel, transport::Error> {
+        let (tuned, connector) = self.parts(endpoint, tune)?;
+        Ok(self.wrap(tuned.connect_with_connector(connector).await?))
+    }
+
+    fn wrap(&self, inner: transport::Channel) -> Channel {
+        Channel {
+            inner,
+            authorization: self.authorization.clone(),
+        }
+    }
+
+    fn parts(
+        &self,
+        endpoint: &str,
+        tune: impl FnOnce(Endpoint) -> Endpoint,
+    ) -> Result<(Endpoint, Connector), transport::Error> {
+        let mut tuned = tune(Endpoint::from_shared(format!("http://{endpoint}"))?);
+        if let Some(origin) = self
+            .tls
+            .as_ref()
+            .and_then(|_| format!("https://{endpoint}").parse().ok())
+        {
+            tuned = tuned.origin(origin);
+        }
+        let shared = Arc::new((self.clone(), endpoint.to_owned()));
+        let connect = tower::service_fn(move |_| {
+            let shared = shared.clone();
+            async move { shared.0.open(&shared.1, b"h2").await.map(TokioIo::new) }
+        });
+        Ok((tuned, BoxService::new(connect)))
+    }
+}
+
+/// How the reason begins for which a connection has failed, if that is TLS.
+pub const TLS_FAILS: &str = "TLS: ";
+
+/// Why a node has refused this client's certificate, by the text of an error. With TLS 1.3 that comes after the handshake, and before any request is read.
+pub(crate) fn refused_certificate(text: &str) -> Option<String> {
+    let alerts = [
+        "UnknownCA",
+        "DecryptError",
+        "BadCertificate",
+        "CertificateExpired",
+        "CertificateUnknown",
+        "UnsupportedCertificate",
+    ];
+    let (_, rest) = text.split_once("received fatal alert: ")?;
+    let alert = alerts.into_iter().find(|alert| rest.starts_with(alert))?;
+    Some(format!(
+        "{TLS_FAILS}it refuses this client's certificate ({alert})"
+    ))
+}

@@ -1,0 +1,333 @@
+//! Who may do what (docs/users.md). Rights are checked where the client asks, by the policy as this node knows it then.
+//!
+//! Each way to keys takes a [`Who`], so that the compiler finds one that forgets it. The check is made on the transaction or query that is
+//! carried out, and not on the request that it came from.
+
+mod anonymous;
+mod calls;
+mod change;
+mod entrance;
+mod password;
+mod policy;
+mod rights;
+pub(crate) mod routes;
+#[cfg(test)]
+mod tests;
+mod who;
+
+pub use change::{Secrets, apply};
+pub(crate) use entrance::Entrance;
+pub use policy::Policy;
+pub(crate) use rights::{Grant, Keys, Need};
+pub use who::{Client, Credential, Transport, Who};
+
+use crate::audit::{Entry, Event};
+use crate::core::{Core, Fresh};
+use mareedb_api::values::{AuthMode, Power};
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_config::TlsMode;
+use mareedb_ipc::world::wall_ms;
+use mareedb_tls::Kind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use who::Secret;
+
+#[derive(Default)]
+struct Known {
+    /// `None`: nothing is read yet.
+    policy: Option<Arc<Policy>>,
+    /// Whether it was as new as a quorum's at some time since this process started.
+    is_confirmed: bool,
+}
+
+/// The policy in force, and what is remembered of callers.
+#[derive(Default)]
+pub struct Access {
+    known: watch::Sender<Known>,
+    passwords: Arc<password::Passwords>,
+    pub(crate) anonymous: anonymous::Callers,
+    /// Requests that were refused for their credentials, and for their rights.
+    pub(crate) refusals: [AtomicU64; 2],
+}
+
+impl Access {
+    /// ACCESS-2: what needs a quorum is not judged by the rights that this node had when it went down.
+    pub(crate) fn policy(&self, fresh: Fresh) -> Option<Arc<Policy>> {
+        let known = self.known.borrow();
+        match fresh {
+            Fresh::Local => known.policy.clone(),
+            Fresh::Linearizable => known
+                .is_confirmed
+                .then(|| known.policy.clone().unwrap_or_else(Policy::none)),
+        }
+    }
+
+    /// Completes when [`Access::policy`] gives one.
+    pub(crate) async fn known(&self, fresh: Fresh) {
+        let is_known = |known: &Known| {
+            if fresh == Fresh::Local {
+                known.policy.is_some()
+            } else {
+                known.is_confirmed
+            }
+        };
+        // The sender lives in `self`.
+        let _ = self.known.subscribe().wait_for(is_known).await;
+    }
+
+    /// No newer policy was in force a moment ago.
+    pub fn confirm(&self) {
+        self.known
+            .send_if_modified(|known| !std::mem::replace(&mut known.is_confirmed, true));
+    }
+}
+
+fn unauthenticated(why: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorCode::Unauthenticated, why)
+}
+
+impl Core {
+    /// Takes an encoded policy, unless a newer one is in force.
+    pub fn offer_policy(&self, encoded: &bytes::Bytes) {
+        let before = self.access.policy(Fresh::Local);
+        if before
+            .as_ref()
+            .is_some_and(|before| before.encoded == *encoded)
+        {
+            return;
+        }
+        let policy = Policy::decode(encoded.clone());
+        if before
+            .as_ref()
+            .is_some_and(|before| before.document.number >= policy.document.number)
+        {
+            return;
+        }
+        self.peers()
+            .tls
+            .set_rules(policy.is_used(), &policy.document.refused_certificates);
+        self.access
+            .passwords
+            .retain(|user| policy.user(user).is_some());
+        self.access
+            .known
+            .send_modify(|known| known.policy = Some(Arc::new(policy)));
+    }
+
+    /// The user whom a header names.
+    async fn user_of<'p>(
+        &self,
+        who: &Who,
+        credential: &Credential,
+        policy: &'p Policy,
+    ) -> Result<&'p Arc<Grant>, ApiError> {
+        if who.client.transport == Transport::Plain && !who.client.is_local {
+            let why = "credentials are taken without TLS only from the node's own machine; these may have been read on their way";
+            return Err(unauthenticated(why).with_remedy("Use TLS, and replace them."));
+        }
+        match &credential.0 {
+            Secret::Malformed => Err(unauthenticated(
+                "the header authorization is neither 'Bearer maree_...' nor 'Basic ...', or stands there twice",
+            )),
+            Secret::Token { id, hash } => {
+                match policy.token(id).filter(|(token, _)| token.hash == *hash) {
+                    None => Err(unauthenticated("there is no such token")),
+                    Some((token, _)) if (1..=wall_ms()).contains(&token.expires_unix_ms) => {
+                        Err(unauthenticated("the token has expired"))
+                    }
+                    Some((_, grant)) => Ok(grant),
+                }
+            }
+            Secret::Password(password) => {
+                let user = policy.user(&password.user);
+                let hash = user.map_or("", |(user, _)| &user.password_hash);
+                let holds = Box::pin(self.access.passwords.verify(
+                    password,
+                    hash,
+                    who.client.address,
+                ))
+                .await?;
+                user.filter(|_| holds)
+                    .map(|(_, grant)| grant)
+                    .ok_or_else(|| unauthenticated("the user or the password is wrong"))
+            }
+        }
+    }
+
+    /// The caller's rights under a policy. `by_credentials`: also while its mode is off.
+    async fn grant_of(
+        &self,
+        who: &Who,
+        policy: &Policy,
+        by_credentials: bool,
+    ) -> Result<Arc<Grant>, ApiError> {
+        let mut named = None;
+        if let Some(certificate) = &who.client.certificate {
+            // SEC-7
+            if policy
+                .document
+                .refused_certificates
+                .contains(&certificate.fingerprint)
+            {
+                return Err(unauthenticated("the certificate is refused"));
+            }
+            named = certificate
+                .name_of(Kind::User, &self.config.cluster.name)
+                .map(|name| (name, certificate.expires_unix_s));
+        }
+        if policy.mode == AuthMode::Off && !by_credentials {
+            return Ok(policy.anonymous.clone());
+        }
+        let by_header = match &who.credential {
+            Some(credential) => Some(self.user_of(who, credential, policy).await?),
+            None => None,
+        };
+        // SEC-10: the name in a certificate is the user. Nobody binds one to another name.
+        match (named, by_header) {
+            (Some((_, until)), _) if until < wall_ms() / 1_000 => {
+                Err(unauthenticated("the certificate has expired"))
+            }
+            (Some((name, _)), Some(grant)) if name != grant.user => Err(unauthenticated(format!(
+                "the certificate is that of {name}, the other credentials those of {}",
+                grant.user
+            ))),
+            (_, Some(grant)) => Ok(grant.clone()),
+            (Some((name, _)), None) => match policy.user(name) {
+                Some((_, grant)) => Ok(grant.clone()),
+                None => Err(unauthenticated(format!(
+                    "the certificate is that of {name}, who is no user"
+                ))
+                .with_remedy(format!(
+                    "An admin adds one: maree-db-cli user add {name} --no-password"
+                ))),
+            },
+            (None, None) => Ok(policy.anonymous.clone()),
+        }
+    }
+
+    async fn policy_for(
+        &self,
+        need: Need<'_>,
+        fresh: Fresh,
+        deadline: Instant,
+    ) -> Result<Arc<Policy>, ApiError> {
+        match self.access.policy(fresh) {
+            Some(policy) => Ok(policy),
+            // A node that cannot read its data has to be able to say so. Where TLS is required, it does on its socket.
+            None if need.is_status() && self.config.tls.mode != TlsMode::Required => {
+                Ok(Policy::none())
+            }
+            None => Box::pin(self.await_policy(fresh, deadline)).await,
+        }
+    }
+
+    fn is_member(&self, who: &Who) -> bool {
+        let (Some(view), Some(certificate), Transport::Node) =
+            (self.view(), &who.client.certificate, who.client.transport)
+        else {
+            return false;
+        };
+        view.members.iter().any(|member| {
+            self.peers()
+                .tls
+                .why_not_of(certificate, &member.name)
+                .is_none()
+        })
+    }
+
+    /// ACCESS-1: the caller's rights, if they cover what is needed. A long answer asks again for each of its parts. A refusal is logged.
+    pub(crate) async fn allow(
+        &self,
+        who: &Who,
+        call: &str,
+        need: Need<'_>,
+        fresh: Fresh,
+        deadline: Instant,
+    ) -> Result<Arc<Grant>, ApiError> {
+        let grant = match who.client.transport {
+            Transport::Itself => return Ok(Grant::everything()),
+            Transport::Socket => Ok(Grant::socket()),
+            Transport::Node if need == Need::Vitals && self.is_member(who) => {
+                return Ok(Grant::socket());
+            }
+            _ => {
+                let policy = self.policy_for(need, fresh, deadline).await?;
+                let by_credentials = matches!(need, Need::Power(Power::Admin) | Need::Nothing);
+                self.grant_of(who, &policy, by_credentials).await
+            }
+        };
+        match grant {
+            Ok(grant) => match grant.lacks(need) {
+                None => Ok(grant),
+                Some(what) => Err(self.deny(who, &grant, call, &what)),
+            },
+            Err(error) => Err(self.refuse(who, "", call, error)),
+        }
+    }
+
+    /// The error for a caller who may not do `what`.
+    pub(crate) fn deny(&self, who: &Who, grant: &Grant, call: &str, what: &str) -> ApiError {
+        let error = match grant.user.as_str() {
+            "" if who.client.transport == Transport::Socket => ApiError::new(ErrorCode::PermissionDenied, "this socket is for administration, and serves no keys").with_remedy("Ask at a port of the node."),
+            // Older clients show the message alone.
+            "" => unauthenticated(format!("credentials are needed to {what}: a token, a password or a user's certificate (docs/users.md)"))
+                .with_remedy("maree-db-cli takes them from MAREEDB_TOKEN, --login or --cert. As root on a node's machine it administers without."),
+            user => ApiError::new(ErrorCode::PermissionDenied, format!("{user} may not {what}")),
+        };
+        self.refuse(who, &grant.user, call, error)
+    }
+
+    fn refuse(&self, who: &Who, user: &str, call: &str, error: ApiError) -> ApiError {
+        self.access.refusals[usize::from(error.code == ErrorCode::PermissionDenied)]
+            .fetch_add(1, Ordering::Relaxed);
+        // A name that is no user's may be a password in the wrong field.
+        let policy = self.access.policy(Fresh::Local);
+        let claimed = who
+            .claimed()
+            .filter(|name| policy.is_some_and(|policy| policy.user(name).is_some()));
+        self.audit
+            .refused(who, claimed.unwrap_or(user), call, &error);
+        error
+    }
+
+    /// [`Core::allow`] for a client's read or write of keys. What the audit log has to have of it is written when the entry is dropped.
+    pub(crate) async fn allow_keys(
+        &self,
+        who: &Who,
+        call: &'static str,
+        need: Need<'_>,
+        fresh: Fresh,
+        deadline: Instant,
+    ) -> Result<(Arc<Grant>, Option<Box<Entry<'_>>>), ApiError> {
+        let grant = self.allow(who, call, need, fresh, deadline).await?;
+        self.count_anonymous(who, &grant, call);
+        let prefixes = &self.config.audit.prefixes;
+        if prefixes.is_empty() || who.client.transport == Transport::Itself {
+            return Ok((grant, None));
+        }
+        let logged = need.keys().filter(|(keys, _)| {
+            prefixes
+                .iter()
+                .any(|prefix| keys.overlap(prefix.as_bytes()))
+        });
+        let event = |(keys, writes): (Keys<'_>, bool)| {
+            (
+                if writes { Event::Write } else { Event::Read },
+                keys.to_string(),
+            )
+        };
+        let entry = self
+            .audit
+            .begin(who, &grant.user, call, logged.map(event).collect())?;
+        Ok((grant, entry))
+    }
+
+    /// Remembers who would be refused after `auth close`.
+    pub(crate) fn count_anonymous(&self, who: &Who, grant: &Grant, call: &str) {
+        if let Some(address) = who.client.address.filter(|_| grant.is_counted) {
+            self.access.anonymous.count(address, call);
+        }
+    }
+}

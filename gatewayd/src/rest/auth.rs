@@ -1,0 +1,76 @@
+//! The routes of users and rights. Their documents are the messages of gRPC.
+
+use super::App;
+use super::body::read_body;
+use super::query::Params;
+use super::reply::{Failure, json};
+use crate::access::Who;
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::Response;
+use axum::routing::get;
+use axum::{Extension, Router};
+use mareedb_api::{ApiError, v1};
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/v1/auth", get(status).post(change))
+        .route("/v1/auth/whoami", get(who_am_i))
+        .route("/v1/auth/acts", get(acts))
+}
+
+async fn status(
+    State(app): State<App>,
+    Extension(who): Extension<Who>,
+    params: Params,
+) -> Result<Response, Failure> {
+    let request = v1::GetAuthRequest {
+        secrets: params.flag("secrets")?,
+        timeout_ms: params.timeout_ms(),
+    };
+    params.finish()?;
+    Ok(json(&app.core.auth_status(&who, request).await?))
+}
+
+async fn change(
+    State(app): State<App>,
+    Extension(who): Extension<Who>,
+    params: Params,
+    body: Body,
+) -> Result<Response, Failure> {
+    params.finish()?;
+    let (body, timeout_ms) =
+        read_body(&app.core, body, app.core.deadline(params.timeout_ms())?).await?;
+    let change: v1::AuthChange =
+        serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body))
+            .map_err(|error| ApiError::bad_request(format!("the body is no change: {error}")))?;
+    Ok(json(
+        &app.core
+            .change_policy(
+                &who,
+                v1::AuthChange {
+                    timeout_ms,
+                    ..change
+                },
+            )
+            .await?,
+    ))
+}
+
+async fn who_am_i(
+    State(app): State<App>,
+    Extension(who): Extension<Who>,
+    params: Params,
+) -> Result<Response, Failure> {
+    params.finish()?;
+    Ok(json(&app.core.who_am_i(&who).await?))
+}
+
+async fn acts(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+    let request = v1::ActsRequest {
+        limit: params.number("limit")?.unwrap_or(0),
+        timeout_ms: params.timeout_ms(),
+    };
+    params.finish()?;
+    Ok(json(&app.core.acts(request).await?))
+}

@@ -1,0 +1,140 @@
+//! Reads a node's certificates, at the start and each second, and posts those that are fit for gatewayd.
+//!
+//! So a bad file never reaches gatewayd, after a restart of that neither. A thread of the supervisor does it, since a disk may hang.
+
+use super::threads;
+use mareedb_config::{Config, TlsMode};
+use mareedb_ipc::ExitCode;
+use mareedb_ipc::posted::{Certificates, Posted};
+use mareedb_ipc::world::wall_ms;
+use mareedb_tls::{Bundle, FILE_BYTES_MAX, NodeTls, Unfit};
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why the files cannot be used.
+pub struct Problem {
+    /// The setting, its file, and what is wrong with that.
+    pub text: String,
+    /// With which a start ends. Most of it may pass by itself, so that systemd has to try again.
+    pub code: ExitCode,
+}
+
+fn problem(setting: &str, path: &str, why: &Unfit) -> Problem {
+    let code = if *why == Unfit::NoAuthority {
+        ExitCode::Config
+    } else {
+        ExitCode::Unavailable
+    };
+    Problem {
+        text: format!("{setting}: {path} {why}"),
+        code,
+    }
+}
+
+fn read_file(setting: &str, path: &str) -> Result<Vec<u8>, Problem> {
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
+    read.map(|_| bytes).map_err(|error| {
+        let why = format!("cannot be read: {error}. maree-db-cli cert install FILE puts one there that the node's user may read");
+        problem(setting, path, &Unfit::Other(why))
+    })
+}
+
+/// The files as they are now, unchecked.
+fn read(config: &Config, node: String) -> Result<Certificates, Problem> {
+    let public = config.tls.public_file.as_ref();
+    Ok(Certificates {
+        node,
+        checked_unix_s: wall_ms() / 1_000,
+        own: read_file("tls.file", &config.tls.file)?,
+        public: public
+            .map(|path| read_file("tls.public_file", path))
+            .transpose()?,
+        problem: None,
+    })
+}
+
+/// Returns when they expire.
+fn check(config: &Config, files: &Certificates) -> Result<u64, Problem> {
+    let public = files
+        .public
+        .as_ref()
+        .zip(config.tls.public_file.as_ref())
+        .map(|(bytes, path)| {
+            let public = Bundle::parse(bytes)
+                .and_then(|public| public.certificate().map(drop).map(|()| public));
+            public.map_err(|why| problem("tls.public_file", path, &why))
+        });
+    let public = public.transpose()?;
+    Bundle::parse(&files.own)
+        .and_then(|own| {
+            NodeTls::new(
+                &own,
+                public.as_ref(),
+                &config.cluster.name,
+                &files.node,
+                files.checked_unix_s,
+            )
+        })
+        .map(|tls| tls.expires_unix_s)
+        .map_err(|why| problem("tls.file", &config.tls.file, &why))
+}
+
+/// The files with their expiry, if they are fit; `None`: TLS is off.
+pub fn load(config: &Config) -> Result<Option<(Certificates, u64)>, Problem> {
+    if config.tls.mode == TlsMode::Off {
+        return Ok(None);
+    }
+    let host = || {
+        nix::unistd::gethostname()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned()
+    };
+    let files = read(config, config.cluster.node_id.clone().unwrap_or_else(host))?;
+    let expires = check(config, &files)?;
+    Ok(Some((files, expires)))
+}
+
+/// The files that follow those in use; `None`: they are the same.
+fn next(
+    config: &Config,
+    (used, expires): &(Certificates, u64),
+) -> Result<Option<(Certificates, u64)>, String> {
+    let files = read(config, used.node.clone()).map_err(|problem| problem.text)?;
+    if (&files.own, &files.public) == (&used.own, &used.public) {
+        return Ok(None);
+    }
+    let ends = check(config, &files).map_err(|problem| problem.text)?;
+    if ends < files.checked_unix_s.min(*expires) {
+        return Err("the new certificate has expired".into());
+    }
+    Ok(Some((files, ends)))
+}
+
+/// Posts the first files, and from then on each that are fit. Returns the descriptor for gatewayd.
+pub fn follow(config: Config, mut used: (Certificates, u64)) -> io::Result<OwnedFd> {
+    let (posted, reader) = Posted::new(&used.0)?;
+    threads::spawn("certificates", move || {
+        loop {
+            std::thread::sleep(LOOK_INTERVAL);
+            match next(&config, &used) {
+                Ok(Some(new)) => used = new,
+                Ok(None) if used.0.problem.is_some() => used.0.problem = None,
+                Err(why) if used.0.problem.as_ref() != Some(&why) => {
+                    tracing::error!("the certificate in use stays: {why}");
+                    used.0.problem = Some(why);
+                }
+                _ => continue,
+            }
+            if let Err(error) = posted.write(&used.0) {
+                tracing::error!(%error, "gatewayd does not get the certificate");
+            }
+        }
+    })?;
+    Ok(reader)
+}

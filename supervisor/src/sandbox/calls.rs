@@ -1,0 +1,277 @@
+//! The system calls of each daemon, as seccomp filters.
+
+use mareedb_ipc::Role;
+use nix::libc;
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule, apply_filter_all_threads,
+};
+use std::collections::BTreeMap;
+use std::error::Error;
+
+/// With this variable a call that is in no list kills the daemon. It is for tests of the lists.
+const STRICT: &str = "MAREEDB_SANDBOX_STRICT";
+
+const ALL: &[i64] = &[
+    libc::SYS_read,
+    libc::SYS_write,
+    libc::SYS_readv,
+    libc::SYS_writev,
+    libc::SYS_pread64,
+    libc::SYS_lseek,
+    libc::SYS_close,
+    libc::SYS_openat,
+    libc::SYS_readlinkat,
+    libc::SYS_statx,
+    libc::SYS_fstat,
+    libc::SYS_newfstatat,
+    libc::SYS_getdents64,
+    libc::SYS_getcwd,
+    libc::SYS_fcntl,
+    libc::SYS_futex,
+    libc::SYS_mmap,
+    libc::SYS_munmap,
+    libc::SYS_mprotect,
+    libc::SYS_madvise,
+    libc::SYS_mremap,
+    libc::SYS_brk,
+    libc::SYS_set_robust_list,
+    libc::SYS_set_tid_address,
+    libc::SYS_rseq,
+    libc::SYS_exit,
+    libc::SYS_exit_group,
+    libc::SYS_rt_sigaction,
+    libc::SYS_rt_sigprocmask,
+    libc::SYS_rt_sigreturn,
+    libc::SYS_rt_sigtimedwait,
+    libc::SYS_sigaltstack,
+    libc::SYS_getpid,
+    libc::SYS_getppid,
+    libc::SYS_gettid,
+    libc::SYS_getrandom,
+    libc::SYS_getrusage,
+    libc::SYS_getcpu,
+    libc::SYS_sysinfo,
+    libc::SYS_uname,
+    libc::SYS_sched_getaffinity,
+    libc::SYS_sched_yield,
+    libc::SYS_ppoll,
+    libc::SYS_eventfd2,
+    libc::SYS_epoll_create1,
+    libc::SYS_epoll_ctl,
+    libc::SYS_epoll_pwait,
+    libc::SYS_socketpair,
+    libc::SYS_sendto,
+    libc::SYS_recvfrom,
+    libc::SYS_clock_gettime,
+    libc::SYS_clock_getres,
+    libc::SYS_gettimeofday,
+    libc::SYS_clock_nanosleep,
+    libc::SYS_nanosleep,
+    libc::SYS_restart_syscall,
+];
+
+const STORAGE: &[i64] = &[
+    libc::SYS_io_uring_setup,
+    libc::SYS_io_uring_enter,
+    libc::SYS_io_uring_register,
+    libc::SYS_signalfd4,
+    libc::SYS_mlock,
+    libc::SYS_timerfd_create,
+    libc::SYS_timerfd_settime,
+    libc::SYS_setpriority,
+    libc::SYS_membarrier,
+    libc::SYS_flock,
+    libc::SYS_statfs,
+    libc::SYS_fstatfs,
+    libc::SYS_mkdirat,
+    libc::SYS_renameat,
+    libc::SYS_renameat2,
+    libc::SYS_unlinkat,
+    libc::SYS_linkat,
+    libc::SYS_pwrite64,
+    libc::SYS_pwritev,
+    libc::SYS_fsync,
+    libc::SYS_fdatasync,
+    libc::SYS_ftruncate,
+    libc::SYS_fallocate,
+    libc::SYS_fadvise64,
+    libc::SYS_copy_file_range,
+];
+
+const GATEWAY: &[i64] = &[
+    libc::SYS_socket,
+    libc::SYS_bind,
+    libc::SYS_connect,
+    libc::SYS_accept4,
+    libc::SYS_getsockopt,
+    libc::SYS_setsockopt,
+    libc::SYS_getsockname,
+    libc::SYS_getpeername,
+    libc::SYS_shutdown,
+    libc::SYS_sendmsg,
+    libc::SYS_sendmmsg,
+    libc::SYS_recvmsg,
+    libc::SYS_pwrite64,
+    libc::SYS_getpgid,
+    libc::SYS_getuid,
+    libc::SYS_geteuid,
+];
+
+/// Calls that newer processors have only in another form: of all daemons, and of storaged.
+#[cfg(target_arch = "x86_64")]
+const OLD: [&[i64]; 2] = [
+    &[
+        libc::SYS_poll,
+        libc::SYS_epoll_wait,
+        libc::SYS_readlink,
+        libc::SYS_open,
+        libc::SYS_access,
+        libc::SYS_stat,
+    ],
+    &[
+        libc::SYS_mkdir,
+        libc::SYS_rename,
+        libc::SYS_unlink,
+        libc::SYS_rmdir,
+    ],
+];
+#[cfg(not(target_arch = "x86_64"))]
+const OLD: [&[i64]; 2] = [&[], &[]];
+
+/// What only an intruder does.
+const DEADLY: &[i64] = &[
+    libc::SYS_execve,
+    libc::SYS_execveat,
+    libc::SYS_ptrace,
+    libc::SYS_process_vm_readv,
+    libc::SYS_process_vm_writev,
+    libc::SYS_pidfd_getfd,
+    libc::SYS_bpf,
+    libc::SYS_mount,
+    libc::SYS_unshare,
+    libc::SYS_setns,
+];
+
+/// Calls, each with the arguments that it may have; none: any.
+type Rules = BTreeMap<i64, Vec<SeccompRule>>;
+
+fn argument(at: u8, is: SeccompCmpOp, value: u64) -> Result<SeccompRule, Box<dyn Error>> {
+    let condition = SeccompCondition::new(at, SeccompCmpArgLen::Dword, is, value)?;
+    Ok(SeccompRule::new(vec![condition])?)
+}
+
+fn one_of<const N: usize>(
+    at: u8,
+    values: [impl TryInto<u64>; N],
+) -> Result<Vec<SeccompRule>, Box<dyn Error>> {
+    let values = values.into_iter().filter_map(|value| value.try_into().ok());
+    values
+        .map(|value| argument(at, SeccompCmpOp::Eq, value))
+        .collect()
+}
+
+fn any_arguments(lists: &[&[i64]]) -> Rules {
+    lists
+        .concat()
+        .into_iter()
+        .map(|call| (call, Vec::new()))
+        .collect()
+}
+
+fn allowed(role: Role) -> Result<Rules, Box<dyn Error>> {
+    let mut rules = match role {
+        Role::Storage => any_arguments(&[ALL, OLD[0], STORAGE, OLD[1]]),
+        Role::Gateway => any_arguments(&[ALL, OLD[0], GATEWAY]),
+        _ => any_arguments(&[ALL, OLD[0]]),
+    };
+    // BOX-2: threads, and no processes. The flags of clone3 are out of a filter's reach; glibc does without it.
+    let thread = u64::try_from(libc::CLONE_THREAD)?;
+    rules.extend([
+        (
+            libc::SYS_clone,
+            vec![argument(0, SeccompCmpOp::MaskedEq(thread), thread)?],
+        ),
+        (libc::SYS_tgkill, one_of(0, [std::process::id()])?),
+        (libc::SYS_prlimit64, one_of(0, [0])?),
+        (
+            libc::SYS_prctl,
+            one_of(0, [libc::PR_SET_NAME, libc::PR_GET_NAME, libc::PR_SET_VMA])?,
+        ),
+        (
+            libc::SYS_ioctl,
+            one_of(
+                1,
+                [
+                    libc::FIONBIO,
+                    libc::FIONREAD,
+                    libc::FIOCLEX,
+                    libc::TCGETS,
+                    libc::SIOCGIFINDEX,
+                    libc::SIOCGIFNAME,
+                ],
+            )?,
+        ),
+    ]);
+    Ok(rules)
+}
+
+fn program(
+    rules: Rules,
+    otherwise: SeccompAction,
+    then: SeccompAction,
+) -> Result<BpfProgram, Box<dyn Error>> {
+    let processor = std::env::consts::ARCH.try_into()?;
+    Ok(SeccompFilter::new(rules, otherwise, then, processor)?.try_into()?)
+}
+
+/// Whether this process can install a filter.
+pub(super) fn has_seccomp() -> bool {
+    let action = libc::SECCOMP_RET_KILL_PROCESS;
+    // SAFETY: the call only reads the number.
+    unsafe {
+        libc::syscall(
+            libc::SYS_seccomp,
+            libc::SECCOMP_GET_ACTION_AVAIL,
+            0,
+            &raw const action,
+        ) == 0
+    }
+}
+
+/// Limits the system calls of all threads of this process, for good. Does nothing where the kernel has no seccomp.
+pub fn filter_calls(role: Role) -> Result<(), Box<dyn Error>> {
+    if !has_seccomp() {
+        return Ok(());
+    }
+    // BOX-2
+    let sockets: &[i64] = if role == Role::Gateway {
+        &[]
+    } else {
+        &[libc::SYS_socket]
+    };
+    let deadly = program(
+        any_arguments(&[DEADLY, sockets]),
+        SeccompAction::Allow,
+        SeccompAction::KillProcess,
+    )?;
+    let mut allowed = allowed(role)?;
+    // SEC-15: as on an older kernel, so that a newer C library falls back to the call that it made before.
+    let unknown = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
+    apply_filter_all_threads(&deadly)?;
+    let mut otherwise = unknown.clone();
+    if std::env::var_os(STRICT).is_some() {
+        apply_filter_all_threads(&program(
+            any_arguments(&[&[libc::SYS_clone3]]),
+            SeccompAction::Allow,
+            unknown,
+        )?)?;
+        allowed.insert(libc::SYS_clone3, Vec::new());
+        otherwise = SeccompAction::KillProcess;
+    }
+    Ok(apply_filter_all_threads(&program(
+        allowed,
+        otherwise,
+        SeccompAction::Allow,
+    )?)?)
+}

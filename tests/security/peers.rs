@@ -1,0 +1,127 @@
+//! Who is taken for a node, and who for a member.
+
+use super::*;
+use mareedb_client::read_bundle;
+use mareedb_gatewayd::peer::frame::{Call, Reply};
+use mareedb_ipc::wire::FIRST_DATA_GROUP;
+use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::lasting::hello::NodeIdentity;
+use mareedb_tls::PEER_PROTOCOL;
+use peer::{Peer, stranger};
+use support::{bed, block_on, healthy};
+
+/// Opens a stream with the file of `holder`, for a protocol, as the node `identity`.
+async fn open(
+    node: &Node,
+    ca: &Authority,
+    holder: &str,
+    protocol: &[u8],
+    identity: &NodeIdentity,
+) -> Result<Peer<Box<dyn mareedb_client::Io>>, String> {
+    let security = ca.security(Credentials {
+        cert: Some(ca.file(holder)),
+        ..Credentials::default()
+    });
+    let stream = security.unwrap().open(&node.grpc(), protocol).await;
+    Peer::open(stream.map_err(|error| error.to_string())?, identity.clone()).await
+}
+
+/// Whether the node's consensus has got a call, whether it leads or not.
+fn is_served(reply: Option<&Reply>) -> bool {
+    !matches!(
+        reply,
+        None | Some(Reply::Index(Err(ConsensusError::NotReady)))
+    )
+}
+
+/// SEC-7
+#[test]
+fn sec_4_only_a_member_with_its_own_certificate_is_served_as_a_node() {
+    block_on(async {
+        let mut bed = bed(4, "");
+        let ca = secure(&bed);
+        let founders: Vec<_> = bed.cluster.nodes[..3]
+            .iter()
+            .map(|node| node.host)
+            .collect();
+        for node in &bed.cluster.nodes {
+            node.set_peers(&founders).unwrap();
+        }
+        let mut fourth = bed.cluster.nodes.pop().unwrap();
+        let bed = healthy(bed).await;
+        close(&bed, &ca);
+        let (node, call) = (&bed.cluster.nodes[0], || Call::ReadIndex {
+            group: FIRST_DATA_GROUP,
+        });
+
+        fourth.start().unwrap();
+        root(node, &format!("cluster add-node {}", fourth.peer_addr()));
+        // It has the users before it has any key to serve.
+        fails(&mut command(&fourth, "get k --stale"), "UNAUTHENTICATED");
+        let identity = open(&fourth, &ca, "node1", PEER_PROTOCOL, &stranger("node1"))
+            .await
+            .unwrap()
+            .identity;
+        let mut stream = open(node, &ca, "node4", PEER_PROTOCOL, &identity)
+            .await
+            .unwrap();
+        assert!(is_served(stream.call(call()).await.as_ref()));
+
+        ca.run(&["issue", "--user", "anna"]).unwrap();
+        std::fs::rename(ca.file("node4"), ca.file("own")).unwrap();
+        ca.run(&["issue", "node4", "--cluster", "staging"]).unwrap();
+        for (holder, protocol) in [
+            ("anna", PEER_PROTOCOL),
+            ("anna", b"h2"),
+            ("node4", PEER_PROTOCOL),
+            ("node3", PEER_PROTOCOL),
+            ("own", b"h2"),
+        ] {
+            assert!(
+                open(node, &ca, holder, protocol, &identity).await.is_err(),
+                "{holder}"
+            );
+        }
+        let plain = tokio::net::TcpStream::connect(node.grpc()).await.unwrap();
+        assert!(
+            Peer::open(plain, identity.clone())
+                .await
+                .err()
+                .unwrap()
+                .contains("TLS")
+        );
+        // A node's certificate is no user's.
+        fails(
+            command(node, "get k --cert").arg(ca.file("own")),
+            "UNAUTHENTICATED",
+        );
+
+        let sha256 = read_bundle(&ca.file("own"))
+            .unwrap()
+            .0
+            .certificate()
+            .unwrap()
+            .fingerprint
+            .clone();
+        fails(
+            &mut command(node, &format!("cert refuse {sha256}")),
+            "node4 runs with that certificate",
+        );
+        root(node, "cluster remove-node node4");
+        until(async || {
+            (!is_served(stream.call(call()).await.as_ref()))
+                .then_some(())
+                .ok_or("a removed node is served".into())
+        })
+        .await;
+        root(node, &format!("cert refuse {sha256}"));
+        assert!(stream.call(Call::Clock).await.is_none());
+        assert!(
+            open(node, &ca, "own", PEER_PROTOCOL, &identity)
+                .await
+                .err()
+                .unwrap()
+                .contains("is refused")
+        );
+    });
+}

@@ -1,0 +1,109 @@
+//! The configurations of a node, for clients and for other nodes. SEC-7: both ports use these, and no others.
+
+use crate::bundle::unfit;
+use crate::verify::NodeVerifier;
+use crate::{Bundle, Certificate, Kind, Unfit, provider, roots};
+use rustls::client::Resumption;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::version::TLS13;
+use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The protocol (ALPN) by which a node asks for the certificate that nodes verify, and offers its own.
+pub const PEER_PROTOCOL: &[u8] = b"mareedb-peer";
+/// Between nodes a certificate holds for so many seconds after its end.
+pub const GRACE_S: u64 = 30 * 86_400;
+
+/// A node's files, checked and ready for use.
+pub struct NodeTls {
+    /// Accepts clients, with or without a certificate.
+    pub clients: Arc<ServerConfig>,
+    /// Accepts nodes.
+    pub peers: Arc<ServerConfig>,
+    /// Dials nodes.
+    pub dial: Arc<ClientConfig>,
+    /// The node's own.
+    pub certificate: Certificate,
+    /// When the first certificate ends that the node needs, in seconds since 1970.
+    pub expires_unix_s: u64,
+    /// The CAs that it trusts.
+    pub authorities: Vec<CertificateDer<'static>>,
+}
+
+fn own_problem(error: Error) -> Unfit {
+    use CertificateError::{
+        BadSignature, ExpiredContext, InvalidPurpose, InvalidPurposeContext, NotValidYetContext,
+        UnknownIssuer,
+    };
+    let Error::InvalidCertificate(why) = error else {
+        return error.into();
+    };
+    unfit(match why {
+        UnknownIssuer | BadSignature => "has a certificate that none of its CAs has issued".into(),
+        ExpiredContext { .. } => "has a certificate that expired more than 30 days ago: maree-db-cli cert renew makes a new one".into(),
+        NotValidYetContext { .. } => "has a certificate that is not valid yet: check the clocks here and where it was issued".into(),
+        InvalidPurpose | InvalidPurposeContext { .. } => "has a certificate that is not for both uses, serverAuth and clientAuth: nodes dial each other".into(),
+        why => format!("has a certificate that does not hold: {why}"),
+    })
+}
+
+impl NodeTls {
+    /// Checks the file of the node `name`, as other nodes will. `public`: another certificate, which clients are shown.
+    ///
+    /// # Errors
+    /// Why `own` is unfit, or that `public` has no key.
+    pub fn new(
+        own: &Bundle,
+        public: Option<&Bundle>,
+        cluster: &str,
+        name: &str,
+        now_unix_s: u64,
+    ) -> Result<NodeTls, Unfit> {
+        let (key, certificate) = own.own()?;
+        let verifier = Arc::new(NodeVerifier::new(roots(&own.authorities)?, cluster)?);
+        if certificate.name_of(Kind::Node, cluster) != Some(name) {
+            let named = certificate
+                .identity
+                .as_ref()
+                .map_or("no node or several".into(), ToString::to_string);
+            return Err(unfit(format!(
+                "has a certificate that names {named}, and this is mareedb:node:{cluster}:{name} (cluster.name, cluster.node_id)"
+            )));
+        }
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(now_unix_s));
+        let (first, between) = key.cert.split_first().expect("a key has its certificate");
+        verifier.server(first, between, now).map_err(own_problem)?;
+        verifier
+            .verify_client_cert(first, between, now)
+            .map_err(own_problem)?;
+
+        let shown = public.unwrap_or(own);
+        let mut clients = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(verifier.clients.clone())
+            .with_cert_resolver(shown.resolver()?);
+        clients.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+        let mut peers = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(verifier.clone())
+            .with_cert_resolver(own.resolver()?);
+        (peers.alpn_protocols, peers.send_tls13_tickets) = (vec![PEER_PROTOCOL.to_vec()], 0);
+        let mut dial = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier)
+            .with_client_cert_resolver(own.resolver()?);
+        dial.alpn_protocols = vec![PEER_PROTOCOL.to_vec()];
+        (dial.resumption, dial.enable_sni) = (Resumption::disabled(), false);
+        Ok(NodeTls {
+            clients: Arc::new(clients),
+            peers: Arc::new(peers),
+            dial: Arc::new(dial),
+            certificate: certificate.clone(),
+            expires_unix_s: own.expires_unix_s()?.min(shown.expires_unix_s()?),
+            authorities: own.authorities.clone(),
+        })
+    }
+}

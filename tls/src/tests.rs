@@ -1,0 +1,179 @@
+//! Files as people make them, and handshakes in memory.
+
+use super::*;
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
+    KeyPair, SanType,
+};
+use rustls::pki_types::UnixTime;
+use rustls::{ClientConnection, Connection, ServerConnection};
+use std::time::Duration;
+
+const DAY_S: u64 = 86_400;
+const NODE1: &str = "mareedb:node:prod:node1";
+
+type Authority = CertifiedIssuer<'static, KeyPair>;
+
+fn now() -> u64 {
+    UnixTime::now().as_secs()
+}
+
+fn authority_params(name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params
+}
+
+fn authority(name: &str) -> Authority {
+    CertifiedIssuer::self_signed(authority_params(name), KeyPair::generate().unwrap()).unwrap()
+}
+
+/// Key, certificate and CA.
+fn parts(
+    by: &Authority,
+    uris: &[&str],
+    uses: &[ExtendedKeyUsagePurpose],
+    until: u64,
+) -> [String; 3] {
+    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+    params.subject_alt_names = uris
+        .iter()
+        .map(|uri| SanType::URI((*uri).try_into().unwrap()))
+        .collect();
+    params.extended_key_usages = uses.to_vec();
+    params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(until);
+    [
+        key.serialize_pem(),
+        params.signed_by(&key, by).unwrap().pem(),
+        by.pem(),
+    ]
+}
+
+fn file(by: &Authority, uri: &str, until: u64) -> String {
+    parts(by, &[uri], &[ServerAuth, ClientAuth], until).concat()
+}
+
+fn node_at(text: &str, now: u64) -> Result<NodeTls, Unfit> {
+    NodeTls::new(&Bundle::parse(text.as_bytes())?, None, "prod", "node1", now)
+}
+
+fn problem(text: &str) -> String {
+    node_at(text, now()).err().expect("it is unfit").to_string()
+}
+
+/// Whether `server` takes who dials with this file, and verifies nothing of its own.
+fn takes(server: &NodeTls, text: &str) -> Result<(), Error> {
+    let mut dial = (*server.dial).clone();
+    dial.client_auth_cert_resolver = Bundle::parse(text.as_bytes()).unwrap().resolver().unwrap();
+    let mut ends: [Connection; 2] = [
+        ClientConnection::new(dial.into(), "any".try_into().unwrap())?.into(),
+        ServerConnection::new(server.peers.clone())?.into(),
+    ];
+    while ends.iter().any(|end| end.is_handshaking()) {
+        let mut bytes = Vec::new();
+        while ends[0].wants_write() {
+            ends[0].write_tls(&mut bytes).unwrap();
+        }
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            ends[1].read_tls(&mut rest).unwrap();
+            ends[1].process_new_packets()?;
+        }
+        ends.swap(0, 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_file_is_read_as_people_save_it() {
+    let until = now() + DAY_S;
+    let [key, own, ca] = parts(&authority("ca"), &[NODE1], &[ServerAuth, ClientAuth], until);
+    let whole = format!("{key}{own}{ca}");
+    for text in [
+        format!("{ca}{own}{key}"),
+        format!("\u{feff}{}", whole.replace('\n', "\r\n")),
+        format!("{}{}{}", key.trim(), own.trim(), ca.trim()),
+        format!("Bag Attributes\n    {}", whole.replace('\n', " \n    ")),
+    ] {
+        assert_eq!(node_at(&text, now()).unwrap().expires_unix_s, until);
+    }
+}
+
+#[test]
+fn sec_5_half_a_file_is_refused_with_the_cause() {
+    let (ca, until) = (authority("ca"), now() + DAY_S);
+    let [key, own, root] = parts(&ca, &[NODE1], &[ServerAuth, ClientAuth], until);
+    let other_key = KeyPair::generate().unwrap().serialize_pem();
+    for (text, cause) in [
+        (format!("{key}{own}"), "has no CA"),
+        (format!("{own}{root}"), "no private key"),
+        (
+            format!("{other_key}{own}{root}"),
+            "no certificate of its key",
+        ),
+        (
+            format!("{key}{own}{}", authority("other").pem()),
+            "none of its CAs",
+        ),
+        (format!("{key}{own}{}", &root[..200]), "cut short"),
+        (String::new(), "no PEM"),
+        (
+            parts(&ca, &[NODE1], &[ServerAuth], until).concat(),
+            "both uses",
+        ),
+        (
+            parts(&ca, &[NODE1, "mareedb:user:prod:anna"], &[], until).concat(),
+            "no node or several",
+        ),
+        (
+            file(&ca, "mareedb:node:prod:node2", until),
+            "names mareedb:node:prod:node2",
+        ),
+    ] {
+        assert!(
+            problem(&text).contains(cause),
+            "{cause}: {}",
+            problem(&text)
+        );
+    }
+}
+
+#[test]
+fn sec_4_only_a_node_of_the_cluster_is_taken_for_one() {
+    let (ca, until) = (authority("ca"), now() + DAY_S);
+    let server = node_at(&file(&ca, NODE1, until), now()).unwrap();
+    takes(&server, &file(&ca, "mareedb:node:prod:node2", until)).unwrap();
+    for (by, uri) in [
+        (&ca, "mareedb:user:prod:node2"),
+        (&ca, "mareedb:node:staging:node2"),
+        (&ca, "spiffe://prod/node2"),
+        (&authority("ca"), "mareedb:node:prod:node2"),
+    ] {
+        assert!(takes(&server, &file(by, uri, until)).is_err(), "{uri}");
+    }
+}
+
+#[test]
+fn sec_8_between_nodes_a_certificate_holds_for_30_days_after_its_end() {
+    let ca = authority("ca");
+    let [late, too_late] = [29, 31].map(|days| file(&ca, NODE1, now() - days * DAY_S));
+    let server = node_at(&late, now()).unwrap();
+    takes(&server, &late).unwrap();
+    assert!(takes(&server, &too_late).is_err());
+    assert!(problem(&too_late).contains("expired"));
+}
+
+#[test]
+fn a_ca_between_is_sent_along() {
+    let (root, until) = (authority("root"), now() + DAY_S);
+    let between = CertifiedIssuer::signed_by(
+        authority_params("between"),
+        KeyPair::generate().unwrap(),
+        &root,
+    )
+    .unwrap();
+    let server = node_at(&file(&root, NODE1, until), now()).unwrap();
+    takes(&server, &(file(&between, NODE1, until) + &root.pem())).unwrap();
+}

@@ -1,0 +1,189 @@
+//! Verifies another node, at either end of a connection: by the name in its certificate, and never by its address.
+
+use crate::{Certificate, GRACE_S, Kind, Unfit, provider};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
+};
+use std::sync::Arc;
+
+#[derive(Debug)]
+pub(crate) struct NodeVerifier {
+    roots: Arc<RootCertStore>,
+    /// Of clients. It also verifies the signatures of handshakes.
+    pub(crate) clients: Arc<dyn ClientCertVerifier>,
+    algorithms: WebPkiSupportedAlgorithms,
+    cluster: String,
+}
+
+impl NodeVerifier {
+    pub(crate) fn new(roots: Arc<RootCertStore>, cluster: &str) -> Result<NodeVerifier, Unfit> {
+        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
+        Ok(NodeVerifier {
+            clients: clients
+                .allow_unauthenticated()
+                .build()
+                .map_err(|_| Unfit::NoAuthority)?,
+            roots,
+            algorithms: provider().signature_verification_algorithms,
+            cluster: cluster.into(),
+        })
+    }
+
+    fn verify<T>(
+        &self,
+        own: &CertificateDer<'_>,
+        now: UnixTime,
+        verify_at: impl Fn(UnixTime) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let verified = match verify_at(now) {
+            // SEC-8: all are issued on one day, and would end the cluster on one.
+            Err(Error::InvalidCertificate(CertificateError::ExpiredContext {
+                not_after, ..
+            })) if now.as_secs().saturating_sub(not_after.as_secs()) <= GRACE_S => {
+                verify_at(not_after)
+            }
+            verified => verified,
+        }?;
+        // SEC-4: the CA also signs for users, and maybe for other clusters.
+        match Certificate::read(own) {
+            Some(it) if it.name_of(Kind::Node, &self.cluster).is_some() => Ok(verified),
+            _ => Err(CertificateError::ApplicationVerificationFailure.into()),
+        }
+    }
+
+    /// Verifies a node that is dialled.
+    pub(crate) fn server(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let parsed = ParsedCertificate::try_from(own)?;
+        self.verify(own, now, |at| {
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &self.roots,
+                between,
+                at,
+                self.algorithms.all,
+            )
+        })
+    }
+}
+
+/// What both ends have in common.
+macro_rules! handshake_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            own: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            self.clients.verify_tls12_signature(message, own, signature)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            own: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            self.clients.verify_tls13_signature(message, own, signature)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.algorithms.supported_schemes()
+        }
+    };
+}
+
+impl ServerCertVerifier for NodeVerifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        _address: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.server(own, between, now)
+            .map(|()| ServerCertVerified::assertion())
+    }
+
+    handshake_signatures!();
+}
+
+impl ClientCertVerifier for NodeVerifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.verify(own, now, |at| {
+            self.clients.verify_client_cert(own, between, at)
+        })
+    }
+
+    handshake_signatures!();
+}
+
+/// Keeps what a server shows, and trusts none of it.
+#[derive(Debug, Default)]
+pub(crate) struct Onlooker(pub(crate) std::sync::OnceLock<Vec<CertificateDer<'static>>>);
+
+impl ServerCertVerifier for Onlooker {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        _address: &ServerName<'_>,
+        _ocsp: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.0.get_or_init(|| {
+            [own]
+                .into_iter()
+                .chain(between)
+                .map(|der| der.clone().into_owned())
+                .collect()
+        });
+        Err(CertificateError::UnknownIssuer.into())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(CertificateError::BadSignature.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(CertificateError::BadSignature.into())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        provider()
+            .signature_verification_algorithms
+            .supported_schemes()
+    }
+}

@@ -149,6 +149,8 @@ text_values! {
         Monitor = "monitor",
         /// Members, leadership, the licence and TamperLock's orders. It includes monitor.
         Operator = "operator",
+        /// TamperLock's receipts and proofs, by which short values can be guessed. Operators have it, and who may read all keys.
+        Proofs = "proofs",
         /// Backups, which have all keys, and restores.
         Backup = "backup",
         /// Users and their rights. It includes operator.

@@ -70,6 +70,8 @@ pub struct Backup {
 enum Command {
     /// Reads all of a backup, and says whether it is whole. It needs no cluster.
     Verify(Existing),
+    /// Prints the users of a backup, as `auth import` reads them.
+    Users(Existing),
     /// Prints the keys of a backup as JSON lines, which `import` reads.
     Cat {
         #[command(flatten)]
@@ -307,6 +309,21 @@ impl Backup {
                     format,
                 );
             }
+            (Some(Command::Users(Existing { file, key })), _) => {
+                let whole = backup::verify(&file, key.secret()?.as_deref(), |_, _| {});
+                let policy = whole
+                    .map_err(|error| file_failure(&file, &error))?
+                    .moment
+                    .policy;
+                let policy = <v1::Policy as prost::Message>::decode(policy)
+                    .ok()
+                    .filter(|it| it.number > 0);
+                return output::json(
+                    &policy.ok_or_else(|| {
+                        Failure::Local(format!("{} has no users", file.display()))
+                    })?,
+                );
+            }
             (Some(Command::Cat { backup, prefix }), _) => return cat(&backup, &bytes_of(&prefix)),
             (None, file) => file.unwrap_or_default(),
         };
@@ -346,6 +363,15 @@ impl Backup {
             given.clone()
         };
         let summary = take(&client, &path, secret.as_deref()).await?;
+        if !summary.moment.policy.is_empty()
+            && crate::auth::caller(client.connection())
+                .await
+                .is_ok_and(|it| it.by == "nothing" && it.mode != "closed")
+        {
+            output::to_stderr(
+                "note: a backup that is taken without credentials lacks the users' passwords\n",
+            );
+        }
         if let Some(keep) = self.keep {
             // The new one stays, also if the clock was set back. So do those of other clusters: this one may be empty by accident.
             let is_own = |other: &PathBuf| {

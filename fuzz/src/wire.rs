@@ -487,6 +487,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             targets: vec![Target {
                 addr: "a:1".into(),
                 node: Some(NodeId(2)),
+                member: None,
             }],
             recovered_from: Some(RandomId(3)),
         },

@@ -239,10 +239,23 @@ impl Core {
                 is_last: false,
                 ..step
             };
-            self.write_one(who, "restore", Op::Restore(Box::new(begin)), "", deadline)
+            let begun = self
+                .write_one(who, "restore", Op::Restore(Box::new(begin)), "", deadline)
                 .await
                 .map_err(step_error)?;
-            self.change_policy(who, policy).await?;
+            // One that is whole already is not touched.
+            if matches!(
+                begun,
+                (
+                    _,
+                    Some(OpResult::Restore {
+                        is_whole: false,
+                        ..
+                    })
+                )
+            ) {
+                self.change_policy(who, policy).await?;
+            }
         }
         match self
             .write_one(who, "restore", Op::Restore(Box::new(step)), "", deadline)

@@ -219,6 +219,8 @@ impl Core {
             }
             None => find(Fresh::Local).await?.is_none(),
             Some(status) if !status.by.is_empty() => status.by == grant.user,
+            // Anybody could add a key to it, and so keep its holder from renewing it.
+            Some(_) if call == "renew" => true,
             Some(_) => {
                 let question = Question::LeaseKeys {
                     lease,

@@ -10,6 +10,7 @@ use crate::stream::ClientStream;
 use crate::tls::{HANDSHAKE, Renewals, Socket};
 use crate::unary::ClientSocket;
 use axum::Router;
+use futures::FutureExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use mareedb_config::TlsMode;
@@ -315,6 +316,10 @@ async fn serve_http(
         .keep_alive_interval(PING_INTERVAL)
         .max_concurrent_streams(STREAMS_MAX);
     let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), gate));
+    let outdated = async || match certificate {
+        Some(_) => context.peers.tls.outdated(renewals, certificate).await,
+        None => std::future::pending().await,
+    };
     let served = async {
         // Before a stop HTTP/2 clients are asked at once to go elsewhere. Over HTTP/1 answers do that, and a connection without a request
         // stays open: one may be on its way.
@@ -322,6 +327,7 @@ async fn serve_http(
             served = serving.as_mut() => return served,
             _ = stop.wait_for(|stop| *stop) => false,
             () = pauses.wait_to_close(connected_at, is_http2) => false,
+            () = outdated() => false,
             Ok(()) = shutdown.changed(), if is_http2 => true,
         };
         serving.as_mut().graceful_shutdown();
@@ -340,10 +346,11 @@ async fn serve_http(
     };
     let unread = "the client does not read what it has asked for";
     tokio::select! {
-            served = watchdog.serve(served) => served.unwrap_or_else(|| Err(unread.into())),
-            () = watchdog.unread_answer() => Err(unread.into()),
-    () = context.peers.tls.outdated(renewals, certificate), if certificate.is_some() => Err("its certificate may count no more".into()),
-        }
+        served = watchdog.serve(served) => served.unwrap_or_else(|| Err(unread.into())),
+        () = watchdog.unread_answer() => Err(unread.into()),
+        // Requests in flight have time to end, and watches are cut.
+        () = outdated().then(|()| sleep(STOP_LIMIT)) => Err("its certificate may count no more".into()),
+    }
 }
 
 /// Reads as much as shows what the connection speaks: eight bytes, less than the shortest request, or the whole preface of HTTP/2, since
@@ -403,7 +410,7 @@ mod tests {
             clients: Arc::default(),
         };
         context.core.offer_policy(&bytes::Bytes::new());
-        context.core.access.confirm();
+        context.core.access.confirm(Instant::now());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let serving = tokio::spawn(serve(context, listener, router, Port::Grpc));

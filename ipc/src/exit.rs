@@ -104,7 +104,7 @@ impl ExitCode {
             ExitCode::Done => "stopped as asked",
             ExitCode::Failed => "failed for a reason that the log tells",
             ExitCode::Usage => "wrong command line arguments",
-            ExitCode::Unavailable => "a port or an address cannot be had",
+            ExitCode::Unavailable => "a port, an address or a certificate cannot be had",
             ExitCode::Internal => "a broken invariant: a fault of the program",
             ExitCode::OsUnfit => "the machine does not give io_uring as it is asked for",
             ExitCode::CannotCreate => "the data directory cannot be made",
@@ -128,7 +128,7 @@ impl ExitCode {
             ExitCode::Failed => "read the last lines of the journal: journalctl -u mareedb -n 50",
             ExitCode::Usage => "see maree-db-server --help",
             ExitCode::Unavailable => {
-                "do what the message says: free the port, or correct server.listen_addr or server.advertise_addr"
+                "do what the message says: free the port, correct server.listen_addr or server.advertise_addr, or install a certificate"
             }
             ExitCode::Internal => {
                 "report it with the exit reason from the journal; the node restarts by itself"

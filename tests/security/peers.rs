@@ -1,14 +1,18 @@
 //! Who is taken for a node, and who for a member.
 
 use super::*;
+use futures::{SinkExt, StreamExt};
 use mareedb_client::read_bundle;
-use mareedb_gatewayd::peer::frame::{Call, Reply};
+use mareedb_gatewayd::peer::frame::{Call, Codec, Frame, Reply};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
+use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
-use mareedb_tls::PEER_PROTOCOL;
+use mareedb_ipc::wire::lasting::hello::{self, NodeIdentity, PeerHello};
+use mareedb_tls::{NodeTls, PEER_PROTOCOL};
 use peer::{Peer, stranger};
 use support::{bed, block_on, healthy};
+use tokio::io::AsyncReadExt;
+use tokio_util::codec::Framed;
 
 /// Opens a stream with the file of `holder`, for a protocol, as the node `identity`.
 async fn open(
@@ -123,5 +127,79 @@ fn sec_4_only_a_member_with_its_own_certificate_is_served_as_a_node() {
                 .unwrap()
                 .contains("is refused")
         );
+    });
+}
+
+/// Answers each node that dials an address with this frame, under the certificate of `holder`. Completes after some of them.
+async fn answer_at(addr: &str, ca: &Authority, holder: &str, answer: Frame) {
+    let bundle = read_bundle(&ca.file(holder)).unwrap().0;
+    let tls = NodeTls::new(
+        &bundle,
+        None,
+        "mareedb",
+        holder,
+        std::time::UNIX_EPOCH.elapsed().unwrap().as_secs(),
+    )
+    .unwrap();
+    let (listener, acceptor) = (
+        tokio::net::TcpListener::bind(addr).await.unwrap(),
+        tokio_rustls::TlsAcceptor::from(tls.peers),
+    );
+    let mut answered = Vec::new();
+    while answered.len() < 20 {
+        let accepted = tokio::time::timeout(PATIENCE, listener.accept())
+            .await
+            .expect("the members dial again");
+        let Ok(mut stream) = acceptor.accept(accepted.unwrap().0).await else {
+            continue;
+        };
+        if stream.read_u64().await.is_ok() {
+            let mut framed = Framed::new(stream, Codec);
+            framed.next().await;
+            let _ = framed.send(answer.clone()).await;
+            answered.push(framed);
+        }
+    }
+}
+
+#[test]
+fn sec_4_another_node_at_a_members_address_gets_nothing_and_stops_nobody() {
+    block_on(async {
+        let bed = bed(3, "");
+        let ca = secure(&bed);
+        let mut bed = healthy(bed).await;
+        ca.run(&["issue", "node4"]).unwrap();
+        let third = &mut bed.cluster.nodes[2];
+        let mut identity = open(third, &ca, "node1", PEER_PROTOCOL, &stranger("node1"))
+            .await
+            .unwrap()
+            .identity;
+        identity.name = "node4".into();
+        let (hello, addr) = (
+            PeerHello {
+                protocol: hello::PEER_PROTOCOL,
+                start: RandomId(1),
+                identity,
+                expected: None,
+            },
+            third.grpc(),
+        );
+        stop(third);
+        answer_at(&addr, &ca, "node4", Frame::Accept(Box::new(hello))).await;
+        answer_at(
+            &addr,
+            &ca,
+            "node4",
+            Frame::Reject("RECOVERED: it goes on without you".into()),
+        )
+        .await;
+        for node in &bed.cluster.nodes[..2] {
+            root(node, "put k v");
+            assert!(
+                std::fs::read_to_string(&node.log)
+                    .unwrap()
+                    .contains("node3 shows the certificate of node4")
+            );
+        }
     });
 }

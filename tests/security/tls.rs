@@ -120,6 +120,11 @@ fn curl_and_openssl_are_served_and_plain_clients_are_told_the_way() {
         }
         let (_, told) = curl(format!("http://{}/v1/kv/k", node.rest()));
         assert!(told.contains("use https://"), "{told}");
+        assert!(
+            curl(format!("https://{}/metrics", node.rest()))
+                .1
+                .contains("\nmareedb_certificate_expiry_seconds 31")
+        );
         for probe in ["healthz", "readyz"] {
             assert_eq!(curl(format!("-f http://{}/{probe}", node.rest())).0, 0);
         }

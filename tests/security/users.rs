@@ -316,6 +316,7 @@ fn rights_hold_for_ranges_leases_and_watches_and_end_with_their_user() {
             ),
             code(ben.watch(prefix("a/")).await),
             code(anna.keep_alive(lease.id()).await),
+            call(&anna, "/mareedb.v1.Trust/Tile").await,
             code(
                 anna.lock("b/lock", &anna.lease(PATIENCE).await.unwrap())
                     .await,
@@ -356,6 +357,41 @@ fn access_2_a_node_that_comes_back_does_not_serve_by_the_rights_that_it_had() {
         let write = tokio::spawn(async move { code(anna.put("k", "late").await) });
         bed.cluster.start_all().unwrap();
         assert_eq!(write.await.unwrap(), UNKNOWN);
+    });
+}
+
+#[test]
+fn access_2_a_member_whose_rows_stand_still_is_closed_with_the_others() {
+    block_on(async {
+        let bed = support::bed_of(
+            support::server_with_faults(),
+            3,
+            "[storage]\nstall_limit_ms = 300\n",
+        );
+        let ca = secure(&bed);
+        let bed = healthy(bed).await;
+        let [first, _, third] = &bed.cluster.nodes[..] else {
+            unreachable!()
+        };
+        let anonymous = client(third, ca.security(Credentials::default()).unwrap());
+        drop(anonymous.watch(prefix("")).await.unwrap());
+        support::put_file(third, "faults", "delay_ms=20000");
+        until(async || {
+            // The disk shows that it stands still when something is written.
+            root(first, "put k v");
+            let status = first.get_json("/v1/cluster").await?;
+            support::says(&status, "DISK_STALL", "node3")
+                .then_some(())
+                .ok_or(status.to_string())
+        })
+        .await;
+        root(first, "auth close");
+        until(async || {
+            (code(anonymous.put("k", "v").await) == UNKNOWN)
+                .then_some(())
+                .ok_or("node3 is open".into())
+        })
+        .await;
     });
 }
 

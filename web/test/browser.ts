@@ -24,8 +24,10 @@ function executable(): string {
   return found;
 }
 
-export const launch = (): Promise<Browser> =>
+/** `home` has the authorities that it trusts. */
+export const launch = (home?: string): Promise<Browser> =>
   chromium.launch({
+    ...(home && { env: { HOME: home } }),
     executablePath: executable(),
     args: [
       "--disable-gpu",

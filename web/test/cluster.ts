@@ -15,6 +15,9 @@ export interface RealNode {
   name: string;
   /** Its address of the REST API, such as http://127.80.3.1:8080. */
   rest: string;
+  host: string;
+  /** Its configuration file. */
+  config: string;
   start(): void;
   /** Ends it as a crash does: the supervisor by its pid, and with it its daemons. */
   kill(): Promise<void>;
@@ -27,12 +30,13 @@ export interface Cluster {
   close(): Promise<void>;
 }
 
-/** Prepares nodes that run this executable, and starts them. */
-export async function start(server: string): Promise<Cluster> {
+/** Prepares nodes that run this executable, and starts them. `before` may change their files. */
+export async function start(server: string, before?: (nodes: RealNode[]) => void): Promise<Cluster> {
   const [claim, subnet] = await claimSubnet();
   const dir = mkdtempSync(join(tmpdir(), "mareedb-console-"));
   const hosts = [1, 2, 3].map((n) => `${subnet}.${n}`);
   const nodes = hosts.map((host, at) => prepare(server, dir, `node${at + 1}`, host, hosts));
+  before?.(nodes);
   for (const node of nodes) node.start();
   return {
     nodes,
@@ -75,6 +79,8 @@ function prepare(server: string, dir: string, name: string, host: string, hosts:
   return {
     name,
     rest: `http://${host}:${REST}`,
+    host,
+    config,
     start() {
       const log = openSync(join(home, "log"), "a");
       // The node ends with this process, however that ends; setpriv keeps the pid.

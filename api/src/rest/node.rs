@@ -276,7 +276,9 @@ mod tests {
                 "links": [{"from": "gatewayd", "to": "consensusd", "capacity_bytes": 16_777_216, "used_bytes": 7}],
                 "groups": [{"id": "0", "role": "leader", "term": "3", "durable_index": "9", "commit_index": "8",
                     "applied_index": null, "digest": "ab"}],
-                "disk": {"data_bytes": 1, "free_bytes": 2, "fsync_us_p50": 3, "fsync_us_p99": 4, "io": "threads", "io_reason": null}})
+                "disk": {"data_bytes": 1, "free_bytes": 2, "fsync_us_p50": 3, "fsync_us_p99": 4, "io": "threads", "io_reason": null,
+                    "encrypted": false},
+                "security": null})
         );
         assert_eq!(
             serde_json::from_value::<NodeStatus>(json).unwrap(),

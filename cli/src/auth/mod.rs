@@ -21,7 +21,7 @@ pub struct Rights {
     #[arg(long = "role", value_name = "NAME", value_delimiter = ',')]
     roles: Vec<String>,
     /// A right that is not about keys.
-    #[arg(long = "power", value_name = "POWER", value_delimiter = ',', value_parser = ["monitor", "operator", "backup", "admin"])]
+    #[arg(long = "power", value_name = "POWER", value_delimiter = ',', value_parser = ["monitor", "operator", "proofs", "backup", "admin"])]
     powers: Vec<String>,
     /// Reading the keys that begin with it. '' means all; * is no wildcard.
     #[arg(long, value_name = "PREFIX")]
@@ -95,6 +95,16 @@ async fn get(connection: &Connection, secrets: bool) -> Result<v1::AuthStatus, F
 
 async fn policy(connection: &Connection, secrets: bool) -> Result<v1::Policy, Failure> {
     Ok(get(connection, secrets).await?.policy.unwrap_or_default())
+}
+
+/// Who the node takes this client for.
+pub async fn caller(connection: &Connection) -> Result<v1::Caller, Failure> {
+    let asked = connection.call(Repeat::Read, async |channel, _| {
+        Connection::auth(channel)
+            .who_am_i(v1::WhoAmIRequest {})
+            .await
+    });
+    Ok(asked.await?.into_inner())
 }
 
 /// Makes a change, and says `done`, or prints the new token.
@@ -199,14 +209,7 @@ impl Command {
             }
             Command::Export => return output::json(&policy(connection, true).await?),
             Command::Show => return show(&get(connection, false).await?, screens::status, format),
-            Command::Whoami => {
-                let asked = connection.call(Repeat::Read, async |channel, _| {
-                    Connection::auth(channel)
-                        .who_am_i(v1::WhoAmIRequest {})
-                        .await
-                });
-                return show(asked.await?.get_ref(), screens::caller, format);
-            }
+            Command::Whoami => return show(&caller(connection).await?, screens::caller, format),
             Command::Log { limit } => {
                 let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
                     Connection::auth(channel)

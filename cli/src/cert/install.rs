@@ -21,7 +21,7 @@ pub struct Install {
     /// The tls.mode. Without it: permissive, unless TLS is on already.
     #[arg(long, value_parser = ["permissive", "required"])]
     mode: Option<String>,
-    /// Also if the CAs of the present file have not issued it.
+    /// Also if the CAs of the present file have not issued it, or that is another node's.
     #[arg(long)]
     force: bool,
 }
@@ -161,13 +161,44 @@ impl Install {
         }
         let name = path.to_string_lossy();
         changes.extend((name != config.tls.file).then_some(("tls", "file", &*name)));
+        let present = read_bundle(&path).ok().map(|(present, _)| present);
+        let replaced = present
+            .as_ref()
+            .and_then(|it| it.certificate().ok())
+            .filter(|it| Ok(*it) != bundle.certificate());
+        if let Some(other) = replaced
+            .and_then(|it| it.identity.as_ref())
+            .filter(|it| Some(*it) != named && !self.force)
+        {
+            return Err(Failure::Local(format!(
+                "{name} is the file of {other}; nothing was changed\n       Name another one in tls.file. --force replaces it."
+            )));
+        }
         files::write(&path, &bytes, 0o600, owner(&config))?;
-        files::write(
-            &path.with_file_name(CA_FILE),
-            authority::pem(&bundle.authorities).as_bytes(),
-            0o644,
-            None,
-        )?;
+        // One with other CAs is somebody else's.
+        let ca_file = path.with_file_name(CA_FILE);
+        let is_known = |ca| {
+            [&bundle]
+                .into_iter()
+                .chain(&present)
+                .any(|it| it.authorities.contains(ca))
+        };
+        let others = read_bundle(&ca_file)
+            .map(|(it, _)| it.authorities)
+            .unwrap_or_default();
+        if others.iter().all(is_known) {
+            files::write(
+                &ca_file,
+                authority::pem(&bundle.authorities).as_bytes(),
+                0o644,
+                None,
+            )?;
+        } else {
+            output::to_stderr(&format!(
+                "note: {} has other CAs, and stays as it is\n",
+                ca_file.display()
+            ));
+        }
         if !changes.is_empty() {
             let read = std::fs::read_to_string(settings)
                 .ok()
@@ -194,6 +225,8 @@ impl Install {
         lines.extend(changes.iter().map(|(section, name, value)| {
             format!("{}: {section}.{name} = \"{value}\"", settings.display())
         }));
+        lines
+            .extend(replaced.map(|old| format!("It replaces the certificate {}", old.fingerprint)));
         lines.push(match changes.is_empty() {
             true => "A running node takes it within two seconds.".into(),
             false => "Next, on one node at a time: systemctl restart mareedb && maree-db-cli cluster wait --healthy".into(),

@@ -236,7 +236,19 @@ impl Host {
             return;
         }
         let targets = self.targets(now).into_iter();
-        let targets: Vec<Target> = targets.map(|(addr, node)| Target { addr, node }).collect();
+        let target = |(addr, node): (String, _)| {
+            let member = self
+                .cluster
+                .others()
+                .filter(|member| member.facts.addr == addr)
+                .last();
+            Target {
+                member: member.map(|it| (it.facts.name.clone(), it.facts.incarnation)),
+                addr,
+                node,
+            }
+        };
+        let targets: Vec<Target> = targets.map(target).collect();
         let current = (self.cluster.identity(), targets);
         if self.announcer.sent_targets.as_ref() != Some(&current) {
             if self.cluster.formed().is_some() {

@@ -325,7 +325,13 @@ impl Host {
         message: Message,
         now: u64,
     ) {
-        if let (Message::Removed(cluster), true) = (&message, is_member) {
+        // SEC-4: that is saved, so the word of a node that is in no row here will not do.
+        let is_known = !self.requires_tls()
+            || self
+                .cluster
+                .others()
+                .any(|member| Some(member.id) == from.id);
+        if let (Message::Removed(cluster), true) = (&message, is_member && is_known) {
             return self.told_of_removal(*cluster);
         }
         if let Some(bootstrap) = &mut self.cluster.bootstrap {

@@ -124,6 +124,8 @@ impl Host {
             | Frame::Chain(_)
             | Frame::Bft(_)
                 if !is_member => {}
+            // SEC-4
+            Frame::Response { .. } if !is_member && self.requires_tls() => {}
             Frame::Founding(_) | Frame::Authenticated { .. } => {}
             Frame::Bft(message) => self.validator_heard(from, message, now),
             Frame::Ping { run, report } => {

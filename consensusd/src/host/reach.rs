@@ -186,12 +186,14 @@ impl Host {
         }
     }
 
+    pub(super) fn requires_tls(&self) -> bool {
+        self.config.tls.mode == TlsMode::Required
+    }
+
     /// Whether a node counts that is in no row here (MEM-2). SEC-4: a removed node still has its certificate. So where certificates count, the rows of a
     /// known leader come first.
     fn takes_strangers(&self) -> bool {
-        self.config.tls.mode != TlsMode::Required
-            || self.bft.is_some()
-            || self.now() >= self.reach.led_at + UNLED_MS
+        !self.requires_tls() || self.bft.is_some() || self.now() >= self.reach.led_at + UNLED_MS
     }
 
     /// Nodes without a cluster that have called lately: name and address.

@@ -399,6 +399,23 @@ impl Core {
         if !is_used(&theirs) {
             return Ok(None);
         }
+        if self.is_bft() && mode_of(&theirs) == AuthMode::Closed {
+            let mut open = self.members_security(false).await;
+            open.retain(|(_, security, _)| {
+                security
+                    .as_ref()
+                    .is_none_or(|it| it.auth_mode != AuthMode::Closed.as_str())
+            });
+            if let Some((name, ..)) = open.first() {
+                let why = format!(
+                    "the backup is of a closed cluster, and {name} is not known to be closed: in BFT mode each node has its own users"
+                );
+                return Err(precondition(
+                    why,
+                    "On each node: maree-db-cli backup users FILE | maree-db-cli auth import -",
+                ));
+            }
+        }
         let own = Policy::decode(self.newest_policy(deadline).await?);
         if own.is_used() {
             let would_open = mode_of(&theirs) == AuthMode::Closed && own.mode != AuthMode::Closed;

@@ -319,7 +319,7 @@ fn check_rights(policy: &v1::Policy, rights: &v1::Rights) -> Result<(), ApiError
         .find(|name| name.parse::<Power>().is_err())
     {
         return Err(ApiError::bad_request(format!(
-            "'{}' is no power: monitor, operator, backup or admin",
+            "'{}' is no power: monitor, operator, proofs, backup or admin",
             bounded(power)
         )));
     }

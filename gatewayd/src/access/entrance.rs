@@ -30,7 +30,8 @@ impl Entrance {
     ) -> Entrance {
         let mut who = Who::new(client, Credential::of(request.headers()));
         let mut call = String::new();
-        if matches!(rule, Rule::Needs(_, Need::Power(power), _) if power != Power::Monitor) {
+        if matches!(rule, Rule::Needs(_, Need::Power(power), _) if !matches!(power, Power::Monitor | Power::Proofs))
+        {
             who.act = Some(Arc::default());
             call = match port {
                 Port::Rest => format!(

@@ -30,16 +30,29 @@ use mareedb_ipc::world::wall_ms;
 use mareedb_tls::Kind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use who::Secret;
+
+/// For so long a member goes by a policy that the leader has confirmed.
+const CONFIRMED_FOR: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 struct Known {
     /// `None`: nothing is read yet.
     policy: Option<Arc<Policy>>,
-    /// Whether it was as new as a quorum's at some time since this process started.
-    is_confirmed: bool,
+    /// When no newer one was in force; `None`: that is not known since this process started.
+    confirmed_at: Option<Instant>,
+    /// Whether other members can change it.
+    may_change_elsewhere: bool,
+}
+
+impl Known {
+    fn is_confirmed(&self) -> bool {
+        self.confirmed_at
+            .is_some_and(|at| !self.may_change_elsewhere || at.elapsed() < CONFIRMED_FOR)
+    }
 }
 
 /// The policy in force, and what is remembered of callers.
@@ -53,13 +66,13 @@ pub struct Access {
 }
 
 impl Access {
-    /// ACCESS-2: what needs a quorum is not judged by the rights that this node had when it went down.
+    /// ACCESS-2: what needs a quorum is not judged by the rights that this node had when it went down, or was cut off.
     pub(crate) fn policy(&self, fresh: Fresh) -> Option<Arc<Policy>> {
         let known = self.known.borrow();
         match fresh {
             Fresh::Local => known.policy.clone(),
             Fresh::Linearizable => known
-                .is_confirmed
+                .is_confirmed()
                 .then(|| known.policy.clone().unwrap_or_else(Policy::none)),
         }
     }
@@ -70,17 +83,32 @@ impl Access {
             if fresh == Fresh::Local {
                 known.policy.is_some()
             } else {
-                known.is_confirmed
+                known.is_confirmed()
             }
         };
         // The sender lives in `self`.
         let _ = self.known.subscribe().wait_for(is_known).await;
     }
 
-    /// No newer policy was in force a moment ago.
-    pub fn confirm(&self) {
+    /// No newer policy was in force at this time.
+    pub fn confirm(&self, at: Instant) {
         self.known
-            .send_if_modified(|known| !std::mem::replace(&mut known.is_confirmed, true));
+            .send_modify(|known| known.confirmed_at = known.confirmed_at.max(Some(at)));
+    }
+
+    /// Whether the leader has to confirm the policy again and again.
+    pub(crate) fn may_change_elsewhere(&self) -> bool {
+        self.known.borrow().may_change_elsewhere
+    }
+
+    pub(crate) fn set_may_change_elsewhere(&self, may: bool) {
+        self.known.send_if_modified(|known| {
+            if may && !known.may_change_elsewhere {
+                // It has not until now.
+                known.confirmed_at = known.confirmed_at.map(|_| Instant::now());
+            }
+            std::mem::replace(&mut known.may_change_elsewhere, may) != may
+        });
     }
 }
 

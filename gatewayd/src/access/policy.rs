@@ -59,7 +59,12 @@ impl Policy {
             AuthMode::Closed => grant(&document, "", document.anonymous.as_ref()),
             // ACCESS-3: never admin, or a passer-by would make himself a user, and stay.
             _ => {
-                let mut all = Grant::of_all_keys(&[Power::Monitor, Power::Operator, Power::Backup]);
+                let mut all = Grant::of_all_keys(&[
+                    Power::Monitor,
+                    Power::Operator,
+                    Power::Proofs,
+                    Power::Backup,
+                ]);
                 all.is_counted = mode == AuthMode::On;
                 all
             }

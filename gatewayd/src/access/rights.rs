@@ -120,7 +120,7 @@ impl<'a> Need<'a> {
     pub(super) fn is_status(self) -> bool {
         matches!(
             self,
-            Need::AnyRight | Need::Vitals | Need::Power(Power::Monitor)
+            Need::AnyRight | Need::Vitals | Need::Power(Power::Monitor | Power::Proofs)
         )
     }
 
@@ -209,6 +209,14 @@ impl Grant {
                 .into_iter()
                 .any(named),
             Power::Operator => named(Power::Operator) || named(Power::Admin),
+            Power::Proofs => {
+                [Power::Proofs, Power::Operator, Power::Admin]
+                    .into_iter()
+                    .any(named)
+                    || all
+                        .iter()
+                        .any(|it| it.read.iter().chain(&it.write).any(String::is_empty))
+            }
             Power::Backup | Power::Admin => named(*power),
         };
         let written = || all.iter().flat_map(|rights| &rights.write);

@@ -20,9 +20,9 @@ pub(crate) enum Rule {
 }
 
 const KEYS: Rule = Rule::Needs("keys", Need::AnyKey, Fresh::Linearizable);
-/// Clients find the members by the status, and check their own writes by proofs.
+/// Clients find the members by it.
 const STATUS: Rule = Rule::Needs("status", Need::AnyRight, Fresh::Local);
-const PROOF: Rule = Rule::Needs("proof", Need::AnyRight, Fresh::Local);
+const PROOF: Rule = Rule::Needs("proof", Need::Power(Power::Proofs), Fresh::Local);
 const MONITOR: Rule = Rule::Needs("monitor", Need::Power(Power::Monitor), Fresh::Local);
 const OPERATOR: Rule = Rule::Needs(
     "operator",

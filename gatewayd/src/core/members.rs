@@ -129,6 +129,13 @@ impl Core {
                 Ok(Err(error))
                     if !matches!(error.kind, RefusalKind::NotLeader | RefusalKind::NotReady) =>
                 {
+                    // That attempt may have made it, before somebody else's change.
+                    if uncertain && matches!(request.action, MembersAction::SetPolicy { .. }) {
+                        return Err(ApiError::new(
+                            ErrorCode::OutcomeUnknown,
+                            "an attempt had no answer, and the users were changed meanwhile",
+                        ));
+                    }
                     return Err(api_error(error));
                 }
                 Ok(Err(error)) => api_error(error),

@@ -13,9 +13,9 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, decode_first};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// How often the leader is asked while there are users, or no rows here: this node's own may stand still with its disk.
+/// How often the leader is asked where there may be users: this node's own rows may stand still with its disk.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Core {
@@ -84,6 +84,7 @@ impl Core {
             key: POLICY_ROW.into(),
             revision: None,
         };
+        let asked_at = Instant::now();
         let row = self.read_rows(query, deadline).await?.items.pop();
         // A row that is none gives a policy that is none.
         let policy = row.map(|row| {
@@ -92,7 +93,7 @@ impl Core {
         });
         let policy = policy.unwrap_or_default();
         self.offer_policy(&policy);
-        self.access.confirm();
+        self.access.confirm(asked_at);
         Ok(policy)
     }
 
@@ -140,15 +141,24 @@ impl Core {
                     }
                     None => {}
                 }
+                // Until the rows are read, the members are those that formed the cluster.
+                let (is_read, has_others) = (view.access.is_some(), view.members.len() > 1);
+                let has_users = self
+                    .access
+                    .policy(Fresh::Local)
+                    .is_some_and(|policy| policy.is_used());
+                let mode = self.config.tls.mode;
+                self.access.set_may_change_elsewhere(
+                    has_others && !self.is_bft() && (has_users || mode == TlsMode::Required),
+                );
                 // Without TLS only a node alone has users (ACCESS-3). In BFT mode each node has its own.
-                let has_none = self.config.tls.mode == TlsMode::Off
-                    && (view.members.len() > 1 || view.forming.is_some());
-                if if self.is_bft() {
-                    view.access.is_some()
-                } else {
-                    has_none
-                } {
-                    self.access.confirm();
+                let has_none = mode == TlsMode::Off
+                    && !has_users
+                    && ((is_read && has_others) || view.forming.is_some());
+                if (if self.is_bft() { is_read } else { has_none })
+                    && self.access.policy(Fresh::Linearizable).is_none()
+                {
+                    self.access.confirm(Instant::now());
                 }
             }
             if views.changed().await.is_err() {
@@ -160,26 +170,18 @@ impl Core {
     /// ACCESS-2
     async fn follow_leader(&self) {
         while !self.is_bft() {
-            let Some(policy) = self.access.policy(Fresh::Linearizable) else {
-                self.other_leader(META_GROUP, None).await;
-                if self.access.policy(Fresh::Linearizable).is_none()
-                    && self
-                        .newest_policy(Instant::now() + ASK_INTERVAL)
-                        .await
-                        .is_err()
-                {
-                    sleep(RETRY_DELAY).await;
-                }
-                continue;
+            let is_due = || {
+                self.access.policy(Fresh::Linearizable).is_none()
+                    || self.access.may_change_elsewhere()
             };
-            sleep(ASK_INTERVAL).await;
-            let has_others = self.view().is_some_and(|view| view.members.len() > 1);
-            if has_others
-                && self.config.tls.mode != TlsMode::Off
-                && (policy.is_used() || self.lacks_data())
-            {
-                // Cut off, it goes on with what it knows.
-                let _ = self.newest_policy(Instant::now() + ASK_INTERVAL).await;
+            if is_due() {
+                self.other_leader(META_GROUP, None).await;
+            }
+            let next_at = Instant::now() + ASK_INTERVAL;
+            if is_due() && self.newest_policy(next_at + ASK_INTERVAL).await.is_err() {
+                sleep(RETRY_DELAY).await;
+            } else {
+                sleep_until(next_at).await;
             }
         }
     }

@@ -43,6 +43,9 @@ fn read_limit(query: &Query) -> Duration {
     }
 }
 
+/// A read that has taken longer is checked again.
+const LONG_WAIT: std::time::Duration = std::time::Duration::from_millis(100);
+
 impl Core {
     /// Reads linearizably on this node, the group's leader: by a read index, and a reader that does not begin after `until`.
     ///
@@ -124,9 +127,25 @@ impl Core {
                 deadline,
             )
             .await?;
-        let found = self
+        let (began, asked) = (
+            Instant::now(),
+            self.access.may_change_elsewhere().then(|| query.clone()),
+        );
+        let mut found = self
             .read_allowed(kind, key, query, freshness, deadline)
             .await;
+        // ACCESS-2: its rights may have ended while it waited.
+        if let Some(query) = asked.filter(|_| found.is_ok() && began.elapsed() > LONG_WAIT) {
+            let allowed = Box::pin(self.allow(
+                who,
+                operation(&query),
+                Need::of_query(&query),
+                fresh,
+                deadline,
+            ))
+            .await;
+            found = allowed.and(found);
+        }
         if let Some(mut entry) = entry {
             entry.end(found.as_ref().map(|found| found.revision.0));
         }

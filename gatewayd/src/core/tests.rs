@@ -38,7 +38,7 @@ impl TestNode {
         let (calls, peers) = (pump.calls.clone(), pump.peers.clone());
         let core = Core::new(calls, peers, Sessions::new(), config);
         core.offer_policy(&Bytes::new());
-        core.access.confirm();
+        core.access.confirm(Instant::now());
         TestNode {
             core,
             pump,

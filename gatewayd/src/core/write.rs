@@ -43,7 +43,7 @@ impl Core {
             .await?;
         let done = self
             .write_by(
-                &grant.user,
+                (who, &grant.user),
                 operation,
                 txn,
                 idempotency,
@@ -60,7 +60,7 @@ impl Core {
     /// `by`: the user, who is allowed to; empty: none.
     async fn write_by(
         &self,
-        by: &str,
+        (who, by): (&Who, &str),
         operation: &'static str,
         txn: Txn,
         idempotency: Option<IdempotencyKey>,
@@ -75,10 +75,24 @@ impl Core {
         }
         let key = first_key(&txn);
         let trace = Trace::begin(self, operation, &key);
-        let mut uncertain = false;
+        let (mut uncertain, mut is_repeat) = (false, false);
         let mut request: Option<(GroupId, Request, Bytes)> = None;
         loop {
+            // ACCESS-2: its rights may have ended while it waited.
+            let allowed = match std::mem::replace(&mut is_repeat, true) {
+                true => Box::pin(self.allow(
+                    who,
+                    operation,
+                    Need::Txn(&txn),
+                    Fresh::Linearizable,
+                    deadline,
+                ))
+                .await
+                .map(drop),
+                false => Ok(()),
+            };
             let attempt = async {
+                allowed.map_err(AttemptError::Final)?;
                 let (group, epoch) = self.group_of(&key)?;
                 self.open_session(group, connected_at).await?;
                 if request.as_ref().is_none_or(|(of, ..)| *of != group) {

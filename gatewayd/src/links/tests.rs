@@ -343,6 +343,7 @@ async fn a_call_without_a_stream_fails_as_not_sent() {
         // Nobody listens there.
         addr: "127.0.0.1:1".into(),
         node: None,
+        member: None,
     };
     let call = || Call::Transfer { to: None };
     for _ in 0..2 {

@@ -3,7 +3,8 @@
 use super::clock::{ASK_INTERVAL, CLOCK_CALL, Clock};
 use super::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
 use super::{
-    LiveStream, Peers, SendQueue, TLS, approximate_bytes, down_reason, rejection, tls_problem,
+    LiveStream, Peers, RECOVERED, SendQueue, TLS, approximate_bytes, down_reason, rejection,
+    tls_problem,
 };
 use crate::pauses::ConnectedAt;
 use crate::tls::Socket;
@@ -113,8 +114,8 @@ impl Dial {
                         self.peers.send_to_consensus(&message, way);
                     }
                     let ended = tokio::select! {
-                    ended = self.run_stream(stream, &mut waiting) => ended,
-                    () = self.peers.tls.outdated(renewals, certificate.as_ref()) => Ok(()),
+                        ended = self.run_stream(stream, &mut waiting) => ended,
+                        () = self.peers.tls.outdated(renewals, certificate.as_ref()) => Ok(()),
                     };
                     if let Err(error) = ended {
                         tracing::debug!(addr = self.addr, purpose = ?self.purpose, %error, "stream ended");
@@ -193,9 +194,20 @@ impl Dial {
             SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
         }
         let (stream, certificate): (Socket, _) = if has_tls {
-            let (stream, certificate) = timeout(CONNECT_LIMIT, self.peers.tls.connect(stream))
+            let connected = timeout(CONNECT_LIMIT, self.peers.tls.connect(stream))
                 .await
-                .map_err(late)??;
+                .map_err(late)?;
+            // A node without TLS takes a handshake for a client's, and closes it if it has enough of those.
+            let may_be_full = |error: &io::Error| {
+                matches!(
+                    error.kind(),
+                    io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+                ) && self.peers.tls.why_not_plain().is_none()
+            };
+            let (stream, certificate) = connected.map_err(|error| match may_be_full(&error) {
+                true => io::Error::other(format!("{TLS}it has closed the connection")),
+                false => error,
+            })?;
             (stream, Some(certificate))
         } else {
             (Box::new(stream), None)
@@ -213,6 +225,17 @@ impl Dial {
                 None => *hello,
                 Some(why) => return Err(io::Error::new(io::ErrorKind::PermissionDenied, why)),
             },
+            // SEC-4: who believes that serves no more, for good.
+            Some(Ok(Frame::Reject(why)))
+                if why.starts_with(RECOVERED)
+                    && certificate
+                        .as_ref()
+                        .is_some_and(|it| !self.peers.is_of_member(it)) =>
+            {
+                return Err(io::Error::other(
+                    "a node that is no member tells of a recovery",
+                ));
+            }
             Some(Ok(Frame::Reject(why))) => {
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
             }
@@ -222,7 +245,7 @@ impl Dial {
         };
         if let Some(why) = certificate
             .as_ref()
-            .and_then(|it| self.peers.tls.why_not_of(it, &hello.identity.name))
+            .and_then(|it| self.peers.why_not_there(&self.addr, &hello.identity, it))
         {
             return Err(io::Error::other(format!("{TLS}{why}")));
         }

@@ -20,6 +20,7 @@ use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, Way};
 use mareedb_ipc::wire::{NodeId, RandomId};
+use mareedb_tls::Certificate;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -66,6 +67,7 @@ struct Inner {
     forwards_nothing: bool,
     /// There are more targets than are dialled, as was logged.
     has_too_many: bool,
+    targets: Vec<Target>,
     /// Why peers were turned away and when that was logged, by address.
     turned_away: BTreeMap<String, (String, Instant)>,
 }
@@ -212,6 +214,7 @@ impl Peers {
             );
         }
         inner.has_too_many = has_too_many;
+        inner.targets = targets.to_vec();
         let targets = &targets[..targets.len().min(TARGETS_MAX)];
         inner.dialled.retain(|addr, streams| {
             streams.retain(|_, dialled| {
@@ -390,6 +393,34 @@ impl Peers {
             Some(format!("{addr}: {why}"))
         });
         problems.collect()
+    }
+
+    /// SEC-4: why a dialled node is not the one that its certificate names; `None`: it is. A member's place and incarnation go with its name.
+    fn why_not_there(
+        &self,
+        addr: &str,
+        identity: &NodeIdentity,
+        certificate: &Certificate,
+    ) -> Option<String> {
+        let inner = self.inner.lock();
+        let members = inner.targets.iter().filter_map(|target| {
+            let (name, incarnation) = target.member.as_ref()?;
+            (*incarnation == identity.incarnation || (target.addr == addr && target.node.is_some()))
+                .then_some(name)
+        });
+        members
+            .chain([&identity.name])
+            .find_map(|name| self.tls.why_not_of(certificate, name))
+    }
+
+    /// Whether a certificate is that of a member.
+    fn is_of_member(&self, certificate: &Certificate) -> bool {
+        let inner = self.inner.lock();
+        let mut members = inner
+            .targets
+            .iter()
+            .filter_map(|target| target.member.as_ref());
+        members.any(|(name, _)| self.tls.why_not_of(certificate, name).is_none())
     }
 
     /// Whether a node is to be asked without TLS, as its stream shows.

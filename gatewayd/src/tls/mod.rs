@@ -223,7 +223,8 @@ impl Tls {
         let protocols = begun.client_hello().alpn();
         let is_node = protocols.is_some_and(|mut all| all.any(|one| one == PEER_PROTOCOL));
         // SEC-6: who sends nothing has cost nothing so far, and holds nothing that others need.
-        let caller = (network(from), is_node);
+        // Nodes share their network with others.
+        let caller = (if is_node { from } else { network(from) }, is_node);
         let wait = self.handshakes.wait(&caller);
         if wait > HANDSHAKE_WAIT_MAX {
             return Err(io::Error::other("too many handshakes of one address"));

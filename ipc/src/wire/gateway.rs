@@ -218,4 +218,6 @@ pub struct Target {
     pub addr: String,
     /// The member that is expected there; `None` during bootstrap.
     pub node: Option<NodeId>,
+    /// Name and incarnation of the member whose row has this address, also while it is not expected.
+    pub member: Option<(String, RandomId)>,
 }

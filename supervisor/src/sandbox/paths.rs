@@ -24,6 +24,15 @@ const RESOLVER: [&str; 4] = [
     "/run/resolvconf",
 ];
 
+/// Its files in /etc. They may be links to elsewhere, and the data may be below /etc.
+const RESOLVER_FILES: [&str; 5] = [
+    "hosts",
+    "nsswitch.conf",
+    "resolv.conf",
+    "host.conf",
+    "gai.conf",
+];
+
 /// The kernel's version of Landlock; 0: it has none.
 pub(super) fn landlock_version() -> u32 {
     /// `LANDLOCK_CREATE_RULESET_VERSION`
@@ -70,6 +79,10 @@ fn paths(node: &Sandboxes, role: Role) -> io::Result<Vec<(PathBuf, BitFlags<Acce
             .map(|dir| (dir, read | AccessFs::Execute)),
     );
     if role == Role::Gateway {
+        let files = RESOLVER_FILES
+            .iter()
+            .map(|name| Path::new("/etc").join(name));
+        paths.extend(files.map(|file| (file, read)));
         let elsewhere = std::fs::canonicalize("/etc/resolv.conf").ok();
         let elsewhere = elsewhere.as_deref().and_then(Path::parent);
         let dirs = RESOLVER.iter().map(Path::new).chain(elsewhere);
@@ -86,11 +99,21 @@ fn paths(node: &Sandboxes, role: Role) -> io::Result<Vec<(PathBuf, BitFlags<Acce
             | AccessFs::RemoveDir
             | AccessFs::Refer;
         let write = read | make | AccessFs::WriteFile | AccessFs::Truncate;
-        // The log or the state may be a link to another disk.
+        // The log or the state, or a part of them, may be a link to another disk. storaged makes no links.
         let below = crate::lock::NODE_DIRS.map(|name| node.data_dir.join(name));
+        let entries = below
+            .iter()
+            .filter_map(|dir| std::fs::read_dir(dir).ok())
+            .flatten()
+            .flatten();
+        let links: Vec<PathBuf> = entries
+            .map(|entry| entry.path())
+            .filter(|path| path.is_symlink())
+            .collect();
         paths.extend(
             below
                 .into_iter()
+                .chain(links)
                 .chain([node.data_dir.clone()])
                 .map(|dir| (dir, write)),
         );

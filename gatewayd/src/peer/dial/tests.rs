@@ -61,6 +61,7 @@ impl Fixture {
         let target = Target {
             addr: addr.to_owned(),
             node: None,
+            member: None,
         };
         self.peers.set_targets(&me(), &[target]);
     }
@@ -282,6 +283,7 @@ async fn of_too_many_targets_the_first_are_dialled_and_only_while_they_are_targe
     let target = |n: usize| Target {
         addr: format!("127.1.{}.{}:1", n / 250, n % 250 + 1),
         node: None,
+        member: None,
     };
     let targets: Vec<Target> = (0..1_000).map(target).collect();
     peers.set_targets(&me(), &targets);

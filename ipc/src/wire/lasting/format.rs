@@ -192,7 +192,7 @@ fn item(expiry: Option<Expiry>) -> Item {
 }
 
 #[test]
-fn an_item_has_its_expiry_behind_a_version_of_0() {
+fn an_item_has_its_expiry_and_its_user_behind_a_version_of_0() {
     let expiry = |value| Expiry {
         lease: 4,
         due_ms: 5,
@@ -206,22 +206,29 @@ fn an_item_has_its_expiry_behind_a_version_of_0() {
         (item(None), "016b 0176 01 03 02"),
         (
             item(Some(Expiry::default())),
-            "016b 0176 01 03 00 02 01 000000 00",
+            "016b 0176 01 03 00 02 01 000000 00 00",
         ),
         (
             item(Some(expiry(None))),
-            "016b 0176 01 03 00 02 01 040506 01 0174 00",
+            "016b 0176 01 03 00 02 01 040506 01 0174 00 00",
         ),
         (
             item(Some(expiry(Some(letter("w"))))),
-            "016b 0176 01 03 00 02 01 040506 01 0174 01 0177",
+            "016b 0176 01 03 00 02 01 040506 01 0174 01 0177 00",
+        ),
+        (
+            Item {
+                by: "a".into(),
+                ..item(None)
+            },
+            "016b 0176 01 03 00 02 00 0161",
         ),
         (
             Item {
                 version: 0,
                 ..item(None)
             },
-            "016b 0176 01 03 00 00 00",
+            "016b 0176 01 03 00 00 00 00",
         ),
     ]);
 }
@@ -334,7 +341,7 @@ fn operations_of_level_3() {
         ),
         (
             Op::Restore(Box::new(step)),
-            "0e ac02 02 03 04  00 016b 0176 01 03 02  01 04 05 06  02 0169 07 016f  03 0170 08  01",
+            "0e ac02 02 03 04  00 016b 0176 01 03 02  01 04 05 06 00  02 0169 07 016f  03 0170 08  01",
         ),
         (Op::AbandonRestore, "0f"),
     ]);

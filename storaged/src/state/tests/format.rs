@@ -40,8 +40,10 @@ fn each_value_has_the_bytes_that_it_always_had() {
         assert_eq!(version.encode(), bytes);
         assert_eq!(Version::decode(&bytes).unwrap(), *version);
     };
-    version_is(&version, "ac02 ad02 02 01 0176  04 05 06 00");
-    version.expiry = None;
+    version_is(&version, "ac02 ad02 02 01 0176  01 04 05 06 00  00");
+    (version.expiry, version.by) = (None, "a".into());
+    version_is(&version, "ac02 ad02 02 01 0176  00 0161");
+    version.by.clear();
     version_is(&version, "ac02 ad02 02 01 0176");
     version.value = None;
     version_is(&version, "ac02 ad02 02 00");
@@ -53,7 +55,7 @@ fn each_value_has_the_bytes_that_it_always_had() {
         has_expired: Some(false),
         by: String::new(),
     };
-    is_written_as(&lease, "ac02 04 05 06 01 00");
+    is_written_as(&lease, "ac02 04 05 06 01 00 00");
     let outcome = Bytes::from_static(b"o");
     let idempotent = IdempotencyRecord {
         fingerprint: 300,
@@ -340,21 +342,25 @@ fn a_snapshot_of_level_3_has_the_bytes_that_it_always_had() {
         (
             "a",
             "6b 0001 ffffffffffebffff 0000000000180000",
-            "808050 808050 01 01 0176  00 d804 69 00",
+            "808050 808050 01 01 0176  01 00 d804 69 00  00",
         ),
-        ("b", "00000000000c0000 0000000000140000 6b", "00 00 00"),
+        ("b", "00000000000c0000 0000000000140000 6b", "00 00 00 00"),
         (
             "b",
             "00000000000c0000 0000000000180000 6b",
-            "00 00 01 808050",
+            "00 00 01 808050 00",
         ),
-        ("c", "0000000000140000 00000000", "808050 00 00 016b"),
-        ("c", "0000000000180000 00000000", "808060 00 00 016b"),
-        ("c", "00000000001c0000 00000000", "808070 00 00 0174"),
-        ("d", "6b", "808050 808060 02 01 0176  808040 00 00 00"),
-        ("d", "74", "808070 808070 01 01 0176  00 d904 6c 00"),
+        ("c", "0000000000140000 00000000", "808050 00 00 00 016b"),
+        ("c", "0000000000180000 00000000", "808060 00 00 00 016b"),
+        ("c", "00000000001c0000 00000000", "808070 00 00 00 0174"),
+        (
+            "d",
+            "6b",
+            "808050 808060 02 01 0176  01 808040 00 00 00  00",
+        ),
+        ("d", "74", "808070 808070 01 01 0176  01 00 d904 6c 00  00"),
         ("k", "0000000000100000 6b", ""),
-        ("l", "0000000000100000", "64 d804 68 d804 00"),
+        ("l", "0000000000100000", "64 d804 68 d804 00 00"),
         ("x", "0000000000000258 01 0000000000100000", ""),
         ("x", "0000000000000259 00 74", ""),
     ];

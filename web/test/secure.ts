@@ -1,0 +1,51 @@
+// The console of a closed cluster that requires TLS, in a browser that checks certificates. MAREEDB_BIN: the folder of both executables.
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { mkdirSync, mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join, resolve } from "node:path";
+import { test } from "node:test";
+import { errorsOf, launch } from "./browser";
+import { start } from "./cluster";
+
+const PASSWORD = "correct horse battery";
+
+test("a browser that trusts the CA shows the console to a user, and to nobody else", async (t) => {
+  const bin = (name: string) => resolve(process.env.MAREEDB_BIN ?? "", name);
+  const home = mkdtempSync(join(tmpdir(), "mareedb-browser-"));
+  t.after(() => rmSync(home, { recursive: true }));
+  const cli = (...words: string[]) => execFileSync(bin("maree-db-cli"), words, { cwd: home, input: PASSWORD, env: {} });
+  const cluster = await start(bin("maree-db-server"), (nodes) => {
+    cli("cert", "init");
+    cli("cert", "issue", ...nodes.map((node) => `${node.name}=${node.host}`));
+    for (const node of nodes) cli("cert", "install", `${node.name}.pem`, "--mode", "required", "--config", node.config);
+  });
+  t.after(() => cluster.close());
+  const [first] = cluster.nodes;
+  assert.ok(first);
+  const admin = (line: string) => cli("--config", first.config, "--timeout", "30s", ...line.split(" "));
+  // At its port, since the socket is not there at once.
+  admin(`cluster wait --limit 1m --endpoint ${first.host}`);
+  admin("user add anna --power monitor");
+  admin("auth close");
+
+  const address = `${first.rest.replace("http:", "https:")}/cluster`;
+  const doubting = await launch(home);
+  t.after(() => doubting.close());
+  await assert.rejects((await doubting.newPage()).goto(address), /ERR_CERT_AUTHORITY_INVALID/);
+  await doubting.close();
+
+  const store = join(home, ".pki/nssdb");
+  mkdirSync(store, { recursive: true });
+  execFileSync("certutil", ["-d", `sql:${store}`, "-A", "-t", "C,,", "-n", "mareedb", "-i", join(home, "ca.pem")]);
+  const browser = await launch(home);
+  t.after(() => browser.close());
+  const stranger = await browser.newPage({ httpCredentials: { username: "anna", password: "a wrong guess" } });
+  assert.equal((await stranger.goto(address))?.status(), 401);
+  const page = await browser.newPage({ httpCredentials: { username: "anna", password: PASSWORD } });
+  const errors = errorsOf(page);
+  await page.goto(address);
+  await page.locator("#trust").getByText("All 3 copies have the same history.").waitFor();
+  await page.locator(".chart svg").waitFor();
+  assert.deepEqual(errors, []);
+});

@@ -57,6 +57,10 @@ fn services_are_those_of_the_contract() {
     assert_eq!(
         methods,
         [
+            "Auth.Acts",
+            "Auth.Change",
+            "Auth.Get",
+            "Auth.WhoAmI",
             "Backups.AbandonRestore",
             "Backups.Begin",
             "Backups.Read",

@@ -217,14 +217,11 @@ fn name_in(dir: &Path) -> PathBuf {
     path
 }
 
-/// A client of all members. But where there are users, the rights of a node's socket hold there alone.
+/// A client of all members that serve it.
 async fn with_members(connection: Connection) -> Result<Client, Failure> {
     let client = Client::from(connection);
-    if client.connection().security().has_socket() {
-        let status = crate::node::get_status(client.connection()).await?;
-        if status.security.is_some_and(|it| it.auth_number > 0) {
-            return Ok(client);
-        }
+    if crate::connect::has_own_rights(client.connection()).await? {
+        return Ok(client);
     }
     Ok(client.with_members().await?)
 }

@@ -4,7 +4,7 @@ use crate::config::{self, Target};
 use crate::failure::Failure;
 use crate::password;
 use clap::Args;
-use mareedb_client::{Credentials, Security};
+use mareedb_client::{Connection, Credentials, Security};
 use mareedb_config::{ADMIN_SOCKET, Config, TlsMode};
 use std::path::{Path, PathBuf};
 
@@ -97,4 +97,13 @@ impl Options {
             },
         )
     }
+}
+
+/// Whether other members may refuse what this connection is allowed: the rights of a node's socket hold there alone.
+pub async fn has_own_rights(connection: &Connection) -> Result<bool, Failure> {
+    if !connection.security().has_socket() {
+        return Ok(false);
+    }
+    let status = crate::node::get_status(connection).await?;
+    Ok(status.security.is_some_and(|it| it.auth_number > 0))
 }

@@ -108,14 +108,7 @@ impl Failure {
                 for (endpoint, why) in tried {
                     text.push_str(&format!("       {endpoint}: {why}\n"));
                 }
-                let way_out = match tried.iter().any(|(_, why)| why.starts_with(TLS_FAILS)) {
-                    true => {
-                        "maree-db-cli cert show HOST:7001 shows a node's certificate. --ca FILE names its CA: docs/tls.md."
-                    }
-                    false => {
-                        "Check that a node runs there (systemctl status mareedb), or name another with --endpoint HOST:7001."
-                    }
-                };
+                let way_out = way_out(tried);
                 text.push_str(&format!("       {way_out}\n"));
                 text
             }
@@ -130,6 +123,27 @@ impl Failure {
                     .into()
             }
             Failure::Closed => String::new(),
+        }
+    }
+}
+
+/// What to do when these endpoints have not answered, each for its reason.
+fn way_out(tried: &[(String, String)]) -> &'static str {
+    let of_tls = tried
+        .iter()
+        .find_map(|(_, why)| why.strip_prefix(TLS_FAILS));
+    match of_tls {
+        None => {
+            "Check that a node runs there (systemctl status mareedb), or name another with --endpoint HOST:7001."
+        }
+        Some(why) if why.contains("that it was shown") => {
+            "That is your own certificate. Get a new one of the cluster's present CA: maree-db-cli cert renew FILE."
+        }
+        Some(why) if why.contains("not valid for name") => {
+            "Ask by one of those names, or issue the node's certificate with this address: docs/tls.md."
+        }
+        Some(_) => {
+            "maree-db-cli cert show HOST:7001 shows a node's certificate. --ca FILE names its CA: docs/tls.md."
         }
     }
 }

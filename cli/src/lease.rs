@@ -122,14 +122,13 @@ impl Command {
                 id,
                 keep_alive: true,
             } => {
-                Client::from(connection)
+                let lease = Client::from(connection)
                     .with_members()
                     .await?
                     .keep_alive(id)
-                    .await?
-                    .lost()
-                    .await;
-                let why = format!("the lease {id} has ended, or could not be renewed in time");
+                    .await?;
+                lease.lost().await;
+                let why = format!("the lease {id} {}", lease.why_lost());
                 Err(ApiError::new(ErrorCode::NotFound, why)
                     .with_remedy("Grant a new one.")
                     .into())

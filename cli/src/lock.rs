@@ -151,13 +151,13 @@ impl Lock {
         let mut child = command.spawn().map_err(failed)?;
         let why = tokio::select! {
             biased;
-            () = lease.lost() => "its lease has ended, or could not be renewed in time",
+            () = lease.lost() => format!("its lease {}", lease.why_lost()),
             status = signals.wait_for(&mut child) => match exit_code(status.map_err(failed)?) {
-                _ if lease.is_lost() => "its lease could not be renewed in time",
+                _ if lease.is_lost() => "its lease could not be renewed in time".into(),
                 0 => return Ok(Exit::Done),
                 code => return Err(Failure::Command(code, String::new())),
             },
-            () = deleted(client, lock) => "its key was deleted",
+            () = deleted(client, lock) => "its key was deleted".into(),
         };
         send_to_all(Signal::SIGTERM);
         let _ = tokio::time::timeout(STOP_LIMIT, signals.wait_for(&mut child)).await;

@@ -2,6 +2,7 @@
 
 use crate::bft;
 use crate::cluster::{document, get_status, host};
+use crate::connect::has_own_rights;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::progress::Progress;
@@ -151,7 +152,10 @@ pub async fn add(
 ) -> Result<Exit, Failure> {
     let is_table = format == Format::Table;
     let members = get_status(connection).await?.members;
-    let all = to_all(connection, &members, Some(&request.addr));
+    let all = match has_own_rights(connection).await? {
+        true => connection.clone(),
+        false => to_all(connection, &members, Some(&request.addr)),
+    };
     let begun = connection
         .call(BEGIN, |channel, timeout_ms| {
             let mut request = request.clone();
@@ -288,8 +292,15 @@ pub async fn remove(
     force: bool,
     format: Format,
 ) -> Result<Exit, Failure> {
-    let members = get_status(connection).await?.members;
-    let all = to_all(connection, &members, None);
+    let v1::ClusterStatusResponse {
+        members,
+        observed_by,
+        ..
+    } = get_status(connection).await?;
+    let all = match observed_by != name && has_own_rights(connection).await? {
+        true => connection.clone(),
+        false => to_all(connection, &members, None),
+    };
     // Another node may get its name meanwhile.
     let named = members.iter().find(|member| member.name == name);
     let mut removed_id = named.map(|member| member.id);

@@ -45,6 +45,9 @@ impl Awaited {
                 Err(failure @ Failure::NoConnection(_)) => {
                     ("no node answers".to_owned(), failure.exit())
                 }
+                Err(Failure::Api(error)) if error.code == ErrorCode::NotReady => {
+                    (error.message, Exit::Failed)
+                }
                 Err(failure) => return Err(failure),
             };
             if began.elapsed() >= self.limit {
@@ -52,7 +55,11 @@ impl Awaited {
                 return Ok(exit);
             }
             if why != shown {
-                output::to_stderr(&format!("waiting: {why}\n"));
+                // A node that has just started hears of the others in a moment. What to do if it does not is said in the end.
+                let what = why
+                    .split_once(": start the others")
+                    .map_or(&*why, |(what, _)| what);
+                output::to_stderr(&format!("waiting: {what}\n"));
                 shown = why;
             }
             tokio::time::sleep(INTERVAL).await;

@@ -2,7 +2,6 @@
 //!
 //! A node that does not answer uses up only its share of that time. [`Repeat`] says which requests may be sent again then.
 
-use crate::security::refused_certificate;
 use crate::tries::{Repeat, Tries};
 use crate::{Channel, Error, Security, TLS_FAILS, millis};
 use mareedb_api::ErrorCode;
@@ -369,16 +368,14 @@ fn sources<'a>(
 /// Why a request was not sent, if it failed since its connection could not be made anew.
 fn refusal(status: &tonic::Status) -> Option<String> {
     let failed = sources(status).find(|error| error.is::<tonic::ConnectError>());
-    failed
-        .map(why_not_connected)
-        .or_else(|| refused_certificate(&with_sources(sources(status).next()?)))
+    failed.map(why_not_connected)
 }
 
 fn why_not_connected(error: &(dyn std::error::Error + 'static)) -> String {
     let text = with_sources(error);
     match text.find(TLS_FAILS) {
         Some(at) => text[at..].to_owned(),
-        None => refused_certificate(&text).unwrap_or(text),
+        None => text,
     }
 }
 

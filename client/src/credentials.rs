@@ -76,7 +76,10 @@ impl Credentials {
             format!("line {line} is not like token = \"maree_...\"; the names are ca, cert, token, user and password")
         })?;
         for path in [&mut read.ca, &mut read.cert].into_iter().flatten() {
-            *path = dir.join(&path);
+            *path = match (path.strip_prefix("~"), variable("HOME")) {
+                (Ok(rest), Some(home)) => Path::new(&home).join(rest),
+                _ => dir.join(&path),
+            };
         }
         Ok(read)
     }

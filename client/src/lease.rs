@@ -1,6 +1,8 @@
 //! A lease that renews itself.
 
 use crate::{Client, Connection, Error, Repeat, call, idempotency_key, millis, v1};
+use mareedb_api::ErrorCode;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -13,6 +15,8 @@ pub struct Lease {
     /// Until when it lives for certain; `None`: it is lost, for good.
     until: watch::Sender<Option<Instant>>,
     renewing: JoinHandle<()>,
+    /// Why a renewal has failed for good.
+    refusal: Arc<OnceLock<Error>>,
 }
 
 impl Client {
@@ -84,7 +88,8 @@ impl Lease {
     /// LEASE-4: the TTL counts from when the request was sent. The cluster's count begins later, so this one ends first.
     fn new(connection: Connection, id: u64, ttl: Duration, mut asked: Instant) -> Lease {
         let until = watch::Sender::new(Some(asked + ttl));
-        let (own, known) = (connection.clone(), until.clone());
+        let refusal = Arc::new(OnceLock::new());
+        let (own, known, refused) = (connection.clone(), until.clone(), refusal.clone());
         let renewing = tokio::spawn(async move {
             loop {
                 sleep_until(asked + ttl / 3).await;
@@ -99,7 +104,7 @@ impl Lease {
                 let renewed = timeout_at(end, renew(&connection, id))
                     .await
                     .ok()
-                    .and_then(Result::ok);
+                    .and_then(|renewed| renewed.map_err(|error| refused.set(error)).ok());
                 asked = renewed.map_or(asked, |(_, asked)| asked);
                 if !extend(&known, renewed.map(|_| asked + ttl)) {
                     return;
@@ -111,6 +116,7 @@ impl Lease {
             connection,
             until,
             renewing,
+            refusal,
         }
     }
 
@@ -124,6 +130,21 @@ impl Lease {
         self.until
             .borrow()
             .is_none_or(|until| Instant::now() >= until)
+    }
+
+    /// Why it is lost, for people.
+    pub fn why_lost(&self) -> String {
+        match self.refusal.get() {
+            Some(Error::Api(error))
+                if matches!(
+                    error.code,
+                    ErrorCode::Unauthenticated | ErrorCode::PermissionDenied
+                ) =>
+            {
+                format!("could not be renewed: {}", error.message)
+            }
+            _ => "has ended, or could not be renewed in time".into(),
+        }
     }
 
     /// Completes when [`Lease::is_lost`] turns true.
@@ -143,7 +164,7 @@ impl Lease {
             ..v1::LeaseRequest::default()
         };
         match call!(self.connection, Repeat::Harmless, leases.revoke(request)).await {
-            Err(error) if error.code() != Some(crate::ErrorCode::NotFound) => Err(error),
+            Err(error) if error.code() != Some(ErrorCode::NotFound) => Err(error),
             _ => Ok(()),
         }
     }

@@ -3,9 +3,10 @@
 use crate::{Credentials, Error};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use futures::FutureExt;
 use hyper_util::rt::TokioIo;
-use mareedb_tls::rustls::ClientConfig;
 use mareedb_tls::rustls::pki_types::ServerName;
+use mareedb_tls::rustls::{ClientConfig, ProtocolVersion};
 use mareedb_tls::{Bundle, FILE_BYTES_MAX};
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,9 +14,12 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite};
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{HeaderValue, Request, Uri};
@@ -24,6 +28,9 @@ use tower::Service;
 use tower::util::BoxService;
 
 type Connector = BoxService<Uri, TokioIo<Box<dyn Io>>, io::Error>;
+
+/// Beyond two round trips.
+const VERDICT_WAIT: Duration = Duration::from_millis(500);
 
 /// Bytes in both directions.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -156,6 +163,29 @@ async fn connect_tcp(endpoint: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
+/// With TLS 1.3 a server refuses a client's certificate after the handshake, which a first request would see as a broken connection. So its next
+/// record is awaited: that alert, or a session ticket. A server may send neither.
+async fn handshake(
+    config: &Arc<ClientConfig>,
+    protocol: &[u8],
+    name: ServerName<'static>,
+    stream: TcpStream,
+) -> io::Result<TlsStream<TcpStream>> {
+    let (connector, began) = (TlsConnector::from(config.clone()), Instant::now());
+    let mut stream = connector
+        .with_alpn(vec![protocol.to_vec()])
+        .connect(name, stream)
+        .await?;
+    let (tcp, tls) = stream.get_ref();
+    if config.client_auth_cert_resolver.has_certs()
+        && tls.protocol_version() == Some(ProtocolVersion::TLSv1_3)
+    {
+        let _ = timeout(began.elapsed() * 2 + VERDICT_WAIT, tcp.peek(&mut [0])).await;
+        stream.fill_buf().now_or_never().transpose()?;
+    }
+    Ok(stream)
+}
+
 impl Security {
     /// With TLS if there is a CA or a certificate.
     ///
@@ -228,12 +258,7 @@ impl Security {
                 .map_or(endpoint, |(host, _)| host)
                 .trim_matches(['[', ']']);
             let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-            let connector = TlsConnector::from(config.clone());
-            match connector
-                .with_alpn(vec![protocol.to_vec()])
-                .connect(name, stream)
-                .await
-            {
+            match handshake(config, protocol, name, stream).await {
                 Ok(stream) => return Ok(Box::new(stream)),
                 Err(_) if self.may_be_plain => stream = connect_tcp(endpoint).await?,
                 Err(error) => {
@@ -309,20 +334,3 @@ impl Security {
 
 /// How the reason begins for which a connection has failed, if that is TLS.
 pub const TLS_FAILS: &str = "TLS: ";
-
-/// Why a node has refused this client's certificate, by the text of an error. With TLS 1.3 that comes after the handshake, and before any request is read.
-pub(crate) fn refused_certificate(text: &str) -> Option<String> {
-    let alerts = [
-        "UnknownCA",
-        "DecryptError",
-        "BadCertificate",
-        "CertificateExpired",
-        "CertificateUnknown",
-        "UnsupportedCertificate",
-    ];
-    let (_, rest) = text.split_once("received fatal alert: ")?;
-    let alert = alerts.into_iter().find(|alert| rest.starts_with(alert))?;
-    Some(format!(
-        "{TLS_FAILS}it refuses this client's certificate ({alert})"
-    ))
-}

@@ -2,7 +2,8 @@
 //!
 //! Nothing of this is in a node's memory: a client can go on waiting at another one, and could do all of it by itself.
 
-use crate::access::Who;
+use crate::access::{Keys, Need, Who};
+use crate::core::Fresh;
 use crate::core::{Core, about_to_stop};
 use crate::kv::{continue_at, display_key, left_ms};
 use crate::pauses;
@@ -81,6 +82,19 @@ impl Core {
         request: v1::LockRequest,
     ) -> Result<v1::LockResponse, ApiError> {
         self.check_key(format_args!("the lock's name"), &request.name)?;
+        // Each step is checked, too. This names the right, and comes before a lease is granted.
+        let (queue, deadline) = (
+            [&request.name[..], b"/"].concat(),
+            self.deadline(request.timeout_ms)?,
+        );
+        self.allow(
+            who,
+            "lock",
+            Need::Write(Keys::Prefix(&queue)),
+            Fresh::Linearizable,
+            deadline,
+        )
+        .await?;
         let max = self.config.limits.timeout_ms_max;
         if request.wait_ms > max {
             return Err(ApiError::bad_request(format!(

@@ -58,6 +58,12 @@ fn sec_4_only_a_member_with_its_own_certificate_is_served_as_a_node() {
             group: FIRST_DATA_GROUP,
         });
 
+        let config = std::fs::read_to_string(&fourth.config).unwrap();
+        std::fs::write(&fourth.config, config.replace("required", "off")).unwrap();
+        fourth.start().unwrap();
+        until_says(&fourth, "cluster status", "TLS fails between node4 and").await;
+        stop(&mut fourth);
+        std::fs::write(&fourth.config, config).unwrap();
         fourth.start().unwrap();
         root(node, &format!("cluster add-node {}", fourth.peer_addr()));
         // It has the users before it has any key to serve.

@@ -165,7 +165,7 @@ fn curl_and_openssl_are_served_and_plain_clients_are_told_the_way() {
                 .arg(other.file("anna"))
                 .arg("--ca")
                 .arg(&file),
-            "no node answers",
+            "it does not trust the CA of the certificate that it was shown",
         );
     });
 }

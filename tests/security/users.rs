@@ -201,6 +201,9 @@ fn calls() -> Vec<String> {
 
 /// Calls with an empty message, or with a key.
 async fn call(client: &Client, path: &str) -> Option<ErrorCode> {
+    if path.ends_with("Kv/Txn") {
+        return code(client.txn().put("k", "v").await);
+    }
     let has_key = ["Kv/Put", "Kv/Get", "Kv/Delete"]
         .iter()
         .any(|call| path.ends_with(call));

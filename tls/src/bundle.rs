@@ -107,9 +107,9 @@ impl Bundle {
         let own = own
             .into_iter()
             .filter_map(|der| Some((Certificate::read(&der)?, der)));
-        let (certificate, der) = own
-            .max_by_key(|(it, _)| it.expires_unix_s)
-            .ok_or_else(|| unfit("has no certificate of its key"))?;
+        let (certificate, der) = own.max_by_key(|(it, _)| it.expires_unix_s).ok_or_else(|| {
+            unfit("has no certificate of its key: both go into one file. A file of CAs has no key")
+        })?;
         let between = authorities.iter().filter(|der| !is_root(der)).cloned();
         let chain = [der].into_iter().chain(between).collect();
         Ok(Bundle {
@@ -119,7 +119,9 @@ impl Bundle {
     }
 
     pub(crate) fn own(&self) -> Result<&(Arc<CertifiedKey>, Certificate), Unfit> {
-        self.own.as_ref().ok_or_else(|| unfit("has no private key"))
+        self.own.as_ref().ok_or_else(|| {
+            unfit("has no private key: key and certificate go into one file, for example by cat")
+        })
     }
 
     pub(crate) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, Unfit> {

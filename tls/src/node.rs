@@ -41,7 +41,7 @@ fn own_problem(error: Error) -> Unfit {
         return error.into();
     };
     unfit(match why {
-        UnknownIssuer | BadSignature => "has a certificate that none of its CAs has issued".into(),
+        UnknownIssuer | BadSignature => "has a certificate that none of its CAs has issued: append its issuer, and all CAs above that".into(),
         ExpiredContext { .. } => "has a certificate that expired more than 30 days ago: maree-db-cli cert renew makes a new one".into(),
         NotValidYetContext { .. } => "has a certificate that is not valid yet: check the clocks here and where it was issued".into(),
         InvalidPurpose | InvalidPurposeContext { .. } => "has a certificate that is not for both uses, serverAuth and clientAuth: nodes dial each other".into(),

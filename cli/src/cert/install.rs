@@ -213,6 +213,21 @@ impl Install {
                 Some((old.uid(), old.gid())),
             )?;
         }
+        let endpoint = crate::config::node_endpoint(&config);
+        let host = endpoint
+            .rsplit_once(':')
+            .map_or("", |(host, _)| host)
+            .trim_matches(['[', ']']);
+        let addresses = bundle
+            .certificates()
+            .next()
+            .map(super::show::addresses)
+            .unwrap_or_default();
+        if config.tls.public_file.is_none() && addresses.iter().all(|it| it != host) {
+            output::to_stderr(&format!(
+                "note: the certificate does not name {host}, so clients that ask there refuse it, as this command line does\n"
+            ));
+        }
         if format == Format::Json {
             return output::json(
                 &serde_json::json!({ "file": name, "mode": mode, "expires_unix_ms": until_ms, "needs_restart": !changes.is_empty() }),

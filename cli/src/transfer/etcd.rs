@@ -121,10 +121,12 @@ pub(super) async fn copy(
             why if why.contains("user name") || why.contains("permission") => {
                 "No password is sent: give --etcd-cert of a user, or start an etcd from a snapshot."
             }
-            why if why.contains("TLS") => {
-                "Give its CA and a client's key with its certificate: --etcd-ca, --etcd-cert."
+            why if why.contains("TLS") || url.starts_with("https://") => {
+                "It may need --etcd-ca FILE, and --etcd-cert with a client's key and certificate in one file."
             }
-            _ => "Give the client URL of an etcd 3 that runs, for example http://10.0.0.5:2379.",
+            _ => {
+                "Give the client URL of an etcd 3 that runs, for example http://10.0.0.5:2379; https:// if it has TLS."
+            }
         };
         failed(&status.message(), way_out)
     };

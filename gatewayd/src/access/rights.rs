@@ -72,6 +72,7 @@ pub(crate) enum Need<'a> {
     /// The power monitor, or the certificate of a member.
     Vitals,
     Read(Keys<'a>),
+    Write(Keys<'a>),
     /// Reads of ranges, each with its start and end.
     Ranges(&'a [(Bytes, Bytes)]),
     Txn(&'a Txn),
@@ -127,7 +128,8 @@ impl<'a> Need<'a> {
     /// All keys, of both branches and of comparisons, each with whether they are written.
     pub(super) fn keys(self) -> impl Iterator<Item = (Keys<'a>, bool)> {
         let (one, ranges, txn) = match self {
-            Need::Read(keys) => (Some(keys), &[][..], None),
+            Need::Read(keys) => (Some((keys, false)), &[][..], None),
+            Need::Write(keys) => (Some((keys, true)), &[][..], None),
             Need::Ranges(ranges) => (None, ranges, None),
             Need::Txn(txn) => (None, &[][..], Some(txn)),
             _ => (None, &[][..], None),
@@ -136,16 +138,16 @@ impl<'a> Need<'a> {
             .into_iter()
             .flat_map(|txn| &txn.compare)
             .map(|compare| Keys::One(&compare.key));
-        let reads = one
-            .into_iter()
-            .chain(ranges.iter().map(|(start, end)| Keys::Range(start, end)))
+        let reads = ranges
+            .iter()
+            .map(|(start, end)| Keys::Range(start, end))
             .chain(compared);
         let ops = txn
             .into_iter()
             .flat_map(Txn::ops)
             .flat_map(keys_of)
             .flatten();
-        reads.map(|keys| (keys, false)).chain(ops)
+        reads.map(|keys| (keys, false)).chain(one).chain(ops)
     }
 }
 

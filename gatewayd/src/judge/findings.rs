@@ -82,7 +82,13 @@ pub(crate) fn verdict(scene: &Scene<'_>, view: &ClusterView) -> (Verdict, Vec<v1
             };
             let mut forms =
                 finding("FORMING", &forming.message).says(headline, sentence(&forming.message));
-            if !awaited.is_empty() {
+            let refusing = scene
+                .unreachable
+                .iter()
+                .find(|(_, why)| **why == DownReason::Tls);
+            if let Some((addr, _)) = refusing {
+                reasons.push(super::security::tls_fails("TLS_FAILS", &view.me.name, addr));
+            } else if !awaited.is_empty() {
                 forms = forms.run("On each of them:", "systemctl start mareedb");
             }
             reasons.push(forms);
@@ -284,7 +290,7 @@ fn are(missing: usize) -> String {
 fn down(scene: &Scene<'_>, view: &ClusterView, member: &MemberView) -> v1::Reason {
     let (name, host) = (&member.name, host(&member.addr));
     if scene.down_reason(&member.addr) == Some(DownReason::Tls) {
-        return super::security::tls_fails(&view.me.name, name);
+        return super::security::tls_fails("MEMBER_DOWN", &view.me.name, name).on(name);
     }
     if let Some(third) = scene.between(view, member) {
         return link_cut(&view.me.name, name, &third.name, host);

@@ -42,13 +42,12 @@ fn expiry(node: &str, at_ms: u64, now_ms: u64) -> Option<v1::Reason> {
     (at_ms > 0 && left_ms < EXPIRY_NOTICE_MS).then(|| found.on(node).see(TLS))
 }
 
-/// A member that is not connected for TLS.
-pub(super) fn tls_fails(node: &str, other: &str) -> v1::Reason {
+/// A node that is not connected for TLS.
+pub(super) fn tls_fails(code: &str, node: &str, other: &str) -> v1::Reason {
     finding(
-        "MEMBER_DOWN",
-        format!("{other} is down: TLS fails between {node} and it"),
+        code,
+        format!("{other} is not connected: TLS fails between {node} and it"),
     )
-    .on(other)
     .says(
         format!("TLS fails between {node} and {other}"),
         "One does not take the other's certificate, or requires TLS where the other has none.",

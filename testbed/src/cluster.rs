@@ -170,7 +170,9 @@ impl Cluster {
                 child: None,
             });
         }
-        nodes.iter().try_for_each(crate::tls::prepare)?;
+        for node in &nodes {
+            crate::tls::prepare(node, &options.server)?;
+        }
         Ok(Cluster { nodes })
     }
 

@@ -34,9 +34,12 @@ pub fn security(addr: SocketAddr) -> Security {
 }
 
 /// For a node that is new at its addresses.
-pub(crate) fn prepare(node: &Node) -> io::Result<()> {
+pub(crate) fn prepare(node: &Node, server: &Path) -> io::Result<()> {
     let mut security = Security::default();
-    if IS_REQUIRED.load(Ordering::Relaxed) {
+    // The executables of a release are elsewhere, and may know no TLS.
+    if IS_REQUIRED.load(Ordering::Relaxed)
+        && sibling_executable("maree-db-cli")?.parent() == server.parent()
+    {
         let authority = Authority::new(
             sibling_executable("maree-db-cli")?,
             &node.config.with_file_name("../ca"),

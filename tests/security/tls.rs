@@ -145,7 +145,10 @@ fn curl_and_openssl_are_served_and_plain_clients_are_told_the_way() {
             "",
         );
         assert!(
-            code == 0 && told.contains("ALPN protocol: h2") && told.contains("TLSv1.3"),
+            code == 0
+                && told.contains("ALPN protocol: h2")
+                && told.contains("TLSv1.3")
+                && told.contains("public key is 256 bit"),
             "{told}"
         );
 

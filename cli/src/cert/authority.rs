@@ -34,6 +34,11 @@ fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::Local(format!("the certificate cannot be made: {error}"))
 }
 
+/// Not the library's default, P-384: with that the handshakes of a restarted gatewayd hold up writes for 100 ms.
+fn new_key() -> Result<KeyPair, Failure> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)
+}
+
 fn identity(kind: Kind, cluster: &str, name: &str) -> Result<Identity, Failure> {
     for text in [cluster, name] {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
@@ -144,10 +149,7 @@ pub fn create(dir: &Path, cluster: &str, valid_for: Duration) -> Result<[PathBuf
     }
     // Two CAs of one cluster must not have one name.
     let name = format!("CA {:08x}", getrandom::u32().map_err(failed)?);
-    let (mut params, key) = (
-        params(Vec::new(), &name, cluster, valid_for)?,
-        KeyPair::generate().map_err(failed)?,
-    );
+    let (mut params, key) = (params(Vec::new(), &name, cluster, valid_for)?, new_key()?);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let certificate = params.self_signed(&key).map_err(failed)?;
@@ -247,7 +249,7 @@ impl Authority {
         params
             .extended_key_usages
             .extend((identity.kind == Kind::Node).then_some(ExtendedKeyUsagePurpose::ServerAuth));
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
         Ok(certificate.pem() + &key.serialize_pem() + &self.trusted)
     }

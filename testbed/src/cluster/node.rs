@@ -113,7 +113,7 @@ impl Node {
         fs::write(&self.config, lines.collect::<String>())?;
         (self.host, self.advertised) = (to.host, to.advertised);
         self.launcher.clone_from(&to.launcher);
-        crate::tls::prepare(self)
+        crate::tls::prepare(self, &self.server)
     }
 
     /// Starts the supervisor; its error output is appended to [`Node::log`].

@@ -15,16 +15,8 @@ const DOCUMENTS: [&str; 6] = [
     "mareedb/v1/trust.proto",
 ];
 /// Documents that clients send. A misspelt field would be a right that is silently not taken away.
-const REQUESTS: [&str; 8] = [
-    "AuthChange",
-    "UserChange",
-    "RoleChange",
-    "TokenChange",
-    "Rights",
-    "Policy",
-    "User",
-    "Role",
-];
+const REQUESTS: [&str; 8] =
+    ["AuthChange", "UserChange", "RoleChange", "TokenChange", "Rights", "Policy", "User", "Role"];
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
 
 /// The module of `rest::fields` that gives a field its form in JSON; `None`: serde's own will do.
@@ -40,19 +32,15 @@ fn json_form(field: &FieldDescriptorProto) -> Option<&'static str> {
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let names = [
-        "kv", "cluster", "node", "reason", "console", "vitals", "trust", "bft", "lease", "backup",
-        "auth", "security",
-    ];
+    let names =
+        ["kv", "cluster", "node", "reason", "console", "vitals", "trust", "bft", "lease", "backup", "auth", "security"];
     let files = names.map(|name| format!("mareedb/v1/{name}.proto"));
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(files, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?).join("mareedb_v1.bin");
     // tonic's own option for this is ignored when it is handed compiled descriptors.
     std::fs::write(out, descriptors.encode_to_vec())?;
-    let mut builder = tonic_prost_build::configure()
-        .bytes(".")
-        .skip_debug([".mareedb.v1.UserChange"]);
+    let mut builder = tonic_prost_build::configure().bytes(".").skip_debug([".mareedb.v1.UserChange"]);
     for file in &descriptors.file {
         if !DOCUMENTS.contains(&file.name()) {
             continue;

@@ -40,12 +40,9 @@ async fn take(db: &Client, lease: &Lease) -> Result<Option<(String, u64)>, Error
     };
     let mut done = db.txn().then(op::Op::Take(take)).await?;
     Ok(match done.results.pop().and_then(|result| result.result) {
-        Some(op_result::Result::Take(op_result::Take {
-            item: Some(job), ..
-        })) => Some((
-            String::from_utf8_lossy(&job.key[READY.len()..]).into(),
-            done.revision,
-        )),
+        Some(op_result::Result::Take(op_result::Take { item: Some(job), .. })) => {
+            Some((String::from_utf8_lossy(&job.key[READY.len()..]).into(), done.revision))
+        }
         _ => None,
     })
 }
@@ -61,10 +58,7 @@ async fn work_under(db: &Client, lease: &Lease, worker: &str, time: Duration) ->
             tokio::time::sleep(time).await;
             // A worker that has lost the job meanwhile does not finish it.
             let running = format!("{RUNNING}{job}");
-            let finish = db
-                .txn()
-                .when(compare::modified(&running, taken))
-                .delete(&running);
+            let finish = db.txn().when(compare::modified(&running, taken)).delete(&running);
             if finish.put(format!("{DONE}{job}"), worker).await?.succeeded {
                 println!("did {job}");
             }
@@ -91,9 +85,7 @@ async fn work(db: &Client, worker: &str, time: Duration) -> Result<(), Error> {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoints = std::env::var("MAREEDB_ENDPOINT").unwrap_or_else(|_| "127.0.0.1:7001".into());
-    let db = Client::connect(endpoints.split(','))
-        .await?
-        .with_timeout(Duration::from_secs(30));
+    let db = Client::connect(endpoints.split(',')).await?.with_timeout(Duration::from_secs(30));
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["add", name, text] => add(&db, name, text).await?,

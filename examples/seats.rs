@@ -33,56 +33,32 @@ async fn hold(db: &Client, customer: &str, ttl_ms: u64, seats: &[&str]) -> Resul
 async fn pay(db: &Client, customer: &str, seats: &[&str]) -> Result<bool, Error> {
     let mut txn = db.txn();
     for key in seats.iter().map(|seat| format!("{SEATS}{seat}")) {
-        txn = txn
-            .when(compare::value(&key, format!("held by {customer}")))
-            .put(&key, format!("sold to {customer}"));
+        txn = txn.when(compare::value(&key, format!("held by {customer}"))).put(&key, format!("sold to {customer}"));
     }
     if txn.await?.succeeded {
         return Ok(true);
     }
     // An earlier run may have paid.
-    let sold = seats
-        .iter()
-        .map(|seat| compare::value(format!("{SEATS}{seat}"), format!("sold to {customer}")));
-    Ok(sold
-        .fold(db.txn(), mareedb_client::Txn::when)
-        .await?
-        .succeeded)
+    let sold = seats.iter().map(|seat| compare::value(format!("{SEATS}{seat}"), format!("sold to {customer}")));
+    Ok(sold.fold(db.txn(), mareedb_client::Txn::when).await?.succeeded)
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoints = std::env::var("MAREEDB_ENDPOINT").unwrap_or_else(|_| "127.0.0.1:7001".into());
-    let db = Client::connect(endpoints.split(','))
-        .await?
-        .with_timeout(Duration::from_secs(30));
+    let db = Client::connect(endpoints.split(',')).await?.with_timeout(Duration::from_secs(30));
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["hold", customer, seconds, ref seats @ ..] => {
             let ttl_ms = seconds.parse::<std::num::NonZeroU32>()?.get();
-            println!(
-                "{}",
-                if hold(&db, customer, u64::from(ttl_ms) * 1000, seats).await? {
-                    "held"
-                } else {
-                    "taken"
-                }
-            );
+            println!("{}", if hold(&db, customer, u64::from(ttl_ms) * 1000, seats).await? { "held" } else { "taken" });
         }
-        ["pay", customer, ref seats @ ..] => println!(
-            "{}",
-            if pay(&db, customer, seats).await? {
-                "sold"
-            } else {
-                "too late"
-            }
-        ),
+        ["pay", customer, ref seats @ ..] => {
+            println!("{}", if pay(&db, customer, seats).await? { "sold" } else { "too late" })
+        }
         ["count"] => println!("{} held or sold", db.count(prefix(SEATS)).await?),
         _ => {
-            return Err(
-                "usage: example-seats hold CUSTOMER SECONDS SEAT... | pay CUSTOMER SEAT... | count"
-                    .into(),
-            );
+            return Err("usage: example-seats hold CUSTOMER SECONDS SEAT... | pay CUSTOMER SEAT... | count".into());
         }
     }
     Ok(())

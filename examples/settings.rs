@@ -20,28 +20,16 @@ fn text(bytes: &[u8]) -> String {
 }
 
 fn show(revision: u64, settings: &BTreeMap<String, String>) {
-    let all: Vec<String> = settings
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
+    let all: Vec<String> = settings.iter().map(|(key, value)| format!("{key}={value}")).collect();
     println!("{revision} {}", all.join(" "));
 }
 
 async fn set(db: &Client, pairs: &[&str]) -> Result<u64, Error> {
-    let set = Some(v1::RetainedPrefix {
-        prefix: SETTINGS.into(),
-        history_ms: HISTORY_MS,
-        oldest_revision: 0,
+    let set = Some(v1::RetainedPrefix { prefix: SETTINGS.into(), history_ms: HISTORY_MS, oldest_revision: 0 });
+    let keep = db.connection().call(Repeat::Harmless, |channel, timeout_ms| {
+        let request = v1::RetentionRequest { set: set.clone(), timeout_ms };
+        async move { Connection::kv(channel).retention(request).await }
     });
-    let keep = db
-        .connection()
-        .call(Repeat::Harmless, |channel, timeout_ms| {
-            let request = v1::RetentionRequest {
-                set: set.clone(),
-                timeout_ms,
-            };
-            async move { Connection::kv(channel).retention(request).await }
-        });
     keep.await?;
     let mut txn = db.txn();
     for pair in pairs {
@@ -57,26 +45,12 @@ async fn set(db: &Client, pairs: &[&str]) -> Result<u64, Error> {
 async fn follow(db: &Client, service: &str) -> Result<(), Error> {
     let prefixes = ["common", service].map(|name| format!("{SETTINGS}{name}/"));
     let ranges = prefixes.iter().map(prefix).collect();
-    let mut watch = db
-        .watch_by(v1::WatchRequest {
-            ranges,
-            ..v1::WatchRequest::default()
-        })
-        .await?;
+    let mut watch = db.watch_by(v1::WatchRequest { ranges, ..v1::WatchRequest::default() }).await?;
     let mut settings = BTreeMap::new();
     for prefix in prefixes {
-        let request = v1::RangeRequest {
-            prefix: Some(prefix.into()),
-            revision: watch.revision(),
-            ..v1::RangeRequest::default()
-        };
-        settings.extend(
-            db.list_by(request)
-                .await?
-                .items
-                .iter()
-                .map(|item| (text(&item.key), text(&item.value))),
-        );
+        let request =
+            v1::RangeRequest { prefix: Some(prefix.into()), revision: watch.revision(), ..v1::RangeRequest::default() };
+        settings.extend(db.list_by(request).await?.items.iter().map(|item| (text(&item.key), text(&item.value))));
     }
     let mut revision = watch.revision();
     loop {
@@ -93,29 +67,16 @@ async fn follow(db: &Client, service: &str) -> Result<(), Error> {
 
 async fn at(db: &Client, at_unix_ms: u64) -> Result<(), Error> {
     let list = db
-        .list_by(v1::RangeRequest {
-            prefix: Some(SETTINGS.into()),
-            at_unix_ms,
-            ..v1::RangeRequest::default()
-        })
+        .list_by(v1::RangeRequest { prefix: Some(SETTINGS.into()), at_unix_ms, ..v1::RangeRequest::default() })
         .await?;
-    show(
-        list.revision,
-        &list
-            .items
-            .iter()
-            .map(|item| (text(&item.key), text(&item.value)))
-            .collect(),
-    );
+    show(list.revision, &list.items.iter().map(|item| (text(&item.key), text(&item.value))).collect());
     Ok(())
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoints = std::env::var("MAREEDB_ENDPOINT").unwrap_or_else(|_| "127.0.0.1:7001".into());
-    let db = Client::connect(endpoints.split(','))
-        .await?
-        .with_timeout(Duration::from_secs(30));
+    let db = Client::connect(endpoints.split(',')).await?.with_timeout(Duration::from_secs(30));
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["set", ref pairs @ ..] if !pairs.is_empty() => println!("{}", set(&db, pairs).await?),
@@ -128,9 +89,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
         ["at", when] => at(&db, time::parse(when)?).await?,
         _ => {
-            return Err(
-                "usage: example-settings set KEY=VALUE... | follow SERVICE | at TIME".into(),
-            );
+            return Err("usage: example-settings set KEY=VALUE... | follow SERVICE | at TIME".into());
         }
     }
     Ok(())

@@ -20,8 +20,7 @@ use std::process::{Command, Output};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use support::{
-    Bed, PATIENCE, bed, bed_at, bed_of, block_on, cli, cli_path, healthy, put_file, says,
-    server_with_faults, settle,
+    Bed, PATIENCE, bed, bed_at, bed_of, block_on, cli, cli_path, healthy, put_file, says, server_with_faults, settle,
 };
 
 /// As the guide has it.
@@ -46,11 +45,7 @@ async fn until<T>(nodes: &[Node], mut look: impl AsyncFnMut() -> Result<T, Strin
             Err(why) => assert!(
                 Instant::now() < end,
                 "{why}\n{}",
-                nodes
-                    .iter()
-                    .map(Node::log_tail)
-                    .collect::<Vec<_>>()
-                    .join("\n")
+                nodes.iter().map(Node::log_tail).collect::<Vec<_>>().join("\n")
             ),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -61,11 +56,7 @@ async fn until<T>(nodes: &[Node], mut look: impl AsyncFnMut() -> Result<T, Strin
 async fn shown(nodes: &[Node], path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
     until(nodes, async || {
         let document = nodes[0].get_json(path).await?;
-        if is_wanted(&document) {
-            Ok(document)
-        } else {
-            Err(format!("{path}: {document}"))
-        }
+        if is_wanted(&document) { Ok(document) } else { Err(format!("{path}: {document}")) }
     })
     .await
 }
@@ -78,23 +69,14 @@ async fn await_blocks(nodes: &[Node], blocks: u64) {
 }
 
 fn text(output: &Output) -> String {
-    format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    )
+    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
 /// What a command prints, which has to end with this code.
 #[track_caller]
 fn run(node: &Node, arguments: &[&str], code: i32) -> String {
     let output = cli(&node.grpc(), arguments);
-    assert_eq!(
-        output.status.code(),
-        Some(code),
-        "{arguments:?}: {}",
-        text(&output)
-    );
+    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", text(&output));
     text(&output)
 }
 
@@ -115,10 +97,7 @@ async fn seven(bed: Bed) -> Bed {
 
 /// Lets the files of eight nodes list the first seven, and takes the eighth out of the bed.
 fn first_seven(bed: &mut Bed) -> Node {
-    let hosts: Vec<_> = bed.cluster.nodes[..7]
-        .iter()
-        .map(|node| node.advertised)
-        .collect();
+    let hosts: Vec<_> = bed.cluster.nodes[..7].iter().map(|node| node.advertised).collect();
     for node in &bed.cluster.nodes {
         node.set_peers(&hosts).expect("a configuration");
     }
@@ -128,11 +107,7 @@ fn first_seven(bed: &mut Bed) -> Node {
 /// Runs the client on a host, as its operator would.
 fn on_host(host: &Placement, arguments: &[&str]) -> Output {
     let mut command = Command::new(&host.launcher[0]);
-    command
-        .args(&host.launcher[1..])
-        .arg(cli_path())
-        .args(arguments)
-        .env_remove("MAREEDB_ENDPOINT");
+    command.args(&host.launcher[1..]).arg(cli_path()).args(arguments).env_remove("MAREEDB_ENDPOINT");
     command.output().expect("maree-db-cli runs")
 }
 
@@ -148,20 +123,13 @@ fn the_guides_files_form_a_cluster_that_halts_without_three_and_goes_on_with_one
     let hosts = segment.placements();
     let mut bed = bed_at(&hosts);
     for node in &bed.cluster.nodes {
-        let file = format!(
-            "[server]\ndata_dir = \"{}\"\n{GUIDES_FILE}",
-            node.data.display()
-        );
+        let file = format!("[server]\ndata_dir = \"{}\"\n{GUIDES_FILE}", node.data.display());
         fs::write(&node.config, file).expect("a configuration");
     }
     let status = async |nodes: &[Node], at: usize, wanted: &str| {
         until(nodes, async || {
             let output = on_host(&hosts[at], &["cluster", "status"]);
-            if text(&output).contains(wanted) {
-                Ok(output)
-            } else {
-                Err(text(&output))
-            }
+            if text(&output).contains(wanted) { Ok(output) } else { Err(text(&output)) }
         })
         .await
     };
@@ -174,30 +142,16 @@ fn the_guides_files_form_a_cluster_that_halts_without_three_and_goes_on_with_one
         nodes[6].start().expect("it starts");
         for at in 0..7 {
             let output = status(nodes, at, GUIDES_SCREEN).await;
-            assert!(
-                output.status.success() && text(&output).starts_with(GUIDES_SCREEN),
-                "{output:?}"
-            );
+            assert!(output.status.success() && text(&output).starts_with(GUIDES_SCREEN), "{output:?}");
         }
         assert!(on_host(&hosts[6], &["put", "kept", "1"]).status.success());
 
         for node in &mut nodes[4..] {
             node.kill9().expect("it dies");
         }
-        let halted = status(
-            nodes,
-            0,
-            "4 of 7 validators vote, 5 are needed; missing: host15, host16, host17",
-        )
-        .await;
-        assert!(
-            !halted.status.success() && !text(&halted).contains("guaranteed"),
-            "{halted:?}"
-        );
-        for arguments in [
-            &["--timeout", "1s", "put", "kept", "2"][..],
-            &["--timeout", "1s", "get", "kept"],
-        ] {
+        let halted = status(nodes, 0, "4 of 7 validators vote, 5 are needed; missing: host15, host16, host17").await;
+        assert!(!halted.status.success() && !text(&halted).contains("guaranteed"), "{halted:?}");
+        for arguments in [&["--timeout", "1s", "put", "kept", "2"][..], &["--timeout", "1s", "get", "kept"]] {
             let refused = on_host(&hosts[0], arguments);
             assert!(text(&refused).contains("NO_QUORUM"), "{refused:?}");
         }
@@ -237,22 +191,15 @@ fn two_liars_of_each_kind_fork_nothing_invent_nothing_and_stop_no_write() {
             until(nodes, async || {
                 // Some lie only to who asks for a read.
                 let _ = honest[0].client().get("/v1/kv/any").await;
-                let has_lied = |liar: &Node| {
-                    fs::read_to_string(&liar.log)
-                        .is_ok_and(|log| log.contains("has sent its first lie"))
-                };
-                liars
-                    .iter()
-                    .all(has_lied)
-                    .then_some(())
-                    .ok_or("they do not lie".into())
+                let has_lied =
+                    |liar: &Node| fs::read_to_string(&liar.log).is_ok_and(|log| log.contains("has sent its first lie"));
+                liars.iter().all(has_lied).then_some(()).ok_or("they do not lie".into())
             })
             .await;
             await_blocks(nodes, 21).await;
-            let status = shown(nodes, "/v1/bft", |status| {
-                (QUORUM..7).all(|at| is_noticed(lie, &status["validators"][at]))
-            })
-            .await;
+            let status =
+                shown(nodes, "/v1/bft", |status| (QUORUM..7).all(|at| is_noticed(lie, &status["validators"][at])))
+                    .await;
             for at in 0..QUORUM {
                 let validator = &status["validators"][at];
                 assert!(
@@ -263,35 +210,14 @@ fn two_liars_of_each_kind_fork_nothing_invent_nothing_and_stop_no_write() {
 
             let plan = load.plan().clone();
             let summary = load.stop().await;
-            assert!(
-                summary.failures.is_empty() && summary.acknowledged > 0,
-                "{:?}",
-                summary.failures
-            );
+            assert!(summary.failures.is_empty() && summary.acknowledged > 0, "{:?}", summary.failures);
             let chain = &nodes[0].get_json("/v1/tamperlock").await.expect("a status")["groups"][0];
-            let root_there = format!(
-                "/v1/tamperlock/1/consistency?from={0}&to={0}",
-                chain["size"]
-            );
+            let root_there = format!("/v1/tamperlock/1/consistency?from={0}&to={0}", chain["size"]);
             for (at, node) in honest.iter().enumerate() {
                 let verdict = check(&plan, &summary, node.rest()).await.expect("it reads");
-                assert_eq!(
-                    (verdict.found, verdict.twice),
-                    (summary.acknowledged, Vec::new())
-                );
-                assert_eq!(
-                    node.client()
-                        .get(&format!("/v1/kv/{INVENTED}"))
-                        .await
-                        .expect("an answer")
-                        .status,
-                    404
-                );
-                assert_eq!(
-                    shown(&nodes[at..], &root_there, |_| true).await["from_root"],
-                    chain["root"],
-                    "a fork"
-                );
+                assert_eq!((verdict.found, verdict.twice), (summary.acknowledged, Vec::new()));
+                assert_eq!(node.client().get(&format!("/v1/kv/{INVENTED}")).await.expect("an answer").status, 404);
+                assert_eq!(shown(&nodes[at..], &root_there, |_| true).await["from_root"], chain["root"], "a fork");
             }
         });
     }
@@ -308,47 +234,25 @@ fn killed_daemons_a_late_clock_and_a_copy_that_differs_cost_no_write() {
         let load = load_on(&nodes[..6]);
         for (daemon, node) in DAEMONS.into_iter().zip(nodes) {
             await_blocks(nodes, 7).await;
-            let killed = node
-                .signal_daemon(daemon, Signal::SIGKILL)
-                .expect("it runs");
-            node.await_restart(daemon, killed, PATIENCE)
-                .await
-                .expect("it is restarted");
+            let killed = node.signal_daemon(daemon, Signal::SIGKILL).expect("it runs");
+            node.await_restart(daemon, killed, PATIENCE).await.expect("it is restarted");
         }
         put_file(&nodes[6], "clock", "-30000");
         shown(nodes, "/v1/cluster", |status| {
-            says(
-                status,
-                "VALIDATOR_ABSTAINS",
-                "node7 does not vote: its clock is behind",
-            )
+            says(status, "VALIDATOR_ABSTAINS", "node7 does not vote: its clock is behind")
         })
         .await;
         fs::remove_file(nodes[6].data.join("clock")).expect("it is there");
         put_file(&nodes[6], "odd-outcome", "leaf");
-        shown(nodes, "/v1/tamperlock", |status| {
-            !status["groups"][0]["nodes"][6]["last_rebuild"].is_null()
-        })
-        .await;
+        shown(nodes, "/v1/tamperlock", |status| !status["groups"][0]["nodes"][6]["last_rebuild"].is_null()).await;
         settle(&bed, load).await;
 
-        assert_eq!(
-            nodes[0]
-                .client()
-                .put("last", b"1")
-                .await
-                .expect("an answer")
-                .status,
-            200
-        );
+        assert_eq!(nodes[0].client().put("last", b"1").await.expect("an answer").status, 200);
         for node in &mut bed.cluster.nodes {
             node.kill9().expect("it dies");
         }
         let bed = healthy(bed).await;
-        assert_eq!(
-            run(&bed.cluster.nodes[6], &["get", "last"], 0).trim_end(),
-            "1"
-        );
+        assert_eq!(run(&bed.cluster.nodes[6], &["get", "last"], 0).trim_end(), "1");
     });
 }
 
@@ -364,38 +268,19 @@ fn a_second_node_on_a_copy_of_a_validators_directory_does_not_vote() {
         let original = &mut bed.cluster.nodes[6];
         original.kill9().expect("it dies");
         let _ = fs::remove_dir(&clone.data);
-        let copied = Command::new("cp")
-            .arg("-a")
-            .args([&original.data, &clone.data])
-            .status();
+        let copied = Command::new("cp").arg("-a").args([&original.data, &clone.data]).status();
         assert!(copied.expect("cp runs").success());
         let file = fs::read_to_string(&clone.config).expect("a configuration");
-        fs::write(
-            &clone.config,
-            file.replace("node_id = \"node8\"", "node_id = \"node7\""),
-        )
-        .expect("a configuration");
+        fs::write(&clone.config, file.replace("node_id = \"node8\"", "node_id = \"node7\"")).expect("a configuration");
         original.start().expect("it starts");
         clone.start().expect("it starts");
         let bed = healthy(bed).await;
         let load = load_on(&bed.cluster.nodes);
-        shown(std::slice::from_ref(&clone), "/v1/bft", |status| {
-            status["validators"][6]["state"] == "abstains"
-        })
-        .await;
+        shown(std::slice::from_ref(&clone), "/v1/bft", |status| status["validators"][6]["state"] == "abstains").await;
         await_blocks(&bed.cluster.nodes, 21).await;
-        let refused = text(&cli(
-            &clone.grpc(),
-            &["--timeout", "1s", "put", "cloned", "1"],
-        ));
-        assert!(
-            refused.contains("NO_QUORUM") || refused.contains("NOT_READY"),
-            "{refused}"
-        );
-        let status = shown(&bed.cluster.nodes, "/v1/bft", |status| {
-            status["validators"][6]["state"] == "voting"
-        })
-        .await;
+        let refused = text(&cli(&clone.grpc(), &["--timeout", "1s", "put", "cloned", "1"]));
+        assert!(refused.contains("NO_QUORUM") || refused.contains("NOT_READY"), "{refused}");
+        let status = shown(&bed.cluster.nodes, "/v1/bft", |status| status["validators"][6]["state"] == "voting").await;
         assert!(status["validators"][6]["evidence"].is_null(), "{status}");
         settle(&bed, load).await;
     });
@@ -407,80 +292,37 @@ fn a_guard_takes_signed_writes_only_and_reads_are_attested() {
     let _alone = alone();
     block_on(async {
         let bed = seven(bed(7, "")).await;
-        let (nodes, dir) = (
-            &bed.cluster.nodes,
-            tempfile::tempdir().expect("a directory"),
-        );
-        let [key, other, trust] =
-            ["key", "other", "trust"].map(|name| dir.path().join(name).display().to_string());
+        let (nodes, dir) = (&bed.cluster.nodes, tempfile::tempdir().expect("a directory"));
+        let [key, other, trust] = ["key", "other", "trust"].map(|name| dir.path().join(name).display().to_string());
         let public_key = run(&nodes[0], &["key", "create", &key], 0);
         run(&nodes[0], &["key", "create", &other], 0);
         let guard = ["cluster", "guard", "bank/", "--key", public_key.trim()];
         for node in &nodes[..QUORUM - 1] {
             assert!(run(node, &guard, 0).contains("run the same command on the others"));
         }
-        let status = shown(nodes, "/v1/bft", |status| {
-            status["pending"][0]["approved_by"][3] == "node4"
-        })
-        .await;
-        assert_eq!(
-            (&status["quorum"], &status["tolerance"], &status["guards"]),
-            (&json!(5), &json!(2), &json!([]))
-        );
+        let status = shown(nodes, "/v1/bft", |status| status["pending"][0]["approved_by"][3] == "node4").await;
+        assert_eq!((&status["quorum"], &status["tolerance"], &status["guards"]), (&json!(5), &json!(2), &json!([])));
         run(&nodes[6], &["put", "bank/a", "free"], 0);
         run(&nodes[4], &guard, 0);
-        shown(&nodes[6..], "/v1/bft", |status| {
-            !status["guards"][0].is_null()
-        })
-        .await;
+        shown(&nodes[6..], "/v1/bft", |status| !status["guards"][0].is_null()).await;
 
         let description = Description::of(&nodes[6]).await;
-        let refused: Response = nodes[6]
-            .client()
-            .put("bank/a", b"stolen")
-            .await
-            .expect("an answer");
+        let refused: Response = nodes[6].client().put("bank/a", b"stolen").await.expect("an answer");
         assert_eq!(refused.status, 403);
         description.check(&Method::PUT, "/v1/kv/{key}", &refused);
         assert!(
-            text(&cli(
-                &nodes[6].grpc(),
-                &["put", "bank/a", "stolen", "--sign-key", &other]
-            ))
-            .contains("are guarded")
+            text(&cli(&nodes[6].grpc(), &["put", "bank/a", "stolen", "--sign-key", &other])).contains("are guarded")
         );
-        run(
-            &nodes[6],
-            &["put", "bank/b", "1", "--if-absent", "--sign-key", &key],
-            0,
-        );
+        run(&nodes[6], &["put", "bank/b", "1", "--if-absent", "--sign-key", &key], 0);
         run(&nodes[5], &["del", "bank/a", "--sign-key", &key], 0);
         let txn = dir.path().join("txn");
         let swap = json!({"compare": [{"key": "bank/b", "target": "value", "op": "==", "value": "1"}], "success": [{"put": {"key": "bank/b", "value": "2"}}]});
         fs::write(&txn, swap.to_string()).expect("a file");
-        run(
-            &nodes[4],
-            &["txn", txn.to_str().expect("a path"), "--sign-key", &key],
-            0,
-        );
+        run(&nodes[4], &["txn", txn.to_str().expect("a path"), "--sign-key", &key], 0);
 
         run(&nodes[0], &["tamperlock", "checkpoint", &trust], 0);
-        assert_eq!(
-            run(
-                &nodes[3],
-                &["get", "bank/b", "--verify", "--trust", &trust],
-                0
-            )
-            .trim_end(),
-            "2"
-        );
-        assert!(
-            text(&cli(
-                &nodes[3].grpc(),
-                &["get", "bank/a", "--verify", "--trust", &trust]
-            ))
-            .contains("NOT_FOUND")
-        );
+        assert_eq!(run(&nodes[3], &["get", "bank/b", "--verify", "--trust", &trust], 0).trim_end(), "2");
+        assert!(text(&cli(&nodes[3].grpc(), &["get", "bank/a", "--verify", "--trust", &trust])).contains("NOT_FOUND"));
         // A key that is written all the time, which the validators read at different revisions.
         let mut writer = nodes[1].client();
         let writing = tokio::spawn(async move { while writer.put("hot", b"1").await.is_ok() {} });
@@ -490,16 +332,10 @@ fn a_guard_takes_signed_writes_only_and_reads_are_attested() {
         }
         writing.abort();
 
-        for (path, described) in [
-            ("/v1/bft", "/v1/bft"),
-            ("/v1/cluster", "/v1/cluster"),
-            ("/v1/kv/hot?attest=nonce", "/v1/kv/{key}"),
-        ] {
-            description.check(
-                &Method::GET,
-                described,
-                &nodes[0].client().get(path).await.expect("an answer"),
-            );
+        for (path, described) in
+            [("/v1/bft", "/v1/bft"), ("/v1/cluster", "/v1/cluster"), ("/v1/kv/hot?attest=nonce", "/v1/kv/{key}")]
+        {
+            description.check(&Method::GET, described, &nodes[0].client().get(path).await.expect("an answer"));
         }
         let metrics = nodes[0].client().get("/metrics").await.expect("an answer");
         let metrics = String::from_utf8_lossy(&metrics.body);
@@ -509,20 +345,13 @@ fn a_guard_takes_signed_writes_only_and_reads_are_attested() {
             "voting{validator=\"node1\"} 1",
             "evidence_total{validator=\"node2\",kind=\"double_vote\"} 0",
         ] {
-            assert!(
-                metrics.contains(&format!("\nmareedb_bft_{sample}\n")),
-                "{metrics}"
-            );
+            assert!(metrics.contains(&format!("\nmareedb_bft_{sample}\n")), "{metrics}");
         }
         assert!(!metrics.contains("mareedb_raft_leader"));
         let has_all_steps = |overview: &Value| {
-            let (path, has_time) = (&overview["write_path"], |step: &Value| {
-                !step["us"].is_null()
-            });
+            let (path, has_time) = (&overview["write_path"], |step: &Value| !step["us"].is_null());
             path["steps"][1]["title"] == "Decided and applied"
-                && path["nodes"][1]["steps"]
-                    .as_array()
-                    .is_some_and(|steps| steps.iter().all(has_time))
+                && path["nodes"][1]["steps"].as_array().is_some_and(|steps| steps.iter().all(has_time))
         };
         shown(&nodes[1..], "/v1/cluster/overview", has_all_steps).await;
         let screen = text(&cli(&nodes[0].grpc(), &["cluster", "bft"]));
@@ -547,47 +376,26 @@ fn a_node_joins_by_a_snapshot_beside_a_forger_and_another_one_leaves() {
         let file = fs::read_to_string(&new.config).expect("a configuration");
         for (mode, code, wanted) in [
             (false, "MODE_DIFFERS", "one value on all nodes"),
-            (
-                true,
-                "WAITING_FOR_ADD_NODE",
-                "run on a quorum of the members",
-            ),
+            (true, "WAITING_FOR_ADD_NODE", "run on a quorum of the members"),
         ] {
-            fs::write(
-                &new.config,
-                file.replace("bft_mode = true", &format!("bft_mode = {mode}")),
-            )
-            .expect("a configuration");
+            fs::write(&new.config, file.replace("bft_mode = true", &format!("bft_mode = {mode}")))
+                .expect("a configuration");
             new.start().expect("it starts");
             shown(std::slice::from_ref(&new), "/v1/cluster", |status| {
                 let reason = &status["reasons"][0];
-                reason["code"] == code
-                    && reason["message"]
-                        .as_str()
-                        .is_some_and(|text| text.contains(wanted))
+                reason["code"] == code && reason["message"].as_str().is_some_and(|text| text.contains(wanted))
             })
             .await;
             new.kill9().expect("it dies");
         }
         let load = load_on(&bed.cluster.nodes[1..6]);
         assert!(
-            text(&cli(
-                &bed.cluster.nodes[1].grpc(),
-                &["cluster", "remove-node", "node1"]
-            ))
-            .contains("needs 7 validators")
+            text(&cli(&bed.cluster.nodes[1].grpc(), &["cluster", "remove-node", "node1"]))
+                .contains("needs 7 validators")
         );
         await_blocks(&bed.cluster.nodes, 7).await;
-        let trust = bed.cluster.nodes[1]
-            .config
-            .with_extension("trust")
-            .display()
-            .to_string();
-        run(
-            &bed.cluster.nodes[1],
-            &["tamperlock", "checkpoint", &trust],
-            0,
-        );
+        let trust = bed.cluster.nodes[1].config.with_extension("trust").display().to_string();
+        run(&bed.cluster.nodes[1], &["tamperlock", "checkpoint", &trust], 0);
         // The first one that is asked for the pairs.
         put_file(&bed.cluster.nodes[0], FILE, "forge");
         bed.cluster.nodes.push(new);
@@ -598,17 +406,10 @@ fn a_node_joins_by_a_snapshot_beside_a_forger_and_another_one_leaves() {
         for node in &nodes[1..=QUORUM] {
             run(node, &["cluster", "add-node", &nodes[7].peer_addr()], 0);
         }
-        let status = shown(&nodes[1..], "/v1/bft", |status| {
-            status["validators"][7]["state"] == "voting"
-        })
-        .await;
+        let status = shown(&nodes[1..], "/v1/bft", |status| status["validators"][7]["state"] == "voting").await;
         assert_eq!(status["quorum"], 6);
         for node in &nodes[1..] {
-            run(
-                node,
-                &["get", "load-000-00000000", "--verify", "--trust", &trust],
-                0,
-            );
+            run(node, &["get", "load-000-00000000", "--verify", "--trust", &trust], 0);
         }
         for node in &nodes[1..=QUORUM + 1] {
             run(node, &["cluster", "remove-node", "node1"], 0);
@@ -617,11 +418,7 @@ fn a_node_joins_by_a_snapshot_beside_a_forger_and_another_one_leaves() {
         let mut removed = bed.cluster.nodes.remove(0);
         fs::remove_file(removed.data.join(FILE)).expect("it is there");
         until(&bed.cluster.nodes, async || {
-            removed
-                .log_tail()
-                .contains("was removed")
-                .then_some(())
-                .ok_or_else(|| removed.log_tail())
+            removed.log_tail().contains("was removed").then_some(()).ok_or_else(|| removed.log_tail())
         })
         .await;
         removed.kill9().expect("it dies");

@@ -9,10 +9,7 @@ use std::time::Duration;
 use support::{Bed, PATIENCE, bed, block_on, healthy_three};
 
 async fn await_one_cluster(bed: &Bed) -> String {
-    bed.cluster
-        .await_healthy(PATIENCE)
-        .await
-        .unwrap_or_else(|why| panic!("{why}"));
+    bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
     let mut ids = Vec::new();
     for node in &bed.cluster.nodes {
         let status = node.get_json("/v1/cluster").await.unwrap();
@@ -24,11 +21,7 @@ async fn await_one_cluster(bed: &Bed) -> String {
 }
 
 fn has_reason(status: &Value, code: &str) -> bool {
-    status["reasons"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .any(|reason| reason["code"] == code)
+    status["reasons"].as_array().into_iter().flatten().any(|reason| reason["code"] == code)
 }
 
 #[test]
@@ -37,10 +30,7 @@ fn nodes_started_one_after_the_other_form_one_cluster() {
         let mut bed = bed(3, "");
         for at in [2, 0] {
             bed.cluster.nodes[at].start().unwrap();
-            bed.cluster
-                .await_status(PATIENCE, |status| status["verdict"] == "forming")
-                .await
-                .unwrap();
+            bed.cluster.await_status(PATIENCE, |status| status["verdict"] == "forming").await.unwrap();
         }
         bed.cluster.nodes[1].start().unwrap();
         await_one_cluster(&bed).await;
@@ -63,11 +53,7 @@ fn nodes_killed_in_the_middle_of_formation_form_one_cluster() {
             node.kill9().unwrap();
         }
         bed.cluster.start_all().unwrap();
-        assert_eq!(
-            await_one_cluster(&bed).await,
-            id,
-            "the same cluster after a restart of all"
-        );
+        assert_eq!(await_one_cluster(&bed).await, id, "the same cluster after a restart of all");
     });
 }
 
@@ -85,11 +71,7 @@ fn a_cluster_that_has_just_formed_serves_without_any_of_its_nodes() {
                 if status.is_ok_and(|status| status["cluster_id"].is_string()) {
                     break;
                 }
-                assert!(
-                    std::time::Instant::now() < end,
-                    "{}",
-                    bed.cluster.nodes[other].log_tail()
-                );
+                assert!(std::time::Instant::now() < end, "{}", bed.cluster.nodes[other].log_tail());
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             bed.cluster.nodes[lost].kill9().unwrap();
@@ -116,18 +98,11 @@ fn an_empty_directory_under_a_known_name_is_refused_with_the_remedy() {
             {
                 break status;
             }
-            assert!(
-                std::time::Instant::now() < end,
-                "{}",
-                bed.cluster.nodes[2].log_tail()
-            );
+            assert!(std::time::Instant::now() < end, "{}", bed.cluster.nodes[2].log_tail());
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
         let text = status.to_string();
-        assert!(
-            text.contains("bring that very directory back") && text.contains("--replace node3"),
-            "{text}"
-        );
+        assert!(text.contains("bring that very directory back") && text.contains("--replace node3"), "{text}");
         let written = bed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
         assert_eq!(written.status, 200, "the other two serve: {written:?}");
     });
@@ -151,19 +126,13 @@ fn a_node_of_a_foreign_cluster_is_refused() {
         loop {
             // FORM-2: its status says that it belongs to another cluster, or it does not start at all and logs that.
             let is_refused = match home.cluster.nodes[2].get_json("/v1/cluster").await {
-                Ok(status) => {
-                    has_reason(&status, "FOREIGN_CLUSTER") || has_reason(&status, "NAME_CHANGED")
-                }
+                Ok(status) => has_reason(&status, "FOREIGN_CLUSTER") || has_reason(&status, "NAME_CHANGED"),
                 Err(_) => false,
             };
             if is_refused {
                 break;
             }
-            assert!(
-                std::time::Instant::now() < end,
-                "{}",
-                home.cluster.nodes[2].log_tail()
-            );
+            assert!(std::time::Instant::now() < end, "{}", home.cluster.nodes[2].log_tail());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let written = home.cluster.nodes[0].client().put("k", b"v").await.unwrap();
@@ -177,28 +146,15 @@ fn two_nodes_with_the_same_name_do_not_form_a_cluster_and_report_it() {
         let mut bed = bed(3, "");
         let config = &bed.cluster.nodes[1].config;
         let text = std::fs::read_to_string(config).unwrap();
-        std::fs::write(
-            config,
-            text.replace("node_id = \"node2\"", "node_id = \"node1\""),
-        )
-        .unwrap();
+        std::fs::write(config, text.replace("node_id = \"node2\"", "node_id = \"node1\"")).unwrap();
         bed.cluster.start_all().unwrap();
         bed.cluster
-            .await_status(PATIENCE, |status| {
-                status["verdict"] == "forming" && status.to_string().contains("node1")
-            })
+            .await_status(PATIENCE, |status| status["verdict"] == "forming" && status.to_string().contains("node1"))
             .await
             .unwrap();
         let end = std::time::Instant::now() + PATIENCE;
-        while !has_reason(
-            &bed.cluster.nodes[0].get_json("/v1/cluster").await.unwrap(),
-            "NAME_TAKEN",
-        ) {
-            assert!(
-                std::time::Instant::now() < end,
-                "{}",
-                bed.cluster.nodes[0].log_tail()
-            );
+        while !has_reason(&bed.cluster.nodes[0].get_json("/v1/cluster").await.unwrap(), "NAME_TAKEN") {
+            assert!(std::time::Instant::now() < end, "{}", bed.cluster.nodes[0].log_tail());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });

@@ -46,8 +46,7 @@ async fn rounds_after(before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<
         disks: Disk::is_available(dir.path()),
         is_bft: false,
     };
-    let (cluster, _tasks): (Arc<TestCluster>, _) =
-        TestCluster::start(&setup).await.expect("a cluster");
+    let (cluster, _tasks): (Arc<TestCluster>, _) = TestCluster::start(&setup).await.expect("a cluster");
     before(&cluster);
     let mut cursors = LogCursors::default();
     let mut done = Vec::new();
@@ -62,9 +61,7 @@ async fn rounds_after(before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<
 fn promises_hold_under_seeded_faults() {
     block_on(async {
         // Chosen so that each manner and most faults occur.
-        let plans: Vec<Plan> = [11, 12, 13, 14]
-            .map(|seed| plan(seed, "all", PlantedFault::None))
-            .into();
+        let plans: Vec<Plan> = [11, 12, 13, 14].map(|seed| plan(seed, "all", PlantedFault::None)).into();
         let rounds = rounds(&plans).await;
         for round in &rounds {
             assert!(
@@ -78,16 +75,10 @@ fn promises_hold_under_seeded_faults() {
             assert!(round.line.ops["ok"] > 100, "{:?}", round.line);
             assert_eq!(round.line.undecided, 0, "{:?}", round.line);
         }
-        let faults: u64 = rounds
-            .iter()
-            .flat_map(|round| round.line.faults.values())
-            .sum();
+        let faults: u64 = rounds.iter().flat_map(|round| round.line.faults.values()).sum();
         assert!(faults >= 8, "{faults} faults in four rounds");
         for what in ["events", "locks", "backups"] {
-            assert!(
-                rounds.iter().any(|round| round.line.programs[what] > 0),
-                "{what}"
-            );
+            assert!(rounds.iter().any(|round| round.line.programs[what] > 0), "{what}");
         }
     });
 }
@@ -115,16 +106,10 @@ fn a_lost_write_would_be_noticed() {
         };
         let rounds = rounds(&[plan]).await;
         let findings = &rounds[0].findings;
-        assert!(
-            findings.iter().any(|finding| finding.promise == "register"),
-            "{findings:?}"
-        );
+        assert!(findings.iter().any(|finding| finding.promise == "register"), "{findings:?}");
         // Nothing but the hidden write is wrong.
         assert!(
-            findings
-                .iter()
-                .all(|finding| ["register", "committed", "revisions"]
-                    .contains(&finding.promise.as_str())),
+            findings.iter().all(|finding| ["register", "committed", "revisions"].contains(&finding.promise.as_str())),
             "{findings:?}"
         );
     });
@@ -133,10 +118,7 @@ fn a_lost_write_would_be_noticed() {
 #[test]
 fn who_ends_that_nobody_has_ended_would_be_noticed() {
     block_on(async {
-        let plan = Plan {
-            load: Duration::from_secs(2),
-            ..plan(2, "none", PlantedFault::None)
-        };
+        let plan = Plan { load: Duration::from_secs(2), ..plan(2, "none", PlantedFault::None) };
         let plant = |cluster: &TestCluster| {
             let (_, log) = cluster.logs().swap_remove(0);
             let mut log = File::options().append(true).open(log).expect("a log");
@@ -145,16 +127,8 @@ fn who_ends_that_nobody_has_ended_would_be_noticed() {
         };
         let rounds = rounds_after(plant, &[plan]).await;
         let findings = &rounds[0].findings;
-        let promises: BTreeSet<&str> = findings
-            .iter()
-            .map(|finding| finding.promise.as_str())
-            .collect();
+        let promises: BTreeSet<&str> = findings.iter().map(|finding| finding.promise.as_str()).collect();
         assert_eq!(promises, BTreeSet::from(["ENDS", "EXIT"]), "{findings:?}");
-        assert!(
-            findings
-                .iter()
-                .any(|finding| finding.evidence.contains("it was planted")),
-            "{findings:?}"
-        );
+        assert!(findings.iter().any(|finding| finding.evidence.contains("it was planted")), "{findings:?}");
     });
 }

@@ -9,9 +9,7 @@ use mareedb_testbed::cluster::Node;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::time::Duration;
-use support::{
-    Bed, PATIENCE, bed_of, block_on, healthy, leads_nothing, put_file, says, server_with_faults,
-};
+use support::{Bed, PATIENCE, bed_of, block_on, healthy, leads_nothing, put_file, says, server_with_faults};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -42,15 +40,7 @@ async fn make_leader(bed: &Bed, at: usize) {
         assert!(began.elapsed() < PATIENCE, "{name} does not come to lead");
         let mut client = bed.cluster.nodes[at].client();
         // It may be refused for the moment: only the leader counts.
-        let _ = client
-            .request(
-                Method::POST,
-                &path,
-                &[],
-                Bytes::new(),
-                Duration::from_secs(5),
-            )
-            .await;
+        let _ = client.request(Method::POST, &path, &[], Bytes::new(), Duration::from_secs(5)).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -61,18 +51,12 @@ async fn await_clock_metric(node: &Node, ahead: u8) {
     let began = std::time::Instant::now();
     loop {
         let mut client = node.client();
-        let response = client
-            .request(Method::GET, "/metrics", &[], Bytes::new(), PATIENCE)
-            .await;
+        let response = client.request(Method::GET, "/metrics", &[], Bytes::new(), PATIENCE).await;
         let text = response.map(|response| String::from_utf8_lossy(&response.body).into_owned());
         if text.is_ok_and(|text| text.contains(&line)) {
             return;
         }
-        assert!(
-            began.elapsed() < PATIENCE,
-            "{}: mareedb_clock_ahead is never {ahead}",
-            node.name
-        );
+        assert!(began.elapsed() < PATIENCE, "{}: mareedb_clock_ahead is never {ahead}", node.name);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -94,10 +78,7 @@ fn a_node_that_is_known_to_be_ahead_leads_by_the_others_time() {
             if round == "restart" {
                 node.signal_daemon("consensusd", Signal::SIGKILL);
             }
-            bed.cluster
-                .await_status(PATIENCE, ahead)
-                .await
-                .unwrap_or_else(|why| panic!("{why}"));
+            bed.cluster.await_status(PATIENCE, ahead).await.unwrap_or_else(|why| panic!("{why}"));
             // A jump that is not known to be wrong would be followed by then. There is no event to wait for, since nothing is to happen.
             tokio::time::sleep(Duration::from_secs(11)).await;
             make_leader(&bed, victim).await;
@@ -122,9 +103,7 @@ fn a_leader_whose_clock_jumps_ahead_hands_over_and_nothing_expires() {
         // It may still lead now; the same request follows when it does not.
         assert_eq!(put(node, "before").await, first);
         bed.cluster
-            .await_status(PATIENCE, |status| {
-                says(status, "CLOCK_AHEAD", name) && leads_nothing(status, name)
-            })
+            .await_status(PATIENCE, |status| says(status, "CLOCK_AHEAD", name) && leads_nothing(status, name))
             .await
             .unwrap_or_else(|why| panic!("{why}"));
         await_clock_metric(node, 1).await;
@@ -133,10 +112,7 @@ fn a_leader_whose_clock_jumps_ahead_hands_over_and_nothing_expires() {
         let hour = (DAY_MS / 24) << 18;
         assert!(later > first && later < first + hour, "{first}, {later}");
         put_file(node, "clock", "0");
-        bed.cluster
-            .await_healthy(PATIENCE)
-            .await
-            .unwrap_or_else(|why| panic!("{why}"));
+        bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
         await_clock_metric(node, 0).await;
         // When all clocks jump, none is ahead of a majority: revisions follow.
         for node in &bed.cluster.nodes {

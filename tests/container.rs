@@ -31,15 +31,9 @@ fn parse_last_stage(containerfile: &str) -> Image {
         let (instruction, rest) = line.split_once(' ').unwrap_or((line, ""));
         match instruction {
             "COPY" => {
-                let words: Vec<&str> = rest
-                    .split(' ')
-                    .filter(|word| !word.starts_with("--"))
-                    .collect();
+                let words: Vec<&str> = rest.split(' ').filter(|word| !word.starts_with("--")).collect();
                 let (to, from) = words.split_last().expect("something to copy");
-                image.copies.extend(
-                    from.iter()
-                        .map(|from| ((*from).to_owned(), (*to).to_owned())),
-                );
+                image.copies.extend(from.iter().map(|from| ((*from).to_owned(), (*to).to_owned())));
             }
             "USER" => image.user = rest.to_owned(),
             "HEALTHCHECK" => image.health = list(rest.split_once("CMD ").expect("a command").1),
@@ -57,10 +51,7 @@ fn install(program: &Path, root: &Path, to: &str) {
     fs::copy(program, root.join(to.trim_matches('/')).join(name)).unwrap();
     let output = Command::new("ldd").arg(program).output().unwrap();
     let libraries = String::from_utf8(output.stdout).unwrap();
-    for library in libraries
-        .split_whitespace()
-        .filter(|word| word.starts_with('/'))
-    {
+    for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
         let destination = root.join(library.trim_start_matches('/'));
         fs::create_dir_all(destination.parent().unwrap()).unwrap();
         fs::copy(library, destination).unwrap();
@@ -87,49 +78,31 @@ fn deny_io_uring() -> io::Result<()> {
             libc::BPF_STMT(RETURN, deny),
         ]
     };
-    let program = libc::sock_fprog {
-        len: 6,
-        filter: filter.as_mut_ptr(),
-    };
+    let program = libc::sock_fprog { len: 6, filter: filter.as_mut_ptr() };
     // SAFETY: the kernel copies the filter during the call.
     let done = unsafe {
         libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
-            && libc::prctl(
-                libc::PR_SET_SECCOMP,
-                libc::SECCOMP_MODE_FILTER,
-                &raw const program,
-            ) == 0
+            && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) == 0
     };
-    if done {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    if done { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 #[test]
 fn the_image_runs_under_a_default_container_profile() {
     if !Network::is_available() {
-        eprintln!(
-            "SKIPPED the_image_runs_under_a_default_container_profile: it wants root, and the command ip"
-        );
+        eprintln!("SKIPPED the_image_runs_under_a_default_container_profile: it wants root, and the command ip");
         return;
     }
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let image =
-        parse_last_stage(&fs::read_to_string(source.join("packaging/Containerfile")).unwrap());
+    let image = parse_last_stage(&fs::read_to_string(source.join("packaging/Containerfile")).unwrap());
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("root");
     for (from, to) in &image.copies {
         match from.strip_prefix("/src/target/release/") {
-            Some("maree-db-server") => {
-                install(env!("CARGO_BIN_EXE_maree-db-server").as_ref(), &root, to)
-            }
+            Some("maree-db-server") => install(env!("CARGO_BIN_EXE_maree-db-server").as_ref(), &root, to),
             Some("maree-db-cli") => install(&support::cli_path(), &root, to),
             // The empty directory on which the volume is mounted.
-            _ if from == "/src/data" => {
-                fs::create_dir_all(root.join(to.trim_matches('/'))).unwrap()
-            }
+            _ if from == "/src/data" => fs::create_dir_all(root.join(to.trim_matches('/'))).unwrap(),
             _ => {
                 let destination = root.join(to.trim_matches('/'));
                 fs::create_dir_all(destination.parent().unwrap()).unwrap();
@@ -170,17 +143,7 @@ fn the_image_runs_under_a_default_container_profile() {
     "#;
     let mut engine = Command::new("unshare");
     engine
-        .args([
-            "--mount",
-            "--net",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            "--mount-proc",
-            "sh",
-            "-c",
-            script,
-        ])
+        .args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", script])
         .env("ROOT", &root)
         .env("VOLUME", &data)
         .env("AS", &image.user)

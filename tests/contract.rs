@@ -33,28 +33,13 @@ use support::{Bed, PATIENCE, bed, block_on, cli};
 async fn one_node() -> Bed {
     let mut bed = bed(1, "");
     bed.cluster.start_all().unwrap();
-    bed.cluster
-        .await_healthy(PATIENCE)
-        .await
-        .unwrap_or_else(|why| panic!("{why}"));
+    bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
     bed
 }
 
-async fn call(
-    node: &Node,
-    method: Method,
-    path: &str,
-    headers: &[(&str, &str)],
-    body: &[u8],
-) -> Response {
+async fn call(node: &Node, method: Method, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
     node.client()
-        .request(
-            method,
-            path,
-            headers,
-            Bytes::copy_from_slice(body),
-            Duration::from_secs(10),
-        )
+        .request(method, path, headers, Bytes::copy_from_slice(body), Duration::from_secs(10))
         .await
         .unwrap_or_else(|error| panic!("{path}: {error}"))
 }
@@ -90,69 +75,29 @@ fn rest_answers_with_the_names_and_codes_of_the_contract() {
         let put = call(node, Method::PUT, "/v1/kv/a%2Fb", &[], b"1").await;
         assert_eq!(put.status, 200, "{put:?}");
         let body = put.json();
-        assert_eq!(
-            body["key"], "YS9i",
-            "keys are base64 of the decoded bytes: {body}"
-        );
-        assert!(
-            body["revision"].is_string(),
-            "revisions are decimal strings: {body}"
-        );
+        assert_eq!(body["key"], "YS9i", "keys are base64 of the decoded bytes: {body}");
+        assert!(body["revision"].is_string(), "revisions are decimal strings: {body}");
         let revision = body["revision"].as_str().unwrap().to_owned();
 
         let get = call(node, Method::GET, "/v1/kv/a%2Fb", &[], b"").await;
         assert_eq!(&get.body[..], b"1");
         assert_eq!(get.headers["mareedb-revision"].to_str().unwrap(), revision);
-        assert_eq!(
-            get.headers["etag"].to_str().unwrap(),
-            format!("\"{revision}\"")
-        );
-        let stale = call(
-            node,
-            Method::GET,
-            "/v1/kv/a%2Fb?consistency=stale",
-            &[],
-            b"",
-        )
-        .await;
+        assert_eq!(get.headers["etag"].to_str().unwrap(), format!("\"{revision}\""));
+        let stale = call(node, Method::GET, "/v1/kv/a%2Fb?consistency=stale", &[], b"").await;
         assert_eq!(&stale.body[..], b"1");
 
         let list = call(node, Method::GET, "/v1/kv?prefix=a&encoding=utf8", &[], b"").await;
         let list = list.json();
-        assert_fields(
-            &list["items"][0],
-            &["key", "value", "create_revision", "mod_revision", "version"],
-        );
+        assert_fields(&list["items"][0], &["key", "value", "create_revision", "mod_revision", "version"]);
         assert_eq!(list["items"][0]["version"], 1, "{list}");
 
         // If-Match in both forms, If-None-Match.
         let quoted = format!("\"{revision}\"");
-        let matched = call(
-            node,
-            Method::PUT,
-            "/v1/kv/a%2Fb",
-            &[("if-match", &quoted)],
-            b"2",
-        )
-        .await;
+        let matched = call(node, Method::PUT, "/v1/kv/a%2Fb", &[("if-match", &quoted)], b"2").await;
         assert_eq!(matched.status, 200, "{matched:?}");
-        let failed = call(
-            node,
-            Method::PUT,
-            "/v1/kv/a%2Fb",
-            &[("if-match", &revision)],
-            b"3",
-        )
-        .await;
+        let failed = call(node, Method::PUT, "/v1/kv/a%2Fb", &[("if-match", &revision)], b"3").await;
         assert_error(&failed, 412, "PRECONDITION_FAILED");
-        let failed = call(
-            node,
-            Method::PUT,
-            "/v1/kv/a%2Fb",
-            &[("if-none-match", "*")],
-            b"3",
-        )
-        .await;
+        let failed = call(node, Method::PUT, "/v1/kv/a%2Fb", &[("if-none-match", "*")], b"3").await;
         assert_error(&failed, 412, "PRECONDITION_FAILED");
         let absent = [("if-none-match", "*")];
         let refused = call(node, Method::DELETE, "/v1/kv/a%2Fb", &absent, b"").await;
@@ -163,34 +108,18 @@ fn rest_answers_with_the_names_and_codes_of_the_contract() {
         assert_fields(&deleted.json(), &["revision"]);
         let deleted = call(node, Method::DELETE, "/v1/kv/a%2Fb", &[], b"").await;
         assert_eq!(deleted.json()["deleted"], false);
-        assert_error(
-            &call(node, Method::GET, "/v1/kv/a%2Fb", &[], b"").await,
-            404,
-            "NOT_FOUND",
-        );
+        assert_error(&call(node, Method::GET, "/v1/kv/a%2Fb", &[], b"").await, 404, "NOT_FOUND");
 
         let key = [("idempotency-key", "k1")];
         let first = call(node, Method::PUT, "/v1/kv/i", &key, b"1").await;
         let again = call(node, Method::PUT, "/v1/kv/i", &key, b"1").await;
         assert_eq!(first.body, again.body);
-        assert_error(
-            &call(node, Method::PUT, "/v1/kv/i", &key, b"2").await,
-            422,
-            "IDEMPOTENCY_KEY_REUSED",
-        );
+        assert_error(&call(node, Method::PUT, "/v1/kv/i", &key, b"2").await, 422, "IDEMPOTENCY_KEY_REUSED");
 
         let long = "k".repeat(4097);
-        assert_error(
-            &call(node, Method::PUT, &format!("/v1/kv/{long}"), &[], b"").await,
-            400,
-            "KEY_TOO_LARGE",
-        );
+        assert_error(&call(node, Method::PUT, &format!("/v1/kv/{long}"), &[], b"").await, 400, "KEY_TOO_LARGE");
         let big = vec![0; 1536 * 1024 + 1];
-        assert_error(
-            &call(node, Method::PUT, "/v1/kv/big", &[], &big).await,
-            413,
-            "VALUE_TOO_LARGE",
-        );
+        assert_error(&call(node, Method::PUT, "/v1/kv/big", &[], &big).await, 413, "VALUE_TOO_LARGE");
         for path in [
             "/v1/kv/x?timeout_ms=soon",
             "/v1/kv/x?timeout_ms=60001",
@@ -201,17 +130,9 @@ fn rest_answers_with_the_names_and_codes_of_the_contract() {
             "/v1/kv/x?max_staleness_ms=0",
             "/v1/kv/%zz",
         ] {
-            assert_error(
-                &call(node, Method::GET, path, &[], b"").await,
-                400,
-                "BAD_REQUEST",
-            );
+            assert_error(&call(node, Method::GET, path, &[], b"").await, 400, "BAD_REQUEST");
         }
-        assert_error(
-            &call(node, Method::GET, "/v1/nothing", &[], b"").await,
-            404,
-            "NOT_FOUND",
-        );
+        assert_error(&call(node, Method::GET, "/v1/nothing", &[], b"").await, 404, "NOT_FOUND");
     });
 }
 
@@ -240,10 +161,7 @@ fn a_transactions_response_has_the_structure_of_the_contract() {
         let twice = r#"{"compare":[],"success":[{"put":{"key":"x","value":"1"}},{"delete":{"key":"x"}}],"failure":[]}"#;
         assert_error(&txn(node, twice).await, 400, "BAD_REQUEST");
         let op = r#"{"get":{"key":"x"}}"#;
-        let many = format!(
-            r#"{{"compare":[],"success":[{}],"failure":[]}}"#,
-            [op; 129].join(",")
-        );
+        let many = format!(r#"{{"compare":[],"success":[{}],"failure":[]}}"#, [op; 129].join(","));
         assert_error(&txn(node, &many).await, 400, "BAD_REQUEST");
         for invalid in ["", "{", r#"{"success":[{"paint":{}}]}"#, r#"{"sucess":[]}"#] {
             assert_error(&txn(node, invalid).await, 400, "BAD_REQUEST");
@@ -256,9 +174,7 @@ fn grpc_and_rest_return_the_same() {
     block_on(async {
         let bed = one_node().await;
         let node = &bed.cluster.nodes[0];
-        let mut client = KvClient::connect(format!("http://{}", node.grpc()))
-            .await
-            .unwrap();
+        let mut client = KvClient::connect(format!("http://{}", node.grpc())).await.unwrap();
         let key = Bytes::from_static(b"g");
         let put = client
             .put(PutRequest {
@@ -271,10 +187,7 @@ fn grpc_and_rest_return_the_same() {
             .unwrap()
             .into_inner();
         let over_rest = call(node, Method::GET, "/v1/kv/g", &[], b"").await;
-        assert_eq!(
-            over_rest.headers["mareedb-revision"].to_str().unwrap(),
-            put.revision.to_string()
-        );
+        assert_eq!(over_rest.headers["mareedb-revision"].to_str().unwrap(), put.revision.to_string());
         let again = client
             .put(PutRequest {
                 key: key.clone(),
@@ -286,10 +199,7 @@ fn grpc_and_rest_return_the_same() {
             .unwrap_err();
         assert_eq!(again.code(), tonic::Code::FailedPrecondition, "{again:?}");
         let item = client
-            .get(GetRequest {
-                key: key.clone(),
-                ..GetRequest::default()
-            })
+            .get(GetRequest { key: key.clone(), ..GetRequest::default() })
             .await
             .unwrap()
             .into_inner()
@@ -297,40 +207,19 @@ fn grpc_and_rest_return_the_same() {
             .expect("an item");
         assert_eq!((&item.value[..], item.version), (&b"v"[..], 1));
         let mut pages = client
-            .range(RangeRequest {
-                prefix: Some(Bytes::new()),
-                ..RangeRequest::default()
-            })
+            .range(RangeRequest { prefix: Some(Bytes::new()), ..RangeRequest::default() })
             .await
             .unwrap()
             .into_inner();
         let page = pages.message().await.unwrap().expect("a page");
         assert_eq!(page.items, vec![item]);
-        let deleted = client
-            .delete(DeleteRequest {
-                key: key.clone(),
-                ..DeleteRequest::default()
-            })
-            .await
-            .unwrap()
-            .into_inner();
+        let deleted =
+            client.delete(DeleteRequest { key: key.clone(), ..DeleteRequest::default() }).await.unwrap().into_inner();
         assert!(deleted.deleted);
-        let absent = client
-            .get(GetRequest {
-                key,
-                ..GetRequest::default()
-            })
-            .await
-            .unwrap()
-            .into_inner();
+        let absent = client.get(GetRequest { key, ..GetRequest::default() }).await.unwrap().into_inner();
         assert_eq!(absent.item, None);
-        let large = client
-            .put(PutRequest {
-                key: Bytes::from(vec![b'k'; 4097]),
-                ..PutRequest::default()
-            })
-            .await
-            .unwrap_err();
+        let large =
+            client.put(PutRequest { key: Bytes::from(vec![b'k'; 4097]), ..PutRequest::default() }).await.unwrap_err();
         assert_eq!(large.code(), tonic::Code::InvalidArgument, "{large:?}");
         assert!(
             String::from_utf8_lossy(large.details()).contains("KEY_TOO_LARGE"),
@@ -355,11 +244,7 @@ fn the_command_line_exits_with_the_codes_of_the_contract() {
             (&["put"], 64),
         ] {
             let output = cli(&endpoint, arguments);
-            assert_eq!(
-                output.status.code(),
-                Some(code),
-                "{arguments:?}: {output:?}"
-            );
+            assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
         }
         let output = cli("127.0.0.1:1", &["get", "a"]);
         assert_eq!(output.status.code(), Some(2), "{output:?}");

@@ -19,33 +19,15 @@ fn input_that_would_end_a_daemon_is_refused_before_it() {
         // Each value of this transaction is allowed, but their sum is too large.
         let value = "v".repeat(1400 << 10);
         let compare = format!(r#"{{"key":"x","target":"value","op":"==","value":"{value}"}}"#);
-        let large = format!(
-            r#"{{"compare":[{compare},{compare}],"success":[{{"get":{{"key":"x"}}}}],"failure":[]}}"#
-        );
+        let large = format!(r#"{{"compare":[{compare},{compare}],"success":[{{"get":{{"key":"x"}}}}],"failure":[]}}"#);
         assert_error(&txn(node, &large).await, 413, "VALUE_TOO_LARGE");
         // Over the protocol between nodes: bytes that are no command, and a command that only a leader may propose.
-        let member = open(&bed.cluster.nodes[1], stranger("stranger"))
-            .await
-            .identity;
-        let lead = Command::Lead {
-            node: NodeId(1),
-            cause: Cause::NoLeader,
-            rules: Rules::default(),
-        };
+        let member = open(&bed.cluster.nodes[1], stranger("stranger")).await.identity;
+        let lead = Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() };
         for command in [Bytes::from_static(&[0xff]), encode_command(&lead)] {
-            let propose = Call::Propose {
-                group: FIRST_DATA_GROUP,
-                command,
-            };
-            let reply = open(node, member.clone())
-                .await
-                .call(propose)
-                .await
-                .unwrap();
-            assert!(
-                matches!(&reply, Reply::Proposed(Err(ConsensusError::Refused(_)))),
-                "{reply:?}"
-            );
+            let propose = Call::Propose { group: FIRST_DATA_GROUP, command };
+            let reply = open(node, member.clone()).await.call(propose).await.unwrap();
+            assert!(matches!(&reply, Reply::Proposed(Err(ConsensusError::Refused(_)))), "{reply:?}");
         }
         let put = node.client().put("after", b"v").await.unwrap();
         assert_eq!(put.status, 200, "{put:?}");

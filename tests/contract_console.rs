@@ -14,15 +14,10 @@ struct Events {
 impl Events {
     async fn open(node: &Node) -> Events {
         let mut stream = TcpStream::connect(node.rest()).await.unwrap();
-        let request = format!(
-            "GET /v1/cluster/events HTTP/1.1\r\nhost: {}\r\naccept: text/event-stream\r\n\r\n",
-            node.rest()
-        );
+        let request =
+            format!("GET /v1/cluster/events HTTP/1.1\r\nhost: {}\r\naccept: text/event-stream\r\n\r\n", node.rest());
         stream.write_all(request.as_bytes()).await.unwrap();
-        Events {
-            stream,
-            text: String::new(),
-        }
+        Events { stream, text: String::new() }
     }
 
     /// Reads until so many events of this name have come; `None`: the stream has ended before.
@@ -45,14 +40,9 @@ fn the_page_and_the_manual_are_served() {
     block_on(async {
         let bed = one_node().await;
         let node = &bed.cluster.nodes[0];
-        let get = async |path, headers: &[(&str, &str)]| {
-            call(node, Method::GET, path, headers, b"").await
-        };
+        let get = async |path, headers: &[(&str, &str)]| call(node, Method::GET, path, headers, b"").await;
         let leads = get("/", &[]).await;
-        assert_eq!(
-            (leads.status.as_u16(), &leads.headers["location"]),
-            (307, &"/cluster".parse().unwrap())
-        );
+        assert_eq!((leads.status.as_u16(), &leads.headers["location"]), (307, &"/cluster".parse().unwrap()));
         let page = get("/cluster", &[]).await;
         assert!(page.body.starts_with(b"<!doctype html>"), "{page:?}");
         let packed = get("/cluster", &[("accept-encoding", "gzip")]).await;
@@ -61,11 +51,7 @@ fn the_page_and_the_manual_are_served() {
         let runbook = get("/docs/runbooks/lost-node.md", &[]).await;
         assert!(runbook.body.starts_with(b"# "), "{runbook:?}");
         assert_error(&get("/docs/../Cargo.toml", &[]).await, 404, "NOT_FOUND");
-        assert_error(
-            &get("/v1/cluster/history?window=2h", &[]).await,
-            400,
-            "BAD_REQUEST",
-        );
+        assert_error(&get("/v1/cluster/history?window=2h", &[]).await, 400, "BAD_REQUEST");
     });
 }
 
@@ -76,10 +62,7 @@ fn the_console_knows_all_nodes_and_outlives_its_gateway() {
         let bed = support::healthy_three().await;
         let node = &bed.cluster.nodes[0];
         for number in 0..30 {
-            let put = node
-                .client()
-                .put(&format!("orders%2F{number}"), b"paid")
-                .await;
+            let put = node.client().put(&format!("orders%2F{number}"), b"paid").await;
             assert_eq!(put.unwrap().status, 200);
         }
         let overview = async |is: &dyn Fn(&Value) -> bool| {
@@ -97,10 +80,7 @@ fn the_console_knows_all_nodes_and_outlives_its_gateway() {
         };
         let all_tell = |overview: &Value| {
             let nodes = overview["nodes"].as_array().unwrap();
-            nodes.len() == 3
-                && nodes
-                    .iter()
-                    .all(|node| node["daemons"].as_array().unwrap().len() == 3)
+            nodes.len() == 3 && nodes.iter().all(|node| node["daemons"].as_array().unwrap().len() == 3)
         };
         let first = overview(&all_tell).await;
         assert_eq!(first["verdict"], "healthy", "{first}");
@@ -127,10 +107,7 @@ fn the_console_knows_all_nodes_and_outlives_its_gateway() {
         events.wait_for("overview", 2).await.expect("it serves");
         let killed = node.signal_daemon("gatewayd", Signal::SIGKILL);
         assert!(killed.is_some());
-        assert!(
-            events.wait_for("overview", 99).await.is_none(),
-            "its process is gone"
-        );
+        assert!(events.wait_for("overview", 99).await.is_none(), "its process is gone");
         let again = overview(&all_tell).await;
         assert_eq!(again["verdict"], "healthy", "{again}");
         remembers().await;
@@ -156,10 +133,7 @@ fn a_node_bears_64_viewers_and_their_streams_end_with_it() {
         bed.cluster.nodes[0].signal(Signal::SIGTERM);
         let code = bed.cluster.nodes[0].await_exit(PATIENCE).unwrap();
         assert_eq!(code, Some(0));
-        assert!(
-            began.elapsed() < Duration::from_secs(4),
-            "no stream holds it up"
-        );
+        assert!(began.elapsed() < Duration::from_secs(4), "no stream holds it up");
         assert!(viewers[0].wait_for("overview", 999).await.is_none());
     });
 }

@@ -11,9 +11,7 @@ impl Description {
     }
 
     fn resolve<'a>(&'a self, part: &'a Value) -> &'a Value {
-        let referred = part["$ref"]
-            .as_str()
-            .and_then(|path| path.strip_prefix('#'));
+        let referred = part["$ref"].as_str().and_then(|path| path.strip_prefix('#'));
         referred.map_or(part, |path| self.0.pointer(path).expect(path))
     }
 
@@ -22,17 +20,11 @@ impl Description {
         let operation = &self.0["paths"][path][method.as_str().to_lowercase()];
         let status = response.status.as_str();
         let described = self.resolve(&operation["responses"][status]);
-        assert!(
-            described.is_object(),
-            "{method} {path}: {status} is not described"
-        );
+        assert!(described.is_object(), "{method} {path}: {status} is not described");
         let body = response.json();
         if let Some(code) = body["code"].as_str() {
             let text = described["description"].as_str().expect("a description");
-            assert!(
-                text.contains(code),
-                "{method} {path}: {code} is not in '{text}'"
-            );
+            assert!(text.contains(code), "{method} {path}: {code} is not in '{text}'");
         }
         let schema = &described["content"]["application/json"]["schema"];
         self.check_value(schema, &body, path);

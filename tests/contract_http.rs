@@ -79,12 +79,7 @@ fn responses_name_the_methods_of_a_path_and_forbid_caching() {
         let bed = one_node().await;
         let node = &bed.cluster.nodes[0];
         for (method, path, status, allowed) in [
-            (
-                Method::OPTIONS,
-                "/v1/kv/k",
-                204,
-                "GET,HEAD,PUT,DELETE,OPTIONS",
-            ),
+            (Method::OPTIONS, "/v1/kv/k", 204, "GET,HEAD,PUT,DELETE,OPTIONS"),
             (Method::OPTIONS, "/v1/txn", 204, "POST,OPTIONS"),
             (Method::PATCH, "/v1/txn", 405, "POST,OPTIONS"),
         ] {
@@ -92,13 +87,7 @@ fn responses_name_the_methods_of_a_path_and_forbid_caching() {
             assert_eq!(response.status, status, "{response:?}");
             assert_eq!(response.headers["allow"], allowed);
         }
-        for path in [
-            "/v1/kv/nothing",
-            "/v1/kv",
-            "/v1/cluster",
-            "/readyz",
-            "/metrics",
-        ] {
+        for path in ["/v1/kv/nothing", "/v1/kv", "/v1/cluster", "/readyz", "/metrics"] {
             let response = call(node, Method::GET, path, &[], b"").await;
             assert_eq!(response.headers["cache-control"], "no-store", "{path}");
             assert_eq!(response.headers["keep-alive"], "timeout=115", "{path}");
@@ -106,9 +95,7 @@ fn responses_name_the_methods_of_a_path_and_forbid_caching() {
         let put = call(node, Method::PUT, "/v1/kv/k", &[], b"1").await.json();
         let list = call(node, Method::GET, "/v1/kv", &[], b"").await;
         let revision = list.json()["revision"].as_str().unwrap().to_owned();
-        assert!(
-            revision.parse::<u64>().unwrap() >= put["revision"].as_str().unwrap().parse().unwrap()
-        );
+        assert!(revision.parse::<u64>().unwrap() >= put["revision"].as_str().unwrap().parse().unwrap());
         assert_eq!(list.headers["mareedb-revision"], *revision);
         // A body that would be refused is refused before it is sent.
         let upload = "PUT /v1/kv/big HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 9999999\r\n\r\n";
@@ -116,10 +103,7 @@ fn responses_name_the_methods_of_a_path_and_forbid_caching() {
         assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
         let rest = "GET /v1/kv/k HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
         let response = exchange(node, node.grpc(), rest).await;
-        assert!(
-            response.starts_with("HTTP/1.1 415 ") && response.contains("port 8080"),
-            "{response}"
-        );
+        assert!(response.starts_with("HTTP/1.1 415 ") && response.contains("port 8080"), "{response}");
     });
 }
 
@@ -155,10 +139,7 @@ fn cross_origin_requests_are_refused_unless_the_origin_is_allowed() {
         ];
         let allowed = call(node, Method::OPTIONS, "/v1/kv/k", &preflight, b"").await;
         assert_eq!(allowed.status, 204, "{allowed:?}");
-        assert_eq!(
-            allowed.headers["access-control-allow-headers"],
-            "idempotency-key"
-        );
+        assert_eq!(allowed.headers["access-control-allow-headers"], "idempotency-key");
         assert_eq!(allowed.headers["access-control-allow-origin"], origin);
     });
 }
@@ -171,10 +152,7 @@ fn reads_that_wait_for_a_revision_do_not_block_others() {
         let node = &bed.cluster.nodes[0];
         let put = call(node, Method::PUT, "/v1/kv/k", &[], b"1").await.json();
         let newest: u64 = put["revision"].as_str().unwrap().parse().unwrap();
-        let never = format!(
-            "/v1/kv/k?consistency=stale&timeout_ms=3000&revision={}",
-            newest << 1
-        );
+        let never = format!("/v1/kv/k?consistency=stale&timeout_ms=3000&revision={}", newest << 1);
         let mut waits = Vec::new();
         for _ in 0..8 {
             let (mut client, never) = (node.client(), never.clone());
@@ -195,10 +173,7 @@ fn reads_that_wait_for_a_revision_do_not_block_others() {
             served += u32::from(get.status == 200);
             refused += u32::from(get.status == 429);
         }
-        assert!(
-            served > 50 && refused < served / 10,
-            "{served}, and {refused} refused"
-        );
+        assert!(served > 50 && refused < served / 10, "{served}, and {refused} refused");
         for wait in waits {
             let response = wait.await.unwrap();
             assert_error(&response, 503, "NOT_READY");
@@ -209,15 +184,9 @@ fn reads_that_wait_for_a_revision_do_not_block_others() {
 }
 
 /// Makes a gRPC call without a gRPC library, and returns the response's headers and trailers together, and its message.
-async fn raw_grpc_call(
-    node: &Node,
-    path: &str,
-    headers: &[(&str, &str)],
-    message: &[u8],
-) -> (HeaderMap, Bytes) {
+async fn raw_grpc_call(node: &Node, path: &str, headers: &[(&str, &str)], message: &[u8]) -> (HeaderMap, Bytes) {
     let stream = TcpStream::connect(node.grpc()).await.unwrap();
-    let handshake =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.unwrap();
     tokio::spawn(connection);
     let mut request = Request::post(format!("http://{}{path}", node.grpc()))
@@ -245,35 +214,21 @@ fn grpc_accepts_compressed_messages_and_the_clients_deadline() {
     block_on(async {
         let bed = one_node().await;
         let node = &bed.cluster.nodes[0];
-        let put = PutRequest {
-            key: "k".into(),
-            value: vec![b'v'; 100_000].into(),
-            ..PutRequest::default()
-        };
+        let put = PutRequest { key: "k".into(), value: vec![b'v'; 100_000].into(), ..PutRequest::default() };
         let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
         gzip.write_all(&put.encode_to_vec()).unwrap();
         let (packed, encoding) = (gzip.finish().unwrap(), [("grpc-encoding", "gzip")]);
         let (metadata, _) = raw_grpc_call(node, "/mareedb.v1.Kv/Put", &encoding, &packed).await;
         assert_eq!(metadata["grpc-status"], "0", "{metadata:?}");
-        let get = GetRequest {
-            key: "k".into(),
-            ..GetRequest::default()
-        };
+        let get = GetRequest { key: "k".into(), ..GetRequest::default() };
         let (_, read) = raw_grpc_call(node, "/mareedb.v1.Kv/Get", &[], &get.encode_to_vec()).await;
         let read = GetResponse::decode(read).unwrap();
         assert_eq!(read.item.unwrap().value, put.value);
-        let never = GetRequest {
-            revision: u64::MAX >> 1,
-            consistency: mareedb_api::v1::Consistency::Stale.into(),
-            ..get
-        };
+        let never =
+            GetRequest { revision: u64::MAX >> 1, consistency: mareedb_api::v1::Consistency::Stale.into(), ..get };
         let (began, soon) = (Instant::now(), [("grpc-timeout", "400m")]);
-        let (metadata, _) =
-            raw_grpc_call(node, "/mareedb.v1.Kv/Get", &soon, &never.encode_to_vec()).await;
-        assert!(
-            began.elapsed() < Duration::from_secs(4),
-            "it waits for longer"
-        );
+        let (metadata, _) = raw_grpc_call(node, "/mareedb.v1.Kv/Get", &soon, &never.encode_to_vec()).await;
+        assert!(began.elapsed() < Duration::from_secs(4), "it waits for longer");
         assert_eq!(metadata["mareedb-error-code"], "NOT_READY", "{metadata:?}");
         assert_eq!(metadata["mareedb-error-retryable"], "true");
     });

@@ -58,10 +58,7 @@ fn a_transaction_whose_response_cannot_be_encoded_reports_whether_it_was_applied
         assert_error(&wrote, 504, "OUTCOME_UNKNOWN");
         let get = call(node, Method::GET, "/v1/kv/x", &[], b"").await;
         let revision = get.headers["mareedb-revision"].to_str().unwrap();
-        assert!(
-            message(&wrote).contains(&format!("applied at revision {revision}")),
-            "{wrote:?}"
-        );
+        assert!(message(&wrote).contains(&format!("applied at revision {revision}")), "{wrote:?}");
     });
 }
 
@@ -89,9 +86,7 @@ fn errors_name_the_field_of_the_request_and_the_key() {
                 "compare[0].key is empty",
             ),
             (
-                format!(
-                    r#"{{"success":[{{"delete":{{"key":"a"}}}},{get},{{"delete":{{"key":"a"}}}}]}}"#
-                ),
+                format!(r#"{{"success":[{{"delete":{{"key":"a"}}}},{get},{{"delete":{{"key":"a"}}}}]}}"#),
                 "BAD_REQUEST",
                 "success[0] and success[2] write the same key",
             ),
@@ -108,19 +103,8 @@ fn errors_name_the_field_of_the_request_and_the_key() {
         let path = format!("/v1/kv?start={}", "k".repeat(32_100));
         let response = call(node, Method::GET, &path, &[], b"").await;
         assert_error(&response, 400, "KEY_TOO_LARGE");
-        assert!(
-            message(&response).contains("the start of the range"),
-            "{}",
-            message(&response)
-        );
-        let unmet = call(
-            node,
-            Method::DELETE,
-            "/v1/kv/a%0A",
-            &[("if-match", "7")],
-            b"",
-        )
-        .await;
+        assert!(message(&response).contains("the start of the range"), "{}", message(&response));
+        let unmet = call(node, Method::DELETE, "/v1/kv/a%0A", &[("if-match", "7")], b"").await;
         assert_error(&unmet, 412, "PRECONDITION_FAILED");
         assert!(message(&unmet).contains(r"'a\n' is not 7"), "{unmet:?}");
     });
@@ -141,11 +125,7 @@ fn every_request_takes_a_timeout_and_an_encoding() {
             (Method::GET, "/v1/node"),
             (Method::DELETE, "/v1/kv/a"),
         ] {
-            for query in [
-                "timeout_ms=2000",
-                "encoding=utf8",
-                "timeout_ms=60000&encoding=base64",
-            ] {
+            for query in ["timeout_ms=2000", "encoding=utf8", "timeout_ms=60000&encoding=base64"] {
                 let path = format!("{path}?{query}");
                 let response = call(node, method.clone(), &path, &[], b"").await;
                 assert_eq!(response.status, 200, "{path}: {response:?}");
@@ -167,24 +147,14 @@ fn a_stale_read_of_a_future_revision_is_retryable() {
         let path = format!("/v1/kv/a?revision={}&timeout_ms=200", u64::MAX);
         let fresh = call(node, Method::GET, &path, &[], b"").await;
         assert_error(&fresh, 400, "BAD_REQUEST");
-        let stale = call(
-            node,
-            Method::GET,
-            &format!("{path}&consistency=stale"),
-            &[],
-            b"",
-        )
-        .await;
+        let stale = call(node, Method::GET, &format!("{path}&consistency=stale"), &[], b"").await;
         assert_error(&stale, 503, "NOT_READY");
         assert_eq!(stale.json()["retryable"], true);
         // So is one that times out; its message does not blame the leader, which it does not need.
         let index = node.signal_daemon("storaged", Signal::SIGSTOP);
         let path = "/v1/kv/a?consistency=stale&timeout_ms=100";
         let slow = call(node, Method::GET, path, &[], b"").await;
-        assert!(
-            index.is_some() && !message(&slow).contains("leader"),
-            "{slow:?}"
-        );
+        assert!(index.is_some() && !message(&slow).contains("leader"), "{slow:?}");
         assert_error(&slow, 503, "NOT_READY");
     });
 }
@@ -224,19 +194,13 @@ fn a_scan_continues_after_the_longest_key_and_waits_for_a_slow_reader() {
             .unwrap();
         let mut client = KvClient::new(small_window);
         let mut pages = client
-            .range(RangeRequest {
-                prefix: Some(Bytes::new()),
-                ..RangeRequest::default()
-            })
+            .range(RangeRequest { prefix: Some(Bytes::new()), ..RangeRequest::default() })
             .await
             .unwrap()
             .into_inner();
         tokio::time::sleep(Duration::from_secs(1)).await;
         let read = pages_read(node).await - before;
-        assert!(
-            read <= 2,
-            "{read} pages of a megabyte are read ahead of the client"
-        );
+        assert!(read <= 2, "{read} pages of a megabyte are read ahead of the client");
         let mut scan = Vec::new();
         while let Some(page) = pages.message().await.unwrap() {
             scan.extend(page.items.into_iter().map(|item| item.key));
@@ -282,17 +246,13 @@ fn request_bodies_are_limited_in_time_and_memory() {
         let small = "[limits]\nrequest_bytes_max = 131072\nvalue_bytes_max = 65536\n";
         let bed = node_with(small).await;
         let node = &bed.cluster.nodes[0];
-        let head = |path: &str, length: usize| {
-            format!("PUT {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n")
-        };
+        let head =
+            |path: &str, length: usize| format!("PUT {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n");
         let began = Instant::now();
         let mut slow = connect_and_send(node, head("/v1/kv/a?timeout_ms=200", 10).as_bytes()).await;
         slow.write_all(b"12345").await.unwrap();
         let response = read_some(&mut slow, PATIENCE).await;
-        assert!(
-            response.starts_with("HTTP/1.1 400") && response.contains("timeout_ms"),
-            "{response}"
-        );
+        assert!(response.starts_with("HTTP/1.1 400") && response.contains("timeout_ms"), "{response}");
         assert!(began.elapsed() < Duration::from_secs(5));
 
         // Each sends all but a byte of the largest body; there is memory for sixteen of those.
@@ -311,9 +271,7 @@ fn request_bodies_are_limited_in_time_and_memory() {
                 let count = stream.read(&mut bytes).await.unwrap_or_default();
                 String::from_utf8_lossy(&bytes[..count]).into_owned()
             });
-            response
-                .await
-                .is_ok_and(|text| text.contains("HTTP/1.1 429") && text.contains("retry-after: 1"))
+            response.await.is_ok_and(|text| text.contains("HTTP/1.1 429") && text.contains("retry-after: 1"))
         }))
         .await;
         let refused = refused.into_iter().filter(|refused| *refused).count();
@@ -326,10 +284,7 @@ fn request_bodies_are_limited_in_time_and_memory() {
                 break;
             }
             assert_error(&put, 429, "OVERLOADED");
-            assert!(
-                Instant::now() < end,
-                "the memory of refused bodies is not released"
-            );
+            assert!(Instant::now() < end, "the memory of refused bodies is not released");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
@@ -353,9 +308,7 @@ fn responses_that_are_not_read_are_limited_in_memory_and_time() {
             let results = results.expect("streams that are not read stay open");
             let refused = results.iter().filter(|result| {
                 let error = result.as_ref().err().and_then(ApiError::from_status);
-                error.is_some_and(|error| {
-                    error.code == ErrorCode::Overloaded && error.message.contains("not read")
-                })
+                error.is_some_and(|error| error.code == ErrorCode::Overloaded && error.message.contains("not read"))
             });
             let refused = refused.count();
             // One connection may take a quarter of the memory.
@@ -380,10 +333,7 @@ fn responses_that_are_not_read_are_limited_in_memory_and_time() {
             let mut received = Vec::new();
             // The connection may be reset.
             let _ = stream.read_to_end(&mut received).await;
-            assert!(
-                received.len() < REQUESTS * VALUE_BYTES,
-                "nothing was dropped"
-            );
+            assert!(received.len() < REQUESTS * VALUE_BYTES, "nothing was dropped");
         };
         tokio::join!(streams, small_response, http1);
         let read = call(node, Method::GET, "/v1/kv/large", &[], b"").await;
@@ -404,10 +354,7 @@ async fn get(
     client: &mut KvClient<Channel>,
     key: &'static [u8],
 ) -> Result<tonic::Response<GetResponse>, tonic::Status> {
-    let request = GetRequest {
-        key: Bytes::from_static(key),
-        ..GetRequest::default()
-    };
+    let request = GetRequest { key: Bytes::from_static(key), ..GetRequest::default() };
     client.get(request).await
 }
 
@@ -423,14 +370,8 @@ async fn await_closed_by_peer(stream: &TcpStream) {
     let (own, other) = (stream.local_addr().unwrap(), stream.peer_addr().unwrap());
     let established = format!("{} {} 01", in_proc(other), in_proc(own));
     let end = Instant::now() + PATIENCE;
-    while std::fs::read_to_string("/proc/net/tcp")
-        .unwrap()
-        .contains(&established)
-    {
-        assert!(
-            Instant::now() < end,
-            "a connection that is not read stays open"
-        );
+    while std::fs::read_to_string("/proc/net/tcp").unwrap().contains(&established) {
+        assert!(Instant::now() < end, "a connection that is not read stays open");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -440,9 +381,7 @@ fn a_grpc_message_that_is_too_large_to_be_read_gets_the_same_error_code() {
     block_on(async {
         let bed = one_node().await;
         let node = &bed.cluster.nodes[0];
-        let mut client = KvClient::connect(format!("http://{}", node.grpc()))
-            .await
-            .unwrap();
+        let mut client = KvClient::connect(format!("http://{}", node.grpc())).await.unwrap();
         for bytes in [(1536 << 10) + 1, 3 << 20, 6 << 20] {
             let large = client
                 .put(PutRequest {
@@ -503,10 +442,7 @@ fn a_leadership_transfer_is_complete_when_the_response_comes() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             let (_, leaders) = leaders_of(0).await;
-            assert!(
-                leaders.iter().all(|leader| *leader == name.as_str()),
-                "{leaders:?}"
-            );
+            assert!(leaders.iter().all(|leader| *leader == name.as_str()), "{leaders:?}");
             // It leads already.
             let again = transfer(0, &format!("?to={name}")).await;
             assert_eq!(again.status, 200, "{again:?}");
@@ -531,14 +467,7 @@ fn a_single_node_has_no_other_to_transfer_leadership_to() {
         let path = "/v1/cluster/transfer-leadership";
         let alone = call(node, Method::POST, path, &[], b"").await;
         assert_error(&alone, 412, "PRECONDITION_FAILED");
-        let itself = call(
-            node,
-            Method::POST,
-            &format!("{path}?to={}", node.name),
-            &[],
-            b"",
-        )
-        .await;
+        let itself = call(node, Method::POST, &format!("{path}?to={}", node.name), &[], b"").await;
         assert_eq!(itself.status, 200, "{itself:?}");
     });
 }

@@ -3,9 +3,7 @@
 use super::description::Description;
 use super::*;
 use mareedb_api::v1::cluster_client::ClusterClient;
-use mareedb_api::v1::{
-    AddNodeRequest, CancelJobRequest, DrainNodeRequest, FinalizeRequest, RemoveNodeRequest,
-};
+use mareedb_api::v1::{AddNodeRequest, CancelJobRequest, DrainNodeRequest, FinalizeRequest, RemoveNodeRequest};
 use std::time::Instant;
 
 /// A request, which both APIs take.
@@ -19,28 +17,17 @@ enum Ask {
 
 fn add(addr: impl Into<String>) -> Ask {
     let addr = addr.into();
-    Ask::Add(AddNodeRequest {
-        addr,
-        ..AddNodeRequest::default()
-    })
+    Ask::Add(AddNodeRequest { addr, ..AddNodeRequest::default() })
 }
 
 fn remove(name: &str, force: bool) -> Ask {
     let name = name.into();
-    Ask::Remove(RemoveNodeRequest {
-        name,
-        force,
-        timeout_ms: 0,
-    })
+    Ask::Remove(RemoveNodeRequest { name, force, timeout_ms: 0 })
 }
 
 fn drain(name: &str, dry_run: bool) -> Ask {
     let name = name.into();
-    Ask::Drain(DrainNodeRequest {
-        name,
-        dry_run,
-        ..DrainNodeRequest::default()
-    })
+    Ask::Drain(DrainNodeRequest { name, dry_run, ..DrainNodeRequest::default() })
 }
 
 impl Ask {
@@ -62,10 +49,7 @@ impl Ask {
                 (Method::DELETE, "/v1/cluster/nodes/{name}", path)
             }
             Ask::Drain(ask) => {
-                let path = format!(
-                    "/v1/cluster/nodes/{}/drain?dry_run={}",
-                    ask.name, ask.dry_run
-                );
+                let path = format!("/v1/cluster/nodes/{}/drain?dry_run={}", ask.name, ask.dry_run);
                 (Method::POST, "/v1/cluster/nodes/{name}/drain", path)
             }
             Ask::Cancel(ask) => {
@@ -76,9 +60,7 @@ impl Ask {
     }
 
     async fn over_grpc(self, node: &Node) -> Result<(), tonic::Status> {
-        let mut client = ClusterClient::connect(format!("http://{}", node.grpc()))
-            .await
-            .expect("a connection");
+        let mut client = ClusterClient::connect(format!("http://{}", node.grpc())).await.expect("a connection");
         match self {
             Ask::Add(ask) => client.add_node(ask).await.map(drop),
             Ask::Remove(ask) => client.remove_node(ask).await.map(drop),
@@ -113,8 +95,7 @@ async fn members(node: &Node) -> Value {
     let status = node.get_json("/v1/cluster").await.expect("a status");
     let part = |list: &str, fields: &[&str]| -> Vec<Value> {
         let all = status[list].as_array().expect("a list").iter();
-        all.map(|one| fields.iter().map(|field| one[field].clone()).collect())
-            .collect()
+        all.map(|one| fields.iter().map(|field| one[field].clone()).collect()).collect()
     };
     serde_json::json!({
         "members": part("members", &["id", "name", "addr"]),
@@ -139,9 +120,7 @@ async fn settle(node: &Node, description: &Description) {
         // Polled, as an operator would: a node sends no event to wait for.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let mut client = ClusterClient::connect(format!("http://{}", node.grpc()))
-        .await
-        .expect("a connection");
+    let mut client = ClusterClient::connect(format!("http://{}", node.grpc())).await.expect("a connection");
     let again = client.finalize(FinalizeRequest::default()).await;
     assert_eq!(again.expect("it is asked twice").into_inner().jobs, []);
 }
@@ -149,10 +128,7 @@ async fn settle(node: &Node, description: &Description) {
 /// Three members, and a fourth node that waits to be added to them.
 async fn three_and_one_that_waits() -> Bed {
     let mut bed = bed(4, "");
-    let members: Vec<_> = bed.cluster.nodes[..3]
-        .iter()
-        .map(|node| node.host)
-        .collect();
+    let members: Vec<_> = bed.cluster.nodes[..3].iter().map(|node| node.host).collect();
     for (at, node) in bed.cluster.nodes.iter_mut().enumerate() {
         node.set_peers(&members).expect("a configuration");
         if at < 3 {
@@ -163,10 +139,7 @@ async fn three_and_one_that_waits() -> Bed {
     let formed = bed.cluster.await_status(PATIENCE, formed).await;
     formed.unwrap_or_else(|why| panic!("{why}"));
     bed.cluster.nodes[3].start().expect("it starts");
-    let command = format!(
-        "maree-db-cli cluster add-node {}",
-        bed.cluster.nodes[3].grpc()
-    );
+    let command = format!("maree-db-cli cluster add-node {}", bed.cluster.nodes[3].grpc());
     let is_named = |status: &Value| {
         let told = [&status["notices"], &status["reasons"]].map(Value::as_array);
         let mut told = told.into_iter().flatten().flatten();
@@ -204,78 +177,24 @@ fn changes_of_the_members_that_cannot_be_are_refused_before_anything_changes() {
         });
         let nothing_under_way = |name: &str| {
             let name = name.into();
-            Ask::Cancel(CancelJobRequest {
-                name,
-                timeout_ms: 0,
-            })
+            Ask::Cancel(CancelJobRequest { name, timeout_ms: 0 })
         };
-        let undrain = Ask::Drain(DrainNodeRequest {
-            name: "node9".into(),
-            undrain: true,
-            ..DrainNodeRequest::default()
-        });
+        let undrain =
+            Ask::Drain(DrainNodeRequest { name: "node9".into(), undrain: true, ..DrainNodeRequest::default() });
         let precondition = "PRECONDITION_FAILED";
         let no_member = "no member is called 'node9'";
         let refusals: [Refusal; 10] = [
-            (
-                add(bed.cluster.nodes[member].grpc()),
-                412,
-                precondition,
-                "is a member already",
-                "nothing to do",
-            ),
+            (add(bed.cluster.nodes[member].grpc()), 412, precondition, "is a member already", "nothing to do"),
             (silent, 412, precondition, "cannot reach a node at", "Start"),
             // It belongs to another cluster.
-            (
-                add(alone.grpc()),
-                412,
-                precondition,
-                "belongs to another one",
-                ".",
-            ),
-            (
-                replaces_nobody,
-                404,
-                "NOT_FOUND",
-                no_member,
-                "cluster status",
-            ),
-            (
-                remove("node9", false),
-                404,
-                "NOT_FOUND",
-                no_member,
-                "cluster status",
-            ),
-            (
-                remove("node1", true),
-                412,
-                precondition,
-                "is online",
-                "without --force",
-            ),
-            (
-                drain("node9", false),
-                404,
-                "NOT_FOUND",
-                no_member,
-                "cluster status",
-            ),
+            (add(alone.grpc()), 412, precondition, "belongs to another one", "."),
+            (replaces_nobody, 404, "NOT_FOUND", no_member, "cluster status"),
+            (remove("node9", false), 404, "NOT_FOUND", no_member, "cluster status"),
+            (remove("node1", true), 412, precondition, "is online", "without --force"),
+            (drain("node9", false), 404, "NOT_FOUND", no_member, "cluster status"),
             (undrain, 404, "NOT_FOUND", no_member, "cluster status"),
-            (
-                nothing_under_way("node9"),
-                412,
-                precondition,
-                "nothing is under way with 'node9'",
-                "cluster jobs",
-            ),
-            (
-                nothing_under_way("node1"),
-                412,
-                precondition,
-                "nothing is under way with 'node1'",
-                "cluster jobs",
-            ),
+            (nothing_under_way("node9"), 412, precondition, "nothing is under way with 'node9'", "cluster jobs"),
+            (nothing_under_way("node1"), 412, precondition, "nothing is under way with 'node1'", "cluster jobs"),
         ];
         for refusal in refusals {
             assert_refused(node, &description, refusal).await;
@@ -298,13 +217,7 @@ fn changes_of_the_members_that_cannot_be_are_refused_before_anything_changes() {
         assert_refused(alone, &description, refusal).await;
         for dry_run in [true, false] {
             let last = drain("node1", dry_run);
-            let refusal = (
-                last,
-                412,
-                precondition,
-                "without node1",
-                "Start the members",
-            );
+            let refusal = (last, 412, precondition, "without node1", "Start the members");
             assert_refused(alone, &description, refusal).await;
         }
         assert_eq!(futures::join!(members(node), members(alone)), before);
@@ -314,20 +227,12 @@ fn changes_of_the_members_that_cannot_be_are_refused_before_anything_changes() {
             bed.cluster.nodes[ends].kill9().expect("it dies");
         }
         let dead = bed.cluster.nodes[member].name.clone();
-        let is_seen = |status: &Value| {
-            support::says(status, "MEMBER_DOWN", &dead) && !status["leader"].is_null()
-        };
+        let is_seen = |status: &Value| support::says(status, "MEMBER_DOWN", &dead) && !status["leader"].is_null();
         let seen = bed.cluster.await_status(PATIENCE, is_seen).await;
         seen.unwrap_or_else(|why| panic!("{why}"));
         let node = &bed.cluster.nodes[asked];
         for needed in [&node.name, &bed.cluster.nodes[leader].name] {
-            let refusal = (
-                remove(needed, false),
-                503,
-                "NO_QUORUM",
-                "there would be no quorum",
-                "Start them first",
-            );
+            let refusal = (remove(needed, false), 503, "NO_QUORUM", "there would be no quorum", "Start them first");
             assert_refused(node, &description, refusal).await;
             let refusal = (
                 drain(needed, false),
@@ -338,13 +243,7 @@ fn changes_of_the_members_that_cannot_be_are_refused_before_anything_changes() {
             );
             assert_refused(node, &description, refusal).await;
         }
-        let refusal = (
-            remove(&dead, false),
-            412,
-            precondition,
-            "does not answer",
-            "--force",
-        );
+        let refusal = (remove(&dead, false), 412, precondition, "does not answer", "--force");
         assert_refused(node, &description, refusal).await;
         assert_eq!(members(node).await, before.0);
     });
@@ -365,20 +264,8 @@ fn malformed_requests_for_changes_of_the_members_are_refused_before_anything_cha
         let finalize = "/v1/cluster/finalize";
         for (method, template, path, body, reason) in [
             // What stands in a body would be ignored: the node would be drained.
-            (
-                Method::POST,
-                drain,
-                "/v1/cluster/nodes/node1/drain",
-                r#"{"dry_run": true}"#,
-                "takes no body",
-            ),
-            (
-                Method::POST,
-                nodes,
-                "/v1/cluster/nodes?addr=127.0.0.1:1",
-                "{",
-                "takes no body",
-            ),
+            (Method::POST, drain, "/v1/cluster/nodes/node1/drain", r#"{"dry_run": true}"#, "takes no body"),
+            (Method::POST, nodes, "/v1/cluster/nodes?addr=127.0.0.1:1", "{", "takes no body"),
             (Method::POST, finalize, finalize, "{}", "takes no body"),
             (
                 Method::POST,
@@ -394,35 +281,11 @@ fn malformed_requests_for_changes_of_the_members_are_refused_before_anything_cha
                 "",
                 "reads_only is 'perhaps'",
             ),
-            (
-                Method::DELETE,
-                one,
-                "/v1/cluster/nodes/node1?force=perhaps",
-                "",
-                "force is 'perhaps'",
-            ),
-            (
-                Method::DELETE,
-                one,
-                "/v1/cluster/nodes/node1?forced=true",
-                "",
-                "parameter forced is not known here",
-            ),
+            (Method::DELETE, one, "/v1/cluster/nodes/node1?force=perhaps", "", "force is 'perhaps'"),
+            (Method::DELETE, one, "/v1/cluster/nodes/node1?forced=true", "", "parameter forced is not known here"),
             (Method::DELETE, one, "/v1/cluster/nodes/%ff", "", "no UTF-8"),
-            (
-                Method::POST,
-                drain,
-                "/v1/cluster/nodes/node1/drain?dry=true",
-                "",
-                "parameter dry is not known here",
-            ),
-            (
-                Method::GET,
-                jobs,
-                "/v1/cluster/jobs?timeout_ms=0",
-                "",
-                "timeout_ms is 0",
-            ),
+            (Method::POST, drain, "/v1/cluster/nodes/node1/drain?dry=true", "", "parameter dry is not known here"),
+            (Method::GET, jobs, "/v1/cluster/jobs?timeout_ms=0", "", "timeout_ms is 0"),
         ] {
             let response = call(node, method.clone(), path, &[], body.as_bytes()).await;
             assert_error(&response, 400, "BAD_REQUEST");

@@ -36,38 +36,13 @@ fn status_documents_have_every_field_of_the_contract() {
         );
         assert_fields(
             &cluster["members"][0],
-            &[
-                "name",
-                "id",
-                "addr",
-                "rest_addr",
-                "role",
-                "status",
-                "lag_ms",
-                "last_contact_ms",
-                "version",
-            ],
+            &["name", "id", "addr", "rest_addr", "role", "status", "lag_ms", "last_contact_ms", "version"],
         );
-        let kinds: Vec<_> = cluster["groups"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|group| &group["kind"])
-            .collect();
+        let kinds: Vec<_> = cluster["groups"].as_array().unwrap().iter().map(|group| &group["kind"]).collect();
         assert_eq!(kinds, ["meta", "data"]);
         assert_fields(
             &cluster["groups"][1],
-            &[
-                "id",
-                "kind",
-                "start",
-                "end",
-                "epoch",
-                "leader",
-                "term",
-                "commit_index",
-                "replicas",
-            ],
+            &["id", "kind", "start", "end", "epoch", "leader", "term", "commit_index", "replicas"],
         );
         let status = node.get_json("/v1/node").await.unwrap();
         assert_fields(
@@ -108,45 +83,19 @@ fn status_documents_have_every_field_of_the_contract() {
             let name = daemon["name"].as_str().unwrap();
             assert_eq!(daemon["pid"].as_u64(), node.daemon_pid(name).map(u64::from));
         }
-        assert_fields(
-            &status["links"][0],
-            &["from", "to", "capacity_bytes", "used_bytes"],
-        );
+        assert_fields(&status["links"][0], &["from", "to", "capacity_bytes", "used_bytes"]);
         assert_fields(
             &status["groups"][0],
-            &[
-                "id",
-                "role",
-                "term",
-                "durable_index",
-                "commit_index",
-                "applied_index",
-                "digest",
-            ],
+            &["id", "role", "term", "durable_index", "commit_index", "applied_index", "digest"],
         );
-        assert_fields(
-            &status["disk"],
-            &["data_bytes", "free_bytes", "fsync_us_p50", "fsync_us_p99"],
-        );
+        assert_fields(&status["disk"], &["data_bytes", "free_bytes", "fsync_us_p50", "fsync_us_p99"]);
 
-        for path in [
-            "/healthz",
-            "/readyz",
-            "/metrics",
-            "/openapi.json",
-            "/cluster",
-        ] {
+        for path in ["/healthz", "/readyz", "/metrics", "/openapi.json", "/cluster"] {
             let response = call(node, Method::GET, path, &[], b"").await;
             assert_eq!(response.status, 200, "{path}: {response:?}");
         }
-        let mut client = NodeClient::connect(format!("http://{}", node.grpc()))
-            .await
-            .unwrap();
-        let over_grpc = client
-            .status(NodeStatusRequest {})
-            .await
-            .unwrap()
-            .into_inner();
+        let mut client = NodeClient::connect(format!("http://{}", node.grpc())).await.unwrap();
+        let over_grpc = client.status(NodeStatusRequest {}).await.unwrap().into_inner();
         assert_eq!(over_grpc.name, status["name"].as_str().unwrap());
         assert_eq!(over_grpc.daemons.len(), 3);
     });
@@ -170,10 +119,7 @@ fn grpc_health_shows_whether_a_node_can_serve() {
     block_on(async {
         let mut bed = bed(3, "");
         bed.cluster.nodes[0].start().unwrap();
-        bed.cluster
-            .await_status(PATIENCE, |status| status["verdict"] == "forming")
-            .await
-            .unwrap();
+        bed.cluster.await_status(PATIENCE, |status| status["verdict"] == "forming").await.unwrap();
         let alone = health(&bed.cluster.nodes[0]).await;
         assert_eq!(alone, [ServingStatus::NotServing; 2]);
         let bed = support::healthy(bed).await;

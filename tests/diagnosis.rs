@@ -74,11 +74,7 @@ fn a_node_that_is_down_is_found_with_what_to_do() {
         down.unwrap_or_else(|why| panic!("{why}"));
         let (output, found) = doctor(&bed.cluster.nodes[0]);
         assert_eq!(output.status.code(), Some(12));
-        has(
-            &found,
-            "other nodes: warn: the machine of ",
-            "and no node listens there",
-        );
+        has(&found, "other nodes: warn: the machine of ", "and no node listens there");
         has(&found, "cluster: warn: ", "");
 
         let first = &bed.cluster.nodes[0];

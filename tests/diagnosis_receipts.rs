@@ -64,10 +64,7 @@ fn receipts_and_checkpoints_hold_after_each_daemon_was_killed() {
         let put = |key| json!({"put": {"key": key, "value": "2"}});
         let delete = |key| json!({"delete": {"key": key}});
         let ops = [put("c"), delete("absent"), delete("a"), put("b")];
-        auditor.save(
-            "ops",
-            &json!({"compare": [], "success": ops, "failure": []}),
-        );
+        auditor.save("ops", &json!({"compare": [], "success": ops, "failure": []}));
         auditor.run(&nodes[0], "tamperlock checkpoint pinned", 0);
         let written = auditor.run(&nodes[0], "put a 1 --receipt put", 0);
         auditor.run(&nodes[1], "txn ops --receipt txn", 0);
@@ -101,10 +98,7 @@ fn receipts_and_checkpoints_hold_after_each_daemon_was_killed() {
 fn a_node_that_is_put_back_to_a_copy_of_its_files_is_found_out() {
     block_on(async {
         let (mut bed, auditor) = (chained(bed(1, "")).await, Auditor::new());
-        let (data, copy) = (
-            bed.cluster.nodes[0].data.clone(),
-            auditor.0.path().join("copy"),
-        );
+        let (data, copy) = (bed.cluster.nodes[0].data.clone(), auditor.0.path().join("copy"));
         auditor.run(&bed.cluster.nodes[0], "put a 1 --receipt before", 0);
         bed.cluster.stop_all(PATIENCE).unwrap();
         let copied = Command::new("cp").arg("-a").args([&data, &copy]).status();

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use support::{Bed, PATIENCE, await_one_leader, bed_at, block_on, cli};
 
 /// As the guide has it.
-const FILE: &str = "[cluster]\nenabled = true\nauto_discover = true\n# peers = [] — not needed when auto_discover is true\n";
+const FILE: &str =
+    "[cluster]\nenabled = true\nauto_discover = true\n# peers = [] — not needed when auto_discover is true\n";
 
 /// Hosts with the guide's file. Nothing is started.
 fn hosts(count: u8) -> Option<(Segment, Bed)> {
@@ -74,28 +75,21 @@ fn three_hosts_with_the_guides_file_are_a_cluster_at_any_addresses() {
         // As after a power cut, when all get new addresses.
         for (at, number) in (0..3).zip(101..) {
             let place = segment.renumber(at, number).expect("another address");
-            (bed.cluster.nodes[at].host, bed.cluster.nodes[at].advertised) =
-                (place.host, place.advertised);
+            (bed.cluster.nodes[at].host, bed.cluster.nodes[at].advertised) = (place.host, place.advertised);
         }
         bed.cluster.start_all().expect("nodes start");
         await_healthy(&bed).await;
         let addrs: Vec<String> = bed.cluster.nodes.iter().map(Node::peer_addr).collect();
         let shows_all = |status: &Value| {
             let members = status["members"].as_array().into_iter().flatten();
-            members
-                .filter(|one| addrs.iter().any(|addr| one["addr"] == **addr))
-                .count()
-                == 3
+            members.filter(|one| addrs.iter().any(|addr| one["addr"] == **addr)).count() == 3
         };
         let shown = bed.cluster.await_status(PATIENCE, shows_all).await;
         shown.unwrap_or_else(|why| panic!("{why}"));
         // A cluster that has formed needs neither discovery nor peers.
         bed.cluster.stop_all(PATIENCE).expect("nodes stop");
         for node in &bed.cluster.nodes {
-            set_file(
-                node,
-                &FILE.replace("auto_discover = true\n", "auto_discover = false\n"),
-            );
+            set_file(node, &FILE.replace("auto_discover = true\n", "auto_discover = false\n"));
         }
         bed.cluster.start_all().expect("nodes start");
         await_healthy(&bed).await;
@@ -135,10 +129,7 @@ fn a_later_host_waits_to_be_added_and_other_names_stay_apart() {
         };
         let command = format!("maree-db-cli cluster add-node {}", fourth.peer_addr());
         let waits = says(first, "notices", "NODE_WAITS").await;
-        assert_eq!(
-            waits,
-            format!("host4 waits to be added to this cluster: {command}")
-        );
+        assert_eq!(waits, format!("host4 waits to be added to this cluster: {command}"));
         let own = says(fourth, "reasons", "WAITING_FOR_ADD_NODE").await;
         assert!(own.contains(&command), "{own}");
         let nobody = says(other, "reasons", "NOBODY_FOUND").await;
@@ -216,10 +207,7 @@ fn a_segment_that_is_cut_from_the_start_gives_two_clusters_and_both_say_so() {
             let others = if at < 3 { 4..=6 } else { 1..=3 };
             let mut others = others.map(|number| format!("host{number} (10."));
             let names_others = others.any(|other| two.contains(&other));
-            assert!(
-                two.contains("is called mareedb, too") && names_others,
-                "{two}"
-            );
+            assert!(two.contains("is called mareedb, too") && names_others, "{two}");
         }
     });
 }

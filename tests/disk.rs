@@ -10,8 +10,7 @@ use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 use support::{
-    Bed, PATIENCE, bed, bed_of, block_on, healthy, leads_nothing, put_file, says,
-    server_with_faults, settle,
+    Bed, PATIENCE, bed, bed_of, block_on, healthy, leads_nothing, put_file, says, server_with_faults, settle,
 };
 
 /// Sets the faults of a node's disk, see storaged/src/io/faults.rs; `""`: none.
@@ -23,10 +22,7 @@ fn set_faults(node: &Node, faults: &str) {
 fn load(bed: &Bed, excluded: usize, prefix: &str) -> Load {
     let nodes = bed.cluster.nodes.iter().enumerate();
     Load::start(Plan {
-        targets: nodes
-            .filter(|(at, _)| *at != excluded)
-            .map(|(_, node)| node.rest())
-            .collect(),
+        targets: nodes.filter(|(at, _)| *at != excluded).map(|(_, node)| node.rest()).collect(),
         clients: 4,
         rate: 100,
         value_bytes: 100,
@@ -47,14 +43,9 @@ fn a_leader_whose_disk_stalls_hands_over_until_it_writes_again() {
         set_faults(node, "delay_ms=4000");
         let name = node.name.as_str();
         let moved = |status: &Value| {
-            says(status, "DISK_STALL", name)
-                && status["failures_tolerated"] == 0
-                && leads_nothing(status, name)
+            says(status, "DISK_STALL", name) && status["failures_tolerated"] == 0 && leads_nothing(status, name)
         };
-        bed.cluster
-            .await_status(Duration::from_secs(10), moved)
-            .await
-            .unwrap_or_else(|why| panic!("{why}"));
+        bed.cluster.await_status(Duration::from_secs(10), moved).await.unwrap_or_else(|why| panic!("{why}"));
         // The node still forwards requests, although its replicas cannot append.
         let put = node.client().put("forwarded", b"v").await.unwrap();
         assert_eq!(put.status, 200, "{put:?}");
@@ -64,10 +55,7 @@ fn a_leader_whose_disk_stalls_hands_over_until_it_writes_again() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         set_faults(node, "");
-        bed.cluster
-            .await_healthy(PATIENCE)
-            .await
-            .unwrap_or_else(|why| panic!("{why}"));
+        bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
         settle(&bed, load).await;
     });
 }
@@ -85,27 +73,16 @@ fn a_node_whose_disk_fails_does_not_start_until_the_operator_has_removed_the_mar
             let node = &mut bed.cluster.nodes[victim];
             assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(83));
             let log = node.log_tail();
-            assert!(
-                log.contains("write of batch") && log.contains("error 5"),
-                "{log}"
-            );
+            assert!(log.contains("write of batch") && log.contains("error 5"), "{log}");
             set_faults(node, "");
             let mark = node.data.join("DISK_FAULT");
             node.start().unwrap();
-            assert_eq!(
-                node.await_exit(PATIENCE).unwrap(),
-                Some(83),
-                "{}",
-                node.log_tail()
-            );
+            assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(83), "{}", node.log_tail());
             let log = node.log_tail();
             assert!(log.contains(mark.to_str().unwrap()), "{log}");
             fs::remove_file(mark).unwrap();
             node.start().unwrap();
-            bed.cluster
-                .await_healthy(PATIENCE)
-                .await
-                .unwrap_or_else(|why| panic!("{why}"));
+            bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
             settle(&bed, load).await;
         }
     });
@@ -131,20 +108,14 @@ fn a_node_on_a_full_disk_restarts_and_reports_it() {
                 full.any(|reason| reason["message"].as_str().unwrap().contains("node1"))
                     && (free_bytes == 0 || status["verdict"] == "degraded")
             };
-            bed.cluster
-                .await_status(PATIENCE, full)
-                .await
-                .unwrap_or_else(|why| panic!("{why}"));
+            bed.cluster.await_status(PATIENCE, full).await.unwrap_or_else(|why| panic!("{why}"));
             if free_bytes > 0 {
                 let read = bed.cluster.nodes[0].client().get("/v1/kv/k").await.unwrap();
                 assert_eq!((read.status.as_u16(), &*read.body), (200, &b"v"[..]));
             }
         }
         set_faults(&bed.cluster.nodes[0], "");
-        bed.cluster
-            .await_healthy(PATIENCE)
-            .await
-            .unwrap_or_else(|why| panic!("{why}"));
+        bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
         let written = bed.cluster.nodes[0].client().put("k", b"w").await.unwrap();
         assert_eq!(written.status, 200, "{written:?}");
     });

@@ -175,12 +175,7 @@ fn verify_names_edited_truncated_and_missing_files_with_their_place_and_changes_
             (table, |it| it.truncate(100_000), 82, "of 100000 on"),
             (named("values/1"), |it| it[99] ^= 1, 82, "written at 12"),
             (named("manifest"), |it| it[25] ^= 1, 82, "is no manifest"),
-            (
-                segment.clone(),
-                |it| it[50_000..60_000].fill(1),
-                81,
-                "offset",
-            ),
+            (segment.clone(), |it| it[50_000..60_000].fill(1), 81, "offset"),
             (segment, |it| it.truncate(50_000), 81, "offset"),
         ];
         for (path, harm, expected, place) in harms {
@@ -294,10 +289,7 @@ fn a_forged_history_is_outvoted_at_its_first_leaf_and_healed() {
         let store = store.unwrap();
         let last = store.applied(FIRST_DATA_GROUP).unwrap().last_applied;
         let (index, term) = last.map(|last| (last.index + 1, last.term)).unwrap();
-        let blank = LogEntry {
-            position: LogPosition { term, index },
-            body: EntryBody::Blank,
-        };
+        let blank = LogEntry { position: LogPosition { term, index }, body: EntryBody::Blank };
         store.apply(FIRST_DATA_GROUP, &[blank], 0).unwrap();
         store.flush(FIRST_DATA_GROUP).unwrap();
         drop(store);

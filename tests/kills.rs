@@ -69,10 +69,7 @@ fn all_nodes_killed_at_once_come_back_with_every_acknowledged_write() {
             node.kill9().unwrap();
         }
         bed.cluster.start_all().unwrap();
-        bed.cluster
-            .await_healthy(PATIENCE)
-            .await
-            .unwrap_or_else(|why| panic!("{why}"));
+        bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
         settle(&bed, load).await;
     });
 }
@@ -84,16 +81,10 @@ fn a_restarted_storaged_serves_reads_without_a_further_write() {
         let leader = bed.cluster.leader().await.expect("a leader");
         let node = &bed.cluster.nodes[leader];
         for number in 0..50 {
-            let written = node
-                .client()
-                .put(&format!("k{number}"), b"v")
-                .await
-                .unwrap();
+            let written = node.client().put(&format!("k{number}"), b"v").await.unwrap();
             assert_eq!(written.status, 200, "{written:?}");
         }
-        let pid = node
-            .signal_daemon("storaged", nix::sys::signal::Signal::SIGKILL)
-            .expect("it runs");
+        let pid = node.signal_daemon("storaged", nix::sys::signal::Signal::SIGKILL).expect("it runs");
         // LIN-1
         let read = node.client().get("/v1/kv/k49").await.unwrap();
         assert_eq!(read.status, 200, "{read:?}");
@@ -108,14 +99,9 @@ fn the_leaders_whole_node_may_be_killed_under_load() {
         let mut bed = healthy_three().await;
         let load = load(&bed, "node-");
         for _ in 0..2 {
-            let round = kill_leader_node(&mut bed.cluster, &load)
-                .await
-                .unwrap_or_else(|why| panic!("{why}"));
+            let round = kill_leader_node(&mut bed.cluster, &load).await.unwrap_or_else(|why| panic!("{why}"));
             // RAFT-1: a new leader has a new term.
-            assert!(
-                round.term.1 > round.term.0 || round.leader.1 == "none",
-                "{round:?}"
-            );
+            assert!(round.term.1 > round.term.0 || round.leader.1 == "none", "{round:?}");
         }
         settle(&bed, load).await;
     });

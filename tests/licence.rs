@@ -51,27 +51,17 @@ fn a_licence_is_shown_by_all_nodes_and_stops_none() {
         let valid = issue(&["--nodes", "3", "--expires", "2999-12-31"]);
         for (text, shown) in [
             // As an editor of Windows saves it.
-            (
-                format!("\u{feff}{}\r\n\r\n", valid.replace('\n', "\r\n")),
-                "Licence: Somebody, valid until 2999-12-31",
-            ),
-            (
-                issue(&["--nodes", "2"]),
-                "Licence: Somebody, for 2 nodes, there are 3",
-            ),
-            (
-                issue(&["--issued", "2000-01-02", "--expires", "2001-01-01"]),
-                "Licence: Somebody, expired on 2001-01-01",
-            ),
+            (format!("\u{feff}{}\r\n\r\n", valid.replace('\n', "\r\n")), "Licence: Somebody, valid until 2999-12-31"),
+            (issue(&["--nodes", "2"]), "Licence: Somebody, for 2 nodes, there are 3"),
+            (issue(&["--issued", "2000-01-02", "--expires", "2001-01-01"]), "Licence: Somebody, expired on 2001-01-01"),
         ] {
             let installed = install(&text);
             assert!(installed.status.success(), "{installed:?}");
             let screen = String::from_utf8_lossy(&installed.stdout);
             assert!(screen.starts_with(shown), "{screen}");
             let summary = shown.strip_prefix("Licence: ").expect("a line");
-            let shows = |status: &serde_json::Value| {
-                status["licence"]["summary"] == summary && status["verdict"] == "healthy"
-            };
+            let shows =
+                |status: &serde_json::Value| status["licence"]["summary"] == summary && status["verdict"] == "healthy";
             let shown_by_all = bed.cluster.await_status(PATIENCE, shows).await;
             shown_by_all.unwrap_or_else(|why| panic!("{why}"));
             assert_eq!(last_line(&nodes[2]), shown);

@@ -39,11 +39,7 @@ async fn await_members(bed: &Bed, asked: usize, names: &[&str]) {
         let status = node.get_json("/v1/cluster").await;
         let found = status.as_ref().ok().filter(|status| {
             let members = status["members"].as_array();
-            let shown: Vec<&str> = members
-                .into_iter()
-                .flatten()
-                .filter_map(|member| member["name"].as_str())
-                .collect();
+            let shown: Vec<&str> = members.into_iter().flatten().filter_map(|member| member["name"].as_str()).collect();
             status["verdict"] == "healthy" && shown == names
         });
         if found.is_some() {
@@ -81,12 +77,7 @@ async fn await_out(node: &Node) {
 fn lines(bed: &Bed, arguments: &[&str]) -> Vec<String> {
     let output = cli(&bed.cluster.nodes[0].grpc(), arguments);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert!(
-        output.status.success(),
-        "{arguments:?}: {}{}",
-        text(&output.stdout),
-        text(&output.stderr)
-    );
+    assert!(output.status.success(), "{arguments:?}: {}{}", text(&output.stdout), text(&output.stderr));
     text(&output.stdout).lines().map(str::to_owned).collect()
 }
 
@@ -106,14 +97,8 @@ fn add(bed: &Bed, at: usize, more: &[&str], members: usize) {
     let screen = lines(bed, &arguments);
     assert_eq!(screen[0], format!("Node {host} joining cluster..."));
     let size = screen[1].strip_prefix("Syncing data (");
-    assert!(
-        size.is_some_and(|size| size.ends_with("B)...")),
-        "{screen:?}"
-    );
-    let joined = format!(
-        "Node {} ({host}) joined. Cluster: {members} nodes.",
-        node.name
-    );
+    assert!(size.is_some_and(|size| size.ends_with("B)...")), "{screen:?}");
+    let joined = format!("Node {} ({host}) joined. Cluster: {members} nodes.", node.name);
     assert_eq!(screen[2], joined);
 }
 
@@ -143,16 +128,11 @@ fn nodes_come_and_go_under_load() {
         let names = ["node1", "node2", "node3", "node4", "node5"];
         await_members(&bed, 4, &names).await;
         let screen = lines(&bed, &["cluster", "remove-node", "node3"]);
-        let removed = [
-            "Draining node3... reassigning partitions...",
-            "node3 removed. Cluster: 4 nodes.",
-        ];
+        let removed = ["Draining node3... reassigning partitions...", "node3 removed. Cluster: 4 nodes."];
         assert_eq!(screen, removed);
         await_out(&bed.cluster.nodes[2]).await;
         // Whoever names it beside members still sees the cluster.
-        let endpoints = [2, 0]
-            .map(|at: usize| bed.cluster.nodes[at].grpc())
-            .join(",");
+        let endpoints = [2, 0].map(|at: usize| bed.cluster.nodes[at].grpc()).join(",");
         let status = cli(&endpoints, &["cluster", "status"]).stdout;
         let status = String::from_utf8_lossy(&status);
         assert!(status.contains("node4"), "{status}");
@@ -172,14 +152,8 @@ fn nodes_come_and_go_under_load() {
         refused(&bed, &["cluster", "remove-node", "node4"], "--force");
         refused(&bed, &["cluster", "drain", "node4"], "does not answer");
         let screen = lines(&bed, &["cluster", "remove-node", "node4", "--force"]);
-        assert_eq!(
-            screen[0],
-            "node4 forcefully removed from cluster membership."
-        );
-        assert!(
-            screen[1].starts_with("Warning: Forcing removal"),
-            "{screen:?}"
-        );
+        assert_eq!(screen[0], "node4 forcefully removed from cluster membership.");
+        assert!(screen[1].starts_with("Warning: Forcing removal"), "{screen:?}");
         // It was down then, and learns of it when it comes back.
         bed.cluster.nodes[3].start().expect("it starts");
         await_out(&bed.cluster.nodes[3]).await;
@@ -194,12 +168,7 @@ fn nodes_come_and_go_under_load() {
             let node = &bed.cluster.nodes[at];
             let verdict = check(&plan, &summary, node.rest()).await.expect("it reads");
             assert_eq!(verdict.lost, Vec::<String>::new(), "lost, by {}", node.name);
-            assert_eq!(
-                verdict.twice,
-                Vec::<String>::new(),
-                "twice, by {}",
-                node.name
-            );
+            assert_eq!(verdict.twice, Vec::<String>::new(), "twice, by {}", node.name);
         }
     });
 }
@@ -216,10 +185,7 @@ fn the_only_node_moves_to_another_machine() {
         let new = bed.cluster.nodes[1].peer_addr();
         // The node that is asked leaves meanwhile.
         let screen = lines(&bed, &["cluster", "add-node", &new, "--replace", "node1"]);
-        assert!(
-            screen[2].ends_with("joined. Cluster: 1 node."),
-            "{screen:?}"
-        );
+        assert!(screen[2].ends_with("joined. Cluster: 1 node."), "{screen:?}");
         await_reason(&bed.cluster.nodes[0], "REMOVED").await;
         let kept = cli(&bed.cluster.nodes[1].grpc(), &["get", "kept"]);
         assert_eq!(String::from_utf8_lossy(&kept.stdout).trim(), "1");
@@ -275,10 +241,7 @@ fn a_cluster_that_works_is_neither_drained_away_nor_recovered() {
         for node in &bed.cluster.nodes {
             lines(&bed, &["cluster", "undrain", &node.name]);
         }
-        let status = cli(
-            &bed.cluster.nodes[0].grpc(),
-            &["cluster", "status", "-o", "json"],
-        );
+        let status = cli(&bed.cluster.nodes[0].grpc(), &["cluster", "status", "-o", "json"]);
         let status: serde_json::Value = serde_json::from_slice(&status.stdout).expect("JSON");
         let id = status["cluster_id"].as_str().expect("an id");
         bed.cluster.nodes[2].kill9().expect("it dies");
@@ -301,9 +264,7 @@ fn a_member_that_the_others_do_not_find_serves_nothing() {
         let place = bed.cluster.nodes[3].host;
         let moved = &mut bed.cluster.nodes[2];
         moved.kill9().expect("it dies");
-        moved
-            .move_to(&Placement::on(place))
-            .expect("a configuration");
+        moved.move_to(&Placement::on(place)).expect("a configuration");
         moved.start().expect("it starts");
         let moved = &bed.cluster.nodes[2];
         await_reason(moved, "MEMBER_MOVED").await;
@@ -316,14 +277,9 @@ fn a_member_that_the_others_do_not_find_serves_nothing() {
         let drain = ["cluster", "drain", "node2", "--dry-run"];
         assert!(!cli(&moved.grpc(), &drain).status.success());
         // The others are told where it is.
-        let hosts: Vec<_> = bed.cluster.nodes[..3]
-            .iter()
-            .map(|node| node.host)
-            .collect();
+        let hosts: Vec<_> = bed.cluster.nodes[..3].iter().map(|node| node.host).collect();
         for at in 0..2 {
-            bed.cluster.nodes[at]
-                .set_peers(&hosts)
-                .expect("a configuration");
+            bed.cluster.nodes[at].set_peers(&hosts).expect("a configuration");
             bed.cluster.nodes[at].kill9().expect("it dies");
             bed.cluster.nodes[at].start().expect("it starts");
         }

@@ -20,10 +20,7 @@ const PAUSE: Duration = Duration::from_millis(2_500);
 
 /// Signals all four processes, the supervisor last: it would otherwise miss their heartbeats.
 fn signal_all(node: &Node, signal: Signal) {
-    let mut pids: Vec<u32> = DAEMONS
-        .iter()
-        .filter_map(|daemon| node.daemon_pid(daemon))
-        .collect();
+    let mut pids: Vec<u32> = DAEMONS.iter().filter_map(|daemon| node.daemon_pid(daemon)).collect();
     pids.extend(node.pid());
     assert_eq!(pids.len(), 4);
     for pid in pids {
@@ -39,8 +36,7 @@ fn connect(node: &Node) -> TcpStream {
 
 fn send_put(mut stream: &TcpStream, key: &str, value: &str) {
     let length = value.len();
-    let request =
-        format!("PUT /v1/kv/{key} HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{value}");
+    let request = format!("PUT /v1/kv/{key} HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{value}");
     stream.write_all(request.as_bytes()).expect("it is sent");
 }
 
@@ -99,10 +95,7 @@ fn a_client_over_grpc_gets_few_refusals_after_a_pause() {
         let node = &bed.cluster.nodes[0];
         let url = format!("http://{}", node.grpc());
         let mut client = KvClient::connect(url).await.expect("a connection");
-        let request = || PutRequest {
-            key: b"key".to_vec().into(),
-            ..PutRequest::default()
-        };
+        let request = || PutRequest { key: b"key".to_vec().into(), ..PutRequest::default() };
         client.put(request()).await.expect("it is written");
         signal_all(node, Signal::SIGSTOP);
         let pause = async {
@@ -125,10 +118,7 @@ fn a_client_over_grpc_gets_few_refusals_after_a_pause() {
 /// verdict of the checker `late` on that history.
 async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) -> Verdict {
     let recorder = Recorder::in_memory();
-    let call = |key: &String, value: &str| Call::Put {
-        key: key.clone(),
-        value: value.to_owned(),
-    };
+    let call = |key: &String, value: &str| Call::Put { key: key.clone(), value: value.to_owned() };
     for key in keys {
         put(frozen, key, "first").await;
     }
@@ -154,14 +144,8 @@ async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) ->
     // By then the node has applied or refused the waiting writes.
     tokio::time::sleep(PAUSE).await;
     for (process, key) in (0..).zip(keys) {
-        let read = recorder.start(
-            process,
-            "other",
-            Call::Get {
-                key: key.clone(),
-                consistency: Consistency::Linearizable,
-            },
-        );
+        let read =
+            recorder.start(process, "other", Call::Get { key: key.clone(), consistency: Consistency::Linearizable });
         let path = format!("/v1/kv/{key}");
         let response = other.client().get(&path).await.expect("an answer");
         let header = response.headers.get("mareedb-revision");
@@ -182,10 +166,7 @@ fn a_write_that_is_applied_late_is_found() {
         let frozen = &bed.cluster.nodes[(leader + 1) % 3];
         let other = &bed.cluster.nodes[(leader + 2) % 3];
         let keys = |round: usize| (0..20).map(|n| format!("k{round}.{n}")).collect::<Vec<_>>();
-        assert_eq!(
-            overwrite_during_pause(frozen, other, &keys(0)).await,
-            Verdict::Holds
-        );
+        assert_eq!(overwrite_during_pause(frozen, other, &keys(0)).await, Verdict::Holds);
         put_file(frozen, "pauses-overlooked", "");
         for round in 1..=8 {
             if overwrite_during_pause(frozen, other, &keys(round)).await == Verdict::Violated {

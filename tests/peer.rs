@@ -32,31 +32,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     pub async fn open(stream: S, identity: NodeIdentity) -> Result<Peer<S>, String> {
         let mut framed = Framed::new(stream, Codec);
         framed.write_buffer_mut().extend_from_slice(MAGIC);
-        let hello = PeerHello {
-            protocol: PEER_PROTOCOL,
-            start: RandomId(1),
-            identity,
-            expected: None,
-        };
-        let sent = framed
-            .send(Frame::Open(Box::new((Purpose::Client, hello))))
-            .await;
+        let hello = PeerHello { protocol: PEER_PROTOCOL, start: RandomId(1), identity, expected: None };
+        let sent = framed.send(Frame::Open(Box::new((Purpose::Client, hello)))).await;
         sent.map_err(|error| error.to_string())?;
         match framed.next().await {
-            Some(Ok(Frame::Accept(hello))) => Ok(Peer {
-                framed,
-                identity: hello.identity,
-            }),
+            Some(Ok(Frame::Accept(hello))) => Ok(Peer { framed, identity: hello.identity }),
             other => Err(format!("{other:?}")),
         }
     }
 
     /// `None`: the stream has ended.
     pub async fn call(&mut self, call: Call) -> Option<Reply> {
-        self.framed
-            .send(Frame::Call(1, 5_000, Box::new(call)))
-            .await
-            .ok()?;
+        self.framed.send(Frame::Call(1, 5_000, Box::new(call))).await.ok()?;
         match self.framed.next().await?.ok()? {
             Frame::Reply(1, reply) => Some(*reply),
             other => panic!("{other:?}"),

@@ -32,22 +32,14 @@ impl Drop for Proxy {
 /// The settings in this section of docs/proxies.md, with the nodes' addresses, and `listen` as the proxy's own.
 fn settings(section: &str, bed: &Bed, listen: SocketAddr) -> String {
     let page = include_str!("../docs/proxies.md");
-    let (_, rest) = page
-        .split_once(&format!("\n## {section}\n"))
-        .expect(section);
+    let (_, rest) = page.split_once(&format!("\n## {section}\n")).expect(section);
     let lines = rest.lines().skip_while(|line| line.is_empty());
     let lines = lines.take_while(|line| line.starts_with("    ") || line.is_empty());
-    let mut text: String = lines
-        .map(|line| format!("{}\n", line.strip_prefix("    ").unwrap_or(line)))
-        .collect();
+    let mut text: String = lines.map(|line| format!("{}\n", line.strip_prefix("    ").unwrap_or(line))).collect();
     for node in &bed.cluster.nodes {
-        text = text.replace(
-            &format!("{}:", node.name),
-            &format!("{}:", node.rest().ip()),
-        );
+        text = text.replace(&format!("{}:", node.name), &format!("{}:", node.rest().ip()));
     }
-    text.replace("bind :80", &format!("bind {listen}"))
-        .replace("listen 80", &format!("listen {listen}"))
+    text.replace("bind :80", &format!("bind {listen}")).replace("listen 80", &format!("listen {listen}"))
 }
 
 /// `None`: the proxy is not installed.
@@ -55,10 +47,7 @@ fn start(program: &str, arguments: &[&str], dir: &Path) -> Option<Proxy> {
     let log = std::fs::File::create(dir.join("proxy.log")).unwrap();
     let child = Command::new(program)
         .args(arguments)
-        .env(
-            "PATH",
-            format!("{}:/usr/sbin", std::env::var("PATH").unwrap_or_default()),
-        )
+        .env("PATH", format!("{}:/usr/sbin", std::env::var("PATH").unwrap_or_default()))
         .stdin(Stdio::null())
         .stdout(log.try_clone().unwrap())
         .stderr(log)
@@ -74,10 +63,7 @@ async fn run_client(at: usize, proxy: SocketAddr, stop: Arc<AtomicBool>) -> (u32
     while !stop.load(Ordering::Relaxed) {
         for method in [Method::PUT, Method::GET] {
             let body = Bytes::from_static(if method == Method::PUT { b"v" } else { b"" });
-            match client
-                .request(method.clone(), &path, &[], body, PATIENCE)
-                .await
-            {
+            match client.request(method.clone(), &path, &[], body, PATIENCE).await {
                 Ok(response) if response.status == 200 => succeeded += 1,
                 Ok(response) => failures.push(format!("{method}: {response:?}")),
                 Err(error) => failures.push(format!("{method}: {error}")),
@@ -111,17 +97,9 @@ async fn rolling_restart_behind(start: impl FnOnce(&Bed, SocketAddr, &Path) -> O
         tokio::time::sleep(Duration::from_secs(2)).await;
         let node = &mut bed.cluster.nodes[at];
         node.signal(Signal::SIGTERM);
-        assert_eq!(
-            node.await_exit(PATIENCE).unwrap(),
-            Some(0),
-            "{}",
-            node.log_tail()
-        );
+        assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(0), "{}", node.log_tail());
         node.start().unwrap();
-        bed.cluster
-            .await_healthy(PATIENCE)
-            .await
-            .unwrap_or_else(|why| panic!("{why}"));
+        bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
     }
     stop.store(true, Ordering::Relaxed);
     let (mut succeeded, mut failures) = (0, Vec::new());
@@ -152,11 +130,7 @@ fn a_rolling_restart_behind_nginx_fails_no_request() {
         let own = format!(
             "http {{\n  access_log off; client_body_temp_path {dir_path}/body; proxy_temp_path {dir_path}/proxy;"
         );
-        std::fs::write(
-            &file,
-            settings("nginx", bed, listen).replace("http {", &own),
-        )
-        .unwrap();
+        std::fs::write(&file, settings("nginx", bed, listen).replace("http {", &own)).unwrap();
         let global = format!("daemon off; user root; pid {dir_path}/pid; error_log stderr;");
         start("nginx", &["-c", file.to_str().unwrap(), "-g", &global], dir)
     }));

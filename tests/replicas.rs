@@ -36,11 +36,7 @@ async fn await_same_state(cluster: &Cluster) {
             return;
         }
         let index = digests[0].0;
-        assert!(
-            Instant::now() < end,
-            "DET-1 at {index}: {digests:?}\n{}",
-            cluster.nodes[0].log_tail()
-        );
+        assert!(Instant::now() < end, "DET-1 at {index}: {digests:?}\n{}", cluster.nodes[0].log_tail());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -57,9 +53,7 @@ async fn elections(cluster: &Cluster, leader: &str) -> serde_json::Value {
             let items = lists[0]["items"].as_array().unwrap();
             items.iter().find(|item| item["group"] == group).cloned()
         };
-        let known = ["0", "1"]
-            .iter()
-            .all(|group| newest(group).is_some_and(|item| item["leader"] == leader));
+        let known = ["0", "1"].iter().all(|group| newest(group).is_some_and(|item| item["leader"] == leader));
         if known && lists.iter().all(|list| *list == lists[0]) {
             return lists.swap_remove(0);
         }
@@ -98,9 +92,7 @@ fn the_leaders_settings_apply_on_all_nodes_until_another_leads() {
     block_on(async {
         let mut bed = bed(3, "");
         // Only the second node has a small quota.
-        bed.cluster.nodes[1]
-            .add_setting("storage", "quota_bytes = 1000")
-            .unwrap();
+        bed.cluster.nodes[1].add_setting("storage", "quota_bytes = 1000").unwrap();
         bed.cluster.start_all().unwrap();
         bed.cluster.await_healthy(PATIENCE).await.unwrap();
         let large = vec![b'v'; 2000];
@@ -122,20 +114,12 @@ fn the_leaders_settings_apply_on_all_nodes_until_another_leads() {
             assert_eq!(of[0]["reason"], "node2 handed over", "{elections_before:#}");
             assert_eq!(of[1]["leader"], "node2", "{elections_before:#}");
             let first = of.last().unwrap();
-            assert_eq!(
-                first["reason"], "no leader was known",
-                "{elections_before:#}"
-            );
+            assert_eq!(first["reason"], "no leader was known", "{elections_before:#}");
         }
         // Restoring the leader after a restart of its consensusd is no election.
         let leader = &bed.cluster.nodes[2];
-        let before = leader
-            .signal_daemon("consensusd", nix::sys::signal::Signal::SIGKILL)
-            .unwrap();
-        leader
-            .await_restart("consensusd", before, PATIENCE)
-            .await
-            .unwrap();
+        let before = leader.signal_daemon("consensusd", nix::sys::signal::Signal::SIGKILL).unwrap();
+        leader.await_restart("consensusd", before, PATIENCE).await.unwrap();
         let written = leader.client().put("after", b"v").await.unwrap();
         assert_eq!(written.status, 200, "{written:?}");
         assert_eq!(elections(&bed.cluster, "node3").await, elections_before);
@@ -202,17 +186,11 @@ fn a_node_that_was_down_for_too_long_catches_up_by_a_snapshot() {
         let value = vec![b'v'; 512 << 10];
         for round in 0..120u32 {
             // Overwrites ten keys, so that the log grows but the state does not.
-            let written = client
-                .put(&format!("large-{}", round % 10), &value)
-                .await
-                .unwrap();
+            let written = client.put(&format!("large-{}", round % 10), &value).await.unwrap();
             assert_eq!(written.status, 200, "{written:?}");
         }
         bed.cluster.nodes[down].start().unwrap();
-        bed.cluster
-            .await_healthy(PATIENCE)
-            .await
-            .unwrap_or_else(|why| panic!("{why}"));
+        bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
         await_same_state(&bed.cluster).await;
         let log = std::fs::read_to_string(&bed.cluster.nodes[down].log).unwrap();
         assert!(
@@ -220,11 +198,7 @@ fn a_node_that_was_down_for_too_long_catches_up_by_a_snapshot() {
             "it caught up from the log:\n{}",
             bed.cluster.nodes[down].log_tail()
         );
-        let read = bed.cluster.nodes[down]
-            .client()
-            .get("/v1/kv/large-9?consistency=stale")
-            .await
-            .unwrap();
+        let read = bed.cluster.nodes[down].client().get("/v1/kv/large-9?consistency=stale").await.unwrap();
         assert_eq!(read.body.len(), value.len());
     });
 }

@@ -114,12 +114,8 @@ fn lin_4_a_node_that_is_cut_off_shows_nothing_older_than_allowed() {
         let limit_ms = u64::try_from(LIMIT.as_millis()).unwrap();
         prepare(node, limit_ms, leader, "old").await;
         for other in (0..3).filter(|other| *other != cut_off) {
-            network
-                .switch
-                .change(cut_off, other, |link| link.cut = true);
-            network
-                .switch
-                .change(other, cut_off, |link| link.cut = true);
+            network.switch.change(cut_off, other, |link| link.cut = true);
+            network.switch.change(other, cut_off, |link| link.cut = true);
         }
         write(leader, "new").await;
         let written = Instant::now();

@@ -85,10 +85,7 @@ fn the_steps_of_a_slow_write_name_the_follower_that_it_waited_for() {
 
         // The first write opens the gateway's session.
         let mut client = other.client();
-        assert_eq!(
-            client.put("first", b"v").await.expect("an answer").status,
-            200
-        );
+        assert_eq!(client.put("first", b"v").await.expect("an answer").status, 200);
         let _stopped = Stopped::consensusd_of(other);
         let stopped = Stopped::consensusd_of(awaited);
         let goes_on = async {

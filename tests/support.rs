@@ -26,11 +26,7 @@ pub struct Bed {
 impl Bed {
     /// Nodes whose files and addresses are somebody else's choice.
     pub fn over(cluster: Cluster, dir: TempDir) -> Bed {
-        Bed {
-            cluster,
-            _dir: dir,
-            _addresses: None,
-        }
+        Bed { cluster, _dir: dir, _addresses: None }
     }
 }
 
@@ -46,9 +42,7 @@ pub fn bed_of(server: PathBuf, count: u8, config: &str) -> Bed {
     let mixed = bed.cluster.mix_io();
     mixed.expect("configurations can be written");
     if has_faults {
-        bed.cluster
-            .allow_faults()
-            .expect("configurations can be written");
+        bed.cluster.allow_faults().expect("configurations can be written");
     }
     bed
 }
@@ -64,11 +58,7 @@ pub fn plain_bed_of(server: PathBuf, count: u8, config: &str) -> Bed {
         config: config.to_owned(),
     })
     .expect("configurations can be written");
-    Bed {
-        cluster,
-        _dir: dir,
-        _addresses: Some(addresses),
-    }
+    Bed { cluster, _dir: dir, _addresses: Some(addresses) }
 }
 
 /// Prepares nodes at places that somebody else claims, for example in network namespaces; nothing is started.
@@ -92,10 +82,7 @@ pub async fn healthy_three() -> Bed {
 /// Starts all nodes and waits until they have formed a healthy cluster.
 pub async fn healthy(mut bed: Bed) -> Bed {
     bed.cluster.start_all().expect("nodes start");
-    bed.cluster
-        .await_healthy(PATIENCE)
-        .await
-        .unwrap_or_else(|why| panic!("{why}"));
+    bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
     bed
 }
 
@@ -103,9 +90,7 @@ pub async fn healthy(mut bed: Bed) -> Bed {
 pub async fn await_one_leader(bed: &Bed) {
     let has_one_leader = |status: &Value| {
         let groups = status["groups"].as_array().expect("groups");
-        groups
-            .iter()
-            .all(|group| group["leader"] == groups[0]["leader"])
+        groups.iter().all(|group| group["leader"] == groups[0]["leader"])
     };
     let agreed = bed.cluster.await_status(PATIENCE, has_one_leader).await;
     agreed.unwrap_or_else(|why| panic!("{why}"));
@@ -120,12 +105,7 @@ pub async fn settle(bed: &Bed, load: Load) {
     for node in &bed.cluster.nodes {
         let verdict = check(&plan, &summary, node.rest()).await.unwrap();
         assert_eq!(verdict.lost, Vec::<String>::new(), "lost, by {}", node.name);
-        assert_eq!(
-            verdict.twice,
-            Vec::<String>::new(),
-            "applied twice, by {}",
-            node.name
-        );
+        assert_eq!(verdict.twice, Vec::<String>::new(), "applied twice, by {}", node.name);
         assert_eq!(verdict.found, summary.acknowledged);
     }
 }
@@ -144,9 +124,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 pub fn server_with_faults() -> PathBuf {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     let features = ["--features", "maree-db-server/faults"];
-    BUILT
-        .get_or_init(|| built("maree-db-server-faults", &features))
-        .clone()
+    BUILT.get_or_init(|| built("maree-db-server-faults", &features)).clone()
 }
 
 /// Puts a file into a node's data directory that is read at any moment: whole or not at all.

@@ -27,10 +27,7 @@ fn a_write_through_one_node_is_read_through_every_other() {
                 let read = reader.client().get(&format!("/v1/kv/{key}")).await.unwrap();
                 assert_eq!(read.status, 200, "{read:?}");
                 assert_eq!(&read.body[..], b"value");
-                assert_eq!(
-                    read.headers["mareedb-revision"].to_str().unwrap(),
-                    revision.to_string()
-                );
+                assert_eq!(read.headers["mareedb-revision"].to_str().unwrap(), revision.to_string());
             }
         }
         let absent = nodes[0].client().get("/v1/kv/absent").await.unwrap();
@@ -88,25 +85,13 @@ fn preconditions_transactions_and_scans_hold_through_followers() {
         let revision = first.json()["revision"].as_str().unwrap().to_owned();
         let stale = nodes[2]
             .client()
-            .request(
-                Method::PUT,
-                "/v1/kv/a",
-                &[("if-none-match", "*")],
-                Bytes::from_static(b"2"),
-                SECONDS_10,
-            )
+            .request(Method::PUT, "/v1/kv/a", &[("if-none-match", "*")], Bytes::from_static(b"2"), SECONDS_10)
             .await
             .unwrap();
         assert_eq!(stale.status, 412, "{stale:?}");
         let matched = nodes[2]
             .client()
-            .request(
-                Method::PUT,
-                "/v1/kv/a",
-                &[("if-match", &revision)],
-                Bytes::from_static(b"2"),
-                SECONDS_10,
-            )
+            .request(Method::PUT, "/v1/kv/a", &[("if-match", &revision)], Bytes::from_static(b"2"), SECONDS_10)
             .await
             .unwrap();
         assert_eq!(matched.status, 200, "{matched:?}");
@@ -127,32 +112,18 @@ fn preconditions_transactions_and_scans_hold_through_followers() {
         let done = done.json();
         assert_eq!(done["succeeded"], true, "{done}");
         assert_eq!(
-            done["results"][1]["range"]["items"]
-                .as_array()
-                .unwrap()
-                .len(),
+            done["results"][1]["range"]["items"].as_array().unwrap().len(),
             2,
             "a later operation sees the earlier one: {done}"
         );
-        let page = nodes[2]
-            .client()
-            .get("/v1/kv?prefix=&limit=1&encoding=utf8")
-            .await
-            .unwrap();
+        let page = nodes[2].client().get("/v1/kv?prefix=&limit=1&encoding=utf8").await.unwrap();
         let page = page.json();
         assert_eq!(page["items"][0]["key"], "a", "{page}");
         assert!(page["next_page_token"].is_string(), "{page}");
-        let deleted = nodes[1]
-            .client()
-            .request(Method::DELETE, "/v1/kv/a", &[], Bytes::new(), SECONDS_10)
-            .await
-            .unwrap();
+        let deleted =
+            nodes[1].client().request(Method::DELETE, "/v1/kv/a", &[], Bytes::new(), SECONDS_10).await.unwrap();
         assert_eq!(deleted.json()["deleted"], true, "{deleted:?}");
-        let then = nodes[0]
-            .client()
-            .get(&format!("/v1/kv/a?revision={revision}"))
-            .await
-            .unwrap();
+        let then = nodes[0].client().get(&format!("/v1/kv/a?revision={revision}")).await.unwrap();
         assert_eq!(&then.body[..], b"1", "the past is kept: {then:?}");
     });
 }
@@ -163,16 +134,10 @@ fn a_long_scan_goes_on_at_the_leader() {
         let bed = healthy(bed(3, "[limits]\npage_items_max = 10\n")).await;
         await_one_leader(&bed).await;
         let leader = bed.cluster.leader().await.unwrap();
-        let (leader, follower) = (
-            &bed.cluster.nodes[leader],
-            &bed.cluster.nodes[(leader + 1) % 3],
-        );
+        let (leader, follower) = (&bed.cluster.nodes[leader], &bed.cluster.nodes[(leader + 1) % 3]);
         let keys: Vec<String> = (0..5_000).map(|at| format!("k{at:04}")).collect();
         for keys in keys.chunks(100) {
-            let puts: Vec<_> = keys
-                .iter()
-                .map(|key| json!({"put": {"key": key, "value": ""}}))
-                .collect();
+            let puts: Vec<_> = keys.iter().map(|key| json!({"put": {"key": key, "value": ""}})).collect();
             let body = json!({"success": puts}).to_string();
             let path = "/v1/txn?encoding=utf8";
             let mut client = leader.client();
@@ -196,9 +161,7 @@ fn the_command_line_shows_the_status_as_in_the_guide() {
         let node = &bed.cluster.nodes[0];
         // The leader has measured the replication lag.
         bed.cluster
-            .await_status(support::PATIENCE, |status| {
-                status["replication_lag_ms_max"].is_u64()
-            })
+            .await_status(support::PATIENCE, |status| status["replication_lag_ms_max"].is_u64())
             .await
             .unwrap_or_else(|why| panic!("{why}"));
         let output = cli(&node.grpc(), &["cluster", "status"]);
@@ -207,11 +170,7 @@ fn the_command_line_shows_the_status_as_in_the_guide() {
         let leader = &bed.cluster.nodes[bed.cluster.leader().await.unwrap()];
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "Cluster: HEALTHY", "{text}");
-        assert_eq!(
-            lines[1],
-            format!("Leader: {} ({})", leader.name, leader.host),
-            "{text}"
-        );
+        assert_eq!(lines[1], format!("Leader: {} ({})", leader.name, leader.host), "{text}");
         assert_eq!(lines[2], "Members: 3/3 online", "{text}");
         assert!(text.contains(&format!("★ {}", leader.name)), "{text}");
         assert!(text.contains("Replication lag: max "), "{text}");
@@ -257,12 +216,7 @@ fn heartbeats_do_not_interrupt_a_stream_of_appends() {
             let written = client.put("k", b"again").await.unwrap();
             assert_eq!(written.status, 200, "{written:?}");
         }
-        assert_eq!(
-            streams_opened(),
-            before,
-            "{}",
-            cluster.nodes[leader].log_tail()
-        );
+        assert_eq!(streams_opened(), before, "{}", cluster.nodes[leader].log_tail());
     });
 }
 

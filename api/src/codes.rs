@@ -129,10 +129,7 @@ impl ErrorCode {
     /// Whether the same request may succeed when it is simply sent again. Not so for [`ErrorCode::OutcomeUnknown`]:
     /// a write without an idempotency key could take effect twice.
     pub const fn retryable(self) -> bool {
-        matches!(
-            self,
-            ErrorCode::Overloaded | ErrorCode::NoQuorum | ErrorCode::NotReady
-        )
+        matches!(self, ErrorCode::Overloaded | ErrorCode::NoQuorum | ErrorCode::NotReady)
     }
 
     /// Seconds after which to send the same request again; `None`: not known.
@@ -147,9 +144,7 @@ impl ErrorCode {
     pub const fn remedy(self) -> &'static str {
         match self {
             ErrorCode::BadRequest => "Correct the request; the message names the fault.",
-            ErrorCode::KeyTooLarge => {
-                "Use a shorter key, or raise limits.key_bytes_max on all nodes."
-            }
+            ErrorCode::KeyTooLarge => "Use a shorter key, or raise limits.key_bytes_max on all nodes.",
             ErrorCode::ValueTooLarge => {
                 "Split the value, or raise limits.value_bytes_max and limits.request_bytes_max on all nodes."
             }
@@ -160,21 +155,15 @@ impl ErrorCode {
             ErrorCode::PermissionDenied => {
                 "maree-db-cli auth whoami shows your rights. An admin adds more: maree-db-cli user grant."
             }
-            ErrorCode::PreconditionFailed => {
-                "Read the key again and decide anew; nothing was written."
-            }
+            ErrorCode::PreconditionFailed => "Read the key again and decide anew; nothing was written.",
             ErrorCode::RevisionCompacted => {
                 "Read at a later revision; storage.history_ms says how long older ones are kept."
             }
             ErrorCode::IdempotencyKeyReused => "Use a new idempotency key for a new request.",
             ErrorCode::Overloaded => "Try again after a pause; nothing was done.",
             ErrorCode::QuotaExceeded => "Delete keys, or raise storage.quota_bytes.",
-            ErrorCode::Forbidden => {
-                "Add the site to server.origins if its pages are meant to use this database."
-            }
-            ErrorCode::Unsupported => {
-                "This version does not do that; README.md lists what is not there yet."
-            }
+            ErrorCode::Forbidden => "Add the site to server.origins if its pages are meant to use this database.",
+            ErrorCode::Unsupported => "This version does not do that; README.md lists what is not there yet.",
             ErrorCode::NoQuorum => {
                 "Start the members that are down, then try again. maree-db-cli cluster status names them, or what else keeps a majority from answering."
             }
@@ -202,10 +191,7 @@ pub struct UnknownCode;
 impl FromStr for ErrorCode {
     type Err = UnknownCode;
     fn from_str(text: &str) -> Result<Self, UnknownCode> {
-        ErrorCode::ALL
-            .into_iter()
-            .find(|code| code.as_str() == text)
-            .ok_or(UnknownCode)
+        ErrorCode::ALL.into_iter().find(|code| code.as_str() == text).ok_or(UnknownCode)
     }
 }
 
@@ -235,8 +221,7 @@ mod tests {
 
     #[test]
     fn codes_are_those_of_the_contract() {
-        let got =
-            ErrorCode::ALL.map(|code| (code.as_str(), code.http_status(), code.grpc_number()));
+        let got = ErrorCode::ALL.map(|code| (code.as_str(), code.http_status(), code.grpc_number()));
         assert_eq!(got, TABLE);
     }
 

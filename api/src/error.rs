@@ -27,12 +27,7 @@ pub struct ApiError {
 impl ApiError {
     /// An error with the code's own remedy.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        ApiError {
-            code,
-            message: message.into(),
-            remedy: code.remedy().to_owned(),
-            retryable: code.retryable(),
-        }
+        ApiError { code, message: message.into(), remedy: code.remedy().to_owned(), retryable: code.retryable() }
     }
 
     /// A BAD_REQUEST with the code's own remedy.
@@ -69,10 +64,7 @@ impl ApiError {
         let details = RpcStatus {
             code: self.code.grpc_number(),
             message: self.message.clone(),
-            details: vec![Any {
-                type_url: ERROR_INFO_URL.to_owned(),
-                value: info.encode_to_vec(),
-            }],
+            details: vec![Any { type_url: ERROR_INFO_URL.to_owned(), value: info.encode_to_vec() }],
         };
         let mut metadata = tonic::metadata::MetadataMap::new();
         if let Some(seconds) = self.code.retry_after_s() {
@@ -170,12 +162,7 @@ mod tests {
             let status = error.to_status();
             assert_eq!(status.code(), code.grpc_code());
             assert_eq!(status.message(), "what went wrong");
-            let plain = |name| {
-                status
-                    .metadata()
-                    .get(name)
-                    .and_then(|text| text.to_str().ok())
-            };
+            let plain = |name| status.metadata().get(name).and_then(|text| text.to_str().ok());
             assert_eq!(plain(ERROR_CODE), Some(code.as_str()));
             assert_eq!(plain(ERROR_RETRYABLE), Some(&*code.retryable().to_string()));
             assert_eq!(ApiError::from_status(&status), Some(error));
@@ -210,11 +197,7 @@ mod tests {
                 .encode_to_vec(),
             }],
         };
-        let status = tonic::Status::with_details(
-            tonic::Code::Unavailable,
-            "",
-            foreign.encode_to_vec().into(),
-        );
+        let status = tonic::Status::with_details(tonic::Code::Unavailable, "", foreign.encode_to_vec().into());
         assert_eq!(ApiError::from_status(&status), None);
     }
 

@@ -6,18 +6,12 @@ use bytes::Bytes;
 impl KeyRange {
     /// All keys that begin with a prefix.
     pub fn of_prefix(prefix: impl AsRef<[u8]>) -> KeyRange {
-        KeyRange {
-            prefix: Some(Bytes::copy_from_slice(prefix.as_ref())),
-            ..KeyRange::default()
-        }
+        KeyRange { prefix: Some(Bytes::copy_from_slice(prefix.as_ref())), ..KeyRange::default() }
     }
 
     /// One key.
     pub fn of_key(key: impl AsRef<[u8]>) -> KeyRange {
-        KeyRange {
-            key: Some(Bytes::copy_from_slice(key.as_ref())),
-            ..KeyRange::default()
-        }
+        KeyRange { key: Some(Bytes::copy_from_slice(key.as_ref())), ..KeyRange::default() }
     }
 
     /// Its start and end; an empty end is that of the key space. `None`: it is given in two ways.

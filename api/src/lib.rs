@@ -24,15 +24,12 @@ pub mod v1 {
     tonic::include_proto!("mareedb.v1");
 
     /// Encoded descriptors of the package, for gRPC reflection.
-    pub const FILE_DESCRIPTOR_SET: &[u8] =
-        include_bytes!(concat!(env!("OUT_DIR"), "/mareedb_v1.bin"));
+    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mareedb_v1.bin"));
 
     /// SEC-13: without the password.
     impl std::fmt::Debug for UserChange {
         fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            out.debug_struct("UserChange")
-                .field("name", &self.name)
-                .finish_non_exhaustive()
+            out.debug_struct("UserChange").field("name", &self.name).finish_non_exhaustive()
         }
     }
 }

@@ -7,9 +7,7 @@ const COUNTER_BITS: u32 = 18;
 
 /// A text that is no time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "'{0}' is no time after 1970: write it with its zone, as 2026-12-18T10:00Z or 2026-12-18T11:00:30.5+01:00"
-)]
+#[error("'{0}' is no time after 1970: write it with its zone, as 2026-12-18T10:00Z or 2026-12-18T11:00:30.5+01:00")]
 pub struct NoTime(String);
 
 /// Parses a time of RFC 3339, whose seconds may be left out, to milliseconds since 1970. A space before the zone is the plus that a URL has lost.
@@ -19,30 +17,18 @@ pub struct NoTime(String);
 pub fn parse(text: &str) -> Result<u64, NoTime> {
     let parse = || {
         let (date, time) = text.trim().split_once(['T', 't', ' '])?;
-        let whole = format!(
-            "{date}T{}",
-            time.replace(" +", "+").replace(" -", "-").replace(' ', "+")
-        );
+        let whole = format!("{date}T{}", time.replace(" +", "+").replace(" -", "-").replace(' ', "+"));
         let formats = ["%Y-%m-%dT%H:%M:%S%.f%#z", "%Y-%m-%dT%H:%M%#z"];
-        let time = formats
-            .iter()
-            .find_map(|format| DateTime::parse_from_str(&whole, format).ok())?;
-        u64::try_from(time.timestamp_millis())
-            .ok()
-            .filter(|ms| *ms > 0)
+        let time = formats.iter().find_map(|format| DateTime::parse_from_str(&whole, format).ok())?;
+        u64::try_from(time.timestamp_millis()).ok().filter(|ms| *ms > 0)
     };
     parse().ok_or_else(|| NoTime(text.to_owned()))
 }
 
 /// Milliseconds since 1970 as RFC 3339, in UTC.
 pub fn show(unix_ms: u64) -> String {
-    let time = i64::try_from(unix_ms)
-        .ok()
-        .and_then(DateTime::from_timestamp_millis);
-    time.map_or_else(
-        || format!("{unix_ms} ms"),
-        |time| time.to_rfc3339_opts(SecondsFormat::Millis, true),
-    )
+    let time = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis);
+    time.map_or_else(|| format!("{unix_ms} ms"), |time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
 }
 
 /// When a revision was given out, in milliseconds since 1970.
@@ -58,21 +44,12 @@ mod tests {
     fn a_time_needs_its_zone_and_not_its_seconds() {
         let ten = parse("2026-12-18T10:00:00.000Z").unwrap();
         assert_eq!(show(ten), "2026-12-18T10:00:00.000Z");
-        for same in [
-            "2026-12-18T10:00Z",
-            "2026-12-18 11:00+01:00",
-            "2026-12-18T11:00:00 01:00",
-            "2026-12-18 05:00:00 -0500",
-        ] {
+        for same in
+            ["2026-12-18T10:00Z", "2026-12-18 11:00+01:00", "2026-12-18T11:00:00 01:00", "2026-12-18 05:00:00 -0500"]
+        {
             assert_eq!(parse(same), Ok(ten), "{same}");
         }
-        for none in [
-            "2026-12-18T10:00",
-            "2026-12-18",
-            "1969-01-01T00:00Z",
-            "yesterday",
-            "",
-        ] {
+        for none in ["2026-12-18T10:00", "2026-12-18", "1969-01-01T00:00Z", "yesterday", ""] {
             assert!(parse(none).is_err(), "{none}");
         }
     }

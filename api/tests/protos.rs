@@ -44,11 +44,7 @@ fn services_are_those_of_the_contract() {
         .flat_map(|file| &file.service)
         .flat_map(|service| {
             service.method.iter().map(|method| {
-                let stream = if method.server_streaming {
-                    " stream"
-                } else {
-                    ""
-                };
+                let stream = if method.server_streaming { " stream" } else { "" };
                 format!("{}.{}{stream}", service.name, method.name)
             })
         })

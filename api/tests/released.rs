@@ -30,12 +30,7 @@ fn of_message(message: &DescriptorProto, at: &str, facts: &mut BTreeSet<String>)
 
 fn of_enum(kind: &EnumDescriptorProto, at: &str, facts: &mut BTreeSet<String>) {
     for value in &kind.value {
-        let name = format!(
-            "{at}.{}: {} = {}",
-            kind.name(),
-            value.name(),
-            value.number()
-        );
+        let name = format!("{at}.{}: {} = {}", kind.name(), value.name(), value.number());
         facts.insert(name);
     }
 }
@@ -43,11 +38,7 @@ fn of_enum(kind: &EnumDescriptorProto, at: &str, facts: &mut BTreeSet<String>) {
 /// Everything that a program relies on.
 fn facts(files: &FileDescriptorSet) -> BTreeSet<String> {
     let mut facts = BTreeSet::new();
-    for file in files
-        .file
-        .iter()
-        .filter(|file| file.package() == "mareedb.v1")
-    {
+    for file in files.file.iter().filter(|file| file.package() == "mareedb.v1") {
         for message in &file.message_type {
             of_message(message, "", &mut facts);
         }

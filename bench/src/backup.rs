@@ -39,31 +39,20 @@ fn text(error: impl ToString) -> String {
 }
 
 async fn client_of(local: &LocalCluster) -> Result<Client, String> {
-    let client = Client::connect([local.cluster.nodes[0].grpc()])
-        .await
-        .map_err(text)?;
+    let client = Client::connect([local.cluster.nodes[0].grpc()]).await.map_err(text)?;
     Ok(client.with_timeout(Duration::from_secs(60)))
 }
 
 /// Writes the keys, with values that no compression shortens.
 async fn fill(args: &Args, api: Api, addr: SocketAddr) -> Result<(), String> {
-    let (mut client, bytes) = (
-        system::Client::connect(api, addr).await?,
-        args.value_bytes as usize,
-    );
+    let (mut client, bytes) = (system::Client::connect(api, addr).await?, args.value_bytes as usize);
     let mut random = std::fs::File::open("/dev/urandom").map_err(text)?;
-    for numbers in
-        Vec::from_iter(0..args.megabytes * 1_000_000 / bytes).chunks((TXN_BYTES / bytes).min(128))
-    {
+    for numbers in Vec::from_iter(0..args.megabytes * 1_000_000 / bytes).chunks((TXN_BYTES / bytes).min(128)) {
         let mut values = vec![0; numbers.len() * bytes];
         random.read_exact(&mut values).map_err(text)?;
         let pairs = numbers.iter().zip(values.chunks(bytes));
         client
-            .put_all(
-                pairs
-                    .map(|(number, value)| (format!("key/{number:012}"), value.to_vec().into()))
-                    .collect(),
-            )
+            .put_all(pairs.map(|(number, value)| (format!("key/{number:012}"), value.to_vec().into())).collect())
             .await?;
     }
     Ok(())
@@ -74,10 +63,7 @@ fn read_time(path: &Path) -> std::io::Result<Duration> {
     let file = std::fs::File::open(path)?;
     posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
     let began = Instant::now();
-    std::io::copy(
-        &mut std::io::BufReader::with_capacity(1 << 20, file),
-        &mut std::io::sink(),
-    )?;
+    std::io::copy(&mut std::io::BufReader::with_capacity(1 << 20, file), &mut std::io::sink())?;
     Ok(began.elapsed())
 }
 
@@ -104,18 +90,9 @@ pub async fn run(args: &Args) -> Result<(), String> {
 async fn measure(args: &Args) -> Result<(), String> {
     let old = LocalCluster::start(3, &args.dir.join("old"), "").await?;
     let (client, path) = (client_of(&old).await?, args.dir.join("backup"));
-    fill(
-        args,
-        Api::MareeGrpc,
-        old.cluster.nodes[0].grpc().parse().map_err(text)?,
-    )
-    .await?;
+    fill(args, Api::MareeGrpc, old.cluster.nodes[0].grpc().parse().map_err(text)?).await?;
     let began = Instant::now();
-    let counts = client
-        .backup(&path, None, |_, _| {})
-        .await
-        .map_err(text)?
-        .counts;
+    let counts = client.backup(&path, None, |_, _| {}).await.map_err(text)?.counts;
     let speed = |took: Duration| counts.file_bytes as f64 / 1e6 / took.as_secs_f64();
     let (seconds, backup) = (began.elapsed().as_secs_f64(), speed(began.elapsed()));
     drop(old);
@@ -127,19 +104,8 @@ async fn measure(args: &Args) -> Result<(), String> {
     );
     let new = LocalCluster::start(3, &args.dir.join("new"), "").await?;
     let (client, began) = (client_of(&new).await?, Instant::now());
-    client
-        .restore(
-            &path,
-            None,
-            mareedb_client::backup::Users::Restore,
-            |_, _| {},
-        )
-        .await
-        .map_err(text)?;
-    println!(
-        "  restore into three nodes: {:.0} MB/s",
-        speed(began.elapsed())
-    );
+    client.restore(&path, None, mareedb_client::backup::Users::Restore, |_, _| {}).await.map_err(text)?;
+    println!("  restore into three nodes: {:.0} MB/s", speed(began.elapsed()));
     std::fs::remove_file(&path).map_err(text)
 }
 
@@ -150,14 +116,8 @@ async fn measure_etcd(args: &Args) -> Result<(), String> {
     let servers = Servers::start(&Plan::new(Api::Etcd, ""), &dir).await?;
     fill(args, Api::Etcd, servers.addrs[0]).await?;
     let (path, began) = (args.dir.join("snapshot"), Instant::now());
-    let mut client = MaintenanceClient::connect(format!("http://{}", servers.addrs[0]))
-        .await
-        .map_err(text)?;
-    let mut parts = client
-        .snapshot(SnapshotRequest {})
-        .await
-        .map_err(text)?
-        .into_inner();
+    let mut client = MaintenanceClient::connect(format!("http://{}", servers.addrs[0])).await.map_err(text)?;
+    let mut parts = client.snapshot(SnapshotRequest {}).await.map_err(text)?.into_inner();
     let (mut file, mut bytes) = (std::fs::File::create(&path).map_err(text)?, 0);
     while let Some(part) = parts.message().await.map_err(text)? {
         file.write_all(&part.blob).map_err(text)?;
@@ -165,10 +125,6 @@ async fn measure_etcd(args: &Args) -> Result<(), String> {
     }
     file.sync_all().map_err(text)?;
     let seconds = began.elapsed().as_secs_f64();
-    println!(
-        "etcd\n  snapshot, {} MB: {seconds:.2} s, {:.0} MB/s",
-        bytes / 1_000_000,
-        bytes as f64 / 1e6 / seconds
-    );
+    println!("etcd\n  snapshot, {} MB: {seconds:.2} s, {:.0} MB/s", bytes / 1_000_000, bytes as f64 / 1e6 / seconds);
     std::fs::remove_file(&path).map_err(text)
 }

@@ -63,22 +63,14 @@ impl Writing {
             let (end, pair) = (plan.numbers.end, plan.pair.clone());
             writers.spawn(write(client, shared.clone(), end, plan.txn_puts, pair));
         }
-        Ok(Writing {
-            writers,
-            numbers: plan.numbers,
-            shared,
-        })
+        Ok(Writing { writers, numbers: plan.numbers, shared })
     }
 
     /// Waits until everything is written, and calls `look` at this interval.
     ///
     /// # Errors
     /// A transaction has failed ten times.
-    pub async fn finish(
-        &mut self,
-        interval: Duration,
-        mut look: impl FnMut(&Writing),
-    ) -> Result<(), String> {
+    pub async fn finish(&mut self, interval: Duration, mut look: impl FnMut(&Writing)) -> Result<(), String> {
         let mut looking = tokio::time::interval(interval);
         looking.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         loop {
@@ -176,11 +168,7 @@ fn splitmix64(number: u64) -> u64 {
 /// Waits until the data's size no longer changes: flushes and merges are over. Returns how long that took, in microseconds; `None`: longer than
 /// `limit`.
 pub async fn await_settled(servers: &Servers, limit: Duration) -> Option<u64> {
-    let sizes = || -> Vec<u64> {
-        (0..servers.count())
-            .map(|node| disk_bytes(&servers.data_and_log(node).0))
-            .collect()
-    };
+    let sizes = || -> Vec<u64> { (0..servers.count()).map(|node| disk_bytes(&servers.data_and_log(node).0)).collect() };
     let began = Instant::now();
     let mut last = sizes();
     let mut since = Instant::now();

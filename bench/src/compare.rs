@@ -5,8 +5,8 @@
 //! 1 % in CPU time.
 
 use crate::system::{
-    Api, Figures, GrpcClient, Operation, Plan, Servers, Workload, check_value_bytes, connect, fill,
-    key, measure_with, median,
+    Api, Figures, GrpcClient, Operation, Plan, Servers, Workload, check_value_bytes, connect, fill, key, measure_with,
+    median,
 };
 use clap::builder::RangedU64ValueParser;
 use mareedb_testbed::directory;
@@ -74,16 +74,11 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let plan = Plan {
         name: Some("this"),
-        rtt: Duration::try_from_secs_f64(args.rtt_ms / 1000.0)
-            .map_err(|error| format!("--rtt-ms: {error}"))?,
+        rtt: Duration::try_from_secs_f64(args.rtt_ms / 1000.0).map_err(|error| format!("--rtt-ms: {error}"))?,
         ..Plan::new(Api::MareeGrpc, &args.config)
     };
     let this = Servers::start(&plan, &run_dir).await?;
-    let plan = Plan {
-        name: Some("other"),
-        server: Some(&args.other),
-        ..plan
-    };
+    let plan = Plan { name: Some("other"), server: Some(&args.other), ..plan };
     let other = Servers::start(&plan, &run_dir).await?;
     for servers in [&this, &other] {
         fill(servers, args.keys, args.value_bytes).await?;
@@ -105,10 +100,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
                 keys: args.keys,
                 key,
             };
-            let mut connected = [
-                connect(&other, &workload).await?,
-                connect(&this, &workload).await?,
-            ];
+            let mut connected = [connect(&other, &workload).await?, connect(&this, &workload).await?];
             let mut pairs: Vec<(Figures, Figures)> = Vec::new();
             for pair in 0..=args.pairs {
                 let [of_other, of_this] = &mut connected;
@@ -128,14 +120,10 @@ pub async fn run(args: &Args) -> Result<(), String> {
                     pairs.push((before, now));
                 }
             }
-            let failed: (u64, u64) = pairs.iter().fold((0, 0), |sum, (other, this)| {
-                (sum.0 + other.errors, sum.1 + this.errors)
-            });
+            let failed: (u64, u64) =
+                pairs.iter().fold((0, 0), |sum, (other, this)| (sum.0 + other.errors, sum.1 + this.errors));
             if failed != (0, 0) {
-                eprintln!(
-                    "  failed: {} of the other's, {} of this",
-                    failed.0, failed.1
-                );
+                eprintln!("  failed: {} of the other's, {} of this", failed.0, failed.1);
             }
             errors += failed.0 + failed.1;
             println!("{load:<6} {clients:>7}  {}", summary(&pairs));
@@ -152,20 +140,10 @@ pub async fn run(args: &Args) -> Result<(), String> {
 /// Medians of both, and the quartiles of the CPU time's ratio.
 fn summary(pairs: &[(Figures, Figures)]) -> String {
     let both = |get: fn(&Figures) -> f64| {
-        (
-            median(pairs.iter().map(|(other, _)| get(other))),
-            median(pairs.iter().map(|(_, this)| get(this))),
-        )
+        (median(pairs.iter().map(|(other, _)| get(other))), median(pairs.iter().map(|(_, this)| get(this))))
     };
-    let (rate, p50, cpu) = (
-        both(|row| row.ops_per_s),
-        both(|row| row.p50_ms),
-        both(|row| row.cpu_us_per_op),
-    );
-    let mut ratios: Vec<f64> = pairs
-        .iter()
-        .map(|(other, this)| this.cpu_us_per_op / other.cpu_us_per_op)
-        .collect();
+    let (rate, p50, cpu) = (both(|row| row.ops_per_s), both(|row| row.p50_ms), both(|row| row.cpu_us_per_op));
+    let mut ratios: Vec<f64> = pairs.iter().map(|(other, this)| this.cpu_us_per_op / other.cpu_us_per_op).collect();
     ratios.sort_by(f64::total_cmp);
     let quartile = |quarters: usize| ratios[(ratios.len() - 1) * quarters / 4];
     format!(
@@ -179,8 +157,7 @@ fn summary(pairs: &[(Figures, Figures)]) -> String {
         quartile(2),
         quartile(1),
         quartile(3),
-        mean_cpu(pairs.iter().map(|(_, this)| this))
-            / mean_cpu(pairs.iter().map(|(other, _)| other))
+        mean_cpu(pairs.iter().map(|(_, this)| this)) / mean_cpu(pairs.iter().map(|(other, _)| other))
     )
 }
 
@@ -207,9 +184,7 @@ mod tests {
             errors: 0,
         };
         // The machine gets slower all the time, for both.
-        let pairs: Vec<_> = [100.0, 200.0, 400.0]
-            .map(|cpu| (figures(cpu), figures(cpu / 2.0)))
-            .into();
+        let pairs: Vec<_> = [100.0, 200.0, 400.0].map(|cpu| (figures(cpu), figures(cpu / 2.0))).into();
         let text = summary(&pairs);
         assert!(text.contains("0.500 (0.500 to 0.500)"), "{text}");
         assert!(text.contains("      200       100"), "{text}");
@@ -217,9 +192,6 @@ mod tests {
         // One merge in five windows.
         let pairs = [100.0, 100.0, 200.0, 100.0, 100.0].map(|cpu| (figures(100.0), figures(cpu)));
         let text = summary(&pairs);
-        assert!(
-            text.ends_with("1.000 (1.000 to 1.000); of all 1.200"),
-            "{text}"
-        );
+        assert!(text.ends_with("1.000 (1.000 to 1.000); of all 1.200"), "{text}");
     }
 }

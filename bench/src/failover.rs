@@ -4,8 +4,8 @@ use crate::local::LocalCluster;
 use clap::builder::RangedU64ValueParser;
 use mareedb_testbed::cluster::{Cluster, DAEMONS};
 use mareedb_testbed::failover::{
-    BftRound, Failure, Role, Round, fail_daemon, fail_validator, kill_leader_node,
-    median_and_max_ms, median_and_max_stall_ms, table,
+    BftRound, Failure, Role, Round, fail_daemon, fail_validator, kill_leader_node, median_and_max_ms,
+    median_and_max_stall_ms, table,
 };
 use mareedb_testbed::load::{Load, Plan, check};
 use std::path::PathBuf;
@@ -44,12 +44,7 @@ pub struct Args {
 }
 
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
-async fn raft_rounds(
-    args: &Args,
-    cluster: &mut Cluster,
-    load: &Load,
-    failure: Failure,
-) -> Result<Vec<Round>, String> {
+async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: Failure) -> Result<Vec<Round>, String> {
     let mut rounds: Vec<Round> = Vec::new();
     for _ in 0..args.rounds {
         if args.nodes {
@@ -66,10 +61,8 @@ async fn raft_rounds(
     println!("{}", table(&rounds));
     for daemon in DAEMONS.into_iter().chain(["the node"]) {
         for role in [Role::Leader, Role::Follower] {
-            let some: Vec<&Round> = rounds
-                .iter()
-                .filter(|round| round.daemon == daemon && round.role == role)
-                .collect();
+            let some: Vec<&Round> =
+                rounds.iter().filter(|round| round.daemon == daemon && round.role == role).collect();
             if some.is_empty() {
                 continue;
             }
@@ -88,12 +81,7 @@ async fn raft_rounds(
 
 /// The nodes take turns. Each is struck at any moment, whoever proposes.
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
-async fn bft_rounds(
-    args: &Args,
-    cluster: &Cluster,
-    load: &Load,
-    failure: Failure,
-) -> Result<Vec<BftRound>, String> {
+async fn bft_rounds(args: &Args, cluster: &Cluster, load: &Load, failure: Failure) -> Result<Vec<BftRound>, String> {
     let mut rounds = Vec::new();
     for daemon in DAEMONS {
         let first = rounds.len();
@@ -101,11 +89,7 @@ async fn bft_rounds(
             rounds.push(fail_validator(cluster, load, daemon, at, failure).await?);
         }
         let own = &rounds[first..];
-        let costing = |which: fn(u64) -> bool| {
-            own.iter()
-                .filter(|round| which(round.rounds_failed))
-                .count()
-        };
+        let costing = |which: fn(u64) -> bool| own.iter().filter(|round| which(round.rounds_failed)).count();
         let (median, maximum) = median_and_max_ms(own.iter().flat_map(|round| &round.stalls_us));
         println!(
             "{daemon:<11} cost no round {} times, one {}, more {}; longest delay a client: median {median:.1} ms, maximum {maximum:.1} ms",
@@ -146,11 +130,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         value_bytes: 128,
         prefix: "failover-".into(),
     });
-    let failure = if args.stop {
-        Failure::Hang
-    } else {
-        Failure::Crash
-    };
+    let failure = if args.stop { Failure::Hang } else { Failure::Crash };
     let json = if args.bft {
         serde_json::to_string_pretty(&bft_rounds(args, cluster, &load, failure).await?)
     } else {

@@ -216,10 +216,7 @@ impl Http2 {
 
     /// Whether the server's limits allow another call now. Its message may be larger than the windows: then the rest is sent as they open.
     pub fn can_start(&self) -> bool {
-        !self.going_away
-            && self.outstanding < self.streams_max
-            && self.window > 0
-            && self.unsent.is_none()
+        !self.going_away && self.outstanding < self.streams_max && self.window > 0 && self.unsent.is_none()
     }
 
     /// Whether no more calls are possible: the server closes the connection, or stream ids run out.
@@ -245,11 +242,7 @@ impl Http2 {
         let stream = self.next();
         let headers = self.headers.encode(path);
         self.frame(kind::HEADERS, flag::END_HEADERS, stream, &headers);
-        self.unsent = Some(Unsent {
-            stream,
-            window: self.stream_window,
-            rest: body.freeze(),
-        });
+        self.unsent = Some(Unsent { stream, window: self.stream_window, rest: body.freeze() });
         self.send_rest();
         self.in_flight.push_back(Some(now));
         self.outstanding += 1;
@@ -295,11 +288,7 @@ impl Http2 {
     ///
     /// # Errors
     /// The server breaks the protocol, or uses a part that is missing here; the connection must be closed.
-    pub fn take(
-        &mut self,
-        bytes: &[u8],
-        mut ended: impl FnMut(Instant, Outcome),
-    ) -> Result<(), String> {
+    pub fn take(&mut self, bytes: &[u8], mut ended: impl FnMut(Instant, Outcome)) -> Result<(), String> {
         self.input.extend_from_slice(bytes);
         while self.input.len() >= FRAME_HEADER {
             let len = usize::try_from((&self.input[..3]).get_uint(3)).expect("three bytes");

@@ -31,12 +31,7 @@ impl LocalCluster {
         LocalCluster::start_in(7, dir, "", true).await
     }
 
-    async fn start_in(
-        nodes: u8,
-        dir: &Path,
-        config: &str,
-        is_bft: bool,
-    ) -> Result<LocalCluster, String> {
+    async fn start_in(nodes: u8, dir: &Path, config: &str, is_bft: bool) -> Result<LocalCluster, String> {
         let to_text = |error: std::io::Error| error.to_string();
         let dir = lock_and_empty(dir)?;
         let addresses = Addresses::claim(nodes);
@@ -52,10 +47,6 @@ impl LocalCluster {
         }
         cluster.start_all().map_err(to_text)?;
         cluster.await_healthy(Duration::from_secs(60)).await?;
-        Ok(LocalCluster {
-            cluster,
-            _addresses: addresses,
-            _dir: dir,
-        })
+        Ok(LocalCluster { cluster, _addresses: addresses, _dir: dir })
     }
 }

@@ -5,11 +5,7 @@ use mareedb_testbed::process::interrupted;
 use std::process::ExitCode;
 
 #[derive(Parser)]
-#[command(
-    name = "maree-db-bench",
-    version,
-    about = "The measurements of Maree-DB"
-)]
+#[command(name = "maree-db-bench", version, about = "The measurements of Maree-DB")]
 struct Cli {
     /// The nodes require TLS. For failover and system; etcd stays without.
     #[arg(long, global = true)]
@@ -57,11 +53,7 @@ fn main() -> ExitCode {
         }
         mareedb_testbed::tls::require_for_new_nodes();
     }
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-    {
+    let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
             eprintln!("error: cannot start: {error}");

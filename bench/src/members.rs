@@ -123,11 +123,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     steps.push(step(&cluster, rate, "the leader is drained", drained).await?);
     let leaves = leave(&cluster);
     steps.push(step(&cluster, rate, "the leader leaves", leaves).await?);
-    let figures = Figures {
-        disk_mib_s,
-        sync_mib_s: args.mib as f64 / sync_s,
-        steps,
-    };
+    let figures = Figures { disk_mib_s, sync_mib_s: args.mib as f64 / sync_s, steps };
     print(&figures);
     if let Some(path) = &args.json {
         let text = serde_json::to_string_pretty(&figures).map_err(to_text)?;
@@ -136,11 +132,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     cluster.nodes.push(new);
     cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
     let is_right = |step: &Step| step.failed == 0 && step.wrong == 0;
-    if figures.steps.iter().all(is_right) {
-        Ok(())
-    } else {
-        Err("writes were lost, applied twice, or failed".into())
-    }
+    if figures.steps.iter().all(is_right) { Ok(()) } else { Err("writes were lost, applied twice, or failed".into()) }
 }
 
 /// MiB a second of one file that is written in a row, and durable at the end.
@@ -261,15 +253,8 @@ async fn step(
 /// Sends a request to the first node.
 async fn ask(cluster: &Cluster, method: Method, path: &str) -> Result<(), String> {
     let mut client = cluster.nodes[0].client();
-    let answer = client
-        .request(method, path, &[], Bytes::new(), STEP_LIMIT)
-        .await
-        .map_err(to_text)?;
-    if answer.status == 200 {
-        Ok(())
-    } else {
-        Err(String::from_utf8_lossy(&answer.body).into_owned())
-    }
+    let answer = client.request(method, path, &[], Bytes::new(), STEP_LIMIT).await.map_err(to_text)?;
+    if answer.status == 200 { Ok(()) } else { Err(String::from_utf8_lossy(&answer.body).into_owned()) }
 }
 
 /// Waits until the first node's status is as wanted.
@@ -285,10 +270,7 @@ async fn await_status(cluster: &Cluster, accept: impl Fn(&Value) -> bool) {
 }
 
 async fn join(cluster: &Cluster, new: &Node) -> Result<(), String> {
-    let path = format!(
-        "/v1/cluster/nodes?addr={}&timeout_ms=20000",
-        new.peer_addr()
-    );
+    let path = format!("/v1/cluster/nodes?addr={}&timeout_ms=20000", new.peer_addr());
     ask(cluster, Method::POST, &path).await?;
     await_status(cluster, |status| {
         let mut members = status["members"].as_array().into_iter().flatten();
@@ -312,12 +294,7 @@ async fn leave(cluster: &Cluster) -> Result<(), String> {
         let path = format!("/v1/cluster/transfer-leadership?to={leaving}");
         ask(cluster, Method::POST, &path).await?;
     }
-    ask(
-        cluster,
-        Method::DELETE,
-        &format!("/v1/cluster/nodes/{leaving}"),
-    )
-    .await?;
+    ask(cluster, Method::DELETE, &format!("/v1/cluster/nodes/{leaving}")).await?;
     await_status(cluster, |status| {
         let mut members = status["members"].as_array().into_iter().flatten();
         !members.any(|member| member["name"] == leaving.as_str())
@@ -345,8 +322,5 @@ fn print(figures: &Figures) {
             step.wrong
         );
     }
-    println!(
-        "the new node got {:.0} MiB/s; the disk writes {:.0} MiB/s",
-        figures.sync_mib_s, figures.disk_mib_s
-    );
+    println!("the new node got {:.0} MiB/s; the disk writes {:.0} MiB/s", figures.sync_mib_s, figures.disk_mib_s);
 }

@@ -40,9 +40,9 @@ fn from_headers(headers: &HeaderMap) -> Outcome {
         return Outcome::Accepted;
     }
     match ApiError::from_status(&status) {
-        Some(error) if error.code == ErrorCode::Overloaded => Outcome::Overloaded {
-            retry_after: headers.contains_key(header::RETRY_AFTER),
-        },
+        Some(error) if error.code == ErrorCode::Overloaded => {
+            Outcome::Overloaded { retry_after: headers.contains_key(header::RETRY_AFTER) }
+        }
         Some(error) => Outcome::Other(error.code.as_str().to_owned()),
         None => Outcome::Other(format!("{:?}", status.code())),
     }
@@ -55,9 +55,7 @@ mod tests {
     fn block(status: &tonic::Status) -> Vec<u8> {
         let mut headers = HeaderMap::new();
         status.add_header(&mut headers).unwrap();
-        let fields = headers
-            .iter()
-            .map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
+        let fields = headers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
         loona_hpack::Encoder::new().encode(fields)
     }
 
@@ -65,22 +63,10 @@ mod tests {
     fn each_status_has_its_outcome() {
         let overloaded = ApiError::new(ErrorCode::Overloaded, "full").to_status();
         let other = ApiError::new(ErrorCode::NoQuorum, "none").to_status();
-        assert_eq!(
-            Outcome::decode(&block(&tonic::Status::ok(""))),
-            Outcome::Accepted
-        );
-        assert_eq!(
-            Outcome::decode(&block(&overloaded)),
-            Outcome::Overloaded { retry_after: true }
-        );
-        assert_eq!(
-            Outcome::decode(&block(&other)),
-            Outcome::Other("NO_QUORUM".into())
-        );
-        assert_eq!(
-            Outcome::decode(&block(&tonic::Status::unavailable(""))),
-            Outcome::Other("Unavailable".into())
-        );
+        assert_eq!(Outcome::decode(&block(&tonic::Status::ok(""))), Outcome::Accepted);
+        assert_eq!(Outcome::decode(&block(&overloaded)), Outcome::Overloaded { retry_after: true });
+        assert_eq!(Outcome::decode(&block(&other)), Outcome::Other("NO_QUORUM".into()));
+        assert_eq!(Outcome::decode(&block(&tonic::Status::unavailable(""))), Outcome::Other("Unavailable".into()));
         assert!(matches!(Outcome::decode(&[0x80]), Outcome::Other(_)));
     }
 }

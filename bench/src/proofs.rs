@@ -55,13 +55,7 @@ async fn chain(node: &Node) -> Result<Value, String> {
 async fn seal(node: &Node) -> Result<Duration, String> {
     let (began, before) = (Instant::now(), chain(node).await?["seal"]["size"].take());
     let mut client = node.client();
-    let asked = client.request(
-        Method::POST,
-        "/v1/tamperlock/seal",
-        &[],
-        Bytes::new(),
-        PATIENCE,
-    );
+    let asked = client.request(Method::POST, "/v1/tamperlock/seal", &[], Bytes::new(), PATIENCE);
     asked.await.map_err(|error| error.to_string())?;
     while began.elapsed() < PATIENCE {
         let seal = chain(node).await?["seal"].take();
@@ -98,16 +92,11 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let follower = &cluster.nodes[(leader + 1) % 3];
     let sealed = seal(follower).await?;
     let size = json_u64(&chain(follower).await?["size"]).ok_or("there is no chain")?;
-    println!(
-        "{} keys, {size} leaves; a seal of all three nodes: {sealed:.1?}",
-        args.keys
-    );
+    println!("{} keys, {size} leaves; a seal of all three nodes: {sealed:.1?}", args.keys);
     let revision = |at: u64| revisions[usize::try_from(at % args.keys).expect("a million")];
     let kinds: [(&str, &dyn Fn(u64) -> String); 4] = [
         ("proof", &|at| format!("index={}&size={size}", at % size)),
-        ("consistency", &|at| {
-            format!("from={}&to={size}", at % size + 1)
-        }),
+        ("consistency", &|at| format!("from={}&to={size}", at % size + 1)),
         ("receipt", &|at| format!("revision={}", revision(at))),
         ("checkpoint", &|_| "format=json".into()),
     ];

@@ -115,11 +115,7 @@ async fn measure(
         let leader = servers.leader(None).await.ok_or("no node leads")?;
         let time = Duration::from_secs(args.seconds);
         let round = round(&servers, leader, &mounts[leader], number, time).await?;
-        eprintln!(
-            "{system}, stall {}: no write acknowledged for {} ms",
-            number + 1,
-            round.gap_ms
-        );
+        eprintln!("{system}, stall {}: no write acknowledged for {} ms", number + 1, round.gap_ms);
         rounds.push(round);
     }
     servers.stop().await
@@ -182,14 +178,7 @@ struct Window {
 
 impl Window {
     fn from(now: Instant) -> Window {
-        Window {
-            last: now,
-            gap: Duration::ZERO,
-            gap_began: now,
-            acknowledged: 0,
-            failed: 0,
-            took_us: histogram(),
-        }
+        Window { last: now, gap: Duration::ZERO, gap_began: now, acknowledged: 0, failed: 0, took_us: histogram() }
     }
 
     /// Counts the time from the last acknowledgement to `now` as a gap.
@@ -214,9 +203,7 @@ impl Load {
         let stop = Arc::new(AtomicBool::new(false));
         let number = Arc::new(AtomicU64::new(0));
         let mut tasks = tokio::task::JoinSet::new();
-        let others: Vec<_> = (0..servers.count())
-            .filter(|node| *node != except)
-            .collect();
+        let others: Vec<_> = (0..servers.count()).filter(|node| *node != except).collect();
         for at in 0..CLIENTS {
             let addr = servers.addrs[others[at % others.len()]];
             let mut client = Client::connect(servers.api, addr).await?;
@@ -243,11 +230,7 @@ impl Load {
                 }
             });
         }
-        Ok(Load {
-            window,
-            stop,
-            tasks,
-        })
+        Ok(Load { window, stop, tasks })
     }
 
     /// What was measured since the last call, with a gap that is still open.
@@ -280,24 +263,15 @@ struct Mount {
 
 impl Mount {
     fn new(image: &Path, at: &Path) -> Result<Mount, String> {
-        tool(
-            "truncate",
-            &["-s".as_ref(), format!("{IMAGE_MIB}M").as_ref(), image],
-        )?;
+        tool("truncate", &["-s".as_ref(), format!("{IMAGE_MIB}M").as_ref(), image])?;
         tool("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), image])?;
         tool("mount", &["-o".as_ref(), "loop".as_ref(), image, at])?;
-        Ok(Mount {
-            image: image.to_owned(),
-            at: at.to_owned(),
-        })
+        Ok(Mount { image: image.to_owned(), at: at.to_owned() })
     }
 
     fn freeze(&self) -> Result<Frozen<'_>, String> {
         // Before the call: a tool that fails may have frozen the file system.
-        let frozen = Frozen {
-            at: &self.at,
-            thawed: false,
-        };
+        let frozen = Frozen { at: &self.at, thawed: false };
         tool("fsfreeze", &["--freeze".as_ref(), &self.at])?;
         Ok(frozen)
     }
@@ -358,11 +332,7 @@ fn clean_up_stale(images: &Path) -> Result<(), String> {
 }
 
 /// Where devices whose backing file is below `images` are mounted.
-fn mounted_from(
-    mounts: &str,
-    images: &Path,
-    backing_file: impl Fn(&str) -> Option<PathBuf>,
-) -> Vec<PathBuf> {
+fn mounted_from(mounts: &str, images: &Path, backing_file: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
     let mount_points = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ');
         let (device, at) = (fields.next()?, fields.next()?);
@@ -386,17 +356,11 @@ fn unescaped(path: &str) -> String {
 }
 
 fn tool(name: &str, arguments: &[&Path]) -> Result<(), String> {
-    let done = Command::new(name)
-        .args(arguments)
-        .output()
-        .map_err(|error| format!("{name}: {error}"))?;
+    let done = Command::new(name).args(arguments).output().map_err(|error| format!("{name}: {error}"))?;
     if done.status.success() {
         return Ok(());
     }
-    Err(format!(
-        "{name}: {}",
-        String::from_utf8_lossy(&done.stderr).trim()
-    ))
+    Err(format!("{name}: {}", String::from_utf8_lossy(&done.stderr).trim()))
 }
 
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
@@ -409,12 +373,7 @@ fn print(rounds: &[Round]) {
         let moved = round.moved_ms.map_or("-".into(), |ms| ms.to_string());
         println!(
             "| {} | {} | {} | {moved} | {} | {} | {} |",
-            round.system,
-            round.gap_ms,
-            round.gap_began_ms,
-            round.gap_after_ms,
-            round.acknowledged,
-            round.failed
+            round.system, round.gap_ms, round.gap_began_ms, round.gap_after_ms, round.acknowledged, round.failed
         );
     }
 }
@@ -432,15 +391,9 @@ mod tests {
             window.extend_gap(at(ms));
             window.last = at(ms);
         }
-        assert_eq!(
-            (window.gap, window.gap_began),
-            (Duration::from_millis(480), at(20))
-        );
+        assert_eq!((window.gap, window.gap_began), (Duration::from_millis(480), at(20)));
         window.extend_gap(at(2_000));
-        assert_eq!(
-            (window.gap, window.gap_began),
-            (Duration::from_millis(1_490), at(510))
-        );
+        assert_eq!((window.gap, window.gap_began), (Duration::from_millis(1_490), at(510)));
     }
 
     #[test]

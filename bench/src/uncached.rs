@@ -38,10 +38,7 @@ impl Uncached {
             }
         };
         let thread = std::thread::Builder::new().name("uncached".into());
-        Ok(Uncached {
-            stop: Some(stop),
-            thread: Some(thread.spawn(work).map_err(|error| error.to_string())?),
-        })
+        Ok(Uncached { stop: Some(stop), thread: Some(thread.spawn(work).map_err(|error| error.to_string())?) })
     }
 }
 
@@ -112,10 +109,7 @@ fn mapping(line: &str, data: &[PathBuf]) -> Option<libc::iovec> {
     let (from, to) = line.split(' ').next()?.split_once('-')?;
     let from = usize::from_str_radix(from, 16).ok()?;
     let to = usize::from_str_radix(to, 16).ok()?;
-    Some(libc::iovec {
-        iov_base: std::ptr::without_provenance_mut(from),
-        iov_len: to - from,
-    })
+    Some(libc::iovec { iov_base: std::ptr::without_provenance_mut(from), iov_len: to - from })
 }
 
 #[cfg(test)]
@@ -127,10 +121,7 @@ mod tests {
         let data = [PathBuf::from("/data/e1/member/snap/db")];
         let line = "7f0000001000-7f0000003000 r--s 00000000 fe:00 1234   /data/e1/member/snap/db";
         let found = mapping(line, &data).unwrap();
-        assert_eq!(
-            (found.iov_base.addr(), found.iov_len),
-            (0x7f00_0000_1000, 0x2000)
-        );
+        assert_eq!((found.iov_base.addr(), found.iov_len), (0x7f00_0000_1000, 0x2000));
         for other in [
             "7f0000001000-7f0000003000 r--s 00000000 fe:00 1234   /data/e1/member/snap/db2",
             "7f0000001000-7f0000003000 rw-p 00000000 00:00 0",

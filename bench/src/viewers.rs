@@ -78,10 +78,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         differences.push((with - without) * 100.0);
     }
     differences.sort_by(f64::total_cmp);
-    println!(
-        "the viewers cost {:.2} % of a core (median)",
-        differences[differences.len() / 2]
-    );
+    println!("the viewers cost {:.2} % of a core (median)", differences[differences.len() / 2]);
     cluster.stop_all(Duration::from_secs(20)).map_err(to_text)
 }
 

@@ -30,24 +30,12 @@ pub struct VerifyOption {
 }
 
 /// Verifies an answer, by the keys of a checkpoint or else by its own.
-fn verify(
-    answer: &v1::Attestation,
-    key: &[u8],
-    nonce: &str,
-    trusted: Option<&Kept>,
-) -> Result<(), String> {
+fn verify(answer: &v1::Attestation, key: &[u8], nonce: &str, trusted: Option<&Kept>) -> Result<(), String> {
     let keys = match trusted {
         Some(kept) if kept.evidence.checkpoint().origin != chain_origin(&answer.cluster_id, 1) => {
-            return Err(format!(
-                "it is of another cluster than {}",
-                kept.path.display()
-            ));
+            return Err(format!("it is of another cluster than {}", kept.path.display()));
         }
-        Some(kept) => kept
-            .evidence
-            .keys
-            .clone()
-            .ok_or_else(|| format!("{} has no keys", kept.path.display()))?,
+        Some(kept) => kept.evidence.keys.clone().ok_or_else(|| format!("{} has no keys", kept.path.display()))?,
         None => {
             let named: Vec<String> = answer.validators.iter().map(|it| it.key.clone()).collect();
             Keys::parse(&named, 0).map_err(|why| format!("its keys are malformed: {why}"))?
@@ -59,59 +47,34 @@ fn verify(
         mod_revision: answer.mod_revision,
         version: answer.version,
     };
-    let text = AttestedText::new(
-        &answer.cluster_id,
-        nonce,
-        key,
-        answer.exists.then_some(held),
-    );
+    let text = AttestedText::new(&answer.cluster_id, nonce, key, answer.exists.then_some(held));
     let signatures = answer.validators.iter().map(|it| &it.signature[..]);
-    let signatures: Vec<&[u8]> = signatures
-        .filter(|it| !it.is_empty())
-        .take(SIGNATURES_MAX)
-        .collect();
+    let signatures: Vec<&[u8]> = signatures.filter(|it| !it.is_empty()).take(SIGNATURES_MAX).collect();
     let verified = text.verify(&keys, &signatures);
-    verified.map(drop).map_err(|(signed, needed)| {
-        format!("{signed} validators have signed its answer, and {needed} have to")
-    })
+    verified
+        .map(drop)
+        .map_err(|(signed, needed)| format!("{signed} validators have signed its answer, and {needed} have to"))
 }
 
 /// Whether an answer names a validator that is not pinned.
 fn names_others(answer: &v1::Attestation, kept: &Kept) -> bool {
     let pinned = kept.evidence.keys.iter().flat_map(Keys::all);
-    answer
-        .validators
-        .iter()
-        .any(|named| pinned.clone().all(|key| key.to_string() != named.key))
+    answer.validators.iter().any(|named| pinned.clone().all(|key| key.to_string() != named.key))
 }
 
 impl VerifyOption {
     /// Reads a key; `None`: it is attested not to exist.
-    pub async fn get(
-        self,
-        connection: &Connection,
-        key: Vec<u8>,
-    ) -> Result<Option<v1::Item>, Failure> {
+    pub async fn get(self, connection: &Connection, key: Vec<u8>) -> Result<Option<v1::Item>, Failure> {
         let trusted = self.trust.map(Kept::load).transpose()?;
-        let request = v1::AttestRequest {
-            key: key.into(),
-            nonce: idempotency_key()?,
-            timeout_ms: 0,
-        };
+        let request = v1::AttestRequest { key: key.into(), nonce: idempotency_key()?, timeout_ms: 0 };
         let asked = connection.call(Repeat::Read, |channel, timeout_ms| {
-            let request = v1::AttestRequest {
-                timeout_ms,
-                ..request.clone()
-            };
+            let request = v1::AttestRequest { timeout_ms, ..request.clone() };
             async move { Connection::trust(channel).attest(request).await }
         });
         let answer = asked.await?.into_inner();
         verify(&answer, &request.key, &request.nonce, trusted.as_ref()).map_err(|why| {
             let what = format!("{} has answered, and {why}", connection.endpoint());
-            if trusted
-                .as_ref()
-                .is_some_and(|kept| names_others(&answer, kept))
-            {
+            if trusted.as_ref().is_some_and(|kept| names_others(&answer, kept)) {
                 return Failure::Unproved(format!("{what}; {UNKNOWN_VALIDATORS}"));
             }
             Failure::Broken(format!("{what}\nAsk another node with --endpoint."))

@@ -35,10 +35,7 @@ impl KeyOption {
             return Ok(None);
         };
         let bytes = content(path)?;
-        let secret = bytes
-            .strip_prefix("\u{feff}".as_bytes())
-            .unwrap_or(&bytes)
-            .trim_ascii();
+        let secret = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).trim_ascii();
         if secret.len() < KEY_BYTES_MIN {
             return Err(Failure::Usage(format!(
                 "{}: the key has {} bytes, at least {KEY_BYTES_MIN}\n       Make one: head -c 32 /dev/urandom | base64 > FILE",
@@ -110,16 +107,12 @@ fn file_failure(path: &Path, error: &FileError) -> Failure {
     let way_out = match error {
         FileError::Io(_) => "Check the path and its permissions.",
         FileError::Foreign(_) => "Give a file that maree-db-cli backup has written.",
-        FileError::Newer(_) => {
-            "Use the maree-db-cli of the release that has written it, or a later one."
-        }
+        FileError::Newer(_) => "Use the maree-db-cli of the release that has written it, or a later one.",
         FileError::CutShort(_) | FileError::Damaged(..) => {
             "Copy it again from where it came, or use an earlier backup."
         }
         FileError::NeedsKey | FileError::WrongKey => "Give the file with its key: --key-file FILE.",
-        FileError::NotEncrypted => {
-            "Leave --key-file and MAREEDB_BACKUP_KEY_FILE out, if you trust the file."
-        }
+        FileError::NotEncrypted => "Leave --key-file and MAREEDB_BACKUP_KEY_FILE out, if you trust the file.",
     };
     Failure::Local(format!("{}: {error}\n       {way_out}", path.display()))
 }
@@ -132,9 +125,7 @@ fn megabytes(bytes: u64) -> String {
 fn progress(doing: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
     let mut line = Progress::new();
     move |moment, counts| {
-        let percent = (counts.data_bytes * 100)
-            .checked_div(moment.data_bytes)
-            .unwrap_or(100);
+        let percent = (counts.data_bytes * 100).checked_div(moment.data_bytes).unwrap_or(100);
         line.show(&format!(
             "{doing}: {percent} %, {} keys, {} of {}",
             counts.keys,
@@ -145,11 +136,7 @@ fn progress(doing: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
 }
 
 fn show(done: &str, path: &Path, summary: &Summary, format: Format) -> Result<Exit, Failure> {
-    let Summary {
-        moment,
-        counts,
-        resumed_at,
-    } = summary;
+    let Summary { moment, counts, resumed_at } = summary;
     if format == Format::Json {
         return output::json(&serde_json::json!({
             "file": path.to_string_lossy(),
@@ -186,9 +173,7 @@ fn show(done: &str, path: &Path, summary: &Summary, format: Format) -> Result<Ex
 fn backups_in(dir: &Path, part: &str) -> Vec<PathBuf> {
     let is_own = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let time = name
-            .strip_prefix(NAME.0)
-            .and_then(|rest| rest.strip_suffix(part)?.strip_suffix(NAME.1));
+        let time = name.strip_prefix(NAME.0).and_then(|rest| rest.strip_suffix(part)?.strip_suffix(NAME.1));
         time.is_some_and(|time| {
             time.len() == "20261218T100000.000Z".len()
                 && time.ends_with('Z')
@@ -203,12 +188,7 @@ fn backups_in(dir: &Path, part: &str) -> Vec<PathBuf> {
 
 /// A new name in a directory. What a run before has left goes on under it, and does not pile up.
 fn name_in(dir: &Path) -> PathBuf {
-    let path = dir.join(format!(
-        "{}{}{}",
-        NAME.0,
-        time::show(crate::now_ms()).replace(['-', ':'], ""),
-        NAME.1
-    ));
+    let path = dir.join(format!("{}{}{}", NAME.0, time::show(crate::now_ms()).replace(['-', ':'], ""), NAME.1));
     for part in backups_in(dir, ".part") {
         if std::fs::File::open(&part).is_ok_and(|file| file.try_lock().is_ok()) {
             let _ = std::fs::rename(&part, backup::part_of(&path));
@@ -231,10 +211,7 @@ async fn take(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Sum
     match client.backup(path, secret, progress("backing up")).await {
         Ok(summary) => Ok(summary),
         Err(BackupError::File(FileError::Io(error)))
-            if matches!(
-                error.kind(),
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge
-            ) =>
+            if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge) =>
         {
             // The node on this disk may need the room.
             let written = std::fs::metadata(&part).map_or(0, |it| it.len());
@@ -277,8 +254,7 @@ fn cat(existing: &Existing, prefix: &[u8]) -> Result<Exit, Failure> {
                     lease_ends.insert(it.lease, reader.moment.taken_unix_ms + record.left_ms);
                 }
                 Some(Record::Item(mut item)) if item.key.starts_with(prefix) => {
-                    item.expires_unix_ms =
-                        *lease_ends.get(&item.lease).unwrap_or(&item.expires_unix_ms);
+                    item.expires_unix_ms = *lease_ends.get(&item.lease).unwrap_or(&item.expires_unix_ms);
                     json_line(&mut lines, &item).map_err(Failure::Local)?;
                 }
                 _ => {}
@@ -290,61 +266,33 @@ fn cat(existing: &Existing, prefix: &[u8]) -> Result<Exit, Failure> {
 }
 
 impl Backup {
-    pub async fn run(
-        self,
-        connect: impl Fn() -> Result<Connection, Failure>,
-        format: Format,
-    ) -> Result<Exit, Failure> {
+    pub async fn run(self, connect: impl Fn() -> Result<Connection, Failure>, format: Format) -> Result<Exit, Failure> {
         let given = match (self.command, self.file) {
             (Some(Command::Verify(Existing { file, key })), _) => {
-                let summary =
-                    backup::verify(&file, key.secret()?.as_deref(), progress("verifying"));
-                return show(
-                    "whole",
-                    &file,
-                    &summary.map_err(|error| file_failure(&file, &error))?,
-                    format,
-                );
+                let summary = backup::verify(&file, key.secret()?.as_deref(), progress("verifying"));
+                return show("whole", &file, &summary.map_err(|error| file_failure(&file, &error))?, format);
             }
             (Some(Command::Users(Existing { file, key })), _) => {
                 let whole = backup::verify(&file, key.secret()?.as_deref(), |_, _| {});
-                let policy = whole
-                    .map_err(|error| file_failure(&file, &error))?
-                    .moment
-                    .policy;
-                let policy = <v1::Policy as prost::Message>::decode(policy)
-                    .ok()
-                    .filter(|it| it.number > 0);
+                let policy = whole.map_err(|error| file_failure(&file, &error))?.moment.policy;
+                let policy = <v1::Policy as prost::Message>::decode(policy).ok().filter(|it| it.number > 0);
                 return output::json(
-                    &policy.ok_or_else(|| {
-                        Failure::Local(format!("{} has no users", file.display()))
-                    })?,
+                    &policy.ok_or_else(|| Failure::Local(format!("{} has no users", file.display())))?,
                 );
             }
             (Some(Command::Cat { backup, prefix }), _) => return cat(&backup, &bytes_of(&prefix)),
             (None, file) => file.unwrap_or_default(),
         };
-        if !given.is_dir()
-            && (self.keep.is_some() || given.as_os_str().to_string_lossy().ends_with('/'))
-        {
-            return Err(Failure::Usage(format!(
-                "{} is no directory: make it first",
-                given.display()
-            )));
+        if !given.is_dir() && (self.keep.is_some() || given.as_os_str().to_string_lossy().ends_with('/')) {
+            return Err(Failure::Usage(format!("{} is no directory: make it first", given.display())));
         }
-        if given == Path::new("-")
-            || given
-                .metadata()
-                .is_ok_and(|it| !it.is_dir() && !it.is_file())
-        {
+        if given == Path::new("-") || given.metadata().is_ok_and(|it| !it.is_dir() && !it.is_file()) {
             return Err(Failure::Usage(format!(
                 "{}: a backup is written to a file, not to a pipe or a device",
                 given.display()
             )));
         }
-        if given
-            .metadata()
-            .is_ok_and(|it| it.is_file() && it.len() > 0)
+        if given.metadata().is_ok_and(|it| it.is_file() && it.len() > 0)
             && matches!(backup::open(&given, None), Err(FileError::Foreign(_)))
         {
             return Err(Failure::Usage(format!(
@@ -354,30 +302,19 @@ impl Backup {
         }
         let secret = self.key.secret()?;
         let client = with_members(connect()?).await?;
-        let path = if given.is_dir() {
-            name_in(&given)
-        } else {
-            given.clone()
-        };
+        let path = if given.is_dir() { name_in(&given) } else { given.clone() };
         let summary = take(&client, &path, secret.as_deref()).await?;
         if !summary.moment.policy.is_empty()
-            && crate::auth::caller(client.connection())
-                .await
-                .is_ok_and(|it| it.by == "nothing" && it.mode != "closed")
+            && crate::auth::caller(client.connection()).await.is_ok_and(|it| it.by == "nothing" && it.mode != "closed")
         {
-            output::to_stderr(
-                "note: a backup that is taken without credentials lacks the users' passwords\n",
-            );
+            output::to_stderr("note: a backup that is taken without credentials lacks the users' passwords\n");
         }
         if let Some(keep) = self.keep {
             // The new one stays, also if the clock was set back. So do those of other clusters: this one may be empty by accident.
             let is_own = |other: &PathBuf| {
-                backup::open(other, secret.as_deref())
-                    .is_ok_and(|it| it.moment.cluster_id == summary.moment.cluster_id)
+                backup::open(other, secret.as_deref()).is_ok_and(|it| it.moment.cluster_id == summary.moment.cluster_id)
             };
-            let others = backups_in(&given, "")
-                .into_iter()
-                .filter(|other| *other != path && is_own(other));
+            let others = backups_in(&given, "").into_iter().filter(|other| *other != path && is_own(other));
             for old in others.rev().skip(usize::from(keep) - 1) {
                 std::fs::remove_file(&old).map_err(|error| file_failure(&old, &error.into()))?;
             }
@@ -394,15 +331,11 @@ async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
         None => None,
     };
     match (format, records) {
-        (Format::Json, _) => {
-            output::json(&serde_json::json!({ "abandoned": records.is_some(), "keys": keys }))
-        }
+        (Format::Json, _) => output::json(&serde_json::json!({ "abandoned": records.is_some(), "keys": keys })),
         (Format::Table, None) => output::line("no restore is under way"),
         (Format::Table, Some(records)) => {
             let part = keys.map_or(format!("{records} records"), |keys| format!("{keys} keys"));
-            output::line(&format!(
-                "abandoned: the cluster serves again, with only {part} of the backup"
-            ))
+            output::line(&format!("abandoned: the cluster serves again, with only {part} of the backup"))
         }
     }
 }
@@ -414,28 +347,16 @@ impl Restore {
         };
         let secret = self.key.secret()?;
         // All of it first: a file that is not whole leaves the cluster untouched.
-        backup::verify(&file, secret.as_deref(), progress("verifying"))
-            .map_err(|error| file_failure(&file, &error))?;
+        backup::verify(&file, secret.as_deref(), progress("verifying")).map_err(|error| file_failure(&file, &error))?;
         let client = with_members(connection).await?;
-        let users = if self.without_users {
-            Users::LeaveOut
-        } else {
-            Users::Restore
-        };
-        match client
-            .restore(&file, secret.as_deref(), users, progress("restoring"))
-            .await
-        {
+        let users = if self.without_users { Users::LeaveOut } else { Users::Restore };
+        match client.restore(&file, secret.as_deref(), users, progress("restoring")).await {
             Ok(summary) => show("restored", &file, &summary, format),
             Err(BackupError::File(error)) => Err(file_failure(&file, &error)),
             Err(BackupError::Cluster(error)) => {
                 if !matches!(
                     error.code(),
-                    Some(
-                        ErrorCode::PreconditionFailed
-                            | ErrorCode::Unauthenticated
-                            | ErrorCode::PermissionDenied
-                    )
+                    Some(ErrorCode::PreconditionFailed | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied)
                 ) {
                     output::to_stderr(
                         "note: the restore is not whole. The same command goes on where it has ended. maree-db-cli cluster status may name the cause.\n",

@@ -16,9 +16,8 @@ use std::os::unix::ffi::OsStringExt;
 
 /// Requests the validators and their votes.
 pub async fn get_bft(connection: &Connection) -> Result<v1::BftStatus, Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, _| {
-        Connection::cluster(channel).bft(v1::BftRequest {}).await
-    });
+    let asked =
+        connection.call(Repeat::Read, async |channel, _| Connection::cluster(channel).bft(v1::BftRequest {}).await);
     Ok(asked.await?.into_inner())
 }
 
@@ -51,16 +50,8 @@ fn row(status: &v1::BftStatus, validator: &v1::Validator) -> Vec<String> {
         }
         .to_owned()
     };
-    let voted = validator
-        .last_heights
-        .iter()
-        .filter(|voted| **voted)
-        .count();
-    let passed_over = if validator.is_passed_over {
-        "; passed over as proposer"
-    } else {
-        ""
-    };
+    let voted = validator.last_heights.iter().filter(|voted| **voted).count();
+    let passed_over = if validator.is_passed_over { "; passed over as proposer" } else { "" };
     vec![
         validator.name.clone(),
         thousands(validator.height),
@@ -82,25 +73,9 @@ fn screen(status: &v1::BftStatus) -> String {
         Some(round) => format!("round {round}, {proposer} proposes"),
         None => format!("nothing to decide, {proposer} proposes next"),
     };
-    out += &format!(
-        "Height {}, decided in round {}. Now: {next}.\n",
-        thousands(status.height),
-        status.block_round
-    );
-    let head = [
-        "VALIDATOR",
-        "HEIGHT",
-        "PREVOTE",
-        "PRECOMMIT",
-        "LAST HEIGHTS",
-        "MISSED",
-        "STATE",
-    ]
-    .map(str::to_owned);
-    let rows = status
-        .validators
-        .iter()
-        .map(|validator| row(status, validator));
+    out += &format!("Height {}, decided in round {}. Now: {next}.\n", thousands(status.height), status.block_round);
+    let head = ["VALIDATOR", "HEIGHT", "PREVOTE", "PRECOMMIT", "LAST HEIGHTS", "MISSED", "STATE"].map(str::to_owned);
+    let rows = status.validators.iter().map(|validator| row(status, validator));
     out += &aligned(&[head.to_vec()].into_iter().chain(rows).collect::<Vec<_>>());
     out += &format!(
         "Since consensusd on {} started: {} blocks, {} commands, {} failed rounds.\nGenesis: {}\n",
@@ -112,11 +87,7 @@ fn screen(status: &v1::BftStatus) -> String {
     );
     for guard in &status.guards {
         let keys: Vec<String> = guard.keys.iter().map(|key| base64(key)).collect();
-        out += &format!(
-            "Guard of '{}': {}\n",
-            readable(&guard.prefix),
-            keys.join(" ")
-        );
+        out += &format!("Guard of '{}': {}\n", readable(&guard.prefix), keys.join(" "));
     }
     out + &pending(status)
 }
@@ -125,12 +96,7 @@ fn screen(status: &v1::BftStatus) -> String {
 fn pending(status: &v1::BftStatus) -> String {
     let lines = status.pending.iter().map(|change| {
         let (by, quorum) = (&change.approved_by, status.quorum);
-        format!(
-            "Waits for approvals, {} of {quorum} ({}): {}\n",
-            by.len(),
-            by.join(", "),
-            change.text
-        )
+        format!("Waits for approvals, {} of {quorum} ({}): {}\n", by.len(), by.join(", "), change.text)
     });
     lines.collect::<Vec<_>>().concat()
 }
@@ -162,10 +128,7 @@ pub struct Guard {
 }
 
 fn public_key(text: &str) -> Result<[u8; 32], &'static str> {
-    let key = STANDARD
-        .decode(text.trim())
-        .ok()
-        .and_then(|key| key.try_into().ok());
+    let key = STANDARD.decode(text.trim()).ok().and_then(|key| key.try_into().ok());
     key.ok_or("32 bytes in base64 are wanted, as from: maree-db-cli key show FILE")
 }
 
@@ -174,23 +137,13 @@ impl Guard {
         self.key.sort_unstable();
         self.key.dedup();
         let keys = self.key.iter().map(|key| key.to_vec().into()).collect();
-        let request = v1::GuardRequest {
-            prefix: self.prefix.into_vec().into(),
-            keys,
-            timeout_ms: 0,
-        };
+        let request = v1::GuardRequest { prefix: self.prefix.into_vec().into(), keys, timeout_ms: 0 };
         let asked = connection.call(Repeat::Never, |channel, timeout_ms| {
-            let request = v1::GuardRequest {
-                timeout_ms,
-                ..request.clone()
-            };
+            let request = v1::GuardRequest { timeout_ms, ..request.clone() };
             async move { Connection::cluster(channel).set_guard(request).await }
         });
         let status = asked.await?.into_inner();
-        let guard = status
-            .guards
-            .iter()
-            .find(|guard| guard.prefix == request.prefix);
+        let guard = status.guards.iter().find(|guard| guard.prefix == request.prefix);
         if guard.map_or(&[][..], |guard| &guard.keys) != request.keys || format == Format::Json {
             return approved(&status, format);
         }

@@ -105,9 +105,7 @@ pub async fn get_status(connection: &Connection) -> Result<v1::ClusterStatusResp
     for _ in 0..connection.endpoints().len() {
         let asked = connection
             .call(Repeat::Read, async |channel, _| {
-                Connection::cluster(channel)
-                    .status(v1::ClusterStatusRequest {})
-                    .await
+                Connection::cluster(channel).status(v1::ClusterStatusRequest {}).await
             })
             .await;
         let status = match asked {
@@ -125,8 +123,7 @@ pub async fn get_status(connection: &Connection) -> Result<v1::ClusterStatusResp
 
 /// A status as the JSON document of the REST API.
 pub fn document(status: &v1::ClusterStatusResponse) -> Result<ClusterStatus, Failure> {
-    ClusterStatus::from_proto(status, Encoding::Base64)
-        .map_err(|error| Failure::Local(error.to_string()))
+    ClusterStatus::from_proto(status, Encoding::Base64).map_err(|error| Failure::Local(error.to_string()))
 }
 
 impl Command {
@@ -136,17 +133,9 @@ impl Command {
             Command::Bft => bft::status(&connection, format).await,
             Command::Guard(guard) => guard.run(&connection, format).await,
             Command::Elections => elections(&connection, format).await,
-            Command::Monitor { interval, count } => {
-                monitor::run(&connection, interval, count, format).await
-            }
+            Command::Monitor { interval, count } => monitor::run(&connection, interval, count, format).await,
             Command::TransferLeadership { to } => transfer(&connection, to, format).await,
-            Command::Wait {
-                healthy,
-                node,
-                version,
-                limit,
-                timeout,
-            } => {
+            Command::Wait { healthy, node, version, limit, timeout } => {
                 let is_alone = healthy && node.is_none() && version.is_none();
                 let awaited = Awaited {
                     only_healthy: is_alone,
@@ -164,30 +153,15 @@ impl Command {
                 }
                 awaited.run(&connection, format).await
             }
-            Command::AddNode {
-                addr, cancel: true, ..
-            } => members::cancel(&connection, addr, format).await,
-            Command::AddNode {
-                addr,
-                replace,
-                reads_only,
-                ..
-            } => {
-                let request = v1::AddNodeRequest {
-                    addr,
-                    replace: replace.unwrap_or_default(),
-                    reads_only,
-                    timeout_ms: 0,
-                };
+            Command::AddNode { addr, cancel: true, .. } => members::cancel(&connection, addr, format).await,
+            Command::AddNode { addr, replace, reads_only, .. } => {
+                let request =
+                    v1::AddNodeRequest { addr, replace: replace.unwrap_or_default(), reads_only, timeout_ms: 0 };
                 members::add(&connection, request, format).await
             }
-            Command::RemoveNode { name, force } => {
-                members::remove(&connection, name, force, format).await
-            }
+            Command::RemoveNode { name, force } => members::remove(&connection, name, force, format).await,
             Command::Jobs => members::jobs(&connection, format).await,
-            Command::Drain { name, dry_run } => {
-                members::drain(&connection, name, dry_run, format).await
-            }
+            Command::Drain { name, dry_run } => members::drain(&connection, name, dry_run, format).await,
             Command::Undrain { name } => members::undrain(&connection, name, format).await,
             Command::Finalize => members::finalize(&connection, format).await,
         }
@@ -215,38 +189,18 @@ pub fn host(addr: &str) -> &str {
 
 /// The first lines in Raft mode.
 fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
-    let mut out = format!(
-        "Cluster: {}\n",
-        status.verdict.to_uppercase().replace('_', " ")
-    );
-    let leader = status
-        .members
-        .iter()
-        .find(|member| Some(&member.name) == status.leader.as_ref());
+    let mut out = format!("Cluster: {}\n", status.verdict.to_uppercase().replace('_', " "));
+    let leader = status.members.iter().find(|member| Some(&member.name) == status.leader.as_ref());
     match leader {
-        Some(leader) => out.push_str(&format!(
-            "Leader: {} ({})\n",
-            leader.name,
-            host(&leader.addr)
-        )),
+        Some(leader) => out.push_str(&format!("Leader: {} ({})\n", leader.name, host(&leader.addr))),
         None => out.push_str("Leader: none\n"),
     }
     if status.members_total > 0 {
-        out.push_str(&format!(
-            "Members: {}/{} online\n",
-            status.members_online, status.members_total
-        ));
+        out.push_str(&format!("Members: {}/{} online\n", status.members_online, status.members_total));
     }
     for member in &status.members {
-        let star = if Some(&member.name) == status.leader.as_ref() {
-            "★ "
-        } else {
-            ""
-        };
-        out.push_str(&format!(
-            "{star}{} {} {} {}\n",
-            member.name, member.addr, member.role, member.status
-        ));
+        let star = if Some(&member.name) == status.leader.as_ref() { "★ " } else { "" };
+        out.push_str(&format!("{star}{} {} {} {}\n", member.name, member.addr, member.role, member.status));
     }
     if let Some(lag) = status.replication_lag_ms_max {
         out.push_str(&format!("Replication lag: max {lag}ms\n"));
@@ -255,19 +209,11 @@ fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
     let voters = status.members.iter();
     let voters = voters.filter(|member| member.role != learner).count();
     match status.verdict.parse::<Verdict>() {
-        Ok(Verdict::Degraded)
-            if status
-                .reasons
-                .iter()
-                .any(|reason| reason.code == "RESTORING") =>
-        {
+        Ok(Verdict::Degraded) if status.reasons.iter().any(|reason| reason.code == "RESTORING") => {
             out.push_str("Cluster not operational until the restore is whole.\n");
         }
         Ok(Verdict::Healthy | Verdict::Degraded) => {
-            out.push_str(&format!(
-                "Cluster operational. Quorum: {}/{}.\n",
-                status.quorum, voters
-            ));
+            out.push_str(&format!("Cluster operational. Quorum: {}/{}.\n", status.quorum, voters));
         }
         Ok(Verdict::Forming) => out.push_str("Cluster is forming.\n"),
         // The node is in no cluster, or does not know its members.
@@ -310,10 +256,7 @@ fn screen(status: &v1::ClusterStatusResponse) -> String {
     }
     if status.members_total > 0 {
         let count = status.failures_tolerated;
-        out.push_str(&format!(
-            "Can still lose: {count} node{}.\n",
-            if count == 1 { "" } else { "s" }
-        ));
+        out.push_str(&format!("Can still lose: {count} node{}.\n", if count == 1 { "" } else { "s" }));
     }
     for notice in &status.notices {
         out.push_str(&with_steps(notice));
@@ -329,11 +272,7 @@ fn with_steps(reason: &v1::Reason) -> String {
     let mut out = format!("{}: {}\n", reason.code, reason.message);
     for step in &reason.steps {
         let text = step.text.trim_end_matches(['.', ':']);
-        let what = if step.command.is_empty() {
-            &step.link
-        } else {
-            &step.command
-        };
+        let what = if step.command.is_empty() { &step.link } else { &step.command };
         out.push_str(&format!("  {text}:\n    {what}\n"));
     }
     out
@@ -341,11 +280,7 @@ fn with_steps(reason: &v1::Reason) -> String {
 
 async fn elections(connection: &Connection, format: Format) -> Result<Exit, Failure> {
     let answer = connection
-        .call(Repeat::Read, async |channel, _| {
-            Connection::cluster(channel)
-                .elections(v1::ElectionsRequest {})
-                .await
-        })
+        .call(Repeat::Read, async |channel, _| Connection::cluster(channel).elections(v1::ElectionsRequest {}).await)
         .await?
         .into_inner();
     if format == Format::Json {
@@ -357,10 +292,7 @@ async fn elections(connection: &Connection, format: Format) -> Result<Exit, Fail
 fn election_table(answer: &v1::ElectionsResponse) -> String {
     let widest = |names: &mut dyn Iterator<Item = usize>| names.max().unwrap_or(0);
     let leader = widest(&mut answer.items.iter().map(|election| election.leader.len())).max(6);
-    let mut out = format!(
-        "{:<20}  {:>5}  {:>6}  {:<leader$}  REASON\n",
-        "TIME", "GROUP", "TERM", "LEADER"
-    );
+    let mut out = format!("{:<20}  {:>5}  {:>6}  {:<leader$}  REASON\n", "TIME", "GROUP", "TERM", "LEADER");
     for election in &answer.items {
         let at = SystemTime::UNIX_EPOCH + Duration::from_millis(election.at_unix_ms);
         out.push_str(&format!(
@@ -375,26 +307,15 @@ fn election_table(answer: &v1::ElectionsResponse) -> String {
     out
 }
 
-async fn transfer(
-    connection: &Connection,
-    to: Option<String>,
-    format: Format,
-) -> Result<Exit, Failure> {
+async fn transfer(connection: &Connection, to: Option<String>, format: Format) -> Result<Exit, Failure> {
     let before = get_status(connection).await?;
-    let request = v1::TransferLeadershipRequest {
-        to: to.unwrap_or_default(),
-        timeout_ms: 0,
-    };
+    let request = v1::TransferLeadershipRequest { to: to.unwrap_or_default(), timeout_ms: 0 };
     // Never sent again, since it might move the leadership once more.
     let done = connection
         .call(Repeat::Never, |channel, timeout_ms| {
             let mut request = request.clone();
             request.timeout_ms = timeout_ms;
-            async move {
-                Connection::cluster(channel)
-                    .transfer_leadership(request)
-                    .await
-            }
+            async move { Connection::cluster(channel).transfer_leadership(request).await }
         })
         .await?
         .into_inner();
@@ -466,10 +387,7 @@ mod tests {
             ..v1::Licence::default()
         });
         let text = screen(&status);
-        assert!(
-            text.ends_with("\nLicence: Example Ltd, expired on 2026-11-30\n"),
-            "{text}"
-        );
+        assert!(text.ends_with("\nLicence: Example Ltd, expired on 2026-11-30\n"), "{text}");
     }
 
     #[test]
@@ -487,10 +405,7 @@ mod tests {
         let text = screen(&status);
         assert!(text.starts_with("Cluster: DEGRADED\n"), "{text}");
         assert!(text.contains("Members: 2/3 online\n"), "{text}");
-        assert!(
-            text.contains("node3 192.168.1.12:7001 follower down\n"),
-            "{text}"
-        );
+        assert!(text.contains("node3 192.168.1.12:7001 follower down\n"), "{text}");
         assert!(text.contains("MEMBER_DOWN: node3 is down\n"), "{text}");
         assert!(text.ends_with("Can still lose: 0 nodes.\n"), "{text}");
 
@@ -515,10 +430,7 @@ mod tests {
         status.verdict = "no_quorum".into();
         status.leader = None;
         let text = screen(&status);
-        assert!(
-            text.starts_with("Cluster: NO QUORUM\nLeader: none\n"),
-            "{text}"
-        );
+        assert!(text.starts_with("Cluster: NO QUORUM\nLeader: none\n"), "{text}");
 
         let forming = v1::ClusterStatusResponse {
             verdict: "forming".into(),

@@ -37,10 +37,7 @@ impl Target {
         }
         let local = configured(file, config.is_some())?;
         let endpoints = vec![local.as_ref().map_or(DEFAULT.to_owned(), node_endpoint)];
-        Ok(Target {
-            endpoints,
-            ..Target::given(given, local)?
-        })
+        Ok(Target { endpoints, ..Target::given(given, local)? })
     }
 
     /// The `given` endpoints, which may be none.
@@ -50,10 +47,7 @@ impl Target {
     pub fn given(given: &[String], local: Option<Config>) -> Result<Target, Failure> {
         let has = |scheme| given.iter().any(|text| text.contains(scheme));
         Ok(Target {
-            endpoints: given
-                .iter()
-                .map(|text| endpoint(text))
-                .collect::<Result<_, _>>()?,
+            endpoints: given.iter().map(|text| endpoint(text)).collect::<Result<_, _>>()?,
             is_given: !given.is_empty(),
             is_https: has("https://"),
             is_http: has("http://"),
@@ -64,11 +58,8 @@ impl Target {
 
 /// Completes `HOST` or `HOST:PORT`.
 pub fn endpoint(text: &str) -> Result<String, Failure> {
-    let bad = || {
-        Failure::Usage(format!(
-            "'{text}' is no endpoint: write HOST or HOST:PORT, for example 192.168.1.10:7001"
-        ))
-    };
+    let bad =
+        || Failure::Usage(format!("'{text}' is no endpoint: write HOST or HOST:PORT, for example 192.168.1.10:7001"));
     // Quotes may come from a file, and a scheme and a slash from a browser.
     let text = text.trim().trim_matches(['"', '\'']);
     if text.is_empty() {
@@ -76,10 +67,7 @@ pub fn endpoint(text: &str) -> Result<String, Failure> {
             "an endpoint is empty: --endpoint and the variable MAREEDB_ENDPOINT take HOST or HOST:PORT, for example {DEFAULT}"
         )));
     }
-    let text = text
-        .strip_prefix("http://")
-        .or(text.strip_prefix("https://"))
-        .unwrap_or(text);
+    let text = text.strip_prefix("http://").or(text.strip_prefix("https://")).unwrap_or(text);
     let text = text.strip_suffix('/').unwrap_or(text);
     if text.is_empty() || text.contains(['/', ' ', '@']) {
         return Err(bad());
@@ -97,9 +85,7 @@ pub fn endpoint(text: &str) -> Result<String, Failure> {
             _ => format!("[{text}]:{}", mareedb_api::GRPC_PORT),
         },
     };
-    let port = with_port
-        .rsplit_once(':')
-        .map(|(_, port)| port.parse::<u16>());
+    let port = with_port.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
     match port {
         Some(Ok(1..)) => Ok(with_port),
         _ => Err(bad()),
@@ -144,26 +130,18 @@ fn unusable(why: &str) -> Failure {
 }
 
 fn parse(text: &str, path: &Path) -> Result<Config, Failure> {
-    mareedb_config::parse(text, &path.display().to_string())
-        .map_err(|faults| unusable(&faults.to_string()))
+    mareedb_config::parse(text, &path.display().to_string()).map_err(|faults| unusable(&faults.to_string()))
 }
 
 /// The endpoint at which this machine reaches the node with these settings.
 pub fn node_endpoint(config: &Config) -> String {
-    let host = match (
-        &config.server.advertise_addr,
-        config.server.listen_addr.as_str(),
-    ) {
+    let host = match (&config.server.advertise_addr, config.server.listen_addr.as_str()) {
         (Some(addr), _) => addr.clone(),
         (None, "0.0.0.0") => "127.0.0.1".to_owned(),
         (None, "::") => "::1".to_owned(),
         (None, addr) => addr.to_owned(),
     };
-    let host = if host.contains(':') {
-        format!("[{host}]")
-    } else {
-        host
-    };
+    let host = if host.contains(':') { format!("[{host}]") } else { host };
     format!("{host}:{}", config.cluster.consensus_port)
 }
 
@@ -186,15 +164,7 @@ mod tests {
         assert_eq!(ok("http://db1:7001/"), "db1:7001");
         assert_eq!(ok(" \"db1\" "), "db1:7001");
         assert_eq!(ok("'[::1]:9000'"), "[::1]:9000");
-        for bad in [
-            "a b",
-            "host:",
-            "host:0",
-            "host:70000",
-            "[::1",
-            "host/path",
-            "a@b",
-        ] {
+        for bad in ["a b", "host:", "host:0", "host:70000", "[::1", "host/path", "a@b"] {
             assert!(endpoint(bad).is_err(), "{bad}");
         }
         assert!(usage_error(endpoint(" ")).contains("MAREEDB_ENDPOINT"));
@@ -223,10 +193,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("maree-db.toml");
         let missing = usage_error(endpoints(&[], Some(&path)));
-        assert!(
-            missing.contains("maree-db.toml: cannot be read"),
-            "{missing}"
-        );
+        assert!(missing.contains("maree-db.toml: cannot be read"), "{missing}");
         std::fs::write(&path, "[server]\nlisten_adr = \"127.0.9.9\"\n[clutser]\n").unwrap();
         for named in [false, true] {
             let why = usage_error(configured(&path, named));
@@ -245,9 +212,7 @@ mod tests {
     fn without_a_readable_file_the_default_is_used_with_a_note() {
         let unreadable = |kind: ErrorKind, named| unreadable(Path::new(FILE), named, &kind.into());
         assert_eq!(unreadable(ErrorKind::NotFound, false).unwrap(), None);
-        let note = unreadable(ErrorKind::PermissionDenied, false)
-            .unwrap()
-            .unwrap();
+        let note = unreadable(ErrorKind::PermissionDenied, false).unwrap().unwrap();
         assert!(note.contains(FILE) && note.contains(DEFAULT), "{note}");
         usage_error(unreadable(ErrorKind::IsADirectory, false));
         for kind in [ErrorKind::NotFound, ErrorKind::PermissionDenied] {

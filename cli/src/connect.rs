@@ -48,9 +48,7 @@ fn local_ca(local: Option<&Config>) -> Option<PathBuf> {
         return None;
     }
     let own = PathBuf::from(tls.unwrap_or_default().file);
-    [own.with_file_name(CA_FILE), own]
-        .into_iter()
-        .find(|file| std::fs::File::open(file).is_ok())
+    [own.with_file_name(CA_FILE), own].into_iter().find(|file| std::fs::File::open(file).is_ok())
 }
 
 impl Options {
@@ -85,17 +83,11 @@ impl Options {
             Security::new(&credentials).map(|it| if is_required { it } else { it.or_plain() })
         };
         let security = security.map_err(usage)?;
-        Ok(
-            match local.filter(|_| {
-                work == Work::Administration && !target.is_given && !credentials.name_a_user()
-            }) {
-                Some(local) => security.through_socket(
-                    &config::node_endpoint(local),
-                    Path::new(&local.server.data_dir).join(ADMIN_SOCKET),
-                ),
-                None => security,
-            },
-        )
+        Ok(match local.filter(|_| work == Work::Administration && !target.is_given && !credentials.name_a_user()) {
+            Some(local) => security
+                .through_socket(&config::node_endpoint(local), Path::new(&local.server.data_dir).join(ADMIN_SOCKET)),
+            None => security,
+        })
     }
 }
 

@@ -11,11 +11,8 @@ use tonic::Response;
 /// # Errors
 /// No node answers, or one refuses.
 pub async fn overview(connection: &Connection) -> Result<Option<v1::Overview>, Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, _| {
-        Connection::cluster(channel)
-            .overview(v1::OverviewRequest {})
-            .await
-    });
+    let asked = connection
+        .call(Repeat::Read, async |channel, _| Connection::cluster(channel).overview(v1::OverviewRequest {}).await);
     if_known(asked.await.map_err(Failure::from))
 }
 
@@ -23,15 +20,10 @@ pub async fn overview(connection: &Connection) -> Result<Option<v1::Overview>, F
 ///
 /// # Errors
 /// No node answers, or one refuses.
-pub async fn history(
-    connection: &Connection,
-    window: &str,
-) -> Result<Option<v1::History>, Failure> {
+pub async fn history(connection: &Connection, window: &str) -> Result<Option<v1::History>, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, _| {
         let window = window.to_owned();
-        Connection::cluster(channel)
-            .history(v1::HistoryRequest { window })
-            .await
+        Connection::cluster(channel).history(v1::HistoryRequest { window }).await
     });
     if_known(asked.await.map_err(Failure::from))
 }

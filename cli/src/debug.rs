@@ -80,11 +80,7 @@ impl Command {
         if format == Format::Json {
             return output::json(&json!({"file": path, "bytes": bytes, "missing": missing}));
         }
-        let mut text = format!(
-            "{} ({}), without keys and values.\n",
-            path.display(),
-            size(bytes)
-        );
+        let mut text = format!("{} ({}), without keys and values.\n", path.display(), size(bytes));
         for Missing { what, why } in missing {
             text.push_str(&format!("Not in it: {what}: {why}\n"));
         }
@@ -101,30 +97,21 @@ struct Target {
 
 impl Target {
     fn create(path: PathBuf) -> Result<Target, Failure> {
-        let file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)
-            .map_err(|error| match error.kind() {
-                ErrorKind::AlreadyExists => Failure::Usage(format!(
-                    "{} exists already, and is left as it is: name another file",
-                    path.display()
-                )),
-                _ => Failure::Local(format!("{}: {error}", path.display())),
+        let file =
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(|error| {
+                match error.kind() {
+                    ErrorKind::AlreadyExists => Failure::Usage(format!(
+                        "{} exists already, and is left as it is: name another file",
+                        path.display()
+                    )),
+                    _ => Failure::Local(format!("{}: {error}", path.display())),
+                }
             })?;
-        Ok(Target {
-            path,
-            file,
-            is_whole: false,
-        })
+        Ok(Target { path, file, is_whole: false })
     }
 
     fn write(mut self, bytes: &[u8]) -> Result<(PathBuf, u64), Failure> {
-        let written = self
-            .file
-            .write_all(bytes)
-            .and_then(|()| self.file.sync_all());
+        let written = self.file.write_all(bytes).and_then(|()| self.file.sync_all());
         written.map_err(|error| Failure::Local(format!("{}: {error}", self.path.display())))?;
         self.is_whole = true;
         Ok((self.path.clone(), bytes.len() as u64))
@@ -156,10 +143,7 @@ struct Bundle {
 impl Bundle {
     async fn collect(&mut self, settings: &Path, given: Vec<String>, security: Security) {
         progress("this machine is checked");
-        self.add(
-            "doctor.json",
-            Ok(&doctor::report(settings, &given, &security).await),
-        );
+        self.add("doctor.json", Ok(&doctor::report(settings, &given, &security).await));
         self.settings(settings);
         progress("the journal's last hour");
         let journal = tokio::task::spawn_blocking(journal).await;
@@ -177,21 +161,13 @@ impl Bundle {
         let connection = Connection::secured(endpoints, LIMIT * count, security);
         progress("the cluster's status");
         let status = get_status(&connection).await;
-        let documents = status
-            .as_ref()
-            .map_err(why)
-            .and_then(|status| document(status).map_err(|failure| why(&failure)));
-        self.add(
-            "cluster/status.json",
-            documents.as_ref().map_err(String::clone),
-        );
+        let documents =
+            status.as_ref().map_err(why).and_then(|status| document(status).map_err(|failure| why(&failure)));
+        self.add("cluster/status.json", documents.as_ref().map_err(String::clone));
         self.versions(status.as_ref().ok());
         let Ok(status) = status else {
             let why = "no node answers";
-            self.miss(
-                "cluster/overview.json, cluster/history-*.json, cluster/tamperlock.json, nodes/",
-                why,
-            );
+            self.miss("cluster/overview.json, cluster/history-*.json, cluster/tamperlock.json, nodes/", why);
             return;
         };
         progress("the cluster's overview and history");
@@ -227,8 +203,7 @@ impl Bundle {
         let parts = status.members.iter().cloned().map(|mut member| {
             if connection.security().has_socket() && member.name == status.observed_by {
                 // The socket serves both protocols.
-                (member.addr, member.rest_addr) =
-                    (connection.endpoint().into(), connection.endpoint().into());
+                (member.addr, member.rest_addr) = (connection.endpoint().into(), connection.endpoint().into());
             }
             let connection = connection.to(&member.addr, LIMIT);
             let part = async move {
@@ -259,27 +234,19 @@ impl Bundle {
         let name = member.name.replace(|c| !is_plain(c), "_");
         let file = |what: &str| format!("nodes/{name}/{what}");
 
-        let asked = connection.call(Repeat::Read, async |channel, _| {
-            Connection::node(channel)
-                .status(v1::NodeStatusRequest {})
-                .await
-        });
+        let asked = connection
+            .call(Repeat::Read, async |channel, _| Connection::node(channel).status(v1::NodeStatusRequest {}).await);
         match asked.await {
             Ok(node) => self.add(&file("node.json"), Ok(&NodeStatus::from(node.get_ref()))),
             // It is not waited for again.
             Err(error) => return self.miss(&file(""), why(&error.into())),
         }
         let asked = connection.call(Repeat::Read, async |channel, _| {
-            Connection::cluster(channel)
-                .elections(v1::ElectionsRequest {})
-                .await
+            Connection::cluster(channel).elections(v1::ElectionsRequest {}).await
         });
         let elections = asked.await.map_err(|error| why(&error.into()));
         let elections = elections.map(|answer| Elections::from(answer.get_ref()));
-        self.add(
-            &file("elections.json"),
-            elections.as_ref().map_err(String::clone),
-        );
+        self.add(&file("elections.json"), elections.as_ref().map_err(String::clone));
         let metrics = http::get(connection.security(), &member.rest_addr, "/metrics", LIMIT).await;
         self.put(&file("metrics.txt"), metrics.map(|text| text.to_vec()));
     }
@@ -293,12 +260,7 @@ impl Bundle {
     }
 
     fn versions(&mut self, status: Option<&v1::ClusterStatusResponse>) {
-        let line = |path: &str| {
-            fs::read_to_string(path)
-                .unwrap_or_default()
-                .trim()
-                .to_owned()
-        };
+        let line = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
         let members = status.iter().flat_map(|status| &status.members);
         let members = members.map(|member| (member.name.clone(), json!(member.version)));
         let versions = json!({
@@ -331,10 +293,7 @@ impl Bundle {
     fn miss(&mut self, what: &str, why: impl Into<String>) {
         let why: String = why.into();
         let words: Vec<&str> = why.split_whitespace().collect();
-        self.missing.push(Missing {
-            what: what.to_owned(),
-            why: words.join(" "),
-        });
+        self.missing.push(Missing { what: what.to_owned(), why: words.join(" ") });
     }
 
     /// The compressed archive, with what is missing as its first file.
@@ -393,9 +352,7 @@ fn journal() -> Result<Vec<u8>, String> {
 fn why(failure: &Failure) -> String {
     match failure {
         Failure::NoConnection(tried) => {
-            let tried = tried
-                .iter()
-                .map(|(endpoint, why)| format!("{endpoint}: {why}"));
+            let tried = tried.iter().map(|(endpoint, why)| format!("{endpoint}: {why}"));
             tried.collect::<Vec<_>>().join("; ")
         }
         other => other.text(),
@@ -439,17 +396,9 @@ mod tests {
     #[test]
     fn keys_of_users_are_in_no_document() {
         let key = "orders/4711";
-        let partition = v1::Partition {
-            id: 3,
-            start: key.into(),
-            end: key.into(),
-            ..v1::Partition::default()
-        };
+        let partition = v1::Partition { id: 3, start: key.into(), end: key.into(), ..v1::Partition::default() };
         let overview = v1::Overview {
-            partitions: Some(v1::Partitions {
-                items: vec![partition],
-                ..v1::Partitions::default()
-            }),
+            partitions: Some(v1::Partitions { items: vec![partition], ..v1::Partitions::default() }),
             ..v1::Overview::default()
         };
         let request = v1::SlowRequest {
@@ -459,19 +408,11 @@ mod tests {
             ..v1::SlowRequest::default()
         };
         let history = v1::History {
-            slow: Some(v1::SlowRequests {
-                text: format!("All of {key}"),
-                items: vec![request],
-            }),
+            slow: Some(v1::SlowRequests { text: format!("All of {key}"), items: vec![request] }),
             ..v1::History::default()
         };
         let status = v1::ClusterStatusResponse {
-            groups: vec![v1::Group {
-                id: 3,
-                start: key.into(),
-                end: key.into(),
-                ..v1::Group::default()
-            }],
+            groups: vec![v1::Group { id: 3, start: key.into(), end: key.into(), ..v1::Group::default() }],
             ..v1::ClusterStatusResponse::default()
         };
         let mut bundle = Bundle::default();
@@ -479,9 +420,7 @@ mod tests {
         bundle.add("history", Ok(&history));
         bundle.add("status", Ok(&document(&status).unwrap()));
         let texts = bundle.files.iter();
-        let texts: Vec<_> = texts
-            .map(|(_, text)| String::from_utf8_lossy(text))
-            .collect();
+        let texts: Vec<_> = texts.map(|(_, text)| String::from_utf8_lossy(text)).collect();
         // As text, and as the status has it, in base64.
         for hidden in [key, "b3JkZXJz"] {
             assert!(!texts.concat().contains(hidden), "{texts:?}");
@@ -492,8 +431,7 @@ mod tests {
 
     #[test]
     fn settings_that_sound_secret_are_left_out() {
-        let mut settings =
-            json!({"server": {"tls_private_key": "a", "rest_port": 1, "Api_Token": "b"}});
+        let mut settings = json!({"server": {"tls_private_key": "a", "rest_port": 1, "Api_Token": "b"}});
         remove_secrets(&mut settings);
         assert_eq!(settings, json!({"server": {"rest_port": 1}}));
     }
@@ -505,10 +443,7 @@ mod tests {
         drop(Target::create(path.clone()).unwrap());
         assert!(!path.exists());
         fs::write(&path, "precious").unwrap();
-        assert!(matches!(
-            Target::create(path.clone()),
-            Err(Failure::Usage(_))
-        ));
+        assert!(matches!(Target::create(path.clone()), Err(Failure::Usage(_))));
         assert_eq!(fs::read(&path).unwrap(), b"precious");
     }
 }

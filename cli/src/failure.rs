@@ -119,8 +119,7 @@ impl Failure {
             Failure::Broken(why) => format!("error: BROKEN PROOF: {}\n", indented(why)),
             Failure::Unproved(why) => format!("error: no proof: {}\n", indented(why)),
             Failure::Interrupted => {
-                "The change goes on without this command: maree-db-cli cluster jobs shows it.\n"
-                    .into()
+                "The change goes on without this command: maree-db-cli cluster jobs shows it.\n".into()
             }
             Failure::Closed => String::new(),
         }
@@ -129,22 +128,16 @@ impl Failure {
 
 /// What to do when these endpoints have not answered, each for its reason.
 fn way_out(tried: &[(String, String)]) -> &'static str {
-    let of_tls = tried
-        .iter()
-        .find_map(|(_, why)| why.strip_prefix(TLS_FAILS));
+    let of_tls = tried.iter().find_map(|(_, why)| why.strip_prefix(TLS_FAILS));
     match of_tls {
-        None => {
-            "Check that a node runs there (systemctl status mareedb), or name another with --endpoint HOST:7001."
-        }
+        None => "Check that a node runs there (systemctl status mareedb), or name another with --endpoint HOST:7001.",
         Some(why) if why.contains("that it was shown") => {
             "That is your own certificate. Get a new one of the cluster's present CA: maree-db-cli cert renew FILE."
         }
         Some(why) if why.contains("not valid for name") => {
             "Ask by one of those names, or issue the node's certificate with this address: docs/tls.md."
         }
-        Some(_) => {
-            "maree-db-cli cert show HOST:7001 shows a node's certificate. --ca FILE names its CA: docs/tls.md."
-        }
+        Some(_) => "maree-db-cli cert show HOST:7001 shows a node's certificate. --ca FILE names its CA: docs/tls.md.",
     }
 }
 
@@ -163,15 +156,8 @@ impl From<ApiError> for Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         match error {
-            Error::Api(error)
-            | Error::OutcomeUnknown {
-                error,
-                idempotency_key: None,
-            } => Failure::Api(error),
-            Error::OutcomeUnknown {
-                error,
-                idempotency_key: Some(key),
-            } => {
+            Error::Api(error) | Error::OutcomeUnknown { error, idempotency_key: None } => Failure::Api(error),
+            Error::OutcomeUnknown { error, idempotency_key: Some(key) } => {
                 let remedy = format!(
                     "Send the same command again, with --idempotency-key {key}\n       \
                      It takes effect once: if it already did, you get the answer and the revision of that time. The key is kept for 5 minutes \
@@ -181,9 +167,7 @@ impl From<Error> for Failure {
             }
             Error::NoConnection(tried) => Failure::NoConnection(tried),
             Error::NotGrpc(endpoint) => {
-                let host = endpoint
-                    .rsplit_once(':')
-                    .map_or(&*endpoint, |(host, _)| host);
+                let host = endpoint.rsplit_once(':').map_or(&*endpoint, |(host, _)| host);
                 Failure::Usage(format!(
                     "{endpoint} answers, and speaks no gRPC; nothing was done\n       If it is the REST port of a node, name that of gRPC \
                      (cluster.consensus_port): --endpoint {host}:{GRPC_PORT}"
@@ -199,7 +183,8 @@ impl Failure {
     pub fn repeatable(error: Error) -> Failure {
         match error {
             Error::OutcomeUnknown { error, .. } => {
-                let remedy = "See whether enough nodes are up (maree-db-cli cluster status), and run the command again.";
+                let remedy =
+                    "See whether enough nodes are up (maree-db-cli cluster status), and run the command again.";
                 Failure::Api(error.with_remedy(remedy))
             }
             error => error.into(),

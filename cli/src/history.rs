@@ -14,25 +14,15 @@ use std::time::Duration;
 /// Shows a change in one line: time, revision, kind, key, value, the value before, and who made it.
 pub fn show_change(change: &v1::Change, keys_only: bool, format: Format) -> Result<Exit, Failure> {
     if format == Format::Json {
-        let document = rest::Change::from_proto(change, Encoding::Base64)
-            .map_err(|error| Failure::Local(error.to_string()))?;
+        let document =
+            rest::Change::from_proto(change, Encoding::Base64).map_err(|error| Failure::Local(error.to_string()))?;
         return output::line(&output::compact(&document)?);
     }
     let time = time::show(time::of_revision(change.revision));
-    let mut cells = vec![
-        time,
-        change.revision.to_string(),
-        kind_of(change).into(),
-        readable(&change.key),
-    ];
+    let mut cells = vec![time, change.revision.to_string(), kind_of(change).into(), readable(&change.key)];
     if !keys_only {
         cells.extend(change.item.iter().map(|item| readable(&item.value)));
-        cells.extend(
-            change
-                .previous
-                .iter()
-                .map(|item| format!("(was {})", readable(&item.value))),
-        );
+        cells.extend(change.previous.iter().map(|item| format!("(was {})", readable(&item.value))));
     }
     if !change.by.is_empty() {
         cells.push(format!("(by {})", readable(change.by.as_bytes())));
@@ -52,31 +42,22 @@ pub struct History {
 
 impl History {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
-        let mut request = v1::VersionsRequest {
-            key: bytes_of(&self.key),
-            limit: self.limit,
-            ..v1::VersionsRequest::default()
-        };
+        let mut request =
+            v1::VersionsRequest { key: bytes_of(&self.key), limit: self.limit, ..v1::VersionsRequest::default() };
         loop {
             let page = connection.call(Repeat::Read, |channel, timeout_ms| {
-                let request = v1::VersionsRequest {
-                    timeout_ms,
-                    ..request.clone()
-                };
+                let request = v1::VersionsRequest { timeout_ms, ..request.clone() };
                 async move { Connection::kv(channel).versions(request).await }
             });
             let page = page.await?.into_inner();
             if page.changes.is_empty() && request.before_revision == 0 {
-                let why = format!(
-                    "the key '{}' does not exist, and has no history that is kept",
-                    readable(&request.key)
-                );
+                let why =
+                    format!("the key '{}' does not exist, and has no history that is kept", readable(&request.key));
                 return Err(ApiError::new(ErrorCode::NotFound, why).into());
             }
             for change in &page.changes {
                 show_change(change, false, format)?;
-                (request.before_revision, request.limit) =
-                    (change.revision, request.limit.saturating_sub(1));
+                (request.before_revision, request.limit) = (change.revision, request.limit.saturating_sub(1));
             }
             if !page.more || (self.limit > 0 && request.limit == 0) {
                 return Ok(Exit::Done);
@@ -98,28 +79,16 @@ pub struct Retention {
 
 impl Retention {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
-        let set = self
-            .prefix
-            .zip(self.time)
-            .map(|(prefix, time)| v1::RetainedPrefix {
-                prefix: bytes_of(&prefix),
-                history_ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
-                oldest_revision: 0,
-            });
-        let kept = connection.call(
-            if set.is_some() {
-                Repeat::Harmless
-            } else {
-                Repeat::Read
-            },
-            |channel, timeout_ms| {
-                let request = v1::RetentionRequest {
-                    set: set.clone(),
-                    timeout_ms,
-                };
+        let set = self.prefix.zip(self.time).map(|(prefix, time)| v1::RetainedPrefix {
+            prefix: bytes_of(&prefix),
+            history_ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+            oldest_revision: 0,
+        });
+        let kept =
+            connection.call(if set.is_some() { Repeat::Harmless } else { Repeat::Read }, |channel, timeout_ms| {
+                let request = v1::RetentionRequest { set: set.clone(), timeout_ms };
                 async move { Connection::kv(channel).retention(request).await }
-            },
-        );
+            });
         let kept = kept.await?.into_inner();
         if format == Format::Json {
             return output::json(
@@ -129,19 +98,12 @@ impl Retention {
         }
         let back_to = |revision| match revision {
             0 => "back to the beginning".into(),
-            revision => format!(
-                "back to {} (revision {revision})",
-                time::show(time::of_revision(revision))
-            ),
+            revision => format!("back to {} (revision {revision})", time::show(time::of_revision(revision))),
         };
         output::line(&format!("all keys: {}", back_to(kept.oldest_revision)))?;
         for it in &kept.prefixes {
             let time = humantime::format_duration(Duration::from_millis(it.history_ms));
-            output::line(&format!(
-                "'{}': {}, kept for {time}",
-                readable(&it.prefix),
-                back_to(it.oldest_revision)
-            ))?;
+            output::line(&format!("'{}': {}, kept for {time}", readable(&it.prefix), back_to(it.oldest_revision)))?;
         }
         Ok(Exit::Done)
     }

@@ -107,12 +107,10 @@ impl Put {
             timeout_ms: 0,
             ttl_ms: self.ttl.unwrap_or(0),
             lease: self.lease.unwrap_or(0),
-            on_expiry: (self.on_expiry_key.is_some() || self.on_expiry_value.is_some()).then(
-                || v1::OnExpiry {
-                    key: bytes_of(self.on_expiry_key.as_ref().unwrap_or(&self.key)),
-                    value: self.on_expiry_value.as_ref().map(bytes_of),
-                },
-            ),
+            on_expiry: (self.on_expiry_key.is_some() || self.on_expiry_value.is_some()).then(|| v1::OnExpiry {
+                key: bytes_of(self.on_expiry_key.as_ref().unwrap_or(&self.key)),
+                value: self.on_expiry_value.as_ref().map(bytes_of),
+            }),
         };
         let done = connection
             .call(Repeat::Keyed(&key), |channel, timeout_ms| {
@@ -124,21 +122,15 @@ impl Put {
             .into_inner();
         let shown = match format {
             Format::Table => output::line(&format!("OK revision {}", done.revision)),
-            Format::Json => output::json(&PutAnswer {
-                key: base64(request.key.as_ref()),
-                revision: Decimal(done.revision),
-            }),
+            Format::Json => {
+                output::json(&PutAnswer { key: base64(request.key.as_ref()), revision: Decimal(done.revision) })
+            }
         };
         let Some(receipt) = receipt else {
             return shown;
         };
-        let writes = vec![Written {
-            key: request.key.into(),
-            value: Some(request.value.into()),
-        }];
-        receipt
-            .save(&connection, done.revision, writes, format)
-            .await?;
+        let writes = vec![Written { key: request.key.into(), value: Some(request.value.into()) }];
+        receipt.save(&connection, done.revision, writes, format).await?;
         shown
     }
 }
@@ -184,22 +176,14 @@ impl Freshness {
 
     /// The API's value for a stale or a linearizable read.
     pub fn consistency(&self) -> i32 {
-        if self.stale {
-            Consistency::Stale
-        } else {
-            Consistency::Linearizable
-        }
-        .into()
+        if self.stale { Consistency::Stale } else { Consistency::Linearizable }.into()
     }
 
     /// Warns of a stale answer that may be some seconds old.
     pub fn note_age(&self, age_ms: Option<u64>) {
         const NOTED_MS: u64 = 3_000;
         if let Some(ms @ NOTED_MS..) = age_ms.filter(|_| self.stale) {
-            output::to_stderr(&format!(
-                "note: the node was last known to be up to date {} s ago\n",
-                ms / 1000
-            ));
+            output::to_stderr(&format!("note: the node was last known to be up to date {} s ago\n", ms / 1000));
         }
     }
 
@@ -282,11 +266,7 @@ pub struct Del {
 }
 
 impl Del {
-    async fn run_for_prefix(
-        self,
-        connection: &Connection,
-        format: Format,
-    ) -> Result<Exit, Failure> {
+    async fn run_for_prefix(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
         let key = key_or_random(self.idempotency_key)?;
         let range = Some(v1::KeyRange::of_prefix(self.key.as_bytes()));
         let done = connection.call(Repeat::Keyed(&key), |channel, timeout_ms| {
@@ -338,14 +318,9 @@ impl Del {
         let Some(receipt) = receipt else {
             return shown;
         };
-        let deletion = Written {
-            key: request.key.into(),
-            value: None,
-        };
+        let deletion = Written { key: request.key.into(), value: None };
         let writes = Vec::from_iter(done.deleted.then_some(deletion));
-        receipt
-            .save(&connection, done.revision(), writes, format)
-            .await?;
+        receipt.save(&connection, done.revision(), writes, format).await?;
         shown
     }
 }

@@ -40,10 +40,7 @@ mod tests {
             leader: leader.map(str::to_owned),
             ..v1::Group::default()
         };
-        let member = |name: &str| v1::Member {
-            name: name.into(),
-            ..v1::Member::default()
-        };
+        let member = |name: &str| v1::Member { name: name.into(), ..v1::Member::default() };
         let status = v1::ClusterStatusResponse {
             groups: vec![
                 group("meta", "", "", Some("n1")),
@@ -55,13 +52,8 @@ mod tests {
             ..v1::ClusterStatusResponse::default()
         };
         let leader = |key: &str| Some(leader_of(&status, key.as_bytes())?.name.as_str());
-        for (key, expected) in [
-            ("", Some("n2")),
-            ("fz", Some("n2")),
-            ("g", None),
-            ("p", Some("n3")),
-            ("z", Some("n3")),
-        ] {
+        for (key, expected) in [("", Some("n2")), ("fz", Some("n2")), ("g", None), ("p", Some("n3")), ("z", Some("n3"))]
+        {
             assert_eq!(leader(key), expected, "{key}");
         }
     }

@@ -46,17 +46,11 @@ pub enum Command {
 }
 
 fn document(lease: &v1::Lease) -> Result<rest::Lease, Failure> {
-    rest::Lease::from_proto(lease, Encoding::Base64)
-        .map_err(|error| Failure::Local(error.to_string()))
+    rest::Lease::from_proto(lease, Encoding::Base64).map_err(|error| Failure::Local(error.to_string()))
 }
 
 fn row(lease: &v1::Lease) -> String {
-    format!(
-        "{}\tTTL {} ms\tends not before {}",
-        lease.lease,
-        lease.ttl_ms,
-        time::show(lease.expires_unix_ms)
-    )
+    format!("{}\tTTL {} ms\tends not before {}", lease.lease, lease.ttl_ms, time::show(lease.expires_unix_ms))
 }
 
 fn show(lease: &v1::Lease, format: Format, text: &str) -> Result<Exit, Failure> {
@@ -70,21 +64,11 @@ async fn list(connection: &Connection, format: Format) -> Result<Exit, Failure> 
     let mut after = 0;
     loop {
         let page = connection.call(Repeat::Read, async |channel, timeout_ms| {
-            Connection::leases(channel)
-                .list(v1::ListLeasesRequest {
-                    after,
-                    limit: 0,
-                    timeout_ms,
-                })
-                .await
+            Connection::leases(channel).list(v1::ListLeasesRequest { after, limit: 0, timeout_ms }).await
         });
         let leases = page.await?.into_inner().leases;
         for lease in &leases {
-            output::line(&if format == Format::Json {
-                output::compact(&document(lease)?)?
-            } else {
-                row(lease)
-            })?;
+            output::line(&if format == Format::Json { output::compact(&document(lease)?)? } else { row(lease) })?;
         }
         match leases.last() {
             Some(last) => after = last.lease,
@@ -95,43 +79,24 @@ async fn list(connection: &Connection, format: Format) -> Result<Exit, Failure> 
 
 impl Command {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
-        let about = |lease, key: &str, timeout_ms| v1::LeaseRequest {
-            lease,
-            idempotency_key: key.to_owned(),
-            timeout_ms,
-        };
+        let about =
+            |lease, key: &str, timeout_ms| v1::LeaseRequest { lease, idempotency_key: key.to_owned(), timeout_ms };
         match self {
-            Command::Grant {
-                ttl,
-                idempotency_key,
-            } => {
+            Command::Grant { ttl, idempotency_key } => {
                 let key = key_or_random(idempotency_key)?;
                 let lease = connection.call(Repeat::Keyed(&key), async |channel, timeout_ms| {
                     Connection::leases(channel)
-                        .grant(v1::GrantRequest {
-                            ttl_ms: ttl,
-                            idempotency_key: key.clone(),
-                            timeout_ms,
-                        })
+                        .grant(v1::GrantRequest { ttl_ms: ttl, idempotency_key: key.clone(), timeout_ms })
                         .await
                 });
                 let lease = lease.await?.into_inner();
                 show(&lease, format, &lease.lease.to_string())
             }
-            Command::Renew {
-                id,
-                keep_alive: true,
-            } => {
-                let lease = Client::from(connection)
-                    .with_members()
-                    .await?
-                    .keep_alive(id)
-                    .await?;
+            Command::Renew { id, keep_alive: true } => {
+                let lease = Client::from(connection).with_members().await?.keep_alive(id).await?;
                 lease.lost().await;
                 let why = format!("the lease {id} {}", lease.why_lost());
-                Err(ApiError::new(ErrorCode::NotFound, why)
-                    .with_remedy("Grant a new one.")
-                    .into())
+                Err(ApiError::new(ErrorCode::NotFound, why).with_remedy("Grant a new one.").into())
             }
             Command::Renew { id, .. } => {
                 let lease = connection.call(Repeat::Harmless, async |channel, ms| {
@@ -140,39 +105,24 @@ impl Command {
                 let lease = lease.await?.into_inner();
                 show(&lease, format, &format!("renewed for {} ms", lease.ttl_ms))
             }
-            Command::Revoke {
-                id,
-                idempotency_key,
-            } => {
+            Command::Revoke { id, idempotency_key } => {
                 let key = key_or_random(idempotency_key)?;
                 let done = connection.call(Repeat::Keyed(&key), async |channel, ms| {
-                    Connection::leases(channel)
-                        .revoke(about(id, &key, ms))
-                        .await
+                    Connection::leases(channel).revoke(about(id, &key, ms)).await
                 });
                 let revision = done.await?.into_inner().revision;
                 match format {
                     Format::Table => output::line(&format!("revoked at revision {revision}")),
-                    Format::Json => output::json(&RevokeAnswer {
-                        revision: Decimal(revision),
-                    }),
+                    Format::Json => output::json(&RevokeAnswer { revision: Decimal(revision) }),
                 }
             }
             Command::Show { id } => {
-                let lease = connection.call(Repeat::Read, async |channel, ms| {
-                    Connection::leases(channel).look(about(id, "", ms)).await
-                });
+                let lease = connection
+                    .call(Repeat::Read, async |channel, ms| Connection::leases(channel).look(about(id, "", ms)).await);
                 let lease = lease.await?.into_inner();
-                let keys = lease
-                    .keys
-                    .iter()
-                    .map(|key| format!("\n  {}", readable(key)));
+                let keys = lease.keys.iter().map(|key| format!("\n  {}", readable(key)));
                 let more = if lease.more { "\n  and more" } else { "" };
-                show(
-                    &lease,
-                    format,
-                    &format!("{}{}{more}", row(&lease), keys.collect::<String>()),
-                )
+                show(&lease, format, &format!("{}{}{more}", row(&lease), keys.collect::<String>()))
             }
             Command::List => list(&connection, format).await,
         }

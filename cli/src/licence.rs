@@ -36,9 +36,7 @@ impl Command {
         match (format, licence) {
             (Format::Json, licence) => output::json(&licence.as_ref().map(Licence::from)),
             (Format::Table, Some(licence)) => output::bytes(screen(&licence).as_bytes()),
-            (Format::Table, None) => {
-                output::line("There is none to show: the node is alone, or its cluster forms.")
-            }
+            (Format::Table, None) => output::line("There is none to show: the node is alone, or its cluster forms."),
         }
     }
 }

@@ -38,17 +38,10 @@ pub struct Lock {
 async fn deleted(client: &Client, lock: &mareedb_client::Lock) {
     loop {
         let gone = async {
-            let (list, mut watch) = client
-                .list_and_watch(mareedb_client::key(lock.key()))
-                .await?;
+            let (list, mut watch) = client.list_and_watch(mareedb_client::key(lock.key())).await?;
             let is_own = |item: &v1::Item| item.create_revision == lock.token();
             if list.items.iter().any(is_own) {
-                while watch
-                    .changes()
-                    .await?
-                    .iter()
-                    .all(|change| change.item.as_ref().is_some_and(is_own))
-                {}
+                while watch.changes().await?.iter().all(|change| change.item.as_ref().is_some_and(is_own)) {}
             }
             Ok::<_, mareedb_client::Error>(())
         };
@@ -77,48 +70,30 @@ impl Lock {
         if !lease.is_lost()
             && let Err(error) = lease.revoke().await
         {
-            output::to_stderr(&format!(
-                "note: the lock is free only when its TTL is over: {error}\n"
-            ));
+            output::to_stderr(&format!("note: the lock is free only when its TTL is over: {error}\n"));
         }
         done
     }
 
     /// Waits for the lock. Without `--wait` a lease that is lost meanwhile is replaced.
-    async fn acquire(
-        &self,
-        client: &Client,
-        lease: &mut Lease,
-    ) -> Result<mareedb_client::Lock, Failure> {
+    async fn acquire(&self, client: &Client, lease: &mut Lease) -> Result<mareedb_client::Lock, Failure> {
         let host = nix::unistd::gethostname().unwrap_or_default();
-        let value = self.value.clone().unwrap_or_else(|| {
-            format!("{} pid {}", host.to_string_lossy(), std::process::id()).into()
-        });
+        let value = self
+            .value
+            .clone()
+            .unwrap_or_else(|| format!("{} pid {}", host.to_string_lossy(), std::process::id()).into());
         let name = self.name.as_bytes();
-        if let Some(holder) = client
-            .holders(name)
-            .await?
-            .items
-            .first()
-            .filter(|_| self.wait != Some(Duration::ZERO))
-        {
-            output::to_stderr(&format!(
-                "waiting for the lock, which {} holds\n",
-                readable(&holder.value)
-            ));
+        if let Some(holder) = client.holders(name).await?.items.first().filter(|_| self.wait != Some(Duration::ZERO)) {
+            output::to_stderr(&format!("waiting for the lock, which {} holds\n", readable(&holder.value)));
         }
         loop {
-            match client
-                .campaign(name, value.as_bytes(), lease, self.wait)
-                .await
-            {
+            match client.campaign(name, value.as_bytes(), lease, self.wait).await {
                 Ok(lock) => return Ok(lock),
-                Err(_) if lease.is_lost() && self.wait.is_none() => output::to_stderr(
-                    "note: the lease was not renewed in time; waiting with a new one\n",
-                ),
+                Err(_) if lease.is_lost() && self.wait.is_none() => {
+                    output::to_stderr("note: the lease was not renewed in time; waiting with a new one\n")
+                }
                 Err(error) if error.code() == Some(ErrorCode::NotFound) => {
-                    let why =
-                        format!("the wait for the lock has ended, and nothing was run: {error}");
+                    let why = format!("the wait for the lock has ended, and nothing was run: {error}");
                     return Err(Failure::LockLost(why));
                 }
                 Err(error) => return Err(Failure::repeatable(error)),
@@ -162,8 +137,6 @@ impl Lock {
         send_to_all(Signal::SIGTERM);
         let _ = tokio::time::timeout(STOP_LIMIT, signals.wait_for(&mut child)).await;
         kill_all(&mut child);
-        Err(Failure::LockLost(format!(
-            "the lock was lost: {why}. {name} was ended."
-        )))
+        Err(Failure::LockLost(format!("the lock was lost: {why}. {name} was ended.")))
     }
 }

@@ -61,13 +61,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 struct Cli {
     /// Node to talk to, HOST or HOST:PORT; repeatable, they are tried in turn until one answers. Without it: the node of
     /// the local configuration, else 127.0.0.1:7001.
-    #[arg(
-        long,
-        global = true,
-        value_name = "HOST[:7001]",
-        env = "MAREEDB_ENDPOINT",
-        value_delimiter = ','
-    )]
+    #[arg(long, global = true, value_name = "HOST[:7001]", env = "MAREEDB_ENDPOINT", value_delimiter = ',')]
     endpoint: Vec<String>,
     /// Form of the output: a table for people, JSON for programs.
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
@@ -151,14 +145,11 @@ enum Command {
 
 impl Command {
     fn work(&self) -> Work {
-        use Command::{
-            Auth, Backup, Cert, Cluster, Debug, Doctor, Licence, Node, Restore, Role, Tamperlock,
-            User,
-        };
+        use Command::{Auth, Backup, Cert, Cluster, Debug, Doctor, Licence, Node, Restore, Role, Tamperlock, User};
         match self {
             Tamperlock(tamperlock::Command::Receipt(_)) => Work::Keys,
-            Auth(_) | Backup(_) | Cert(_) | Cluster(_) | Debug(_) | Doctor | Licence(_)
-            | Node(_) | Restore(_) | Role(_) | Tamperlock(_) | User(_) => Work::Administration,
+            Auth(_) | Backup(_) | Cert(_) | Cluster(_) | Debug(_) | Doctor | Licence(_) | Node(_) | Restore(_)
+            | Role(_) | Tamperlock(_) | User(_) => Work::Administration,
             _ => Work::Keys,
         }
     }
@@ -166,12 +157,12 @@ impl Command {
 
 /// Parses a duration up to 60 s.
 fn duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text)
-        .ok_or_else(|| format!("'{text}' is no duration: write 500ms, 5s or 1m"))
-        .and_then(|time| match time.as_millis() {
+    parse_duration(text).ok_or_else(|| format!("'{text}' is no duration: write 500ms, 5s or 1m")).and_then(|time| {
+        match time.as_millis() {
             1..=60_000 => Ok(time),
             _ => Err(format!("'{text}' is not between 1ms and 60s")),
-        })
+        }
+    })
 }
 
 /// Parses how old an answer may be. The API takes 0 for a limit that is not set.
@@ -200,11 +191,8 @@ fn time_ms(text: &str) -> Result<u64, String> {
     let ago = text.trim_end_matches("ago").trim().trim_start_matches('-');
     // A bare number may be a revision, or a time since 1970.
     match parse_duration(ago).filter(|_| ago.ends_with(char::is_alphabetic)) {
-        Some(ago) => Ok(now_ms()
-            .saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
-            .max(1)),
-        None => mareedb_api::time::parse(text)
-            .map_err(|error| format!("{error}; or how long ago, as 10m")),
+        Some(ago) => Ok(now_ms().saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)).max(1)),
+        None => mareedb_api::time::parse(text).map_err(|error| format!("{error}; or how long ago, as 10m")),
     }
 }
 
@@ -216,9 +204,7 @@ fn now_ms() -> u64 {
 
 /// Parses `500ms`, `5s`, `2m`, `1h`, `30d`, or a bare number of seconds.
 fn parse_duration(text: &str) -> Option<Duration> {
-    let split = text
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(text.len());
+    let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
     let number: u64 = number.parse().ok()?;
     let ms = match unit {
@@ -238,9 +224,7 @@ fn with_negative_numbers(command: clap::Command) -> clap::Command {
         let takes_value = argument.get_action().takes_values();
         argument.allow_negative_numbers(takes_value)
     };
-    command
-        .mut_args(allow)
-        .mut_subcommands(with_negative_numbers)
+    command.mut_args(allow).mut_subcommands(with_negative_numbers)
 }
 
 fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
@@ -254,17 +238,12 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             let _ = error.print();
-            let asked = matches!(
-                error.kind(),
-                clap::error::ErrorKind::DisplayHelp | clap::error::ErrorKind::DisplayVersion
-            );
+            let asked =
+                matches!(error.kind(), clap::error::ErrorKind::DisplayHelp | clap::error::ErrorKind::DisplayVersion);
             return if asked { Exit::Done } else { Exit::Usage }.into();
         }
     };
-    let runtime = match tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-    {
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
             eprintln!("error: {error}");
@@ -294,26 +273,17 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
     let connect = || -> Result<Connection, Failure> {
         let target = Target::new(&cli.endpoint, file)?;
         let security = cli.security.security(&target, work)?;
-        Ok(Connection::secured(
-            target.endpoints,
-            cli.timeout.unwrap_or(TIMEOUT),
-            security,
-        ))
+        Ok(Connection::secured(target.endpoints, cli.timeout.unwrap_or(TIMEOUT), security))
     };
     let patient = || Ok(connect()?.with_timeout(cli.timeout.unwrap_or(LONG_WORK_TIMEOUT)));
     let settings = file.unwrap_or(Path::new(config::FILE));
     // For machines where something is wrong, which may be the configuration, or its disk.
     let lenient = async || {
         let target = Target::given(&cli.endpoint, doctor::settings(settings).await)?;
-        let security = cli
-            .security
-            .security(&target, work)
-            .unwrap_or_else(|failure| {
-                output::to_stderr(
-                    &(failure.text() + "note: nodes are asked without TLS and credentials\n"),
-                );
-                Security::default()
-            });
+        let security = cli.security.security(&target, work).unwrap_or_else(|failure| {
+            output::to_stderr(&(failure.text() + "note: nodes are asked without TLS and credentials\n"));
+            Security::default()
+        });
         Ok::<_, Failure>((target.endpoints, security))
     };
     match cli.command {
@@ -396,10 +366,7 @@ mod tests {
 
     #[test]
     fn a_thread_that_hangs_is_not_waited_for() {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (_open, never) = std::sync::mpsc::channel::<()>();
         let (sender, started) = tokio::sync::oneshot::channel();
         let began = Instant::now();

@@ -60,9 +60,7 @@ fn progress(job: &v1::Job, took: Duration) -> String {
 async fn get_jobs(connection: &Connection) -> Result<v1::JobsResponse, Failure> {
     let jobs = connection
         .call(Repeat::Read, async |channel, timeout_ms| {
-            Connection::cluster(channel)
-                .jobs(v1::JobsRequest { timeout_ms })
-                .await
+            Connection::cluster(channel).jobs(v1::JobsRequest { timeout_ms }).await
         })
         .await?;
     Ok(jobs.into_inner())
@@ -75,9 +73,7 @@ fn to_all(connection: &Connection, members: &[v1::Member], new: Option<&str>) ->
 }
 
 /// Ends what follows a job when somebody interrupts it; the job goes on.
-async fn unless_interrupted<T>(
-    work: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
+async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::select! {
         _ = tokio::signal::ctrl_c() => Err(Failure::Interrupted),
         ended = work => ended,
@@ -128,10 +124,7 @@ async fn status_after(
 }
 
 /// In BFT mode: the status if a job waits for the approvals of other validators.
-async fn lacks_approvals(
-    connection: &Connection,
-    job: Option<&v1::Job>,
-) -> Result<Option<v1::BftStatus>, Failure> {
+async fn lacks_approvals(connection: &Connection, job: Option<&v1::Job>) -> Result<Option<v1::BftStatus>, Failure> {
     if !job.is_some_and(|job| job.waits_for.starts_with(APPROVALS)) {
         return Ok(None);
     }
@@ -145,11 +138,7 @@ fn nodes(count: usize) -> String {
 }
 
 /// `cluster add-node`
-pub async fn add(
-    connection: &Connection,
-    request: v1::AddNodeRequest,
-    format: Format,
-) -> Result<Exit, Failure> {
+pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: Format) -> Result<Exit, Failure> {
     let is_table = format == Format::Table;
     let members = get_status(connection).await?.members;
     let all = match has_own_rights(connection).await? {
@@ -165,14 +154,8 @@ pub async fn add(
         .await?
         .into_inner();
     let is_member = members.iter().any(|member| member.addr == request.addr);
-    let mut added = begun
-        .jobs
-        .iter()
-        .filter(|job| job.kind == JobKind::Add.as_str());
-    let job = added
-        .clone()
-        .find(|job| job.addr == request.addr)
-        .or_else(|| added.next_back().filter(|_| !is_member));
+    let mut added = begun.jobs.iter().filter(|job| job.kind == JobKind::Add.as_str());
+    let job = added.clone().find(|job| job.addr == request.addr).or_else(|| added.next_back().filter(|_| !is_member));
     if let Some(status) = lacks_approvals(connection, job).await? {
         return bft::approved(&status, format);
     }
@@ -184,9 +167,7 @@ pub async fn add(
     let connection = &all;
     let is_added = |id: u64, addr: &str| match job {
         // In BFT mode it gets its id with the block that adds it.
-        Some(job) if job.node_id == 0 => {
-            addr == job.addr && members.iter().all(|member| member.id != id)
-        }
+        Some(job) if job.node_id == 0 => addr == job.addr && members.iter().all(|member| member.id != id),
         Some(job) => id == job.node_id,
         None => addr == request.addr,
     };
@@ -215,26 +196,18 @@ pub async fn add(
         // It may be leaving already.
         let not_yet = [MemberStatus::Syncing, MemberStatus::Draining].map(|status| status.as_str());
         let mut members = status.members.iter();
-        let has_joined =
-            members.any(|member| is_it(&member) && !not_yet.contains(&member.status.as_str()));
+        let has_joined = members.any(|member| is_it(&member) && !not_yet.contains(&member.status.as_str()));
         let replaced = |member: &v1::Member| member.name == request.replace && !is_it(&member);
         has_joined && !status.members.iter().any(replaced)
     };
     let status = status_after(connection, is_in_place).await?;
-    let Some(member) = status
-        .members
-        .iter()
-        .find(is_it)
-        .filter(|_| is_in_place(&status))
-    else {
+    let Some(member) = status.members.iter().find(is_it).filter(|_| is_in_place(&status)) else {
         let what = format!(
             "the node at {} was not added: somebody has taken that back, or it was silent for 10 minutes",
             request.addr
         );
         let error = ApiError::new(ErrorCode::PreconditionFailed, what);
-        return Err(error
-            .with_remedy("See there: maree-db-cli cluster status.")
-            .into());
+        return Err(error.with_remedy("See there: maree-db-cli cluster status.").into());
     };
     if !is_table {
         return output::json(&document(&status)?);
@@ -248,11 +221,7 @@ pub async fn add(
 }
 
 /// `cluster add-node --cancel`. `node`: its name or address.
-pub async fn cancel(
-    connection: &Connection,
-    node: String,
-    format: Format,
-) -> Result<Exit, Failure> {
+pub async fn cancel(connection: &Connection, node: String, format: Format) -> Result<Exit, Failure> {
     let jobs = get_jobs(connection).await?.jobs;
     let by_addr = jobs.iter().find(|job| job.addr == node);
     let name = by_addr.map_or(node, |job| job.node.clone());
@@ -266,12 +235,7 @@ pub async fn cancel(
         })
         .await?
         .into_inner();
-    if let Some(status) = lacks_approvals(
-        connection,
-        left.jobs.iter().find(|job| is_removal(job) && !stays),
-    )
-    .await?
-    {
+    if let Some(status) = lacks_approvals(connection, left.jobs.iter().find(|job| is_removal(job) && !stays)).await? {
         return bft::approved(&status, format);
     }
     match format {
@@ -286,17 +250,8 @@ const FORCE_WARNING: &str = "Warning: Forcing removal of a node that may still b
      scenario. Only use --force when you are certain the node is permanently unavailable.";
 
 /// `cluster remove-node`
-pub async fn remove(
-    connection: &Connection,
-    name: String,
-    force: bool,
-    format: Format,
-) -> Result<Exit, Failure> {
-    let v1::ClusterStatusResponse {
-        members,
-        observed_by,
-        ..
-    } = get_status(connection).await?;
+pub async fn remove(connection: &Connection, name: String, force: bool, format: Format) -> Result<Exit, Failure> {
+    let v1::ClusterStatusResponse { members, observed_by, .. } = get_status(connection).await?;
     let all = match observed_by != name && has_own_rights(connection).await? {
         true => connection.clone(),
         false => to_all(connection, &members, None),
@@ -306,11 +261,7 @@ pub async fn remove(
     let mut removed_id = named.map(|member| member.id);
     let begun = connection
         .call(BEGIN, |channel, timeout_ms| {
-            let request = v1::RemoveNodeRequest {
-                name: name.clone(),
-                force,
-                timeout_ms,
-            };
+            let request = v1::RemoveNodeRequest { name: name.clone(), force, timeout_ms };
             async move { Connection::cluster(channel).remove_node(request).await }
         })
         .await?
@@ -332,11 +283,7 @@ pub async fn remove(
             |job| job.node_id == id,
             |job| {
                 let waits = !job.waits_for.is_empty();
-                shown.show(&if waits {
-                    format!("waits for {}", job.waits_for)
-                } else {
-                    String::new()
-                });
+                shown.show(&if waits { format!("waits for {}", job.waits_for) } else { String::new() });
                 Ok(())
             },
         )
@@ -345,8 +292,7 @@ pub async fn remove(
     // The removed node may be asked, too: it knows no members any more.
     let is_gone = |status: &v1::ClusterStatusResponse| {
         let mut members = status.members.iter();
-        !status.members.is_empty()
-            && members.all(|member| member.name != name || Some(member.id) != removed_id)
+        !status.members.is_empty() && members.all(|member| member.name != name || Some(member.id) != removed_id)
     };
     let status = status_after(connection, is_gone).await?;
     if !is_gone(&status) {
@@ -354,23 +300,17 @@ pub async fn remove(
             ErrorCode::PreconditionFailed,
             format!("{name} is still a member: somebody has taken its removal back"),
         );
-        let remedy =
-            "See maree-db-cli cluster status, and do not touch its data before it is gone.";
+        let remedy = "See maree-db-cli cluster status, and do not touch its data before it is gone.";
         return Err(error.with_remedy(remedy).into());
     }
     if !is_table {
         return output::json(&document(&status)?);
     }
     if force {
-        output::line(&format!(
-            "{name} forcefully removed from cluster membership."
-        ))?;
+        output::line(&format!("{name} forcefully removed from cluster membership."))?;
         return output::line(FORCE_WARNING);
     }
-    output::line(&format!(
-        "{name} removed. Cluster: {}.",
-        nodes(status.members.len())
-    ))
+    output::line(&format!("{name} removed. Cluster: {}.", nodes(status.members.len())))
 }
 
 /// `cluster jobs`
@@ -385,11 +325,7 @@ pub async fn jobs(connection: &Connection, format: Format) -> Result<Exit, Failu
     let lines = jobs.jobs.iter().map(|job| {
         let mut line = format!("{} {} {}", job.kind, job.node, job.addr);
         if job.kind == JobKind::Add.as_str() {
-            line.push_str(&format!(
-                " {} of {}",
-                size(job.done_bytes),
-                size(job.total_bytes)
-            ));
+            line.push_str(&format!(" {} of {}", size(job.done_bytes), size(job.total_bytes)));
         }
         if !job.waits_for.is_empty() {
             line.push_str(&format!(", waits for {}", job.waits_for));
@@ -399,10 +335,7 @@ pub async fn jobs(connection: &Connection, format: Format) -> Result<Exit, Failu
     output::bytes(lines.collect::<String>().as_bytes())
 }
 
-async fn set_drained(
-    connection: &Connection,
-    request: v1::DrainNodeRequest,
-) -> Result<(), Failure> {
+async fn set_drained(connection: &Connection, request: v1::DrainNodeRequest) -> Result<(), Failure> {
     connection
         .call(BEGIN, |channel, timeout_ms| {
             let mut request = request.clone();
@@ -414,17 +347,8 @@ async fn set_drained(
 }
 
 /// `cluster drain`
-pub async fn drain(
-    connection: &Connection,
-    name: String,
-    dry_run: bool,
-    format: Format,
-) -> Result<Exit, Failure> {
-    let request = v1::DrainNodeRequest {
-        name: name.clone(),
-        dry_run,
-        ..v1::DrainNodeRequest::default()
-    };
+pub async fn drain(connection: &Connection, name: String, dry_run: bool, format: Format) -> Result<Exit, Failure> {
+    let request = v1::DrainNodeRequest { name: name.clone(), dry_run, ..v1::DrainNodeRequest::default() };
     set_drained(connection, request).await?;
     if format == Format::Json {
         return output::json(&document(&get_status(connection).await?)?);
@@ -437,16 +361,8 @@ pub async fn drain(
 }
 
 /// `cluster undrain`
-pub async fn undrain(
-    connection: &Connection,
-    name: String,
-    format: Format,
-) -> Result<Exit, Failure> {
-    let request = v1::DrainNodeRequest {
-        name: name.clone(),
-        undrain: true,
-        ..v1::DrainNodeRequest::default()
-    };
+pub async fn undrain(connection: &Connection, name: String, format: Format) -> Result<Exit, Failure> {
+    let request = v1::DrainNodeRequest { name: name.clone(), undrain: true, ..v1::DrainNodeRequest::default() };
     set_drained(connection, request).await?;
     match format {
         Format::Json => output::json(&document(&get_status(connection).await?)?),
@@ -458,18 +374,14 @@ pub async fn undrain(
 pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, Failure> {
     connection
         .call(BEGIN, |channel, timeout_ms| async move {
-            Connection::cluster(channel)
-                .finalize(v1::FinalizeRequest { timeout_ms })
-                .await
+            Connection::cluster(channel).finalize(v1::FinalizeRequest { timeout_ms }).await
         })
         .await?;
     let is_job = |job: &v1::Job| job.kind == JobKind::Finalize.as_str();
     follow(connection, is_job, |_| Ok(())).await?;
     match format {
         Format::Json => output::json(&document(&get_status(connection).await?)?),
-        Format::Table => {
-            output::line("The upgrade is finished: no node can go back to the release before.")
-        }
+        Format::Table => output::line("The upgrade is finished: no node can go back to the release before."),
     }
 }
 
@@ -493,11 +405,7 @@ mod tests {
 
     #[test]
     fn progress_has_rate_and_time_left() {
-        let job = v1::Job {
-            done_bytes: 250_000_000,
-            total_bytes: 1_000_000_000,
-            ..v1::Job::default()
-        };
+        let job = v1::Job { done_bytes: 250_000_000, total_bytes: 1_000_000_000, ..v1::Job::default() };
         let text = progress(&job, Duration::from_secs(5));
         assert_eq!(text, "250.0 MB of 1.0 GB (25 %), 50.0 MB/s, 15s left");
     }

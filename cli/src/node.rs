@@ -29,11 +29,8 @@ impl Command {
 
 /// The status of the node that answers.
 pub async fn get_status(connection: &Connection) -> Result<v1::NodeStatusResponse, Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, _| {
-        Connection::node(channel)
-            .status(v1::NodeStatusRequest {})
-            .await
-    });
+    let asked = connection
+        .call(Repeat::Read, async |channel, _| Connection::node(channel).status(v1::NodeStatusRequest {}).await);
     Ok(asked.await?.into_inner())
 }
 
@@ -48,87 +45,40 @@ fn security(told: &v1::Security) -> String {
         );
     }
     if !told.certificate_problem.is_empty() {
-        lines.push(format!(
-            "  The new file is not taken: {}",
-            told.certificate_problem
-        ));
+        lines.push(format!("  The new file is not taken: {}", told.certificate_problem));
     }
-    lines.extend(
-        told.tls_problems
-            .iter()
-            .map(|why| format!("  It fails with {why}")),
-    );
+    lines.extend(told.tls_problems.iter().map(|why| format!("  It fails with {why}")));
     if told.tls_mode == "permissive" {
         lines.push(format!(
             "  Connections without it: {} of clients, {} of nodes",
             told.plain_clients, told.plain_peers
         ));
-        let since =
-            |caller: &v1::PlainCaller| ago(crate::now_ms().saturating_sub(caller.at_unix_ms));
+        let since = |caller: &v1::PlainCaller| ago(crate::now_ms().saturating_sub(caller.at_unix_ms));
         lines.extend(
-            told.plain_callers.iter().map(|caller| {
-                format!("  {} came without it {} ago", caller.address, since(caller))
-            }),
+            told.plain_callers
+                .iter()
+                .map(|caller| format!("  {} came without it {} ago", caller.address, since(caller))),
         );
     }
     // SEC-12
-    let open = if told.is_open {
-        "; whoever reaches its ports may read and write all keys (docs/users.md)"
-    } else {
-        ""
-    };
-    lines.push(format!(
-        "Users: {}{open}",
-        if told.auth_mode.is_empty() {
-            "not read yet"
-        } else {
-            &told.auth_mode
-        }
-    ));
-    lines.push(format!(
-        "Sandbox: {}",
-        if told.sandbox_gap.is_empty() {
-            "on"
-        } else {
-            &told.sandbox_gap
-        }
-    ));
+    let open =
+        if told.is_open { "; whoever reaches its ports may read and write all keys (docs/users.md)" } else { "" };
+    lines.push(format!("Users: {}{open}", if told.auth_mode.is_empty() { "not read yet" } else { &told.auth_mode }));
+    lines.push(format!("Sandbox: {}", if told.sandbox_gap.is_empty() { "on" } else { &told.sandbox_gap }));
     if !told.audit_problem.is_empty() {
-        lines.push(format!(
-            "The audit log is not written: {}",
-            told.audit_problem
-        ));
+        lines.push(format!("The audit log is not written: {}", told.audit_problem));
     }
     lines.join("\n") + "\n"
 }
 
 fn screen(status: &v1::NodeStatusResponse) -> String {
     let none = || "-".to_owned();
-    let mut out = format!(
-        "Node: {} ({}), up {}, version {}\n",
-        status.name,
-        status.state,
-        ago(status.uptime_ms),
-        status.version
-    );
-    let cluster = status
-        .cluster_id
-        .clone()
-        .unwrap_or_else(|| "none yet".into());
+    let mut out =
+        format!("Node: {} ({}), up {}, version {}\n", status.name, status.state, ago(status.uptime_ms), status.version);
+    let cluster = status.cluster_id.clone().unwrap_or_else(|| "none yet".into());
     out.push_str(&format!("Cluster: {cluster}\n\n"));
-    let mut rows = vec![
-        [
-            "DAEMON",
-            "STATE",
-            "PID",
-            "UP",
-            "RESTARTS",
-            "MEMORY",
-            "LAST EXIT",
-        ]
-        .map(str::to_owned)
-        .to_vec(),
-    ];
+    let mut rows =
+        vec![["DAEMON", "STATE", "PID", "UP", "RESTARTS", "MEMORY", "LAST EXIT"].map(str::to_owned).to_vec()];
     for daemon in &status.daemons {
         let exit = daemon.last_exit.as_ref().map(|exit| exit.reason.clone());
         rows.push(vec![
@@ -142,19 +92,8 @@ fn screen(status: &v1::NodeStatusResponse) -> String {
         ]);
     }
     out.push_str(&aligned(&rows));
-    let mut rows = vec![
-        [
-            "GROUP",
-            "ROLE",
-            "TERM",
-            "DURABLE",
-            "COMMITTED",
-            "APPLIED",
-            "DIGEST",
-        ]
-        .map(str::to_owned)
-        .to_vec(),
-    ];
+    let mut rows =
+        vec![["GROUP", "ROLE", "TERM", "DURABLE", "COMMITTED", "APPLIED", "DIGEST"].map(str::to_owned).to_vec()];
     let index = |index: Option<u64>| index.map_or_else(none, |index| index.to_string());
     for group in &status.groups {
         rows.push(vec![
@@ -178,9 +117,7 @@ fn screen(status: &v1::NodeStatusResponse) -> String {
             disk.fsync_us_p99
         ));
         if let Some(why) = &disk.io_reason {
-            out.push_str(&format!(
-                "The log is written by threads, more slowly than over io_uring: {why}\n"
-            ));
+            out.push_str(&format!("The log is written by threads, more slowly than over io_uring: {why}\n"));
         }
     }
     out.extend(status.security.as_ref().map(security));
@@ -214,13 +151,7 @@ mod tests {
             ..v1::NodeStatusResponse::default()
         };
         let text = screen(&status);
-        assert!(
-            text.starts_with("Node: node1 (serving), up 1 min, version 0.1.0\n"),
-            "{text}"
-        );
-        assert!(
-            text.contains("storaged  running  77   0 ms  2         5.0 MB  signal 9 (SIGKILL)"),
-            "{text}"
-        );
+        assert!(text.starts_with("Node: node1 (serving), up 1 min, version 0.1.0\n"), "{text}");
+        assert!(text.contains("storaged  running  77   0 ms  2         5.0 MB  signal 9 (SIGKILL)"), "{text}");
     }
 }

@@ -32,10 +32,7 @@ pub fn bytes(bytes: &[u8]) -> Result<Exit, Failure> {
 /// Completes when the reader of standard output has closed it; never if it is no pipe.
 pub async fn closed() {
     // A duplicate, since the descriptor is closed afterwards. Files cannot be polled.
-    let watched = io::stdout()
-        .as_fd()
-        .try_clone_to_owned()
-        .and_then(pipe::Sender::from_owned_fd_unchecked);
+    let watched = io::stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked);
     if let Ok(watched) = watched
         && let Ok(ready) = watched.ready(Interest::ERROR).await
         && ready.is_error()
@@ -52,8 +49,7 @@ pub fn line(text: &str) -> Result<Exit, Failure> {
 
 /// Writes a document as indented JSON.
 pub fn json<T: Serialize>(document: &T) -> Result<Exit, Failure> {
-    let text = serde_json::to_string_pretty(document)
-        .map_err(|error| Failure::Local(error.to_string()))?;
+    let text = serde_json::to_string_pretty(document).map_err(|error| Failure::Local(error.to_string()))?;
     line(&text)
 }
 

@@ -37,8 +37,7 @@ fn is_ignored(signal: Signal) -> bool {
     // SAFETY: it is made of numbers, which may be zero; and without a new action nothing is changed.
     unsafe {
         let mut old: libc::sigaction = std::mem::zeroed();
-        libc::sigaction(signal as i32, std::ptr::null(), &raw mut old) == 0
-            && old.sa_sigaction == libc::SIG_IGN
+        libc::sigaction(signal as i32, std::ptr::null(), &raw mut old) == 0 && old.sa_sigaction == libc::SIG_IGN
     }
 }
 
@@ -47,20 +46,15 @@ pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     pub fn new() -> std::io::Result<Signals> {
-        let stops = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]
-            .into_iter()
-            .filter(|it| !is_ignored(*it));
-        let all = stops
-            .chain([Signal::SIGCHLD])
-            .map(|it| Ok((it, signal(SignalKind::from_raw(it as i32))?)));
+        let stops = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().filter(|it| !is_ignored(*it));
+        let all = stops.chain([Signal::SIGCHLD]).map(|it| Ok((it, signal(SignalKind::from_raw(it as i32))?)));
         all.collect::<Result<_, _>>().map(Signals)
     }
 
     async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
-            let come = self.0.iter_mut().find_map(|(signal, stream)| {
-                stream.poll_recv(context).is_ready().then_some(*signal)
-            });
+            let come =
+                self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
             come.map_or(Poll::Pending, Poll::Ready)
         })
         .await
@@ -146,19 +140,15 @@ fn has_children() -> bool {
 fn children(pid: u32) -> Vec<u32> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
     let threads = threads.into_iter().flatten().flatten();
-    let lists: Vec<String> = threads
-        .filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok())
-        .collect();
+    let lists: Vec<String> =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok()).collect();
     let pids = lists.iter().flat_map(|list| list.split_whitespace());
     pids.filter_map(|pid| pid.parse().ok()).collect()
 }
 
 /// The processes below one, which a shell would leave running.
 fn descendants(pid: u32) -> Vec<u32> {
-    children(pid)
-        .into_iter()
-        .flat_map(|child| [vec![child], descendants(child)].concat())
-        .collect()
+    children(pid).into_iter().flat_map(|child| [vec![child], descendants(child)].concat()).collect()
 }
 
 fn send(pid: u32, signal: Signal) {

@@ -9,12 +9,7 @@ use std::time::Duration;
 ///
 /// # Errors
 /// It is not there, fails, or takes longer than `limit`, after which it is ended.
-pub fn output(
-    program: &str,
-    arguments: &[&str],
-    bytes_max: u64,
-    limit: Duration,
-) -> Result<Vec<u8>, String> {
+pub fn output(program: &str, arguments: &[&str], bytes_max: u64, limit: Duration) -> Result<Vec<u8>, String> {
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())

@@ -12,10 +12,7 @@ pub struct Progress {
 impl Progress {
     /// Shows nothing yet.
     pub fn new() -> Progress {
-        Progress {
-            is_shown: stderr().is_terminal(),
-            is_there: false,
-        }
+        Progress { is_shown: stderr().is_terminal(), is_there: false }
     }
 
     /// Replaces the line.

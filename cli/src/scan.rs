@@ -63,8 +63,7 @@ impl Scan {
             return count(&connection, &request, format).await;
         }
         let (mut page, mut pages) = open(&connection, &request).await?;
-        self.freshness
-            .note_age(page.as_ref().and_then(|page| page.age_ms));
+        self.freshness.note_age(page.as_ref().and_then(|page| page.age_ms));
         let mut pages_shown = 0_u64;
         let mut leader: Pin<Box<dyn Future<Output = String>>> = Box::pin(pending());
         while let Some(now) = page {
@@ -96,8 +95,7 @@ impl Scan {
                     resume(&connection, &request, &mut pages, failure).await?
                 }
                 Err(_) => {
-                    let failure =
-                        Error::no_answer(connection.endpoint(), connection.timeout()).into();
+                    let failure = Error::no_answer(connection.endpoint(), connection.timeout()).into();
                     resume(&connection, &request, &mut pages, failure).await?
                 }
             };
@@ -115,16 +113,9 @@ impl Scan {
     }
 }
 
-async fn count(
-    connection: &Connection,
-    request: &v1::RangeRequest,
-    format: Format,
-) -> Result<Exit, Failure> {
+async fn count(connection: &Connection, request: &v1::RangeRequest, format: Format) -> Result<Exit, Failure> {
     let counted = connection.call(Repeat::Read, |channel, timeout_ms| {
-        let request = v1::RangeRequest {
-            timeout_ms,
-            ..request.clone()
-        };
+        let request = v1::RangeRequest { timeout_ms, ..request.clone() };
         async move { Connection::kv(channel).count(request).await }
     });
     let counted = counted.await?.into_inner();
@@ -135,10 +126,7 @@ async fn count(
 }
 
 /// Waits for the address of the node that leads the rest of the scan: for ever, if that is the one that is asked or nobody.
-fn leader_elsewhere(
-    connection: &Connection,
-    rest: &v1::RangeRequest,
-) -> impl Future<Output = String> + use<> {
+fn leader_elsewhere(connection: &Connection, rest: &v1::RangeRequest) -> impl Future<Output = String> + use<> {
     let asked = connection.to(connection.endpoint(), connection.timeout());
     let found = leader::elsewhere(asked, rest.start.to_vec());
     async {
@@ -177,8 +165,7 @@ async fn resume(
 ) -> Result<Option<v1::RangeResponse>, Failure> {
     match failure {
         Failure::NoConnection(_) => {}
-        Failure::Api(ref error)
-            if matches!(error.code, ErrorCode::NoQuorum | ErrorCode::NotReady) => {}
+        Failure::Api(ref error) if matches!(error.code, ErrorCode::NoQuorum | ErrorCode::NotReady) => {}
         failure => return Err(failure),
     }
     connection.next_endpoint();
@@ -202,32 +189,18 @@ mod tests {
     use super::*;
 
     fn page(keys: &[&[u8]]) -> v1::RangeResponse {
-        let item = |key: &&[u8]| v1::Item {
-            key: key.to_vec().into(),
-            ..v1::Item::default()
-        };
-        v1::RangeResponse {
-            items: keys.iter().map(item).collect(),
-            revision: 77,
-            ..v1::RangeResponse::default()
-        }
+        let item = |key: &&[u8]| v1::Item { key: key.to_vec().into(), ..v1::Item::default() };
+        v1::RangeResponse { items: keys.iter().map(item).collect(), revision: 77, ..v1::RangeResponse::default() }
     }
 
     #[test]
     fn the_rest_begins_after_the_last_key_at_the_same_revision() {
-        let mut request = v1::RangeRequest {
-            prefix: Some("a\u{7f}".into()),
-            limit: 3,
-            ..v1::RangeRequest::default()
-        };
+        let mut request = v1::RangeRequest { prefix: Some("a\u{7f}".into()), limit: 3, ..v1::RangeRequest::default() };
         assert!(!advance(&mut request, &page(&[b"a\x7f1", b"a\x7f2"])));
         assert_eq!(request.prefix, None);
         assert_eq!(&request.start[..], b"a\x7f2\0");
         assert_eq!(&request.end[..], b"a\x80");
         assert_eq!((request.limit, request.revision), (1, 77));
-        assert!(
-            advance(&mut request, &page(&[b"a\x7f3"])),
-            "the limit is met"
-        );
+        assert!(advance(&mut request, &page(&[b"a\x7f3"])), "the limit is met");
     }
 }

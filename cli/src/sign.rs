@@ -39,12 +39,7 @@ pub enum Command {
 fn load(path: &Path) -> Result<SigningKey, Failure> {
     let bytes = content(path)?;
     let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<&str> = text
-        .trim_start_matches('\u{feff}')
-        .trim()
-        .lines()
-        .map(str::trim)
-        .collect();
+    let lines: Vec<&str> = text.trim_start_matches('\u{feff}').trim().lines().map(str::trim).collect();
     SigningKey::from_pkcs8_pem(&lines.join("\n")).map_err(|_| {
         Failure::Usage(format!(
             "{} is no Ed25519 private key in PEM without a passphrase\n       Make one: maree-db-cli key create FILE",
@@ -54,26 +49,14 @@ fn load(path: &Path) -> Result<SigningKey, Failure> {
 }
 
 fn create(path: &Path) -> Result<SigningKey, Failure> {
-    let failed =
-        |error: &dyn std::fmt::Display| Failure::Local(format!("{}: {error}", path.display()));
+    let failed = |error: &dyn std::fmt::Display| Failure::Local(format!("{}: {error}", path.display()));
     let mut secret_key = [0; 32];
     getrandom::fill(&mut secret_key).map_err(|error| failed(&error))?;
     // Without the public half, which older versions of OpenSSL do not read.
-    let pem = KeypairBytes {
-        secret_key,
-        public_key: None,
-    }
-    .to_pkcs8_pem(LineEnding::LF)
-    .map_err(|error| failed(&error))?;
-    let file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path);
-    let written = file.and_then(|mut file| {
-        file.write_all(pem.as_bytes())
-            .and_then(|()| file.sync_all())
-    });
+    let pem =
+        KeypairBytes { secret_key, public_key: None }.to_pkcs8_pem(LineEnding::LF).map_err(|error| failed(&error))?;
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path);
+    let written = file.and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|error| failed(&error))?;
     Ok(SigningKey::from_bytes(&secret_key))
 }
@@ -113,30 +96,17 @@ impl SignOption {
         };
         let key = load(path)?;
         let cluster = get_bft(connection).await?.cluster_id.unwrap_or_default();
-        let expires = (SystemTime::now() + connection.timeout() + VALID)
-            .duration_since(SystemTime::UNIX_EPOCH);
-        let expires_unix_ms = expires.map_or(0, |since| {
-            u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-        });
+        let expires = (SystemTime::now() + connection.timeout() + VALID).duration_since(SystemTime::UNIX_EPOCH);
+        let expires_unix_ms = expires.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
         let mut text = SignedText::new(&cluster, idempotency_key, expires_unix_ms);
         add(&mut text);
         let public_key = key.verifying_key().to_bytes();
-        Ok(WriteSignature {
-            public_key,
-            expires_unix_ms,
-            signature: text.sign(&key),
-        }
-        .to_string())
+        Ok(WriteSignature { public_key, expires_unix_ms, signature: text.sign(&key) }.to_string())
     }
 }
 
 /// Adds the conditions of a put or a deletion.
-pub fn add_conditions(
-    text: &mut SignedText,
-    key: &[u8],
-    if_revision: Option<u64>,
-    if_absent: bool,
-) {
+pub fn add_conditions(text: &mut SignedText, key: &[u8], if_revision: Option<u64>, if_absent: bool) {
     if let Some(revision) = if_revision {
         text.compare(key, Operator::Equal, Operand::ModRevision(revision));
     }
@@ -165,10 +135,7 @@ pub fn add_txn(text: &mut SignedText, txn: &v1::TxnRequest) {
         };
         text.compare(&compare.key, operator, operand);
     }
-    for (branch, ops) in [
-        (Branch::Success, &txn.success),
-        (Branch::Failure, &txn.failure),
-    ] {
+    for (branch, ops) in [(Branch::Success, &txn.success), (Branch::Failure, &txn.failure)] {
         for op in ops.iter().filter_map(|op| op.op.as_ref()) {
             match op {
                 Op::Put(put) => {

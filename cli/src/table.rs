@@ -6,13 +6,7 @@ use unicode_width::UnicodeWidthStr;
 pub fn aligned(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns)
-        .map(|at| {
-            rows.iter()
-                .filter_map(|row| row.get(at))
-                .map(|cell| cell.width())
-                .max()
-                .unwrap_or(0)
-        })
+        .map(|at| rows.iter().filter_map(|row| row.get(at)).map(|cell| cell.width()).max().unwrap_or(0))
         .collect();
     let mut out = String::new();
     for row in rows {
@@ -51,11 +45,7 @@ pub fn size(bytes: u64) -> String {
         value /= 1000.0;
         unit += 1;
     }
-    if unit == 0 {
-        format!("{bytes} B")
-    } else {
-        format!("{value:.1} {}", units[unit])
-    }
+    if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", units[unit]) }
 }
 
 /// Milliseconds as a duration for people: 340 ms, 1.9 s, 12 s, 3 min, 2 h 5 min.
@@ -77,10 +67,7 @@ mod tests {
 
     #[test]
     fn columns_line_up_whatever_the_script() {
-        let rows = vec![
-            vec!["★ a".into(), "b".into()],
-            vec!["ccc".into(), "d".into()],
-        ];
+        let rows = vec![vec!["★ a".into(), "b".into()], vec!["ccc".into(), "d".into()]];
         assert_eq!(aligned(&rows), "★ a  b\nccc  d\n");
     }
 

@@ -33,38 +33,20 @@ pub struct Txn {
 impl Txn {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
         let receipt = self.receipt.prepare()?;
-        let encoding = if self.base64 {
-            Encoding::Base64
-        } else {
-            Encoding::Utf8
-        };
+        let encoding = if self.base64 { Encoding::Base64 } else { Encoding::Utf8 };
         let bytes = content(&self.file)?;
-        let usage_error = |error: &dyn std::fmt::Display| {
-            Failure::Usage(format!("{}: {error}", self.file.display()))
-        };
+        let usage_error = |error: &dyn std::fmt::Display| Failure::Usage(format!("{}: {error}", self.file.display()));
         let body = TxnBody::from_json(&bytes).map_err(|error| usage_error(&error))?;
-        let mut request = body
-            .to_proto(encoding)
-            .map_err(|error| usage_error(&error))?;
+        let mut request = body.to_proto(encoding).map_err(|error| usage_error(&error))?;
         let mut ops = request.success.iter().chain(&request.failure);
-        if receipt.is_some()
-            && ops.any(|op| {
-                matches!(
-                    op.op,
-                    Some(v1::op::Op::DeleteRange(_) | v1::op::Op::Take(_))
-                )
-            })
-        {
+        if receipt.is_some() && ops.any(|op| matches!(op.op, Some(v1::op::Op::DeleteRange(_) | v1::op::Op::Take(_)))) {
             return Err(usage_error(
                 &"a receipt needs a transaction that names all keys that it writes: no delete_range, no take",
             ));
         }
         let key = key_or_random(self.idempotency_key)?;
         request.idempotency_key.clone_from(&key);
-        request.signature = self
-            .sign
-            .sign(&connection, &key, |text| add_txn(text, &request))
-            .await?;
+        request.signature = self.sign.sign(&connection, &key, |text| add_txn(text, &request)).await?;
         let done = connection
             .call(Repeat::Keyed(&key), |channel, timeout_ms| {
                 let mut request = request.clone();
@@ -79,9 +61,7 @@ impl Txn {
         };
         if let Some(receipt) = receipt {
             let writes = writes(&request, &done);
-            receipt
-                .save(&connection, done.revision, writes, format)
-                .await?;
+            receipt.save(&connection, done.revision, writes, format).await?;
         }
         shown
     }
@@ -91,29 +71,15 @@ impl Txn {
 fn writes(request: &v1::TxnRequest, done: &v1::TxnResponse) -> Vec<Written> {
     use v1::op::Op;
     use v1::op_result::Result as Outcome;
-    let branch = if done.succeeded {
-        &request.success
-    } else {
-        &request.failure
-    };
+    let branch = if done.succeeded { &request.success } else { &request.failure };
     let written = |(op, result): (&v1::Op, &v1::OpResult)| match (&op.op, &result.result) {
-        (Some(Op::Put(put)), _) => Some(Written {
-            key: put.key.to_vec(),
-            value: Some(put.value.to_vec()),
-        }),
+        (Some(Op::Put(put)), _) => Some(Written { key: put.key.to_vec(), value: Some(put.value.to_vec()) }),
         (Some(Op::Delete(delete)), Some(Outcome::Delete(outcome))) if outcome.deleted => {
-            Some(Written {
-                key: delete.key.to_vec(),
-                value: None,
-            })
+            Some(Written { key: delete.key.to_vec(), value: None })
         }
         _ => None,
     };
-    branch
-        .iter()
-        .zip(&done.results)
-        .filter_map(written)
-        .collect()
+    branch.iter().zip(&done.results).filter_map(written).collect()
 }
 
 /// The answer for programs, in base64 as in other commands: the transaction was applied, so no value may make its output fail.
@@ -132,11 +98,7 @@ fn screen(done: &v1::TxnResponse, encoding: Encoding) -> Result<String, Failure>
         Err(TextError::NotUtf8) => (document(done)?, " (byte strings in base64)"),
         Err(error) => return Err(local(error)),
     };
-    let branch = if answer.succeeded {
-        "success"
-    } else {
-        "failure"
-    };
+    let branch = if answer.succeeded { "success" } else { "failure" };
     let mut out = format!("{branch}, revision {}{note}\n", answer.revision.0);
     for result in &answer.results {
         out.push_str(&output::compact(result)?);
@@ -163,9 +125,7 @@ mod tests {
         v1::TxnResponse {
             succeeded: true,
             revision: 7,
-            results: vec![v1::OpResult {
-                result: Some(Kind::Get(Get { item: Some(item) })),
-            }],
+            results: vec![v1::OpResult { result: Some(Kind::Get(Get { item: Some(item) })) }],
         }
     }
 
@@ -187,20 +147,11 @@ mod tests {
                 r#"{{"get":{{"item":{{"key":"{key}","value":"{value}","create_revision":"1","mod_revision":"2","version":2}}}}}}"#
             )
         };
-        assert_eq!(
-            screen(b"v", Encoding::Utf8),
-            format!("success, revision 7\n{}\n", line("k", "v"))
-        );
+        assert_eq!(screen(b"v", Encoding::Utf8), format!("success, revision 7\n{}\n", line("k", "v")));
         assert_eq!(
             screen(b"\xff", Encoding::Utf8),
-            format!(
-                "success, revision 7 (byte strings in base64)\n{}\n",
-                line("aw==", "/w==")
-            )
+            format!("success, revision 7 (byte strings in base64)\n{}\n", line("aw==", "/w=="))
         );
-        assert_eq!(
-            screen(b"v", Encoding::Base64),
-            format!("success, revision 7\n{}\n", line("aw==", "dg=="))
-        );
+        assert_eq!(screen(b"v", Encoding::Base64), format!("success, revision 7\n{}\n", line("aw==", "dg==")));
     }
 }

@@ -42,12 +42,8 @@ impl Awaited {
                     None => return output::bytes(self.report(&status).as_bytes()),
                 },
                 // The node that is asked may be the one that restarts.
-                Err(failure @ Failure::NoConnection(_)) => {
-                    ("no node answers".to_owned(), failure.exit())
-                }
-                Err(Failure::Api(error)) if error.code == ErrorCode::NotReady => {
-                    (error.message, Exit::Failed)
-                }
+                Err(failure @ Failure::NoConnection(_)) => ("no node answers".to_owned(), failure.exit()),
+                Err(Failure::Api(error)) if error.code == ErrorCode::NotReady => (error.message, Exit::Failed),
                 Err(failure) => return Err(failure),
             };
             if began.elapsed() >= self.limit {
@@ -56,9 +52,7 @@ impl Awaited {
             }
             if why != shown {
                 // A node that has just started hears of the others in a moment. What to do if it does not is said in the end.
-                let what = why
-                    .split_once(": start the others")
-                    .map_or(&*why, |(what, _)| what);
+                let what = why.split_once(": start the others").map_or(&*why, |(what, _)| what);
                 output::to_stderr(&format!("waiting: {what}\n"));
                 shown = why;
             }
@@ -71,8 +65,7 @@ impl Awaited {
     /// # Errors
     /// There is no such node.
     fn missing(&self, status: &v1::ClusterStatusResponse) -> Result<Option<String>, Failure> {
-        let is_awaited =
-            |member: &&v1::Member| self.node.as_ref().is_none_or(|node| *node == member.name);
+        let is_awaited = |member: &&v1::Member| self.node.as_ref().is_none_or(|node| *node == member.name);
         let awaited: Vec<&v1::Member> = status.members.iter().filter(is_awaited).collect();
         if let (Some(node), true) = (&self.node, awaited.is_empty() && !status.members.is_empty()) {
             let why = format!("no member is called '{node}'");
@@ -84,11 +77,7 @@ impl Awaited {
             if member.status != MemberStatus::Ok.as_str() {
                 return Ok(Some(format!("{} is {}", member.name, member.status)));
             }
-            if self
-                .version
-                .as_ref()
-                .is_some_and(|version| *version != member.version)
-            {
+            if self.version.as_ref().is_some_and(|version| *version != member.version) {
                 return Ok(Some(format!("{} runs {}", member.name, member.version)));
             }
         }
@@ -112,14 +101,9 @@ impl Awaited {
             (None, None) => "All nodes online.\n".to_owned(),
         };
         if let Some(version) = &self.version
-            && status
-                .members
-                .iter()
-                .all(|member| member.version == *version)
+            && status.members.iter().all(|member| member.version == *version)
         {
-            text.push_str(&format!(
-                "All nodes running {version}. Rolling upgrade complete.\n"
-            ));
+            text.push_str(&format!("All nodes running {version}. Rolling upgrade complete.\n"));
         }
         text
     }
@@ -166,28 +150,19 @@ mod tests {
         let half = status(["0.1.0", "1.1.0", "0.1.0"], ["ok"; 3]);
         let node2 = awaited(Some("node2"), Some("1.1.0"));
         assert_eq!(node2.missing(&half).unwrap(), None);
-        assert_eq!(
-            node2.report(&half),
-            "node2 upgraded to 1.1.0 and rejoined cluster.\n"
-        );
+        assert_eq!(node2.report(&half), "node2 upgraded to 1.1.0 and rejoined cluster.\n");
         let all = awaited(None, Some("1.1.0"));
         assert_eq!(all.missing(&half).unwrap().unwrap(), "node1 runs 0.1.0");
         let done = status(["1.1.0"; 3], ["ok"; 3]);
         assert_eq!(all.missing(&done).unwrap(), None);
-        assert_eq!(
-            all.report(&done),
-            "All nodes running 1.1.0. Rolling upgrade complete.\n"
-        );
+        assert_eq!(all.report(&done), "All nodes running 1.1.0. Rolling upgrade complete.\n");
         let last = awaited(Some("node1"), Some("1.1.0")).report(&done);
         assert_eq!(last.lines().count(), 2, "{last}");
     }
 
     #[test]
     fn only_the_verdict_counts_where_a_healthy_cluster_is_awaited() {
-        let healthy = Awaited {
-            only_healthy: true,
-            ..awaited(None, None)
-        };
+        let healthy = Awaited { only_healthy: true, ..awaited(None, None) };
         let mut status = status(["1.1.0"; 3], ["ok", "draining", "ok"]);
         assert_eq!(healthy.missing(&status).unwrap(), None);
         assert_eq!(healthy.report(&status), "Cluster: HEALTHY\n");
@@ -198,10 +173,7 @@ mod tests {
     #[test]
     fn it_waits_for_what_is_down_and_for_a_healthy_cluster() {
         let mut down = status(["1.1.0"; 3], ["ok", "down", "ok"]);
-        assert_eq!(
-            awaited(None, None).missing(&down).unwrap().unwrap(),
-            "node2 is down"
-        );
+        assert_eq!(awaited(None, None).missing(&down).unwrap().unwrap(), "node2 is down");
         let other = awaited(Some("node3"), None);
         assert_eq!(other.missing(&down).unwrap(), None);
         down.verdict = "degraded".into();
@@ -214,11 +186,6 @@ mod tests {
         assert!(awaited(Some("node9"), None).missing(&down).is_err());
         // A node that starts knows no members yet.
         down.members.clear();
-        assert!(
-            awaited(Some("node9"), None)
-                .missing(&down)
-                .unwrap()
-                .is_some()
-        );
+        assert!(awaited(Some("node9"), None).missing(&down).unwrap().is_some());
     }
 }

@@ -83,11 +83,7 @@ fn run_for(command: &[OsString], change: &v1::Change) -> Result<(), Failure> {
     let failed = |error: std::io::Error| Failure::Local(format!("{name}: {error}"));
     // No variable holds a zero byte.
     let escaped = change.key.escape_ascii().to_string();
-    let key = if change.key.contains(&0) {
-        escaped.as_bytes()
-    } else {
-        &change.key
-    };
+    let key = if change.key.contains(&0) { escaped.as_bytes() } else { &change.key };
     let mut child = end_with_parent(&mut Command::new(&command[0]), Signal::SIGTERM)
         .args(&command[1..])
         .env("MAREEDB_KEY", OsStr::from_bytes(key))
@@ -107,9 +103,7 @@ fn run_for(command: &[OsString], change: &v1::Change) -> Result<(), Failure> {
             let from = change.revision - 1;
             Err(Failure::Command(
                 code,
-                format!(
-                    "error: {name} has ended with {code}\n       To go on with that revision: --from {from}\n"
-                ),
+                format!("error: {name} has ended with {code}\n       To go on with that revision: --from {from}\n"),
             ))
         }
     }
@@ -118,25 +112,12 @@ fn run_for(command: &[OsString], change: &v1::Change) -> Result<(), Failure> {
 impl Watch {
     fn request(&self) -> v1::WatchRequest {
         use v1::watch_request::Only as Kind;
-        let prefixes = self
-            .prefixes
-            .iter()
-            .map(|prefix| v1::KeyRange::of_prefix(prefix.as_bytes()));
-        let mut ranges: Vec<_> = prefixes
-            .chain(
-                self.keys
-                    .iter()
-                    .map(|key| v1::KeyRange::of_key(key.as_bytes())),
-            )
-            .collect();
+        let prefixes = self.prefixes.iter().map(|prefix| v1::KeyRange::of_prefix(prefix.as_bytes()));
+        let mut ranges: Vec<_> =
+            prefixes.chain(self.keys.iter().map(|key| v1::KeyRange::of_key(key.as_bytes()))).collect();
         if self.start.is_some() || ranges.is_empty() {
-            let [start, end] = [&self.start, &self.end]
-                .map(|bound| bound.as_ref().map(bytes_of).unwrap_or_default());
-            ranges.push(v1::KeyRange {
-                start,
-                end,
-                ..v1::KeyRange::default()
-            });
+            let [start, end] = [&self.start, &self.end].map(|bound| bound.as_ref().map(bytes_of).unwrap_or_default());
+            ranges.push(v1::KeyRange { start, end, ..v1::KeyRange::default() });
         }
         let (from_revision, cluster_id) = self.from.clone().unwrap_or_default();
         let only = match self.only {
@@ -167,8 +148,7 @@ impl Watch {
                 event = watch.next() => event?,
                 () = output::closed() => return Ok(Exit::Done),
             };
-            let was_interrupted =
-                std::mem::replace(&mut is_interrupted, matches!(event, Event::Interrupted(_)));
+            let was_interrupted = std::mem::replace(&mut is_interrupted, matches!(event, Event::Interrupted(_)));
             if was_interrupted && !is_interrupted {
                 output::to_stderr("note: the watch goes on; nothing was missed\n");
             }
@@ -186,8 +166,7 @@ impl Watch {
                         // On another thread, so that the node's pings are answered meanwhile.
                         let command = self.command.clone();
                         let ran = tokio::task::spawn_blocking(move || run_for(&command, &change));
-                        ran.await
-                            .map_err(|error| Failure::Local(error.to_string()))??;
+                        ran.await.map_err(|error| Failure::Local(error.to_string()))??;
                     }
                 }
                 _ => {}

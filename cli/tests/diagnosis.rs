@@ -141,10 +141,7 @@ fn a_daemon_that_keeps_dying_is_told() {
     let found = findings(&doctor(&file), "daemons");
     assert_eq!((found.len(), &*found[0].0), (1, "warn"), "{found:?}");
     let what = &found[0].1;
-    assert!(
-        what.starts_with("storaged was started again 13 times") && what.ends_with("(SIGKILL)"),
-        "{what}"
-    );
+    assert!(what.starts_with("storaged was started again 13 times") && what.ends_with("(SIGKILL)"), "{what}");
 }
 
 /// A process that is stopped until the test ends.
@@ -180,15 +177,9 @@ fn a_node_that_is_frozen_is_not_taken_for_another_program() {
     let output = doctor(&file);
     let found = findings(&output, "node");
     assert_eq!((found.len(), &*found[0].0), (1, "bad"), "{found:?}");
-    assert!(
-        found[0].1.starts_with("this node does not answer"),
-        "{found:?}"
-    );
+    assert!(found[0].1.starts_with("this node does not answer"), "{found:?}");
     let text = String::from_utf8(output.stdout).unwrap();
-    assert!(
-        text.contains(&format!("kill -CONT {}", daemon.0.id())),
-        "{text}"
-    );
+    assert!(text.contains(&format!("kill -CONT {}", daemon.0.id())), "{text}");
     let held = ("ok".to_owned(), format!("{endpoint} is held by this node"));
     let ports = findings(&doctor(&file), "ports");
     assert!(ports.contains(&held), "{ports:?}");
@@ -228,31 +219,17 @@ fn a_bundle_has_what_there_is_and_says_what_is_missing() {
     let with_settings = [&["--config", config.to_str().unwrap()], &bundle[..]].concat();
     let output = cli(&[&node.endpoint], &with_settings).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{output:?}");
-    assert_eq!(
-        fs::metadata(&file).unwrap().permissions().mode() & 0o777,
-        0o600
-    );
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let files = unpacked(&file);
-    for name in [
-        "doctor.json",
-        "versions.json",
-        "cluster/status.json",
-        "cluster/overview.json",
-        "cluster/history-7d.json",
-    ] {
+    for name in
+        ["doctor.json", "versions.json", "cluster/status.json", "cluster/overview.json", "cluster/history-7d.json"]
+    {
         assert!(files.contains_key(name), "{name}: {:?}", files.keys());
     }
     assert!(files["settings.json"].contains(&port.to_string()));
-    assert!(
-        !files.values().any(|text| text.contains("12345678")),
-        "comments"
-    );
+    assert!(!files.values().any(|text| text.contains("12345678")), "comments");
     // This one has no service for the status of nodes.
-    assert!(
-        files["missing.json"].contains("nodes/node1/"),
-        "{}",
-        files["missing.json"]
-    );
+    assert!(files["missing.json"].contains("nodes/node1/"), "{}", files["missing.json"]);
 
     // Another one does not take its place.
     let whole = fs::read(&file).unwrap();
@@ -282,16 +259,8 @@ fn a_bundle_has_what_takes_longer_while_a_node_is_frozen() {
 fn a_bundle_is_made_also_when_no_node_answers() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("help.tar.gz");
-    let output = cli(
-        &["127.0.0.1:1"],
-        &["debug", "bundle", file.to_str().unwrap()],
-    )
-    .output()
-    .unwrap();
+    let output = cli(&["127.0.0.1:1"], &["debug", "bundle", file.to_str().unwrap()]).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     let missing = &unpacked(&file)["missing.json"];
-    assert!(
-        missing.contains("cluster/status.json") && missing.contains("127.0.0.1:1"),
-        "{missing}"
-    );
+    assert!(missing.contains("cluster/status.json") && missing.contains("127.0.0.1:1"), "{missing}");
 }

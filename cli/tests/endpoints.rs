@@ -49,10 +49,7 @@ fn a_node_without_a_quorum_or_with_broken_connections_is_skipped() {
         let (output, _) = run(&endpoints, &["--timeout", "2s", "put", "k", "v"]);
         assert_eq!(output.status.code(), Some(0), "{mode:?}: {output:?}");
         // ONCE-1: both requests have the same idempotency key.
-        let (first, second) = (
-            &lame.puts.lock().unwrap()[0],
-            live.puts.lock().unwrap().pop(),
-        );
+        let (first, second) = (&lame.puts.lock().unwrap()[0], live.puts.lock().unwrap().pop());
         let second = second.unwrap();
         assert_eq!(first.idempotency_key, second.idempotency_key);
         assert!(first.timeout_ms < 1_000, "its share: {first:?}");
@@ -110,13 +107,7 @@ fn a_write_of_unknown_outcome_reports_its_idempotency_key() {
     let (output, _) = run(&[&live.endpoint], &again);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     assert_eq!(live.puts.lock().unwrap()[0].idempotency_key, sent);
-    for write in [
-        &["del", "k"][..],
-        &[
-            "txn",
-            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/txn.json"),
-        ],
-    ] {
+    for write in [&["del", "k"][..], &["txn", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/txn.json")]] {
         let given = ["--timeout", "500ms", "--idempotency-key", "order-17"];
         let (output, _) = run(&[&hangs.endpoint], &[write, &given].concat());
         let text = stderr(&output);

@@ -4,11 +4,7 @@ use std::collections::BTreeSet;
 use std::process::{Command, Output};
 
 fn help(arguments: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_maree-db-cli"))
-        .args(arguments)
-        .arg("--help")
-        .output()
-        .unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_maree-db-cli")).args(arguments).arg("--help").output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -39,21 +35,14 @@ fn options(help: &str) -> BTreeSet<String> {
 /// The long options that a text names.
 fn named(text: &str) -> BTreeSet<String> {
     let part_of_one = |c: char| c == '-' || c.is_ascii_alphanumeric();
-    text.split(|c| !part_of_one(c))
-        .filter(|word| word.starts_with("--") && word.len() > 3)
-        .map(str::to_owned)
-        .collect()
+    text.split(|c| !part_of_one(c)).filter(|word| word.starts_with("--") && word.len() > 3).map(str::to_owned).collect()
 }
 
 /// docs/cli.md lists exactly the existing commands and options, each option in the row of its command.
 #[test]
 fn the_page_lists_every_command_and_option() {
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cli.md")).unwrap();
-    let rows: Vec<&str> = page
-        .lines()
-        .filter(|line| line.starts_with("| `"))
-        .collect();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cli.md")).unwrap();
+    let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| `")).collect();
     let top = help(&[]);
     let everywhere = options(&top);
     assert!(everywhere.len() >= 5, "{top}");
@@ -69,9 +58,7 @@ fn the_page_lists_every_command_and_option() {
     let mut look = |command: &[&str], starts: &[String]| {
         let at = rows.iter().position(|row| {
             let cell = row.trim_start_matches("| ").split(" | ").next();
-            starts
-                .iter()
-                .any(|start| cell.is_some_and(|cell| cell.contains(start)))
+            starts.iter().any(|start| cell.is_some_and(|cell| cell.contains(start)))
         });
         let at = at.unwrap_or_else(|| panic!("docs/cli.md lacks {command:?}"));
         let own: BTreeSet<_> = &options(&help(command)) - &everywhere;
@@ -97,31 +84,19 @@ fn the_page_lists_every_command_and_option() {
 }
 
 fn run(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_maree-db-cli"))
-        .args(arguments)
-        .env_remove("MAREEDB_ENDPOINT")
-        .output()
-        .unwrap()
+    Command::new(env!("CARGO_BIN_EXE_maree-db-cli")).args(arguments).env_remove("MAREEDB_ENDPOINT").output().unwrap()
 }
 
 #[test]
 fn wrong_usage_ends_with_64_and_an_unreachable_node_with_2() {
-    for wrong in [
-        &["paint"][..],
-        &["put"],
-        &["--timeout", "soon", "get", "k"],
-        &["--endpoint", "a b", "get", "k"],
-    ] {
+    for wrong in [&["paint"][..], &["put"], &["--timeout", "soon", "get", "k"], &["--endpoint", "a b", "get", "k"]] {
         assert_eq!(run(wrong).status.code(), Some(64), "{wrong:?}");
     }
     // Nobody listens on port 1.
     let output = run(&["--endpoint", "127.0.0.1:1", "get", "k"]);
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        text.contains("127.0.0.1:1") && text.contains("--endpoint"),
-        "{text}"
-    );
+    assert!(text.contains("127.0.0.1:1") && text.contains("--endpoint"), "{text}");
 }
 
 #[test]
@@ -135,10 +110,7 @@ fn a_configuration_that_names_no_node_ends_with_64_unless_an_endpoint_is_given()
         let output = run(&get);
         assert_eq!(output.status.code(), Some(64), "{output:?}");
         let text = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            text.contains(config) && text.contains("--endpoint"),
-            "{text}"
-        );
+        assert!(text.contains(config) && text.contains("--endpoint"), "{text}");
         let output = run(&[&["--endpoint", "127.0.0.1:1"], &get[..]].concat());
         assert_eq!(output.status.code(), Some(2), "{output:?}");
     }

@@ -48,9 +48,7 @@ fn a_scan_and_a_monitor_end_when_nobody_reads() {
 #[test]
 fn the_exit_code_has_the_verdict_even_if_nobody_reads() {
     let node = Fake::start(Mode::Answers);
-    let mut child = cli(&[&node.endpoint], &["cluster", "status"])
-        .spawn()
-        .unwrap();
+    let mut child = cli(&[&node.endpoint], &["cluster", "status"]).spawn().unwrap();
     drop(child.stdout.take());
     assert_eq!(child.wait().unwrap().code(), Some(10));
 }

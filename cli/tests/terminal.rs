@@ -53,14 +53,7 @@ impl Terminal {
                 }
             }
         });
-        Terminal {
-            keys,
-            side: pair.slave,
-            before,
-            output,
-            seen: String::new(),
-            child,
-        }
+        Terminal { keys, side: pair.slave, before, output, seen: String::new(), child }
     }
 
     /// Waits until this text was drawn since the last wait.
@@ -102,12 +95,7 @@ impl Drop for Terminal {
 }
 
 fn size(rows: u16, columns: u16) -> Winsize {
-    Winsize {
-        ws_row: rows,
-        ws_col: columns,
-        ws_xpixel: 0,
-        ws_ypixel: 0,
-    }
+    Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 }
 }
 
 #[test]
@@ -123,13 +111,7 @@ fn it_answers_to_keys_and_follows_the_size() {
     terminal.await_text("Monitor");
     let larger = size(40, 120);
     // SAFETY: the call reads a Winsize, which is valid for it.
-    let set = unsafe {
-        libc::ioctl(
-            terminal.keys.as_raw_fd(),
-            libc::TIOCSWINSZ,
-            &raw const larger,
-        )
-    };
+    let set = unsafe { libc::ioctl(terminal.keys.as_raw_fd(), libc::TIOCSWINSZ, &raw const larger) };
     assert_eq!(set, 0);
     // The terminal is not its controlling one, so that the kernel does not tell it.
     terminal.signal(Signal::SIGWINCH);
@@ -150,11 +132,7 @@ fn the_terminal_is_as_it_was_whatever_ends_the_monitor() {
     let mut terminal = start(&[]);
     terminal.press("\u{3}");
     terminal.end(130);
-    for (signal, code) in [
-        (Signal::SIGINT, 130),
-        (Signal::SIGTERM, 143),
-        (Signal::SIGHUP, 143),
-    ] {
+    for (signal, code) in [(Signal::SIGINT, 130), (Signal::SIGTERM, 143), (Signal::SIGHUP, 143)] {
         let terminal = start(&[]);
         terminal.signal(signal);
         terminal.end(code);

@@ -50,36 +50,18 @@ struct Node {
 
 impl Node {
     fn new(endpoint: String) -> Arc<Node> {
-        Arc::new(Node {
-            endpoint,
-            short: Mutex::default(),
-            long: Mutex::default(),
-        })
+        Arc::new(Node { endpoint, short: Mutex::default(), long: Mutex::default() })
     }
 
-    async fn link(
-        &self,
-        security: &Security,
-        is_long: bool,
-        until: Instant,
-    ) -> Result<Link, String> {
+    async fn link(&self, security: &Security, is_long: bool, until: Instant) -> Result<Link, String> {
         let known = match is_long {
-            true => self
-                .long
-                .lock()
-                .iter()
-                .find(|link| Arc::strong_count(link) <= STREAMS_MAX)
-                .cloned(),
+            true => self.long.lock().iter().find(|link| Arc::strong_count(link) <= STREAMS_MAX).cloned(),
             false => self.short.lock().clone(),
         };
         if let Some(link) = known {
             return Ok(link);
         }
-        let pinged = |endpoint: Endpoint| {
-            endpoint
-                .http2_keep_alive_interval(PING)
-                .keep_alive_timeout(PING)
-        };
+        let pinged = |endpoint: Endpoint| endpoint.http2_keep_alive_interval(PING).keep_alive_timeout(PING);
         if is_long {
             let tune = |endpoint| {
                 pinged(endpoint)
@@ -88,11 +70,7 @@ impl Node {
                     .connect_timeout(PING)
             };
             // At once, so that all watches that come back in this moment share it.
-            let link = Arc::new(
-                security
-                    .channel(&self.endpoint, tune)
-                    .map_err(|error| error.to_string())?,
-            );
+            let link = Arc::new(security.channel(&self.endpoint, tune).map_err(|error| error.to_string())?);
             self.long.lock().push(link.clone());
             return Ok(link);
         }
@@ -159,11 +137,7 @@ impl Connection {
                 nodes.push(Node::new(endpoint));
             }
         }
-        Connection {
-            nodes: nodes.into(),
-            first: Arc::new(self.first.load(Ordering::Relaxed).into()),
-            ..self.clone()
-        }
+        Connection { nodes: nodes.into(), first: Arc::new(self.first.load(Ordering::Relaxed).into()), ..self.clone() }
     }
 
     /// The same with this endpoint, which is asked first.
@@ -178,19 +152,13 @@ impl Connection {
     /// The same with another timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Connection {
-        Connection {
-            timeout,
-            ..self.clone()
-        }
+        Connection { timeout, ..self.clone() }
     }
 
     /// The same, which tries again and again until the timeout is over, also when nodes are overloaded.
     #[must_use]
     pub fn persistent(self) -> Connection {
-        Connection {
-            is_persistent: true,
-            ..self
-        }
+        Connection { is_persistent: true, ..self }
     }
 
     /// Time for a request with all its attempts.
@@ -215,23 +183,14 @@ impl Connection {
 
     /// Of many requests that fail at one node, one moves on.
     pub(crate) fn leave(&self, at: usize) {
-        let _ = self.first.compare_exchange(
-            at,
-            (at + 1) % self.nodes.len(),
-            Ordering::Relaxed,
-            Ordering::Relaxed,
-        );
+        let _ = self.first.compare_exchange(at, (at + 1) % self.nodes.len(), Ordering::Relaxed, Ordering::Relaxed);
     }
 
     /// Sends a request to each endpoint in turn until one answers. `request` gets the node's timeout in milliseconds.
     ///
     /// # Errors
     /// A node's error, why none answered, or that a write's outcome is unknown.
-    pub async fn call<T, F>(
-        &self,
-        repeat: Repeat<'_>,
-        request: impl FnMut(Channel, u64) -> F,
-    ) -> Result<T, Error>
+    pub async fn call<T, F>(&self, repeat: Repeat<'_>, request: impl FnMut(Channel, u64) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, tonic::Status>>,
     {
@@ -250,14 +209,8 @@ impl Connection {
         F: Future<Output = Result<T, tonic::Status>>,
     {
         let (deadline, count) = (Instant::now() + self.timeout, self.nodes.len());
-        let (mut tries, mut at, mut pause) = (
-            Tries::new(repeat),
-            self.first.load(Ordering::Relaxed),
-            PAUSE,
-        );
-        for number in
-            (0..).take_while(|number| self.is_persistent || *number < count + EXTRA_ATTEMPTS)
-        {
+        let (mut tries, mut at, mut pause) = (Tries::new(repeat), self.first.load(Ordering::Relaxed), PAUSE);
+        for number in (0..).take_while(|number| self.is_persistent || *number < count + EXTRA_ATTEMPTS) {
             if self.is_persistent && number > 0 && number % count == 0 {
                 sleep_until(deadline.min(Instant::now() + jitter(pause))).await;
                 pause = (pause * 2).min(PAUSE_MAX);
@@ -267,8 +220,7 @@ impl Connection {
                 break;
             }
             // The endpoints that have not been tried in this round share the remaining time.
-            let mut until =
-                began + (deadline - began) / u32::try_from(count - number % count).unwrap_or(1);
+            let mut until = began + (deadline - began) / u32::try_from(count - number % count).unwrap_or(1);
             let goes_on = match node.link(&self.security, wait.is_some(), until).await {
                 Err(why) => tries.refused(&node.endpoint, why) < count || self.is_persistent,
                 Ok(link) => {
@@ -294,9 +246,7 @@ impl Connection {
                     }
                     let is_overloaded = error.code() == Some(ErrorCode::Overloaded);
                     match status.as_ref().and_then(refusal) {
-                        Some(why) => {
-                            tries.refused(&node.endpoint, why) < count || self.is_persistent
-                        }
+                        Some(why) => tries.refused(&node.endpoint, why) < count || self.is_persistent,
                         None => {
                             tries.record_failure(error, self.is_persistent || number + 1 < count)
                                 || (is_overloaded && self.is_persistent)
@@ -403,7 +353,6 @@ pub fn idempotency_key() -> Result<String, Error> {
 
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| Error::Other(format!("no random bytes: {error}")))?;
+    getrandom::fill(&mut bytes).map_err(|error| Error::Other(format!("no random bytes: {error}")))?;
     Ok(bytes)
 }

@@ -45,18 +45,11 @@ impl Credentials {
             user: variable("MAREEDB_USER"),
             password: variable("MAREEDB_PASSWORD"),
         };
-        Ok(
-            match (
-                file,
-                variable("MAREEDB_CREDENTIALS")
-                    .map(PathBuf::from)
-                    .or_else(default_file),
-            ) {
-                (Some(file), _) => Credentials::read(file)?.or(variables),
-                (None, Some(file)) => variables.or(Credentials::read(&file)?),
-                (None, None) => variables,
-            },
-        )
+        Ok(match (file, variable("MAREEDB_CREDENTIALS").map(PathBuf::from).or_else(default_file)) {
+            (Some(file), _) => Credentials::read(file)?.or(variables),
+            (None, Some(file)) => variables.or(Credentials::read(&file)?),
+            (None, None) => variables,
+        })
     }
 
     fn read(file: &Path) -> Result<Credentials, Error> {
@@ -94,18 +87,10 @@ impl Credentials {
     pub fn or(self, others: Credentials) -> Credentials {
         let ca = self.ca.clone().or(others.ca.clone());
         if !self.name_a_user() {
-            return Credentials {
-                ca,
-                password: self.password.or(others.password),
-                ..others
-            };
+            return Credentials { ca, password: self.password.or(others.password), ..others };
         }
         let fits = others.user.is_none() || others.user == self.user;
-        Credentials {
-            ca,
-            password: self.password.or(others.password.filter(|_| fits)),
-            ..self
-        }
+        Credentials { ca, password: self.password.or(others.password.filter(|_| fits)), ..self }
     }
 }
 
@@ -120,10 +105,7 @@ mod tests {
     #[test]
     fn a_file_is_read_as_people_save_it_and_no_error_shows_a_secret() {
         let read = parse("\u{feff}ca = 'ca.pem'\r\ntoken = \"maree_1_2\"\r\n").unwrap();
-        assert_eq!(
-            (read.ca, read.token),
-            (Some("/home/ca.pem".into()), Some("maree_1_2".into()))
-        );
+        assert_eq!((read.ca, read.token), (Some("/home/ca.pem".into()), Some("maree_1_2".into())));
         for text in ["\ntoken = hunter22", "\nhunter22 = 'x'", "\npassword = 22"] {
             let why = parse(text).err().unwrap();
             assert!(why.starts_with("line 2") && !why.contains("22"), "{why}");
@@ -133,17 +115,8 @@ mod tests {
     #[test]
     fn the_password_of_one_user_is_not_sent_for_another() {
         let file = parse("ca = '/ca'\nuser = 'anna'\npassword = 'hers'").unwrap();
-        let login = |user: &str| {
-            Credentials {
-                user: Some(user.into()),
-                ..Credentials::default()
-            }
-            .or(file.clone())
-        };
+        let login = |user: &str| Credentials { user: Some(user.into()), ..Credentials::default() }.or(file.clone());
         assert!(login("anna") == file);
-        assert_eq!(
-            (login("ben").ca, login("ben").password),
-            (file.ca.clone(), None)
-        );
+        assert_eq!((login("ben").ca, login("ben").password), (file.ca.clone(), None));
     }
 }

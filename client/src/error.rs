@@ -30,10 +30,7 @@ pub enum Error {
 
 /// Endpoints with their reasons, in one line.
 pub(crate) fn each(tried: &[(String, String)]) -> String {
-    let all: Vec<String> = tried
-        .iter()
-        .map(|(endpoint, why)| format!("{endpoint}: {why}"))
-        .collect();
+    let all: Vec<String> = tried.iter().map(|(endpoint, why)| format!("{endpoint}: {why}")).collect();
     all.join("; ")
 }
 
@@ -57,17 +54,12 @@ impl Error {
 
     /// The error of a node that has not answered in time.
     pub fn no_answer(endpoint: &str, waited: Duration) -> Error {
-        Error::NoConnection(vec![(
-            endpoint.to_owned(),
-            format!("no answer within {} ms", waited.as_millis()),
-        )])
+        Error::NoConnection(vec![(endpoint.to_owned(), format!("no answer within {} ms", waited.as_millis()))])
     }
 
     /// What a gRPC status means: an error of the API, or one of the connection.
     pub fn from_status(endpoint: &str, status: &tonic::Status) -> Error {
-        use tonic::Code::{
-            Cancelled, DeadlineExceeded, Internal, Unavailable, Unimplemented, Unknown,
-        };
+        use tonic::Code::{Cancelled, DeadlineExceeded, Internal, Unavailable, Unimplemented, Unknown};
         if let Some(error) = ApiError::from_status(status) {
             return Error::Api(error);
         }
@@ -81,10 +73,7 @@ impl Error {
             Unavailable | Unknown | Cancelled | Internal | DeadlineExceeded => {
                 Error::NoConnection(vec![(endpoint.to_owned(), status.message().to_owned())])
             }
-            Unimplemented => Error::Api(ApiError::new(
-                ErrorCode::Unsupported,
-                "the node does not know this request",
-            )),
+            Unimplemented => Error::Api(ApiError::new(ErrorCode::Unsupported, "the node does not know this request")),
             _ => Error::Other(format!("{endpoint}: {}", status.message())),
         }
     }

@@ -52,10 +52,7 @@ impl Put<'_> {
 
     /// When the key ends, `key` gets this value; `None`: that of the key that ends.
     pub fn on_expiry(mut self, key: impl AsRef<[u8]>, value: Option<&[u8]>) -> Self {
-        self.request.on_expiry = Some(v1::OnExpiry {
-            key: bytes(key),
-            value: value.map(bytes),
-        });
+        self.request.on_expiry = Some(v1::OnExpiry { key: bytes(key), value: value.map(bytes) });
         self
     }
 
@@ -79,33 +76,18 @@ impl<'a> IntoFuture for Put<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Put {
-            client,
-            mut request,
-        } = self;
+        let Put { client, mut request } = self;
         Box::pin(async move {
             fill_key(&mut request.idempotency_key)?;
-            Ok(call!(
-                client.connection,
-                Repeat::Keyed(&request.idempotency_key),
-                kv.put(request)
-            )
-            .await?
-            .revision)
+            Ok(call!(client.connection, Repeat::Keyed(&request.idempotency_key), kv.put(request)).await?.revision)
         })
     }
 }
 
 /// A request for all items of a range.
 pub(crate) fn range_request(range: &v1::KeyRange) -> Result<v1::RangeRequest, Error> {
-    let (start, end) = range
-        .bounds()
-        .ok_or_else(|| ApiError::bad_request("the range is given in two ways"))?;
-    Ok(v1::RangeRequest {
-        start,
-        end,
-        ..v1::RangeRequest::default()
-    })
+    let (start, end) = range.bounds().ok_or_else(|| ApiError::bad_request("the range is given in two ways"))?;
+    Ok(v1::RangeRequest { start, end, ..v1::RangeRequest::default() })
 }
 
 impl Client {
@@ -113,11 +95,7 @@ impl Client {
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Put<'_> {
         Put {
             client: self,
-            request: v1::PutRequest {
-                key: bytes(key),
-                value: bytes(value),
-                ..v1::PutRequest::default()
-            },
+            request: v1::PutRequest { key: bytes(key), value: bytes(value), ..v1::PutRequest::default() },
         }
     }
 
@@ -126,13 +104,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<v1::Item>, Error> {
-        Ok(self
-            .get_by(v1::GetRequest {
-                key: bytes(key),
-                ..v1::GetRequest::default()
-            })
-            .await?
-            .item)
+        Ok(self.get_by(v1::GetRequest { key: bytes(key), ..v1::GetRequest::default() }).await?.item)
     }
 
     /// Reads a key in any way: stale, or in the past.
@@ -148,18 +120,9 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let request = v1::DeleteRequest {
-            key: bytes(key),
-            idempotency_key: idempotency_key()?,
-            ..v1::DeleteRequest::default()
-        };
-        Ok(call!(
-            self.connection,
-            Repeat::Keyed(&request.idempotency_key),
-            kv.delete(request)
-        )
-        .await?
-        .deleted)
+        let request =
+            v1::DeleteRequest { key: bytes(key), idempotency_key: idempotency_key()?, ..v1::DeleteRequest::default() };
+        Ok(call!(self.connection, Repeat::Keyed(&request.idempotency_key), kv.delete(request)).await?.deleted)
     }
 
     /// Deletes the keys of a range, which is not that of all keys. Returns how many.
@@ -172,13 +135,7 @@ impl Client {
             idempotency_key: idempotency_key()?,
             ..v1::DeleteRangeRequest::default()
         };
-        Ok(call!(
-            self.connection,
-            Repeat::Keyed(&request.idempotency_key),
-            kv.delete_range(request)
-        )
-        .await?
-        .deleted)
+        Ok(call!(self.connection, Repeat::Keyed(&request.idempotency_key), kv.delete_range(request)).await?.deleted)
     }
 
     /// Counts the keys of a range.
@@ -187,9 +144,7 @@ impl Client {
     /// See [`Error`].
     pub async fn count(&self, range: v1::KeyRange) -> Result<u64, Error> {
         let request = range_request(&range)?;
-        Ok(call!(self.connection, Repeat::Read, kv.count(request))
-            .await?
-            .count)
+        Ok(call!(self.connection, Repeat::Read, kv.count(request)).await?.count)
     }
 
     /// Reads all items of a range, at one revision.
@@ -207,11 +162,7 @@ impl Client {
     pub async fn list_by(&self, mut request: v1::RangeRequest) -> Result<List, Error> {
         let (mut list, limit) = (List::default(), request.limit);
         loop {
-            request.limit = if limit == 0 {
-                PAGE_ITEMS
-            } else {
-                PAGE_ITEMS.min(limit - list.items.len() as u64)
-            };
+            request.limit = if limit == 0 { PAGE_ITEMS } else { PAGE_ITEMS.min(limit - list.items.len() as u64) };
             if request.limit == 0 {
                 return Ok(list);
             }
@@ -230,22 +181,10 @@ impl Client {
     /// See [`Error`].
     pub async fn next_page(&self, request: &mut v1::RangeRequest) -> Result<List, Error> {
         let first = self.connection.call(Repeat::Read, |channel, timeout_ms| {
-            let request = v1::RangeRequest {
-                timeout_ms,
-                ..request.clone()
-            };
-            async move {
-                Connection::kv(channel)
-                    .range(request)
-                    .await?
-                    .into_inner()
-                    .message()
-                    .await
-            }
+            let request = v1::RangeRequest { timeout_ms, ..request.clone() };
+            async move { Connection::kv(channel).range(request).await?.into_inner().message().await }
         });
-        let v1::RangeResponse {
-            items, revision, ..
-        } = first.await?.unwrap_or_default();
+        let v1::RangeResponse { items, revision, .. } = first.await?.unwrap_or_default();
         continue_after(request, revision, items.last());
         Ok(List { items, revision })
     }
@@ -259,10 +198,7 @@ pub fn continue_after(request: &mut v1::RangeRequest, revision: u64, last: Optio
         return;
     };
     if request.order() != v1::Order::Key {
-        request.after = Some(v1::Item {
-            value: bytes::Bytes::new(),
-            ..last.clone()
-        });
+        request.after = Some(v1::Item { value: bytes::Bytes::new(), ..last.clone() });
         return;
     }
     if let Some(prefix) = request.prefix.take() {

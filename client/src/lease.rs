@@ -25,19 +25,9 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
-        let request = v1::GrantRequest {
-            ttl_ms: millis(ttl),
-            idempotency_key: idempotency_key()?,
-            timeout_ms: 0,
-        };
+        let request = v1::GrantRequest { ttl_ms: millis(ttl), idempotency_key: idempotency_key()?, timeout_ms: 0 };
         let asked = Instant::now();
-        let id = call!(
-            self.connection,
-            Repeat::Keyed(&request.idempotency_key),
-            leases.grant(request)
-        )
-        .await?
-        .lease;
+        let id = call!(self.connection, Repeat::Keyed(&request.idempotency_key), leases.grant(request)).await?.lease;
         // A grant that had to wait for an election leaves no time by this clock.
         if asked.elapsed() > ttl / 3 {
             return self.keep_alive(id).await;
@@ -59,20 +49,10 @@ impl Client {
 async fn renew(connection: &Connection, lease: u64) -> Result<(Duration, Instant), Error> {
     let renewed = connection.call(Repeat::Harmless, async |channel, timeout_ms| {
         let asked = Instant::now();
-        let request = v1::LeaseRequest {
-            lease,
-            timeout_ms,
-            ..v1::LeaseRequest::default()
-        };
-        let ttl_ms = Connection::leases(channel)
-            .renew(request)
-            .await?
-            .into_inner()
-            .ttl_ms;
+        let request = v1::LeaseRequest { lease, timeout_ms, ..v1::LeaseRequest::default() };
+        let ttl_ms = Connection::leases(channel).renew(request).await?.into_inner().ttl_ms;
         #[cfg(test)]
-        let asked = tests::planted(tests::Fault::CountsFromAnswer)
-            .then(Instant::now)
-            .unwrap_or(asked);
+        let asked = tests::planted(tests::Fault::CountsFromAnswer).then(Instant::now).unwrap_or(asked);
         Ok((Duration::from_millis(ttl_ms), asked))
     });
     renewed.await
@@ -111,13 +91,7 @@ impl Lease {
                 }
             }
         });
-        Lease {
-            id,
-            connection,
-            until,
-            renewing,
-            refusal,
-        }
+        Lease { id, connection, until, renewing, refusal }
     }
 
     /// Its id, for puts.
@@ -127,19 +101,14 @@ impl Lease {
 
     /// Whether it has ended, or may have: it was not renewed in time. That is for good.
     pub fn is_lost(&self) -> bool {
-        self.until
-            .borrow()
-            .is_none_or(|until| Instant::now() >= until)
+        self.until.borrow().is_none_or(|until| Instant::now() >= until)
     }
 
     /// Why it is lost, for people.
     pub fn why_lost(&self) -> String {
         match self.refusal.get() {
             Some(Error::Api(error))
-                if matches!(
-                    error.code,
-                    ErrorCode::Unauthenticated | ErrorCode::PermissionDenied
-                ) =>
+                if matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::PermissionDenied) =>
             {
                 format!("could not be renewed: {}", error.message)
             }
@@ -159,10 +128,7 @@ impl Lease {
     /// See [`Error`]. It ends by itself then.
     pub async fn revoke(self) -> Result<(), Error> {
         self.renewing.abort();
-        let request = v1::LeaseRequest {
-            lease: self.id,
-            ..v1::LeaseRequest::default()
-        };
+        let request = v1::LeaseRequest { lease: self.id, ..v1::LeaseRequest::default() };
         match call!(self.connection, Repeat::Harmless, leases.revoke(request)).await {
             Err(error) if error.code() != Some(ErrorCode::NotFound) => Err(error),
             _ => Ok(()),

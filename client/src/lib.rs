@@ -75,12 +75,7 @@ macro_rules! call {
         $connection.call($repeat, |channel, timeout_ms| {
             let mut request = Clone::clone(&$request);
             request.timeout_ms = timeout_ms;
-            async move {
-                Ok($crate::Connection::$service(channel)
-                    .$method(request)
-                    .await?
-                    .into_inner())
-            }
+            async move { Ok($crate::Connection::$service(channel).$method(request).await?.into_inner()) }
         })
     };
 }
@@ -95,9 +90,7 @@ pub struct Client {
 impl From<Connection> for Client {
     /// A client of these endpoints alone, which tries until the connection's timeout is over.
     fn from(connection: Connection) -> Client {
-        Client {
-            connection: connection.persistent(),
-        }
+        Client { connection: connection.persistent() }
     }
 }
 
@@ -107,9 +100,7 @@ impl Client {
     ///
     /// # Errors
     /// None of them answers, or the credentials cannot be used.
-    pub async fn connect(
-        endpoints: impl IntoIterator<Item = impl Into<String>>,
-    ) -> Result<Client, Error> {
+    pub async fn connect(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Result<Client, Error> {
         Client::connect_with(endpoints, Security::new(&Credentials::find(None)?)?).await
     }
 
@@ -125,9 +116,7 @@ impl Client {
         if endpoints.is_empty() {
             return Err(Error::Other("no endpoint is given".into()));
         }
-        Client::from(Connection::secured(endpoints, TIMEOUT, security))
-            .with_members()
-            .await
+        Client::from(Connection::secured(endpoints, TIMEOUT, security)).with_members().await
     }
 
     /// The same client with the other members that answer now.
@@ -142,19 +131,13 @@ impl Client {
             let there = status_of(&self.connection, &member.addr).await?;
             (there.cluster_id == *cluster).then(|| member.addr.clone())
         });
-        Ok(Client {
-            connection: self
-                .connection
-                .with(join_all(members).await.into_iter().flatten()),
-        })
+        Ok(Client { connection: self.connection.with(join_all(members).await.into_iter().flatten()) })
     }
 
     /// The same client with another time limit for each request.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Client {
-        Client {
-            connection: self.connection.with_timeout(timeout),
-        }
+        Client { connection: self.connection.with_timeout(timeout) }
     }
 
     /// Its connection, for requests that have no method here.
@@ -164,11 +147,7 @@ impl Client {
 }
 
 async fn status(connection: &Connection) -> Result<v1::ClusterStatusResponse, Error> {
-    let ask = async |channel, _| {
-        Connection::cluster(channel)
-            .status(v1::ClusterStatusRequest {})
-            .await
-    };
+    let ask = async |channel, _| Connection::cluster(channel).status(v1::ClusterStatusRequest {}).await;
     Ok(connection.call(Repeat::Read, ask).await?.into_inner())
 }
 

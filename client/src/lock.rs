@@ -1,8 +1,6 @@
 //! Locks with fencing tokens, and elections: the leader is who holds a lock, whose value says where to find it.
 
-use crate::{
-    ApiError, Client, Connection, Error, ErrorCode, Lease, Repeat, bytes, call, compare, millis, v1,
-};
+use crate::{ApiError, Client, Connection, Error, ErrorCode, Lease, Repeat, bytes, call, compare, millis, v1};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -40,37 +38,24 @@ impl Client {
         wait: Option<Duration>,
     ) -> Result<Lock, Error> {
         let until = wait.and_then(|wait| Instant::now().checked_add(wait));
-        let request = v1::LockRequest {
-            name: bytes(name),
-            value: bytes(value),
-            lease: lease.id(),
-            ..v1::LockRequest::default()
-        };
+        let request =
+            v1::LockRequest { name: bytes(name), value: bytes(value), lease: lease.id(), ..v1::LockRequest::default() };
         let lost = || {
-            ApiError::new(
-                ErrorCode::NotFound,
-                "the lease was not renewed in time, and may have ended",
-            )
-            .with_remedy("Grant a new one.")
+            ApiError::new(ErrorCode::NotFound, "the lease was not renewed in time, and may have ended")
+                .with_remedy("Grant a new one.")
         };
         loop {
-            let left = || {
-                until.map_or(Duration::MAX, |until| {
-                    until.saturating_duration_since(Instant::now())
-                })
-            };
+            let left = || until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
             let is_last = left() <= WAIT;
-            let asked =
-                self.connection
-                    .call_with(Repeat::Harmless, Some(WAIT), |channel, timeout_ms| {
-                        let request = v1::LockRequest {
-                            wait_ms: millis(left().min(WAIT)),
-                            keep_place: !is_last,
-                            timeout_ms,
-                            ..request.clone()
-                        };
-                        async move { Connection::locks(channel).lock(request).await }
-                    });
+            let asked = self.connection.call_with(Repeat::Harmless, Some(WAIT), |channel, timeout_ms| {
+                let request = v1::LockRequest {
+                    wait_ms: millis(left().min(WAIT)),
+                    keep_place: !is_last,
+                    timeout_ms,
+                    ..request.clone()
+                };
+                async move { Connection::locks(channel).lock(request).await }
+            });
             let answer = tokio::select! {
                 answer = asked => answer,
                 () = lease.lost() => return Err(lost().into()),
@@ -78,15 +63,10 @@ impl Client {
             match answer {
                 Ok(_) if lease.is_lost() => return Err(lost().into()),
                 Ok((held, ..)) => {
-                    return Ok(Lock {
-                        client: self.clone(),
-                        held: held.into_inner(),
-                    });
+                    return Ok(Lock { client: self.clone(), held: held.into_inner() });
                 }
                 Err(error)
-                    if !is_last
-                        && (error.is_temporary()
-                            || error.code() == Some(ErrorCode::PreconditionFailed)) => {}
+                    if !is_last && (error.is_temporary() || error.code() == Some(ErrorCode::PreconditionFailed)) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -97,10 +77,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn holders(&self, name: impl AsRef<[u8]>) -> Result<v1::HoldersResponse, Error> {
-        let request = v1::HoldersRequest {
-            name: bytes(name),
-            timeout_ms: 0,
-        };
+        let request = v1::HoldersRequest { name: bytes(name), timeout_ms: 0 };
         call!(self.connection, Repeat::Read, locks.holders(request)).await
     }
 
@@ -109,14 +86,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn next_holder(
-        &self,
-        name: impl AsRef<[u8]>,
-        token: u64,
-    ) -> Result<Option<v1::Item>, Error> {
-        let mut watch = self
-            .watch(crate::prefix([name.as_ref(), b"/"].concat()))
-            .await?;
+    pub async fn next_holder(&self, name: impl AsRef<[u8]>, token: u64) -> Result<Option<v1::Item>, Error> {
+        let mut watch = self.watch(crate::prefix([name.as_ref(), b"/"].concat())).await?;
         loop {
             let holder = self.holders(&name).await?.items.into_iter().next();
             if holder.as_ref().map_or(0, |item| item.create_revision) != token {
@@ -148,12 +119,6 @@ impl Lock {
     /// # Errors
     /// See [`Error`].
     pub async fn release(self) -> Result<bool, Error> {
-        Ok(self
-            .client
-            .txn()
-            .when(self.is_held())
-            .delete(self.key())
-            .await?
-            .succeeded)
+        Ok(self.client.txn().when(self.is_held()).delete(self.key()).await?.succeeded)
     }
 }

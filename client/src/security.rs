@@ -78,34 +78,19 @@ impl Service<Request<Body>> for Channel {
 /// Its name, and what is wrong with it.
 pub fn read_bundle(path: &Path) -> Result<(Bundle, Vec<u8>), Error> {
     let mut bytes = Vec::new();
-    let read = File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     read.map_err(|error| Error::Other(format!("{}: {error}", path.display())))?;
-    let bundle =
-        Bundle::parse(&bytes).map_err(|why| Error::Other(format!("{} {why}", path.display())))?;
+    let bundle = Bundle::parse(&bytes).map_err(|why| Error::Other(format!("{} {why}", path.display())))?;
     Ok((bundle, bytes))
 }
 
 fn tls_of(credentials: &Credentials) -> Result<ClientConfig, Error> {
-    let read = |path: &Option<PathBuf>| {
-        path.as_deref()
-            .map(|path| Ok::<_, Error>(read_bundle(path)?.0))
-            .transpose()
-    };
+    let read = |path: &Option<PathBuf>| path.as_deref().map(|path| Ok::<_, Error>(read_bundle(path)?.0)).transpose();
     let (ca, own) = (read(&credentials.ca)?, read(&credentials.cert)?);
-    let name = |path: &Option<PathBuf>| {
-        path.as_deref()
-            .map_or("this system".into(), |path| path.display().to_string())
-    };
+    let name = |path: &Option<PathBuf>| path.as_deref().map_or("this system".into(), |path| path.display().to_string());
     if let Some(own) = &own {
-        let unfit = |why: &dyn std::fmt::Display| {
-            Error::Other(format!("{} {why}", name(&credentials.cert)))
-        };
-        let until_ms = own
-            .certificate()
-            .map_err(|why| unfit(&why))?
-            .expires_unix_s
-            .saturating_mul(1_000);
+        let unfit = |why: &dyn std::fmt::Display| Error::Other(format!("{} {why}", name(&credentials.cert)));
+        let until_ms = own.certificate().map_err(|why| unfit(&why))?.expires_unix_s.saturating_mul(1_000);
         if until_ms < crate::millis(std::time::UNIX_EPOCH.elapsed().unwrap_or_default()) {
             return Err(unfit(&format_args!(
                 "has a certificate that expired at {}: maree-db-cli cert renew makes a new one",
@@ -125,27 +110,21 @@ fn tls_of(credentials: &Credentials) -> Result<ClientConfig, Error> {
 fn authorization_of(credentials: &Credentials) -> Result<Option<HeaderValue>, Error> {
     let text = match (&credentials.token, &credentials.user, &credentials.password) {
         (None, None, _) => return Ok(None),
-        (Some(token), None, _) => format!(
-            "Bearer {}",
-            token.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
-        ),
+        (Some(token), None, _) => {
+            format!("Bearer {}", token.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}'))
+        }
         (None, Some(user), Some(password)) => {
             format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
         }
         (None, Some(user), None) => {
-            return Err(Error::Other(format!(
-                "{user} has no password here: set MAREEDB_PASSWORD"
-            )));
+            return Err(Error::Other(format!("{user} has no password here: set MAREEDB_PASSWORD")));
         }
         (Some(_), Some(_), _) => {
-            return Err(Error::Other(
-                "both a token and a user are given: one is wanted".into(),
-            ));
+            return Err(Error::Other("both a token and a user are given: one is wanted".into()));
         }
     };
-    let mut value = HeaderValue::try_from(text).map_err(|_| {
-        Error::Other("the token has a line end or another control character in it".into())
-    })?;
+    let mut value = HeaderValue::try_from(text)
+        .map_err(|_| Error::Other("the token has a line end or another control character in it".into()))?;
     value.set_sensitive(true);
     Ok(Some(value))
 }
@@ -172,14 +151,9 @@ async fn handshake(
     stream: TcpStream,
 ) -> io::Result<TlsStream<TcpStream>> {
     let (connector, began) = (TlsConnector::from(config.clone()), Instant::now());
-    let mut stream = connector
-        .with_alpn(vec![protocol.to_vec()])
-        .connect(name, stream)
-        .await?;
+    let mut stream = connector.with_alpn(vec![protocol.to_vec()]).connect(name, stream).await?;
     let (tcp, tls) = stream.get_ref();
-    if config.client_auth_cert_resolver.has_certs()
-        && tls.protocol_version() == Some(ProtocolVersion::TLSv1_3)
-    {
+    if config.client_auth_cert_resolver.has_certs() && tls.protocol_version() == Some(ProtocolVersion::TLSv1_3) {
         let _ = timeout(began.elapsed() * 2 + VERDICT_WAIT, tcp.peek(&mut [0])).await;
         stream.fill_buf().now_or_never().transpose()?;
     }
@@ -195,10 +169,7 @@ impl Security {
         if credentials.ca.is_some() || credentials.cert.is_some() {
             return Security::with_tls(credentials);
         }
-        Ok(Security {
-            authorization: authorization_of(credentials)?,
-            ..Security::default()
-        })
+        Ok(Security { authorization: authorization_of(credentials)?, ..Security::default() })
     }
 
     /// With TLS. Without a CA, those of this system are trusted.
@@ -216,18 +187,13 @@ impl Security {
     /// The same, which asks a node without TLS if that fails. For a cluster on its way to TLS.
     #[must_use]
     pub fn or_plain(self) -> Security {
-        Security {
-            may_be_plain: true,
-            ..self
-        }
+        Security { may_be_plain: true, ..self }
     }
 
     /// The same, which reaches this endpoint through a node's `admin.sock`, if that can be opened now.
     #[must_use]
     pub fn through_socket(self, endpoint: &str, path: PathBuf) -> Security {
-        let socket = connect_unix(&path)
-            .is_ok()
-            .then(|| Arc::new((endpoint.to_owned(), path)));
+        let socket = connect_unix(&path).is_ok().then(|| Arc::new((endpoint.to_owned(), path)));
         Security { socket, ..self }
     }
 
@@ -253,26 +219,20 @@ impl Security {
         }
         let mut stream = connect_tcp(endpoint).await?;
         if let Some(config) = &self.tls {
-            let host = endpoint
-                .rsplit_once(':')
-                .map_or(endpoint, |(host, _)| host)
-                .trim_matches(['[', ']']);
+            let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host).trim_matches(['[', ']']);
             let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
             match handshake(config, protocol, name, stream).await {
                 Ok(stream) => return Ok(Box::new(stream)),
                 Err(_) if self.may_be_plain => stream = connect_tcp(endpoint).await?,
                 Err(error) => {
-                    let why = mareedb_tls::failure(&error)
-                        .map_or_else(|| error.to_string(), mareedb_tls::explain);
+                    let why = mareedb_tls::failure(&error).map_or_else(|| error.to_string(), mareedb_tls::explain);
                     return Err(io::Error::other(format!("{TLS_FAILS}{why}")));
                 }
             }
         }
         let (own, other) = (stream.local_addr()?.ip(), stream.peer_addr()?.ip());
         if self.authorization.is_some() && own != other && !other.to_canonical().is_loopback() {
-            return Err(io::Error::other(format!(
-                "{TLS_FAILS}credentials are not sent to another machine without it"
-            )));
+            return Err(io::Error::other(format!("{TLS_FAILS}credentials are not sent to another machine without it")));
         }
         Ok(Box::new(stream))
     }
@@ -304,10 +264,7 @@ impl Security {
     }
 
     fn wrap(&self, inner: transport::Channel) -> Channel {
-        Channel {
-            inner,
-            authorization: self.authorization.clone(),
-        }
+        Channel { inner, authorization: self.authorization.clone() }
     }
 
     fn parts(
@@ -316,11 +273,7 @@ impl Security {
         tune: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<(Endpoint, Connector), transport::Error> {
         let mut tuned = tune(Endpoint::from_shared(format!("http://{endpoint}"))?);
-        if let Some(origin) = self
-            .tls
-            .as_ref()
-            .and_then(|_| format!("https://{endpoint}").parse().ok())
-        {
+        if let Some(origin) = self.tls.as_ref().and_then(|_| format!("https://{endpoint}").parse().ok()) {
             tuned = tuned.origin(origin);
         }
         let shared = Arc::new((self.clone(), endpoint.to_owned()));

@@ -40,14 +40,7 @@ pub(crate) struct Tries<'a> {
 impl<'a> Tries<'a> {
     /// Without any attempt.
     pub fn new(repeat: Repeat<'a>) -> Tries<'a> {
-        Tries {
-            repeat,
-            unanswered: Vec::new(),
-            error: None,
-            other: None,
-            may_take_effect: false,
-            refused_in_a_row: 0,
-        }
+        Tries { repeat, unanswered: Vec::new(), error: None, other: None, may_take_effect: false, refused_in_a_row: 0 }
     }
 
     /// Records that an endpoint could not be connected. Returns how often that has happened in a row.
@@ -78,10 +71,7 @@ impl<'a> Tries<'a> {
             Error::Api(error) => {
                 self.may_take_effect |= error.code == ErrorCode::OutcomeUnknown;
                 // Another node may know a leader, or be connected to it.
-                let lacks = matches!(
-                    error.code,
-                    ErrorCode::NoQuorum | ErrorCode::NotReady | ErrorCode::OutcomeUnknown
-                );
+                let lacks = matches!(error.code, ErrorCode::NoQuorum | ErrorCode::NotReady | ErrorCode::OutcomeUnknown);
                 self.error = Some(error);
                 lacks && more && self.repeat.allowed()
             }
@@ -112,21 +102,11 @@ impl<'a> Tries<'a> {
 
 /// Whether an error is the final outcome of the request, whichever attempt it answers.
 fn is_outcome(code: ErrorCode) -> bool {
-    matches!(
-        code,
-        ErrorCode::PreconditionFailed | ErrorCode::IdempotencyKeyReused | ErrorCode::NotFound
-    )
+    matches!(code, ErrorCode::PreconditionFailed | ErrorCode::IdempotencyKeyReused | ErrorCode::NotFound)
 }
 
-fn unknown_outcome(
-    repeat: Repeat<'_>,
-    unanswered: &[(String, String)],
-    error: Option<ApiError>,
-) -> Error {
-    let mut details: Vec<String> = unanswered
-        .iter()
-        .map(|(endpoint, why)| format!("{endpoint}: {why}"))
-        .collect();
+fn unknown_outcome(repeat: Repeat<'_>, unanswered: &[(String, String)], error: Option<ApiError>) -> Error {
+    let mut details: Vec<String> = unanswered.iter().map(|(endpoint, why)| format!("{endpoint}: {why}")).collect();
     details.extend(error.map(|error| match error.code {
         ErrorCode::OutcomeUnknown => error.message,
         code => format!("{code}: {}", error.message),
@@ -147,10 +127,7 @@ fn unknown_outcome(
             (error.with_remedy(remedy), None)
         }
     };
-    Error::OutcomeUnknown {
-        error,
-        idempotency_key,
-    }
+    Error::OutcomeUnknown { error, idempotency_key }
 }
 
 #[cfg(test)]
@@ -190,22 +167,14 @@ mod tests {
     #[test]
     fn a_refusal_after_an_unanswered_write_is_not_its_outcome() {
         let unknown = Some(ErrorCode::OutcomeUnknown);
-        for code in [
-            ErrorCode::NoQuorum,
-            ErrorCode::NotReady,
-            ErrorCode::Overloaded,
-            ErrorCode::QuotaExceeded,
-        ] {
+        for code in [ErrorCode::NoQuorum, ErrorCode::NotReady, ErrorCode::Overloaded, ErrorCode::QuotaExceeded] {
             let alone = reported_code(Repeat::Keyed("k"), vec![answered_with(code)]);
             assert_eq!(alone, Some(code), "it was the only one");
             let after = reported_code(Repeat::Keyed("k"), vec![lost(), answered_with(code)]);
             assert_eq!(after, unknown, "{code}");
         }
         // The key stands for one outcome, whichever try had it.
-        for code in [
-            ErrorCode::PreconditionFailed,
-            ErrorCode::IdempotencyKeyReused,
-        ] {
+        for code in [ErrorCode::PreconditionFailed, ErrorCode::IdempotencyKeyReused] {
             let after = reported_code(Repeat::Keyed("k"), vec![lost(), answered_with(code)]);
             assert_eq!(after, Some(code));
         }
@@ -228,8 +197,7 @@ mod tests {
 
     #[test]
     fn only_what_another_node_may_have_is_asked_of_it() {
-        let record_failure =
-            |code, more| Tries::new(Repeat::Read).record_failure(answered_with(code), more);
+        let record_failure = |code, more| Tries::new(Repeat::Read).record_failure(answered_with(code), more);
         assert!(record_failure(ErrorCode::NoQuorum, true));
         assert!(!record_failure(ErrorCode::NoQuorum, false));
         assert!(!record_failure(ErrorCode::BadRequest, true));

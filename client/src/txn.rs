@@ -10,11 +10,7 @@ pub mod compare {
     use v1::compare::Target;
 
     fn equal(key: impl AsRef<[u8]>, target: Target) -> v1::Compare {
-        v1::Compare {
-            key: bytes(key),
-            target: Some(target),
-            ..v1::Compare::default()
-        }
+        v1::Compare { key: bytes(key), target: Some(target), ..v1::Compare::default() }
     }
 
     /// The key is absent.
@@ -29,10 +25,7 @@ pub mod compare {
 
     /// The key has this value, or is absent.
     pub fn absent_or_value(key: impl AsRef<[u8]>, wanted: impl AsRef<[u8]>) -> v1::Compare {
-        v1::Compare {
-            or_absent: true,
-            ..value(key, wanted)
-        }
+        v1::Compare { or_absent: true, ..value(key, wanted) }
     }
 
     /// The key was last written at this revision.
@@ -61,10 +54,7 @@ impl Client {
 
     /// A transaction as it is given. Without an idempotency key it gets a random one.
     pub fn txn_by(&self, request: v1::TxnRequest) -> Txn<'_> {
-        Txn {
-            client: self,
-            request,
-        }
+        Txn { client: self, request }
     }
 }
 
@@ -89,11 +79,7 @@ impl Txn<'_> {
 
     /// [`Txn::then`] with a put of a key that does not end.
     pub fn put(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.then(v1::op::Op::Put(v1::op::Put {
-            key: bytes(key),
-            value: bytes(value),
-            ..v1::op::Put::default()
-        }))
+        self.then(v1::op::Op::Put(v1::op::Put { key: bytes(key), value: bytes(value), ..v1::op::Put::default() }))
     }
 
     /// [`Txn::then`] with a deletion.
@@ -107,18 +93,10 @@ impl<'a> IntoFuture for Txn<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Txn {
-            client,
-            mut request,
-        } = self;
+        let Txn { client, mut request } = self;
         Box::pin(async move {
             fill_key(&mut request.idempotency_key)?;
-            call!(
-                client.connection,
-                Repeat::Keyed(&request.idempotency_key),
-                kv.txn(request)
-            )
-            .await
+            call!(client.connection, Repeat::Keyed(&request.idempotency_key), kv.txn(request)).await
         })
     }
 }

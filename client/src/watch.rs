@@ -59,11 +59,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn watch(&self, range: v1::KeyRange) -> Result<Watch, Error> {
-        self.watch_by(v1::WatchRequest {
-            ranges: vec![range],
-            ..v1::WatchRequest::default()
-        })
-        .await
+        self.watch_by(v1::WatchRequest { ranges: vec![range], ..v1::WatchRequest::default() }).await
     }
 
     /// Watches in any way: several ranges, from a revision, with previous items.
@@ -89,10 +85,7 @@ impl Client {
     pub async fn list_and_watch(&self, range: v1::KeyRange) -> Result<(List, Watch), Error> {
         // First, since the list then has a revision of the cluster that this names, and one that can be watched from.
         let watch = self.watch(range.clone()).await?;
-        let request = v1::RangeRequest {
-            revision: watch.revision(),
-            ..crate::kv::range_request(&range)?
-        };
+        let request = v1::RangeRequest { revision: watch.revision(), ..crate::kv::range_request(&range)? };
         Ok((self.list_by(request).await?, watch))
     }
 }
@@ -113,33 +106,21 @@ impl Watch {
     }
 
     async fn open(&mut self) -> Result<(), Error> {
-        let opened =
-            self.connection
-                .call_with(Repeat::Read, Some(Duration::ZERO), |channel, timeout_ms| {
-                    let request = v1::WatchRequest {
-                        timeout_ms,
-                        ..self.request.clone()
-                    };
-                    async move {
-                        let mut messages =
-                            Connection::kv(channel).watch(request).await?.into_inner();
-                        let first = messages.message().await?.ok_or_else(|| {
-                            tonic::Status::unavailable("the watch has ended at once")
-                        })?;
-                        Ok((first, messages))
-                    }
-                });
-        let ((mut first, messages), link, at) = opened.await?;
-        (self.request.cluster_id, self.request.from_unix_ms) =
-            (std::mem::take(&mut first.cluster_id), 0);
-        self.parts.clear();
-        self.stream = Some(Stream {
-            messages,
-            _link: link,
-            at,
-            until: Instant::now(),
-            is_stale: false,
+        let opened = self.connection.call_with(Repeat::Read, Some(Duration::ZERO), |channel, timeout_ms| {
+            let request = v1::WatchRequest { timeout_ms, ..self.request.clone() };
+            async move {
+                let mut messages = Connection::kv(channel).watch(request).await?.into_inner();
+                let first = messages
+                    .message()
+                    .await?
+                    .ok_or_else(|| tonic::Status::unavailable("the watch has ended at once"))?;
+                Ok((first, messages))
+            }
         });
+        let ((mut first, messages), link, at) = opened.await?;
+        (self.request.cluster_id, self.request.from_unix_ms) = (std::mem::take(&mut first.cluster_id), 0);
+        self.parts.clear();
+        self.stream = Some(Stream { messages, _link: link, at, until: Instant::now(), is_stale: false });
         self.take(first, false);
         Ok(())
     }
@@ -153,24 +134,16 @@ impl Watch {
             }
             for change in self.parts.drain(..) {
                 match self.ready.back_mut() {
-                    Some(Event::Changes { revision, changes }) if *revision == change.revision => {
-                        changes.push(change)
-                    }
-                    _ => self.ready.push_back(Event::Changes {
-                        revision: change.revision,
-                        changes: vec![change],
-                    }),
+                    Some(Event::Changes { revision, changes }) if *revision == change.revision => changes.push(change),
+                    _ => self.ready.push_back(Event::Changes { revision: change.revision, changes: vec![change] }),
                 }
             }
         }
         let Some(stream) = &mut self.stream else {
             return;
         };
-        let progress = if self.request.progress_ms == 0 {
-            PROGRESS
-        } else {
-            Duration::from_millis(self.request.progress_ms)
-        };
+        let progress =
+            if self.request.progress_ms == 0 { PROGRESS } else { Duration::from_millis(self.request.progress_ms) };
         let was_stale = std::mem::replace(&mut stream.is_stale, message.stale);
         if !message.stale || self.connection.endpoints().len() == 1 {
             stream.until = Instant::now() + progress + PROGRESS_LATE;
@@ -178,13 +151,8 @@ impl Watch {
             stream.until = Instant::now() + STALE_STAY;
         }
         if message.stale && !was_stale {
-            let endpoint = self
-                .connection
-                .endpoints()
-                .nth(stream.at)
-                .unwrap_or_default();
-            self.ready
-                .push_back(Event::Interrupted(format!("{endpoint} is not up to date")));
+            let endpoint = self.connection.endpoints().nth(stream.at).unwrap_or_default();
+            self.ready.push_back(Event::Interrupted(format!("{endpoint} is not up to date")));
         }
     }
 
@@ -213,13 +181,8 @@ impl Watch {
                     continue;
                 }
                 Ok(Err(status)) => {
-                    let error = Error::from_status(
-                        self.connection
-                            .endpoints()
-                            .nth(stream.at)
-                            .unwrap_or_default(),
-                        &status,
-                    );
+                    let error =
+                        Error::from_status(self.connection.endpoints().nth(stream.at).unwrap_or_default(), &status);
                     // A stream that breaks may have any code of gRPC.
                     if matches!(&error, Error::Api(_)) && !error.is_temporary() {
                         self.stream = None;

@@ -9,10 +9,7 @@ pub fn is_loopback(host: &str) -> bool {
     match host.parse::<IpAddr>() {
         Ok(address) => address.to_canonical().is_loopback(),
         // Also localhost.localdomain.
-        Err(_) => host
-            .split('.')
-            .next()
-            .is_some_and(|label| label.eq_ignore_ascii_case("localhost")),
+        Err(_) => host.split('.').next().is_some_and(|label| label.eq_ignore_ascii_case("localhost")),
     }
 }
 
@@ -30,9 +27,7 @@ pub(crate) fn peer_problem(peer: &str) -> Option<&'static str> {
     if !matches!(port.parse::<u16>(), Ok(1..)) {
         return Some("has no port from 1 to 65535");
     }
-    let bracketed = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'));
+    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     match bracketed {
         Some(host) => match host.parse::<Ipv6Addr>() {
             Ok(address) => unreachable_problem(address.into()),
@@ -42,9 +37,7 @@ pub(crate) fn peer_problem(peer: &str) -> Option<&'static str> {
         None => {
             let valid = !host.is_empty()
                 && host.len() <= 253
-                && host
-                    .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_'));
+                && host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_'));
             if !valid {
                 return Some("is no address and no host name");
             }
@@ -59,10 +52,7 @@ pub(crate) fn peer_problem(peer: &str) -> Option<&'static str> {
 }
 
 fn unreachable_problem(address: IpAddr) -> Option<&'static str> {
-    address
-        .to_canonical()
-        .is_unspecified()
-        .then_some("is no address that others can reach")
+    address.to_canonical().is_unspecified().then_some("is no address that others can reach")
 }
 
 fn is_all_numbers(host: &str) -> bool {
@@ -70,8 +60,7 @@ fn is_all_numbers(host: &str) -> bool {
 }
 
 fn is_unspecified(host: &str) -> bool {
-    host.parse::<IpAddr>()
-        .is_ok_and(|address| address.is_unspecified())
+    host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified())
 }
 
 /// Host of an entry of `peers`, without brackets.
@@ -135,25 +124,12 @@ mod tests {
 
     #[test]
     fn loopback_is_recognised_without_a_look_up() {
-        for host in [
-            "127.0.0.1",
-            "127.8.9.10",
-            "::1",
-            "::ffff:127.0.0.1",
-            "localhost",
-            "LocalHost.",
-            "localhost.localdomain",
-        ] {
+        for host in
+            ["127.0.0.1", "127.8.9.10", "::1", "::ffff:127.0.0.1", "localhost", "LocalHost.", "localhost.localdomain"]
+        {
             assert!(is_loopback(host), "{host}");
         }
-        for host in [
-            "10.0.0.1",
-            "0.0.0.0",
-            "::2",
-            "db1",
-            "localhosts.example",
-            "",
-        ] {
+        for host in ["10.0.0.1", "0.0.0.0", "::2", "db1", "localhosts.example", ""] {
             assert!(!is_loopback(host), "{host}");
         }
     }
@@ -193,10 +169,7 @@ mod tests {
             (":7001", "no host name"),
         ] {
             let problem = peer_problem(bad);
-            assert!(
-                problem.is_some_and(|problem| problem.contains(why)),
-                "{bad}: {problem:?}"
-            );
+            assert!(problem.is_some_and(|problem| problem.contains(why)), "{bad}: {problem:?}");
         }
     }
 }

@@ -14,26 +14,14 @@ const KEY: &str = "log.level";
 pub(crate) fn check_level(text: &str, findings: &mut Findings) {
     if text.len() > LEVEL_BYTES_MAX {
         let bytes = text.len();
-        add_finding(
-            findings,
-            KEY,
-            format!("has {bytes} bytes: at most {LEVEL_BYTES_MAX}"),
-        );
+        add_finding(findings, KEY, format!("has {bytes} bytes: at most {LEVEL_BYTES_MAX}"));
         return;
     }
     for part in text.split(',') {
         if part.trim() != part || part.contains(char::is_control) {
-            add_finding(
-                findings,
-                KEY,
-                format!("has {part:?} in it: leave out spaces and control characters"),
-            );
-        } else if !part.contains(['=', '['])
-            && !LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part))
-        {
-            let meant = nearest(part, &LEVELS)
-                .map(|level| format!(" (did you mean '{level}'?)"))
-                .unwrap_or_default();
+            add_finding(findings, KEY, format!("has {part:?} in it: leave out spaces and control characters"));
+        } else if !part.contains(['=', '[']) && !LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part)) {
+            let meant = nearest(part, &LEVELS).map(|level| format!(" (did you mean '{level}'?)")).unwrap_or_default();
             add_finding(
                 findings,
                 KEY,
@@ -84,17 +72,11 @@ mod tests {
             ("", "'' is no level: error, warn, info, debug, trace, off,"),
             ("info,", "'' is no level"),
             ("mareedb_storaged=debug,verbose", "'verbose' is no level"),
-            (
-                "info, mareedb_storaged=debug",
-                "\" mareedb_storaged=debug\"",
-            ),
+            ("info, mareedb_storaged=debug", "\" mareedb_storaged=debug\""),
             ("info,mareedb\0_storaged=debug", "control characters"),
         ] {
             let messages = messages(bad);
-            assert!(
-                matches!(&messages[..], [message] if message.contains(meant)),
-                "{bad:?}: {messages:?}"
-            );
+            assert!(matches!(&messages[..], [message] if message.contains(meant)), "{bad:?}: {messages:?}");
         }
         let long = "info,".repeat(LEVEL_BYTES_MAX);
         assert_eq!(messages(&long), ["has 5120 bytes: at most 1024"]);

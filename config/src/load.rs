@@ -22,22 +22,12 @@ pub fn load(path: &Path) -> Result<Config, Problems> {
 ///
 /// # Errors
 /// Everything that is wrong with it.
-pub fn load_with(
-    path: &Path,
-    check: impl FnOnce(&Config) -> Vec<(String, String)>,
-) -> Result<Config, Problems> {
+pub fn load_with(path: &Path, check: impl FnOnce(&Config) -> Vec<(String, String)>) -> Result<Config, Problems> {
     let file = path.display().to_string();
     let text = std::fs::read(path).map_err(|error| (None, format!("cannot be read: {error}")));
     match text.and_then(decode) {
         Ok(text) => parse_with(&text, &file, check),
-        Err((line, message)) => Err(Problems {
-            file,
-            problems: vec![Problem {
-                line,
-                key: String::new(),
-                message,
-            }],
-        }),
+        Err((line, message)) => Err(Problems { file, problems: vec![Problem { line, key: String::new(), message }] }),
     }
 }
 
@@ -50,10 +40,7 @@ fn decode(bytes: Vec<u8>) -> Result<String, (Option<usize>, String)> {
         let at = error.utf8_error().valid_up_to();
         let before = &error.as_bytes()[..at];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-        (
-            Some(line),
-            "has a character that is no UTF-8: save the file as UTF-8".to_owned(),
-        )
+        (Some(line), "has a character that is no UTF-8: save the file as UTF-8".to_owned())
     })
 }
 
@@ -65,32 +52,21 @@ pub fn parse(text: &str, file: &str) -> Result<Config, Problems> {
     parse_with(text, file, |_| Vec::new())
 }
 
-fn parse_with(
-    text: &str,
-    file: &str,
-    check: impl FnOnce(&Config) -> Findings,
-) -> Result<Config, Problems> {
+fn parse_with(text: &str, file: &str, check: impl FnOnce(&Config) -> Findings) -> Result<Config, Problems> {
     let mut problems = Vec::new();
     let config = read(text, &mut problems);
     if let Some((config, lines, complete)) = &config
         && *complete
     {
         for (key, message) in validate(config).into_iter().chain(check(config)) {
-            problems.push(Problem {
-                line: lines.of(&key),
-                key,
-                message,
-            });
+            problems.push(Problem { line: lines.of(&key), key, message });
         }
     }
     match config {
         Some((config, ..)) if problems.is_empty() => Ok(config),
         _ => {
             problems.sort_by_key(|problem| problem.line.unwrap_or(usize::MAX));
-            Err(Problems {
-                file: file.to_owned(),
-                problems,
-            })
+            Err(Problems { file: file.to_owned(), problems })
         }
     }
 }
@@ -99,19 +75,12 @@ fn parse_with(
 struct Lines(Vec<(String, usize)>);
 impl Lines {
     fn of(&self, key: &str) -> Option<usize> {
-        self.0
-            .iter()
-            .find(|(known, _)| known == key)
-            .map(|(_, line)| *line)
+        self.0.iter().find(|(known, _)| known == key).map(|(_, line)| *line)
     }
 }
 
 fn line_at(text: &str, offset: usize) -> usize {
-    text.as_bytes()[..offset.min(text.len())]
-        .iter()
-        .filter(|byte| **byte == b'\n')
-        .count()
-        + 1
+    text.as_bytes()[..offset.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1
 }
 
 /// Each section with its keys, from the schema itself.
@@ -137,11 +106,7 @@ pub(crate) fn known_keys() -> Vec<(String, Vec<String>)> {
 /// The configuration as far as it can be read, the lines of its keys, and whether that is all of the file. A value that can be
 /// corrected is, so that the others are checked too.
 fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)> {
-    let syntax::Parsed {
-        document,
-        text,
-        complete,
-    } = syntax::parse(text, problems)?;
+    let syntax::Parsed { document, text, complete } = syntax::parse(text, problems)?;
     let text = &text;
     let known = known_keys();
     let mut lines = Lines(Vec::new());
@@ -160,20 +125,12 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
                 .map(|(name, _)| format!("it belongs into [{name}]"));
             let hint = elsewhere.unwrap_or_else(|| suggestion(section, &names));
             let message = format!("there is no such section; {hint}");
-            problems.push(Problem {
-                line,
-                key: section.to_owned(),
-                message,
-            });
+            problems.push(Problem { line, key: section.to_owned(), message });
             continue;
         };
         let Some(table) = item.as_table_like() else {
             let message = "is a section: write [".to_owned() + section + "]";
-            problems.push(Problem {
-                line,
-                key: section.to_owned(),
-                message,
-            });
+            problems.push(Problem { line, key: section.to_owned(), message });
             continue;
         };
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
@@ -194,11 +151,7 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
                     .find(|(_, keys)| keys.iter().any(|known| known == key))
                     .map(|(name, _)| format!("it belongs into [{name}]"));
                 let hint = elsewhere.unwrap_or_else(|| suggestion(key, &keys));
-                problems.push(Problem {
-                    line,
-                    key: name,
-                    message: format!("there is no such key; {hint}"),
-                });
+                problems.push(Problem { line, key: name, message: format!("there is no such key; {hint}") });
                 continue;
             }
             match check_type(section, key, value) {
@@ -207,11 +160,7 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
                 }
                 Err((message, meant)) => {
                     let write = meant.as_ref().map(|meant| format!(": write {meant}"));
-                    problems.push(Problem {
-                        line,
-                        key: name,
-                        message: message + &write.unwrap_or_default(),
-                    });
+                    problems.push(Problem { line, key: name, message: message + &write.unwrap_or_default() });
                     values.extend(meant.map(|meant| (key.to_owned(), meant)));
                 }
             }
@@ -221,11 +170,7 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
     match Config::deserialize(toml::Value::Table(good)) {
         Ok(config) => Some((config, lines, complete)),
         Err(error) => {
-            problems.push(Problem {
-                line: None,
-                key: String::new(),
-                message: error.to_string(),
-            });
+            problems.push(Problem { line: None, key: String::new(), message: error.to_string() });
             None
         }
     }
@@ -239,11 +184,7 @@ fn suggestion(wrong: &str, known: &[&str]) -> String {
 }
 
 /// Checks the type of a value. The error is the message, and the value that was probably meant.
-fn check_type(
-    section: &str,
-    key: &str,
-    item: &Item,
-) -> Result<toml::Value, (String, Option<toml::Value>)> {
+fn check_type(section: &str, key: &str, item: &Item) -> Result<toml::Value, (String, Option<toml::Value>)> {
     let Some(value) = item_to_toml(item) else {
         return Err(("is a table where a value is wanted".to_owned(), None));
     };
@@ -279,8 +220,6 @@ fn value_to_toml(value: &Value) -> Option<toml::Value> {
         Value::Float(number) => toml::Value::Float(*number.value()),
         Value::Boolean(flag) => toml::Value::Boolean(*flag.value()),
         Value::Datetime(_) | Value::InlineTable(_) => return None,
-        Value::Array(values) => {
-            toml::Value::Array(values.iter().map(value_to_toml).collect::<Option<_>>()?)
-        }
+        Value::Array(values) => toml::Value::Array(values.iter().map(value_to_toml).collect::<Option<_>>()?),
     })
 }

@@ -2,10 +2,7 @@
 
 /// The nearest of `known`; `None`: all are too different.
 pub(crate) fn nearest<'a>(wrong: &str, known: &[&'a str]) -> Option<&'a str> {
-    let (distance, near) = known
-        .iter()
-        .map(|name| (distance(wrong, name), *name))
-        .min()?;
+    let (distance, near) = known.iter().map(|name| (distance(wrong, name), *name)).min()?;
     (distance <= 1 + wrong.chars().count() / 3).then_some(near)
 }
 
@@ -22,9 +19,7 @@ fn distance(a: &str, b: &str) -> usize {
     for i in 1..=a.len() {
         for j in 1..=b.len() {
             let change = usize::from(a[i - 1] != b[j - 1]);
-            let mut best = (rows[i - 1][j] + 1)
-                .min(rows[i][j - 1] + 1)
-                .min(rows[i - 1][j - 1] + change);
+            let mut best = (rows[i - 1][j] + 1).min(rows[i][j - 1] + 1).min(rows[i - 1][j - 1] + change);
             if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
                 best = best.min(rows[i - 2][j - 2] + 1);
             }

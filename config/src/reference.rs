@@ -17,10 +17,7 @@ pub fn page() -> String {
     let defaults = toml::Value::try_from(Config::default());
     let defaults = defaults.as_ref().ok().and_then(toml::Value::as_table);
     for (section, keys) in sections() {
-        let _ = write!(
-            out,
-            "\n## `[{section}]`\n\n| key | default | meaning |\n|---|---|---|\n"
-        );
+        let _ = write!(out, "\n## `[{section}]`\n\n| key | default | meaning |\n|---|---|---|\n");
         for (key, doc) in keys {
             let value = defaults
                 .and_then(|sections| sections.get(&section))
@@ -53,9 +50,7 @@ fn sections() -> Vec<(String, Keys)> {
             && line.starts_with("#[derive")
         {
             sections.push((section, Vec::new()));
-        } else if let Some((name, _)) = line
-            .strip_prefix("pub ")
-            .and_then(|rest| rest.split_once(':'))
+        } else if let Some((name, _)) = line.strip_prefix("pub ").and_then(|rest| rest.split_once(':'))
             && let Some((_, keys)) = sections.last_mut()
         {
             keys.push((name.to_owned(), doc.join(" ")));

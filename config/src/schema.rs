@@ -312,10 +312,7 @@ pub struct Log {
 }
 impl Default for Log {
     fn default() -> Self {
-        Log {
-            level: "info".into(),
-            format: "text".into(),
-        }
+        Log { level: "info".into(), format: "text".into() }
     }
 }
 
@@ -358,11 +355,7 @@ impl TlsMode {
 
 impl Default for Tls {
     fn default() -> Self {
-        Tls {
-            mode: TlsMode::Off,
-            file: "/etc/mareedb/node.pem".into(),
-            public_file: None,
-        }
+        Tls { mode: TlsMode::Off, file: "/etc/mareedb/node.pem".into(), public_file: None }
     }
 }
 

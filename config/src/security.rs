@@ -12,18 +12,10 @@ pub(crate) fn check_security(config: &Config, findings: &mut Findings) {
         ("server.sandbox_reads", &config.server.sandbox_reads),
     ] {
         for path in paths.iter().filter(|path| !path.starts_with('/')) {
-            add_finding(
-                findings,
-                key,
-                format!("has '{path}': a path that begins with / is wanted"),
-            );
+            add_finding(findings, key, format!("has '{path}': a path that begins with / is wanted"));
         }
     }
     if audit.strict && audit.file.is_none() {
-        add_finding(
-            findings,
-            "audit.strict",
-            "needs audit.file: the node's own log drops lines when it is not read",
-        );
+        add_finding(findings, "audit.strict", "needs audit.file: the node's own log drops lines when it is not read");
     }
 }

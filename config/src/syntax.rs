@@ -24,8 +24,7 @@ pub(crate) fn parse(text: &str, problems: &mut Vec<Problem>) -> Option<Parsed> {
         problems.push(Problem {
             line: Some(1),
             key: String::new(),
-            message: "this is TOML, no JSON: a section is [name], a setting is name = value"
-                .to_owned(),
+            message: "this is TOML, no JSON: a section is [name], a setting is name = value".to_owned(),
         });
         return None;
     }
@@ -35,11 +34,7 @@ pub(crate) fn parse(text: &str, problems: &mut Vec<Problem>) -> Option<Parsed> {
         let text = lines.join("\n");
         let error = match Document::parse(text.clone()) {
             Ok(document) => {
-                return Some(Parsed {
-                    document,
-                    text,
-                    complete,
-                });
+                return Some(Parsed { document, text, complete });
             }
             Err(error) => error,
         };
@@ -57,18 +52,12 @@ pub(crate) fn parse(text: &str, problems: &mut Vec<Problem>) -> Option<Parsed> {
         };
         let number = at.map(|at| at + 1);
         if problems.iter().all(|problem| problem.line != number) {
-            problems.push(Problem {
-                line: number,
-                key: String::new(),
-                message,
-            });
+            problems.push(Problem { line: number, key: String::new(), message });
         }
         match line {
             Some(line) if !line.trim().is_empty() => {
                 complete &= corrected.is_some();
-                *line = corrected
-                    .filter(|corrected| corrected != line)
-                    .unwrap_or_default();
+                *line = corrected.filter(|corrected| corrected != line).unwrap_or_default();
                 complete &= !line.is_empty();
             }
             _ => return None,
@@ -95,10 +84,7 @@ fn diagnose(line: &str) -> Option<(String, Option<String>)> {
     let (key, value) = (key.trim(), value.split('#').next()?.trim());
     let corrected = correct(value)?;
     let line = format!("{key} = {corrected}");
-    Some((
-        format!("{value} is no value of TOML: write {line}"),
-        Some(line),
-    ))
+    Some((format!("{value} is no value of TOML: write {line}"), Some(line)))
 }
 
 /// The TOML of a value that was probably meant.
@@ -149,19 +135,12 @@ pub(crate) fn other_types(value: &toml::Value) -> Vec<toml::Value> {
             let text = text.trim();
             let number = text.parse().ok().map(Integer);
             let flag = flag(text).map(Boolean);
-            let list = Array(
-                text.split(',')
-                    .map(|item| String(item.trim().to_owned()))
-                    .collect(),
-            );
+            let list = Array(text.split(',').map(|item| String(item.trim().to_owned())).collect());
             number.into_iter().chain(flag).chain([list]).collect()
         }
         Integer(number) => {
             let flag = flag(&number.to_string()).map(Boolean);
-            [String(number.to_string())]
-                .into_iter()
-                .chain(flag)
-                .collect()
+            [String(number.to_string())].into_iter().chain(flag).collect()
         }
         Float(number) => vec![String(number.to_string())],
         Boolean(flag) => vec![String(flag.to_string())],

@@ -29,11 +29,7 @@ pub(crate) fn validate(config: &Config) -> Findings {
     check_level(&config.log.level, &mut findings);
     crate::security::check_security(config, &mut findings);
     if !["text", "json"].contains(&config.log.format.as_str()) {
-        add_finding(
-            &mut findings,
-            "log.format",
-            format!("is '{}': text or json", config.log.format),
-        );
+        add_finding(&mut findings, "log.format", format!("is '{}': text or json", config.log.format));
     }
     findings
 }
@@ -50,20 +46,13 @@ fn check_range(findings: &mut Findings, key: &str, value: u64, from: u64, to: u6
 
 fn check_server(server: &Server, findings: &mut Findings) {
     if !server.data_dir.starts_with('/') {
-        add_finding(
-            findings,
-            "server.data_dir",
-            format!("is '{}': an absolute path is wanted", server.data_dir),
-        );
+        add_finding(findings, "server.data_dir", format!("is '{}': an absolute path is wanted", server.data_dir));
     }
     if server.listen_addr.parse::<IpAddr>().is_err() {
         add_finding(
             findings,
             "server.listen_addr",
-            format!(
-                "is '{}': an IP address is wanted; 0.0.0.0 listens on all of this machine",
-                server.listen_addr
-            ),
+            format!("is '{}': an IP address is wanted; 0.0.0.0 listens on all of this machine", server.listen_addr),
         );
     }
     if let Some(addr) = &server.advertise_addr {
@@ -81,29 +70,15 @@ fn check_server(server: &Server, findings: &mut Findings) {
             Ok(_) => {}
         }
     }
-    check_range(
-        findings,
-        "server.hang_limit_ms",
-        server.hang_limit_ms,
-        200,
-        600_000,
-    );
-    check_range(
-        findings,
-        "server.stop_limit_ms",
-        server.stop_limit_ms,
-        100,
-        600_000,
-    );
+    check_range(findings, "server.hang_limit_ms", server.hang_limit_ms, 200, 600_000);
+    check_range(findings, "server.stop_limit_ms", server.stop_limit_ms, 100, 600_000);
     check_range(findings, "server.drain_ms", server.drain_ms, 0, 600_000);
     for origin in &server.origins {
         if !is_origin(origin) {
             add_finding(
                 findings,
                 "server.origins",
-                format!(
-                    "'{origin}' is no site: https://HOST or http://HOST:PORT is wanted, without a path, or *"
-                ),
+                format!("'{origin}' is no site: https://HOST or http://HOST:PORT is wanted, without a path, or *"),
             );
         }
     }
@@ -111,13 +86,10 @@ fn check_server(server: &Server, findings: &mut Findings) {
 
 /// Whether a text is an origin as browsers send it, since it is compared letter by letter, or `*`.
 fn is_origin(text: &str) -> bool {
-    let host = text
-        .strip_prefix("https://")
-        .or_else(|| text.strip_prefix("http://"));
+    let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     text == "*"
         || host.is_some_and(|host| {
-            let valid =
-                |c: char| c.is_ascii_graphic() && !c.is_ascii_uppercase() && !"/?#@".contains(c);
+            let valid = |c: char| c.is_ascii_graphic() && !c.is_ascii_uppercase() && !"/?#@".contains(c);
             !host.is_empty() && host.chars().all(valid)
         })
 }
@@ -133,10 +105,7 @@ fn check_cluster(config: &Config, findings: &mut Findings) {
         add_finding(
             findings,
             "cluster.consensus_port",
-            format!(
-                "is {}, as server.rest_port: two ports are wanted",
-                cluster.consensus_port
-            ),
+            format!("is {}, as server.rest_port: two ports are wanted", cluster.consensus_port),
         );
     }
     if cluster.enabled && cluster.consensus_port == 0 {
@@ -178,13 +147,10 @@ fn check_name(name: Option<&str>, key: &str, findings: &mut Findings) {
     let is_valid = |name: &str| {
         !name.is_empty()
             && name.len() <= NAME_BYTES_MAX
-            && name
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
     };
     if let Some(name) = name.filter(|name| !is_valid(name)) {
-        let wanted =
-            format!("is '{name}': 1 to {NAME_BYTES_MAX} letters, digits, - _ . are wanted");
+        let wanted = format!("is '{name}': 1 to {NAME_BYTES_MAX} letters, digits, - _ . are wanted");
         add_finding(findings, key, wanted);
     }
 }
@@ -199,11 +165,7 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
                 format!("'{peer}' {why}; HOST:PORT is wanted, for example 192.168.1.11:7001"),
             );
         } else if seen.contains(&peer) {
-            add_finding(
-                findings,
-                "cluster.peers",
-                format!("'{peer}' stands there twice"),
-            );
+            add_finding(findings, "cluster.peers", format!("'{peer}' stands there twice"));
         }
         seen.push(peer);
     }
@@ -226,9 +188,7 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
         }
         return;
     }
-    if cluster.replication_factor == 0
-        || cluster.replication_factor > 7
-        || cluster.replication_factor.is_multiple_of(2)
+    if cluster.replication_factor == 0 || cluster.replication_factor > 7 || cluster.replication_factor.is_multiple_of(2)
     {
         add_finding(
             findings,
@@ -252,21 +212,9 @@ pub fn why_never_found(cluster: &Cluster) -> Option<(String, String)> {
 
 fn check_timing(cluster: &Cluster, findings: &mut Findings) {
     if cluster.heartbeat_ms != 0 {
-        check_range(
-            findings,
-            "cluster.heartbeat_ms",
-            cluster.heartbeat_ms,
-            10,
-            10_000,
-        );
+        check_range(findings, "cluster.heartbeat_ms", cluster.heartbeat_ms, 10, 10_000);
     }
-    check_range(
-        findings,
-        "cluster.election_timeout_max_ms",
-        cluster.election_timeout_max_ms,
-        50,
-        60_000,
-    );
+    check_range(findings, "cluster.election_timeout_max_ms", cluster.election_timeout_max_ms, 50, 60_000);
     let heartbeat = cluster.heartbeat_interval_ms().max(10);
     if cluster.election_timeout_min_ms < heartbeat.saturating_mul(2) {
         add_finding(
@@ -288,31 +236,13 @@ fn check_timing(cluster: &Cluster, findings: &mut Findings) {
             ),
         );
     }
-    check_range(
-        findings,
-        "cluster.max_clock_offset_ms",
-        cluster.max_clock_offset_ms,
-        1,
-        3_600_000,
-    );
+    check_range(findings, "cluster.max_clock_offset_ms", cluster.max_clock_offset_ms, 1, 3_600_000);
 }
 
 fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
     check_range(findings, "storage.shards", u64::from(storage.shards), 0, 1);
-    check_range(
-        findings,
-        "storage.readers",
-        u64::from(storage.readers),
-        1,
-        64,
-    );
-    check_range(
-        findings,
-        "storage.segment_bytes",
-        storage.segment_bytes,
-        1 << 20,
-        256 << 20,
-    );
+    check_range(findings, "storage.readers", u64::from(storage.readers), 1, 64);
+    check_range(findings, "storage.segment_bytes", storage.segment_bytes, 1 << 20, 256 << 20);
     if !storage.segment_bytes.is_multiple_of(4096) {
         add_finding(findings, "storage.segment_bytes", "is no multiple of 4096");
     }
@@ -322,10 +252,7 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
         add_finding(
             findings,
             "storage.segment_bytes",
-            format!(
-                "is {}: at least {minimum}, twice what the largest request or batch needs",
-                storage.segment_bytes
-            ),
+            format!("is {}: at least {minimum}, twice what the largest request or batch needs", storage.segment_bytes),
         );
     }
     let minimum = storage.segment_bytes.saturating_mul(2);
@@ -333,48 +260,15 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
         add_finding(
             findings,
             "storage.log_retain_bytes",
-            format!(
-                "is {}: at least two segments ({minimum})",
-                storage.log_retain_bytes
-            ),
+            format!("is {}: at least two segments ({minimum})", storage.log_retain_bytes),
         );
     }
-    check_range(
-        findings,
-        "storage.log_cache_bytes",
-        storage.log_cache_bytes,
-        64 << 10,
-        64 << 30,
-    );
-    check_range(
-        findings,
-        "storage.unflushed_bytes_max",
-        storage.unflushed_bytes_max,
-        64 << 10,
-        1 << 30,
-    );
-    check_range(
-        findings,
-        "storage.cache_bytes",
-        storage.cache_bytes,
-        1 << 20,
-        1 << 40,
-    );
-    check_range(
-        findings,
-        "storage.proofs_bytes",
-        storage.proofs_bytes,
-        64 << 10,
-        1 << 40,
-    );
+    check_range(findings, "storage.log_cache_bytes", storage.log_cache_bytes, 64 << 10, 64 << 30);
+    check_range(findings, "storage.unflushed_bytes_max", storage.unflushed_bytes_max, 64 << 10, 1 << 30);
+    check_range(findings, "storage.cache_bytes", storage.cache_bytes, 1 << 20, 1 << 40);
+    check_range(findings, "storage.proofs_bytes", storage.proofs_bytes, 64 << 10, 1 << 40);
     if storage.seal_interval_ms != 0 {
-        check_range(
-            findings,
-            "storage.seal_interval_ms",
-            storage.seal_interval_ms,
-            1_000,
-            366 * 86_400_000,
-        );
+        check_range(findings, "storage.seal_interval_ms", storage.seal_interval_ms, 1_000, 366 * 86_400_000);
     }
     if storage.history_ms < HISTORY_MS_MIN {
         add_finding(
@@ -386,74 +280,35 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
             ),
         );
     }
-    check_range(
-        findings,
-        "storage.stall_limit_ms",
-        storage.stall_limit_ms,
-        10,
-        600_000,
-    );
+    check_range(findings, "storage.stall_limit_ms", storage.stall_limit_ms, 10, 600_000);
 }
 
 /// Bytes of `count` messages that carry `bytes` each.
 fn messages_bytes(count: u64, bytes: u64) -> u64 {
-    bytes
-        .saturating_add(MESSAGE_EXTRA_BYTES)
-        .saturating_mul(count)
+    bytes.saturating_add(MESSAGE_EXTRA_BYTES).saturating_mul(count)
 }
 
 fn check_rings(ipc: &Ipc, limits: &Limits, findings: &mut Findings) {
-    let request = (
-        messages_bytes(4, limits.request_bytes_max),
-        "the largest request needs",
-    );
-    let outcome = (
-        messages_bytes(4, OUTCOME_BYTES_MAX),
-        "the largest outcome needs",
-    );
+    let request = (messages_bytes(4, limits.request_bytes_max), "the largest request needs");
+    let outcome = (messages_bytes(4, OUTCOME_BYTES_MAX), "the largest outcome needs");
     // The store may hold larger values than are allowed now.
     let stored = (outcome.0, "a value needs that may be in the store");
     // A part of a snapshot has at least one key with its value.
-    let pair = (
-        messages_bytes(4, pair_bytes(limits).max(OUTCOME_BYTES_MAX)),
-        "the largest pair needs",
-    );
+    let pair = (messages_bytes(4, pair_bytes(limits).max(OUTCOME_BYTES_MAX)), "the largest pair needs");
     for (key, bytes, (minimum, what)) in [
-        (
-            "ipc.log_ring_bytes",
-            ipc.log_ring_bytes,
-            outcome.max(request),
-        ),
-        (
-            "ipc.client_ring_bytes",
-            ipc.client_ring_bytes,
-            outcome.max(request),
-        ),
+        ("ipc.log_ring_bytes", ipc.log_ring_bytes, outcome.max(request)),
+        ("ipc.client_ring_bytes", ipc.client_ring_bytes, outcome.max(request)),
         ("ipc.peer_ring_bytes", ipc.peer_ring_bytes, request),
         ("ipc.bulk_ring_bytes", ipc.bulk_ring_bytes, pair),
-        (
-            "ipc.read_ring_bytes",
-            ipc.read_ring_bytes,
-            stored.max(request),
-        ),
+        ("ipc.read_ring_bytes", ipc.read_ring_bytes, stored.max(request)),
     ] {
         if !bytes.is_power_of_two() {
-            add_finding(
-                findings,
-                key,
-                format!("is {bytes}: a power of two is wanted"),
-            );
+            add_finding(findings, key, format!("is {bytes}: a power of two is wanted"));
         } else if bytes < minimum {
             let why = format!("is {bytes}: at least {minimum}, four times what {what}");
             add_finding(findings, key, why);
         } else {
-            check_range(
-                findings,
-                key,
-                bytes,
-                bounds::RING_BYTES_MIN,
-                bounds::RING_BYTES_MAX,
-            );
+            check_range(findings, key, bytes, bounds::RING_BYTES_MIN, bounds::RING_BYTES_MAX);
         }
     }
 }
@@ -464,128 +319,36 @@ fn pair_bytes(limits: &Limits) -> u64 {
 }
 
 fn check_limits(limits: &Limits, findings: &mut Findings) {
-    check_range(
-        findings,
-        "limits.key_bytes_max",
-        limits.key_bytes_max,
-        1,
-        bounds::KEY_BYTES_MAX as u64,
-    );
-    check_range(
-        findings,
-        "limits.value_bytes_max",
-        limits.value_bytes_max,
-        1,
-        bounds::VALUE_BYTES_MAX as u64,
-    );
-    check_range(
-        findings,
-        "limits.request_bytes_max",
-        limits.request_bytes_max,
-        1,
-        bounds::REQUEST_BYTES_MAX as u64,
-    );
+    check_range(findings, "limits.key_bytes_max", limits.key_bytes_max, 1, bounds::KEY_BYTES_MAX as u64);
+    check_range(findings, "limits.value_bytes_max", limits.value_bytes_max, 1, bounds::VALUE_BYTES_MAX as u64);
+    check_range(findings, "limits.request_bytes_max", limits.request_bytes_max, 1, bounds::REQUEST_BYTES_MAX as u64);
     let minimum = pair_bytes(limits);
     if limits.request_bytes_max < minimum {
         add_finding(
             findings,
             "limits.request_bytes_max",
-            format!(
-                "is {}: at least key_bytes_max and value_bytes_max together ({minimum})",
-                limits.request_bytes_max
-            ),
+            format!("is {}: at least key_bytes_max and value_bytes_max together ({minimum})", limits.request_bytes_max),
         );
     }
-    check_range(
-        findings,
-        "limits.txn_operations_max",
-        limits.txn_operations_max,
-        1,
-        4096,
-    );
-    check_range(
-        findings,
-        "limits.page_items_max",
-        limits.page_items_max,
-        1,
-        1_000_000,
-    );
-    check_range(
-        findings,
-        "limits.page_bytes_max",
-        limits.page_bytes_max,
-        1 << 10,
-        2 << 20,
-    );
-    check_range(
-        findings,
-        "limits.requests_in_flight_max",
-        limits.requests_in_flight_max,
-        1,
-        1 << 20,
-    );
-    check_range(
-        findings,
-        "limits.queueing_target_ms",
-        limits.queueing_target_ms,
-        0,
-        60_000,
-    );
-    check_range(
-        findings,
-        "limits.connections_max",
-        limits.connections_max,
-        1,
-        1 << 20,
-    );
-    check_range(
-        findings,
-        "limits.watches_max",
-        limits.watches_max,
-        1,
-        1 << 20,
-    );
-    check_range(
-        findings,
-        "limits.timeout_ms_max",
-        limits.timeout_ms_max,
-        TIMEOUT_MS_MIN,
-        3_600_000,
-    );
-    check_range(
-        findings,
-        "limits.idempotency_keys_max",
-        limits.idempotency_keys_max,
-        1,
-        1 << 32,
-    );
-    check_range(
-        findings,
-        "limits.idempotency_ttl_ms",
-        limits.idempotency_ttl_ms,
-        1_000,
-        86_400_000,
-    );
-    check_range(
-        findings,
-        "limits.session_ttl_ms",
-        limits.session_ttl_ms,
-        120_000,
-        86_400_000,
-    );
+    check_range(findings, "limits.txn_operations_max", limits.txn_operations_max, 1, 4096);
+    check_range(findings, "limits.page_items_max", limits.page_items_max, 1, 1_000_000);
+    check_range(findings, "limits.page_bytes_max", limits.page_bytes_max, 1 << 10, 2 << 20);
+    check_range(findings, "limits.requests_in_flight_max", limits.requests_in_flight_max, 1, 1 << 20);
+    check_range(findings, "limits.queueing_target_ms", limits.queueing_target_ms, 0, 60_000);
+    check_range(findings, "limits.connections_max", limits.connections_max, 1, 1 << 20);
+    check_range(findings, "limits.watches_max", limits.watches_max, 1, 1 << 20);
+    check_range(findings, "limits.timeout_ms_max", limits.timeout_ms_max, TIMEOUT_MS_MIN, 3_600_000);
+    check_range(findings, "limits.idempotency_keys_max", limits.idempotency_keys_max, 1, 1 << 32);
+    check_range(findings, "limits.idempotency_ttl_ms", limits.idempotency_ttl_ms, 1_000, 86_400_000);
+    check_range(findings, "limits.session_ttl_ms", limits.session_ttl_ms, 120_000, 86_400_000);
     // Both outlive any request. A session that expired has forgotten its outcomes, and a request that is sent again under an
     // expired key takes effect twice.
     let minimum = limits.timeout_ms_max.saturating_mul(2);
-    for (key, kept_ms) in [
-        ("limits.idempotency_ttl_ms", limits.idempotency_ttl_ms),
-        ("limits.session_ttl_ms", limits.session_ttl_ms),
-    ] {
+    for (key, kept_ms) in
+        [("limits.idempotency_ttl_ms", limits.idempotency_ttl_ms), ("limits.session_ttl_ms", limits.session_ttl_ms)]
+    {
         if kept_ms < minimum {
-            add_finding(
-                findings,
-                key,
-                format!("is {kept_ms}: at least {minimum}, twice limits.timeout_ms_max"),
-            );
+            add_finding(findings, key, format!("is {kept_ms}: at least {minimum}, twice limits.timeout_ms_max"));
         }
     }
 }

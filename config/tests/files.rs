@@ -20,19 +20,11 @@ fn the_guides_snippets_parse_as_they_stand() {
         assert_eq!(config.cluster.node_id.as_deref(), Some(node));
         assert_eq!(config.cluster.peers.len(), 2);
     }
-    let bft = "[cluster]\nenabled = true\nbft_mode = true\npeers = [\n\"192.168.1.11:7001\", \"192.168.1.12:7001\"\n]\n";
-    assert!(
-        problems(bft).contains("cluster.bft_mode: needs at least 7 nodes"),
-        "{}",
-        problems(bft)
-    );
-    let six: Vec<String> = (11..=16)
-        .map(|host| format!("\"192.168.1.{host}:7001\""))
-        .collect();
-    let bft = format!(
-        "[cluster]\nenabled = true\nbft_mode = true\npeers = [\n{}\n]\n",
-        six.join(", ")
-    );
+    let bft =
+        "[cluster]\nenabled = true\nbft_mode = true\npeers = [\n\"192.168.1.11:7001\", \"192.168.1.12:7001\"\n]\n";
+    assert!(problems(bft).contains("cluster.bft_mode: needs at least 7 nodes"), "{}", problems(bft));
+    let six: Vec<String> = (11..=16).map(|host| format!("\"192.168.1.{host}:7001\"")).collect();
+    let bft = format!("[cluster]\nenabled = true\nbft_mode = true\npeers = [\n{}\n]\n", six.join(", "));
     assert!(parse(&bft, "x").unwrap().cluster.bft_mode);
     assert!(problems(&format!("{bft}auto_discover = true\n")).contains("could become a validator"));
     assert!(problems(&format!("{bft}max_clock_offset_ms = 1001\n")).contains("end leases early"));
@@ -44,19 +36,10 @@ fn the_guides_snippets_parse_as_they_stand() {
 fn nodes_are_discovered_over_a_network_and_in_a_cluster() {
     let discover = "[cluster]\nenabled = true\nauto_discover = true\n";
     let report = problems(&discover.replace("enabled = true", "enabled = false"));
-    assert!(
-        report.contains("cluster.enabled: is not true, and cluster.auto_discover is"),
-        "{report}"
-    );
-    for server in [
-        "listen_addr = \"127.0.0.2\"",
-        "advertise_addr = \"127.0.0.1\"",
-    ] {
+    assert!(report.contains("cluster.enabled: is not true, and cluster.auto_discover is"), "{report}");
+    for server in ["listen_addr = \"127.0.0.2\"", "advertise_addr = \"127.0.0.1\""] {
         let report = problems(&format!("[server]\n{server}\n{discover}"));
-        assert!(
-            report.contains("where nobody can be discovered"),
-            "{report}"
-        );
+        assert!(report.contains("where nobody can be discovered"), "{report}");
         // Beside peers on this machine it does no harm.
         let peers = format!("[server]\n{server}\n{discover}peers = [\"127.0.0.3:7001\"]\n");
         assert!(parse(&peers, "x").is_ok());
@@ -109,19 +92,15 @@ fn peers_without_enabled_are_refused() {
     let peers = "[cluster]\nnode_id = \"node1\"\npeers = [\"192.168.1.11:7001\"]\n";
     for text in [peers.to_owned(), format!("{peers}enabled = false\n")] {
         let report = problems(&text);
-        assert!(
-            report.contains("cluster.enabled: is not true, and cluster.peers lists nodes"),
-            "{report}"
-        );
+        assert!(report.contains("cluster.enabled: is not true, and cluster.peers lists nodes"), "{report}");
     }
     assert!(parse(&format!("{peers}enabled = true\n"), "x").is_ok());
 }
 
 #[test]
 fn only_a_cluster_of_one_machine_is_on_loopback() {
-    let cluster = |server: &str, peers: &str| {
-        format!("[server]\n{server}\n[cluster]\nenabled = true\npeers = [{peers}]\n")
-    };
+    let cluster =
+        |server: &str, peers: &str| format!("[server]\n{server}\n[cluster]\nenabled = true\npeers = [{peers}]\n");
     let (own, far) = ("advertise_addr = \"127.0.0.1\"", "\"192.168.1.11:7001\"");
     for (server, peers) in [
         (own, "\"127.0.0.2:7001\", \"127.0.0.3:7001\""),
@@ -131,40 +110,22 @@ fn only_a_cluster_of_one_machine_is_on_loopback() {
         (own, "\"db2.example:7001\""),
         ("advertise_addr = \"192.168.1.10\"", far),
         // The others recognise it by its incarnation.
-        (
-            "advertise_addr = \"192.168.1.10\"",
-            "\"127.0.0.1:7001\", \"192.168.1.11:7001\"",
-        ),
+        ("advertise_addr = \"192.168.1.10\"", "\"127.0.0.1:7001\", \"192.168.1.11:7001\""),
         // Behind a proxy.
-        (
-            "listen_addr = \"127.0.0.1\"\nadvertise_addr = \"192.168.1.10\"",
-            far,
-        ),
+        ("listen_addr = \"127.0.0.1\"\nadvertise_addr = \"192.168.1.10\"", far),
     ] {
         let text = cluster(server, peers);
         assert!(parse(&text, "x").is_ok(), "{}", problems(&text));
     }
     for (server, peers, wrong) in [
-        (
-            own,
-            far.to_owned(),
-            "maree-db.toml:2: server.advertise_addr: is '127.0.0.1'",
-        ),
-        (
-            "listen_addr = \"127.0.0.1\"",
-            far.to_owned(),
-            "maree-db.toml:2: server.listen_addr: is '127.0.0.1'",
-        ),
+        (own, far.to_owned(), "maree-db.toml:2: server.advertise_addr: is '127.0.0.1'"),
+        ("listen_addr = \"127.0.0.1\"", far.to_owned(), "maree-db.toml:2: server.listen_addr: is '127.0.0.1'"),
         (
             "",
             format!("\"localhost:7001\", {far}"),
             "maree-db.toml:5: cluster.peers: 'localhost:7001' is each machine itself",
         ),
-        (
-            "",
-            format!("{far}, \"[::1]:7001\""),
-            "maree-db.toml:5: cluster.peers: '[::1]:7001' is each machine itself",
-        ),
+        ("", format!("{far}, \"[::1]:7001\""), "maree-db.toml:5: cluster.peers: '[::1]:7001' is each machine itself"),
     ] {
         let report = problems(&cluster(server, &peers));
         assert!(report.starts_with(wrong), "{report}");
@@ -175,21 +136,9 @@ fn only_a_cluster_of_one_machine_is_on_loopback() {
 #[test]
 fn values_that_would_fail_while_the_node_runs_are_refused() {
     for (section, line, why) in [
-        (
-            "cluster",
-            "enabled = true\nconsensus_port = 0",
-            "is 0: from 1",
-        ),
-        (
-            "cluster",
-            "enabled = true\npeers = [\"192.168.1.1111:7001\"]",
-            "is no IPv4 address",
-        ),
-        (
-            "cluster",
-            "enabled = true\npeers = [\"0.0.0.0:7001\"]",
-            "is no address that others can reach",
-        ),
+        ("cluster", "enabled = true\nconsensus_port = 0", "is 0: from 1"),
+        ("cluster", "enabled = true\npeers = [\"192.168.1.1111:7001\"]", "is no IPv4 address"),
+        ("cluster", "enabled = true\npeers = [\"0.0.0.0:7001\"]", "is no address that others can reach"),
         ("storage", "history_ms = 0", "is 0: at least 1000"),
         (
             "storage",
@@ -202,46 +151,22 @@ fn values_that_would_fail_while_the_node_runs_are_refused() {
             "value_bytes_max = 65536\nrequest_bytes_max = 131072\n[storage]\nsegment_bytes = 2097152",
             "is 2097152: at least 2228224, twice what the largest request or batch needs",
         ),
-        (
-            "ipc",
-            "read_ring_bytes = 4194304",
-            "is 4194304: at least 6815744",
-        ),
-        (
-            "ipc",
-            "log_ring_bytes = 4194304",
-            "is 4194304: at least 6815744, four times what the largest outcome needs",
-        ),
+        ("ipc", "read_ring_bytes = 4194304", "is 4194304: at least 6815744"),
+        ("ipc", "log_ring_bytes = 4194304", "is 4194304: at least 6815744, four times what the largest outcome needs"),
         (
             "ipc",
             "client_ring_bytes = 4194304",
             "is 4194304: at least 6815744, four times what the largest outcome needs",
         ),
-        (
-            "ipc",
-            "bulk_ring_bytes = 4194304",
-            "is 4194304: at least 6815744, four times what the largest pair needs",
-        ),
+        ("ipc", "bulk_ring_bytes = 4194304", "is 4194304: at least 6815744, four times what the largest pair needs"),
         (
             "limits",
             "value_bytes_max = 2093056",
             "ipc.bulk_ring_bytes: is 8388608: at least 8650752, four times what the largest pair needs",
         ),
-        (
-            "ipc",
-            "bulk_ring_bytes = 8589934592",
-            "is 8589934592: from 1048576 to 4294967296",
-        ),
-        (
-            "limits",
-            "timeout_ms_max = 4500",
-            "is 4500: from 5000 to 3600000",
-        ),
-        (
-            "limits",
-            "idempotency_ttl_ms = 119999",
-            "is 119999: at least 120000, twice limits.timeout_ms_max",
-        ),
+        ("ipc", "bulk_ring_bytes = 8589934592", "is 8589934592: from 1048576 to 4294967296"),
+        ("limits", "timeout_ms_max = 4500", "is 4500: from 5000 to 3600000"),
+        ("limits", "idempotency_ttl_ms = 119999", "is 119999: at least 120000, twice limits.timeout_ms_max"),
         (
             "limits",
             "session_ttl_ms = 600000\ntimeout_ms_max = 300001\nidempotency_ttl_ms = 900000",
@@ -323,23 +248,14 @@ rest_port = \"80800\"
          maree-db.toml:4: server.rest_prt: there is no such key; did you mean 'rest_port'?"
     );
     let json = problems("{\n  \"cluster\": {\"enabled\": true}\n}\n");
-    assert_eq!(
-        json,
-        "maree-db.toml:1: this is TOML, no JSON: a section is [name], a setting is name = value"
-    );
+    assert_eq!(json, "maree-db.toml:1: this is TOML, no JSON: a section is [name], a setting is name = value");
 }
 
 #[test]
 fn wrong_types_are_corrected_to_check_the_rest() {
-    let text =
-        "[cluster]\nenabled = \"true\"\npeers = \"b:7001\"\nnode_id = 1\nreplication_factor = 2\n";
+    let text = "[cluster]\nenabled = \"true\"\npeers = \"b:7001\"\nnode_id = 1\nreplication_factor = 2\n";
     let report = problems(text);
-    let expected = [
-        "write true",
-        "write [\"b:7001\"]",
-        "write \"1\"",
-        "is 2: 1, 3, 5 or 7",
-    ];
+    let expected = ["write true", "write [\"b:7001\"]", "write \"1\"", "is 2: 1, 3, 5 or 7"];
     let lines: Vec<&str> = report.lines().collect();
     assert_eq!(lines.len(), expected.len(), "{report}");
     for (line, part) in lines.iter().zip(expected) {
@@ -360,15 +276,9 @@ fn encodings_of_editors_are_read_or_explained() {
     assert_eq!(loaded(&with_mark).unwrap().server.rest_port, 1);
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let report = loaded(&[b"\xff\xfe", &wide[..]].concat()).unwrap_err();
-    assert!(
-        report.ends_with("is saved as UTF-16: save it as UTF-8"),
-        "{report}"
-    );
+    assert!(report.ends_with("is saved as UTF-16: save it as UTF-8"), "{report}");
     let report = loaded(b"[server]\n# caf\xe9\n").unwrap_err();
-    assert!(
-        report.contains(".toml:2: has a character that is no UTF-8"),
-        "{report}"
-    );
+    assert!(report.contains(".toml:2: has a character that is no UTF-8"), "{report}");
 }
 
 #[test]
@@ -380,31 +290,17 @@ fn syntax_errors_have_a_line() {
 #[test]
 fn a_missing_file_is_named() {
     let error = mareedb_config::load(std::path::Path::new("/nowhere/maree-db.toml")).unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .starts_with("/nowhere/maree-db.toml: cannot be read"),
-        "{error}"
-    );
+    assert!(error.to_string().starts_with("/nowhere/maree-db.toml: cannot be read"), "{error}");
 }
 
 #[test]
 fn the_reference_page_is_what_the_schema_says() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/config.md"))
-        .unwrap_or_default();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/config.md")).unwrap_or_default();
     assert!(
         page == reference::page(),
         "docs/config.md is out of date: cargo run -p mareedb-config --example reference > docs/config.md"
     );
-    for key in [
-        "data_dir",
-        "advertise_addr",
-        "peers",
-        "segment_bytes",
-        "log_ring_bytes",
-        "key_bytes_max",
-        "format",
-    ] {
+    for key in ["data_dir", "advertise_addr", "peers", "segment_bytes", "log_ring_bytes", "key_bytes_max", "format"] {
         assert!(page.contains(&format!("| `{key}` |")), "{key}");
     }
 }

@@ -31,10 +31,7 @@ impl Addresses {
     /// The member at an address.
     pub fn node_at(&self, addr: &str) -> Option<NodeId> {
         let known = self.0.lock();
-        known
-            .iter()
-            .find(|(_, at)| *at == addr)
-            .map(|(node, _)| *node)
+        known.iter().find(|(_, at)| *at == addr).map(|(node, _)| *node)
     }
 
     /// The address of the node that holds a replica.

@@ -175,21 +175,14 @@ mod tests {
 
     /// A clock that shows a million milliseconds now.
     fn state(now: Instant) -> State {
-        State {
-            last: Revision(0),
-            followed: (1_000_000, now),
-            ahead_since: None,
-            looked_at: now,
-            is_ahead: false,
-        }
+        State { last: Revision(0), followed: (1_000_000, now), ahead_since: None, looked_at: now, is_ahead: false }
     }
 
     #[test]
     fn a_jump_ahead_is_followed_once_it_has_lasted_and_a_drift_or_a_step_back_at_once() {
         let began = rt::now();
         let mut state = state(began);
-        let mut at =
-            |wall: u64, seconds: u64| state.follow(wall, began + Duration::from_secs(seconds), 500);
+        let mut at = |wall: u64, seconds: u64| state.follow(wall, began + Duration::from_secs(seconds), 500);
         assert_eq!(at(1_001_400, 1), 1_001_400, "a drift");
         assert_eq!(at(9_000_000, 2), 1_002_400, "a jump");
         assert_eq!(at(9_001_000, 3), 1_003_400, "a jump that is too young");
@@ -205,9 +198,8 @@ mod tests {
     fn a_jump_has_to_be_watched_to_last_and_a_clock_that_is_ahead_is_never_followed() {
         let began = rt::now();
         let mut state = state(began);
-        let at = |state: &mut State, wall: u64, seconds: u64| {
-            state.follow(wall, began + Duration::from_secs(seconds), 500)
-        };
+        let at =
+            |state: &mut State, wall: u64, seconds: u64| state.follow(wall, began + Duration::from_secs(seconds), 500);
         assert_eq!(at(&mut state, 9_000_000, 1), 1_001_000);
         // The process stood still.
         assert_eq!(at(&mut state, 9_000_000, 60), 1_060_000);
@@ -219,10 +211,6 @@ mod tests {
         assert_eq!(at(&mut state, 9_000_000, 100), 1_100_000, "from now on");
         assert_eq!(at(&mut state, 1_100_900, 101), 1_100_900, "set right");
         state.is_ahead = true;
-        assert_eq!(
-            at(&mut state, 1_102_000, 102),
-            1_101_900,
-            "not even a drift"
-        );
+        assert_eq!(at(&mut state, 1_102_000, 102), 1_101_900, "not even a drift");
     }
 }

@@ -61,11 +61,7 @@ impl CommandLimit {
     /// For a node whose rings carry messages of so many bytes.
     pub fn new(log_message_max: usize, peer_message_max: usize) -> CommandLimit {
         let carried = log_message_max.min(peer_message_max);
-        CommandLimit {
-            own: carried.saturating_sub(OVERHEAD_BYTES),
-            board: None,
-            members: Mutex::default(),
-        }
+        CommandLimit { own: carried.saturating_sub(OVERHEAD_BYTES), board: None, members: Mutex::default() }
     }
 
     /// Starts with the limit that the previous run left on this status board, and stores changes there.
@@ -73,10 +69,7 @@ impl CommandLimit {
         let inherited = board.reader().get(Gauge::CommandBytes);
         let inherited = usize::try_from(inherited).unwrap_or(usize::MAX);
         self.members.lock().inherited = (inherited > 0).then_some(inherited);
-        CommandLimit {
-            board: Some(board),
-            ..self
-        }
+        CommandLimit { board: Some(board), ..self }
     }
 
     /// Bytes of the largest command that this node's rings carry.
@@ -88,11 +81,7 @@ impl CommandLimit {
     pub fn set_member_limit(&self, addr: &str, name: &str, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let mut members = self.members.lock();
-        if members
-            .reported
-            .get(addr)
-            .is_some_and(|known| known.bytes == bytes)
-        {
+        if members.reported.get(addr).is_some_and(|known| known.bytes == bytes) {
             return;
         }
         if bytes < self.own {
@@ -137,14 +126,8 @@ impl CommandLimit {
 
     fn bounded(&self, least: Option<(usize, Other<'_>)>) -> Largest {
         match least {
-            Some((bytes, other)) if bytes < self.own => Largest {
-                bytes,
-                by: other.to_owned(),
-            },
-            _ => Largest {
-                bytes: self.own,
-                by: By::Own,
-            },
+            Some((bytes, other)) if bytes < self.own => Largest { bytes, by: other.to_owned() },
+            _ => Largest { bytes: self.own, by: By::Own },
         }
     }
 }
@@ -173,9 +156,7 @@ impl Members {
 
     fn least_reported(&self) -> Option<(usize, Other<'_>)> {
         let reported = self.reported.values();
-        reported
-            .map(|limit| (limit.bytes, Other::Member(&limit.name)))
-            .min_by_key(|(bytes, _)| *bytes)
+        reported.map(|limit| (limit.bytes, Other::Member(&limit.name))).min_by_key(|(bytes, _)| *bytes)
     }
 
     fn unreported(&self) -> Option<(usize, Other<'_>)> {
@@ -227,13 +208,7 @@ mod tests {
         let own = (1 << 20) - OVERHEAD_BYTES;
         assert_eq!(limit.largest().bytes, own, "no member is known");
         assert_eq!(limit.largest().refusal(own), None);
-        assert!(
-            limit
-                .largest()
-                .refusal(own + 1)
-                .unwrap()
-                .contains("this node")
-        );
+        assert!(limit.largest().refusal(own + 1).unwrap().contains("this node"));
         limit.set_member_limit("a", "node1", 2 << 20);
         assert_eq!(limit.largest().by, By::Own, "this node is the smallest");
         limit.set_member_limit("b", "node2", 1000);
@@ -248,10 +223,7 @@ mod tests {
     fn a_member_that_has_reported_nothing_counts_as_one_with_default_settings() {
         let default = mareedb_config::Limits::default().request_bytes_max;
         let needed = default + mareedb_config::MESSAGE_EXTRA_BYTES;
-        assert_eq!(
-            ASSUMED_BYTES + OVERHEAD_BYTES,
-            usize::try_from(needed).unwrap()
-        );
+        assert_eq!(ASSUMED_BYTES + OVERHEAD_BYTES, usize::try_from(needed).unwrap());
         let limit = CommandLimit::new(4 << 20, 4 << 20);
         let own = limit.own();
         limit.set_members(&BTreeSet::from(["a".to_owned(), "b".to_owned()]));

@@ -56,11 +56,7 @@ mod tests {
         election_cause.set_leader(NodeId(2));
         election_cause.set_campaign(Cause::HandOver(NodeId(2)));
         assert_eq!(election_cause.cause(), Cause::HandOver(NodeId(2)));
-        assert_eq!(
-            election_cause.cause(),
-            Cause::HandOver(NodeId(2)),
-            "until it is logged"
-        );
+        assert_eq!(election_cause.cause(), Cause::HandOver(NodeId(2)), "until it is logged");
         election_cause.clear_campaign();
         assert_eq!(election_cause.cause(), Cause::Silence(NodeId(2)));
     }

@@ -60,11 +60,7 @@ impl Replica {
         let place = members.place(leader);
         known.term == term
             && known.leader == Some(leader)
-            && place.is_some_and(|place| {
-                self.rpc()
-                    .gone_nodes()
-                    .is_gone(&self.rpc().addresses().of(place))
-            })
+            && place.is_some_and(|place| self.rpc().gone_nodes().is_gone(&self.rpc().addresses().of(place)))
     }
 
     /// This replica's last entry and its node's name, by which it is ranked.
@@ -79,8 +75,7 @@ impl Replica {
         let (known, members) = (self.raft().leadership(), self.raft().members());
         let is_at_addr = |leader: &ReplicaId| {
             let place = members.place(*leader);
-            *leader != self.id()
-                && place.is_some_and(|place| self.rpc().addresses().of(place) == addr)
+            *leader != self.id() && place.is_some_and(|place| self.rpc().addresses().of(place) == addr)
         };
         let Some(leader) = known.leader.filter(is_at_addr) else {
             return;
@@ -116,8 +111,7 @@ impl Replica {
                 if others.iter().all(|claim| *claim < own) {
                     tracing::info!(group = %self.group(), %leader, term, "the leader's node is gone: campaigning");
                     if let Some(place) = members.place(leader) {
-                        self.election_cause()
-                            .set_campaign(Cause::Refused(place.node));
+                        self.election_cause().set_campaign(Cause::Refused(place.node));
                     }
                     self.rpc().gone_nodes().start_election(self.group());
                     if let Err(error) = self.raft().campaign().await {
@@ -137,28 +131,17 @@ impl Replica {
             .filter(|voter| **voter != leader && **voter != self.id())
             .filter_map(|voter| Some((*voter, self.rpc().addresses().of(members.place(*voter)?))))
             .map(|(voter, addr)| async move {
-                let route = Route {
-                    from: self.id(),
-                    to: voter,
-                    ..self.route()
-                };
+                let route = Route { from: self.id(), to: voter, ..self.route() };
                 let request = Request::LeaderGone { leader, term };
                 let call = self.rpc().call(Way::Peer, &addr, route, request);
                 match rt::timeout(POLL_TIMEOUT, call).await {
-                    Ok(Ok(Response::LeaderGone {
-                        confirmed: true,
-                        last,
-                        fit,
-                        name,
-                    })) => Some((last, fit, Reverse(name))),
+                    Ok(Ok(Response::LeaderGone { confirmed: true, last, fit, name })) => {
+                        Some((last, fit, Reverse(name)))
+                    }
                     _ => None,
                 }
             });
-        futures::future::join_all(polls)
-            .await
-            .into_iter()
-            .flatten()
-            .collect()
+        futures::future::join_all(polls).await.into_iter().flatten().collect()
     }
 }
 
@@ -172,11 +155,7 @@ mod tests {
         let mut follower = Follower::start().await;
         follower.wait_for_leader().await;
         let leader = testing::formed().members.remove(0).facts.addr;
-        follower
-            .replica
-            .rpc()
-            .gone_nodes()
-            .connection_refused(&leader);
+        follower.replica.rpc().gone_nodes().connection_refused(&leader);
         follower.replica.set_candidacy(Candidacy::No);
         follower.replica.suspect(&leader);
         assert!(follower.sent_requests().await.is_empty());

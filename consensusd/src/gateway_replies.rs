@@ -30,10 +30,7 @@ pub struct Call {
 impl GatewayReplies {
     /// Replies are queued in this outbox.
     pub fn new(outbox: Arc<Outbox>) -> Arc<GatewayReplies> {
-        Arc::new(GatewayReplies {
-            outbox,
-            run: AtomicU64::new(0),
-        })
+        Arc::new(GatewayReplies { outbox, run: AtomicU64::new(0) })
     }
 
     /// Drops all that waits for the previous run of gatewayd.
@@ -44,10 +41,7 @@ impl GatewayReplies {
 
     /// Marks a call as one of the present run of gatewayd.
     pub fn call(&self, number: u64) -> Call {
-        Call {
-            number,
-            run: self.run.load(Ordering::Relaxed),
-        }
+        Call { number, run: self.run.load(Ordering::Relaxed) }
     }
 
     /// Sends a message that answers no call.
@@ -70,18 +64,9 @@ impl GatewayReplies {
     }
 
     /// Answers `Propose`, with what the steps took.
-    pub fn written(
-        &self,
-        call: Call,
-        result: Result<Bytes, ConsensusError>,
-        steps: Option<WriteSteps>,
-    ) {
+    pub fn written(&self, call: Call, result: Result<Bytes, ConsensusError>, steps: Option<WriteSteps>) {
         let number = call.number;
-        let reply = |result, steps| FromConsensus::Proposed {
-            call: number,
-            result,
-            steps,
-        };
+        let reply = |result, steps| FromConsensus::Proposed { call: number, result, steps };
         if let Err(refusal) = self.answer(call, &reply(result, steps)) {
             tracing::error!(%refusal, "the outcome of a command is dropped");
             // The command is applied all the same.
@@ -93,45 +78,24 @@ impl GatewayReplies {
     pub fn read_index(&self, call: Call, result: Result<u64, ConsensusError>) {
         let number = call.number;
         // Replies of a few bytes always fit.
-        let _ = self.answer(
-            call,
-            &FromConsensus::ReadIndex {
-                call: number,
-                result,
-            },
-        );
+        let _ = self.answer(call, &FromConsensus::ReadIndex { call: number, result });
     }
 
     /// Answers `Members`.
     pub fn members(&self, call: Call, reply: MembersReply) {
         let number = call.number;
-        let _ = self.answer(
-            call,
-            &FromConsensus::Members {
-                call: number,
-                reply,
-            },
-        );
+        let _ = self.answer(call, &FromConsensus::Members { call: number, reply });
     }
 
     /// Answers `Chain`.
     pub fn chain(&self, call: Call, result: Result<ChainReply, ChainError>) {
         let (number, result) = (call.number, result.map(Box::new));
-        let _ = self.answer(
-            call,
-            &FromConsensus::Chain {
-                call: number,
-                result,
-            },
-        );
+        let _ = self.answer(call, &FromConsensus::Chain { call: number, result });
     }
 
     /// Answers `Attest`.
     pub fn attested(&self, call: Call, result: Result<Attested, ChainError>) {
-        let reply = |result| FromConsensus::Attested {
-            call: call.number,
-            result,
-        };
+        let reply = |result| FromConsensus::Attested { call: call.number, result };
         if let Err(refusal) = self.answer(call, &reply(result.map(Box::new))) {
             let _ = self.answer(call, &reply(Err(ChainError::Invalid(refusal.to_string()))));
         }
@@ -140,13 +104,7 @@ impl GatewayReplies {
     /// Answers `Admin`.
     pub fn admin(&self, call: Call, result: Result<String, ConsensusError>) {
         let number = call.number;
-        let _ = self.answer(
-            call,
-            &FromConsensus::Admin {
-                call: number,
-                result,
-            },
-        );
+        let _ = self.answer(call, &FromConsensus::Admin { call: number, result });
     }
 }
 
@@ -172,13 +130,7 @@ mod tests {
         let mut gateway = node.attach(Role::Gateway);
         let mut receiver = gateway.receiver(Role::Consensus, Lane::Client);
         let (first, _) = receiver.try_recv::<FromConsensus>().unwrap().unwrap();
-        assert_eq!(
-            first,
-            FromConsensus::ReadIndex {
-                call: 7,
-                result: Ok(2)
-            }
-        );
+        assert_eq!(first, FromConsensus::ReadIndex { call: 7, result: Ok(2) });
         assert!(receiver.try_recv::<FromConsensus>().unwrap().is_none());
     }
 }

@@ -46,10 +46,7 @@ impl GoneNodes {
     }
     /// Whether this node's campaign for a group is a fast election.
     pub fn is_fast_election(&self, group: GroupId) -> bool {
-        self.elections
-            .lock()
-            .get(&group)
-            .is_some_and(|until| rt::now() < *until)
+        self.elections.lock().get(&group).is_some_and(|until| rt::now() < *until)
     }
 }
 

@@ -102,12 +102,7 @@ impl IncomingStream {
     /// A stream, and the queue of its requests.
     fn with_queue(stream: u64) -> (IncomingStream, mpsc::Receiver<Append>) {
         let (requests, queue) = mpsc::channel(UNANSWERED_MAX);
-        let open = IncomingStream {
-            stream,
-            next: 0,
-            requests,
-            last: Arc::default(),
-        };
+        let open = IncomingStream { stream, next: 0, requests, last: Arc::default() };
         (open, queue)
     }
 
@@ -141,11 +136,7 @@ mod tests {
     #[test]
     fn a_sender_with_too_many_unanswered_requests_ends_its_stream() {
         let request = || AppendRequest {
-            vote: Vote {
-                term: 1,
-                voted_for: Some(ReplicaId(1)),
-                committed: true,
-            },
+            vote: Vote { term: 1, voted_for: Some(ReplicaId(1)), committed: true },
             previous: None,
             entries: Vec::new(),
             committed: None,
@@ -170,10 +161,7 @@ mod tests {
         let (sequence, result) = (1, Ok(None));
         *open.last.lock() = Some(Response::Numbered { sequence, result });
         let response = open.progress(3);
-        assert!(matches!(
-            response,
-            Some(Response::Numbered { sequence: 1, .. })
-        ));
+        assert!(matches!(response, Some(Response::Numbered { sequence: 1, .. })));
         assert!(open.progress(4).is_none(), "one was lost");
     }
 }

@@ -19,11 +19,7 @@ pub struct LeaderHint {
 impl LeaderHint {
     /// No append has come; silence is counted from now on.
     pub fn none() -> LeaderHint {
-        LeaderHint {
-            received: rt::now(),
-            part_received: None,
-            leader: None,
-        }
+        LeaderHint { received: rt::now(), part_received: None, leader: None }
     }
 
     /// Notes a part of a snapshot, which names no term. It does not keep this replica from electing another leader.
@@ -58,12 +54,7 @@ impl LeaderHint {
 
     /// The latest leader and its term: raft's (`leader`, `term`), or the hint if that is newer. A hint that is older than `patience` names
     /// nobody: that leader may be gone, and raft's was deposed by it.
-    pub fn latest(
-        &self,
-        leader: Option<ReplicaId>,
-        term: u64,
-        patience: Duration,
-    ) -> (Option<ReplicaId>, u64) {
+    pub fn latest(&self, leader: Option<ReplicaId>, term: u64, patience: Duration) -> (Option<ReplicaId>, u64) {
         match self.leader {
             Some((hinted, from)) if term < hinted || term == hinted && leader.is_none() => {
                 (self.is_heard(patience).then_some(from), hinted)
@@ -83,21 +74,12 @@ mod tests {
     fn a_hint_of_a_later_term_or_of_a_leader_that_raft_does_not_name_yet_counts() {
         let mut hint = LeaderHint::none();
         assert!(!hint.is_heard(PATIENCE), "nothing has come");
-        assert_eq!(
-            hint.latest(Some(ReplicaId(1)), 2, PATIENCE),
-            (Some(ReplicaId(1)), 2)
-        );
+        assert_eq!(hint.latest(Some(ReplicaId(1)), 2, PATIENCE), (Some(ReplicaId(1)), 2));
         hint.append_received(3, ReplicaId(7));
-        assert_eq!(
-            hint.latest(Some(ReplicaId(1)), 2, PATIENCE),
-            (Some(ReplicaId(7)), 3)
-        );
+        assert_eq!(hint.latest(Some(ReplicaId(1)), 2, PATIENCE), (Some(ReplicaId(7)), 3));
         assert_eq!(hint.latest(None, 3, PATIENCE), (Some(ReplicaId(7)), 3));
         // What raft knows of the same term or a later one stands.
-        assert_eq!(
-            hint.latest(Some(ReplicaId(7)), 3, PATIENCE),
-            (Some(ReplicaId(7)), 3)
-        );
+        assert_eq!(hint.latest(Some(ReplicaId(7)), 3, PATIENCE), (Some(ReplicaId(7)), 3));
         assert_eq!(hint.latest(None, 4, PATIENCE), (None, 4));
     }
 
@@ -107,10 +89,7 @@ mod tests {
         hint.append_received(3, ReplicaId(7));
         hint.append_received(2, ReplicaId(5));
         assert_eq!(hint.latest(None, 2, PATIENCE), (Some(ReplicaId(7)), 3));
-        assert_eq!(
-            hint.latest(Some(ReplicaId(5)), 2, Duration::ZERO),
-            (None, 3)
-        );
+        assert_eq!(hint.latest(Some(ReplicaId(5)), 2, Duration::ZERO), (None, 3));
     }
 
     #[test]
@@ -123,10 +102,7 @@ mod tests {
         assert_eq!(hint.latest(Some(ReplicaId(5)), 2, silence), (None, 3));
         assert!(hint.silence() >= silence);
         hint.append_received(3, ReplicaId(7));
-        assert_eq!(
-            hint.latest(Some(ReplicaId(5)), 2, PATIENCE),
-            (Some(ReplicaId(7)), 3)
-        );
+        assert_eq!(hint.latest(Some(ReplicaId(5)), 2, PATIENCE), (Some(ReplicaId(7)), 3));
     }
 
     /// A replica that gets its first copy of the data knows whom to ask.

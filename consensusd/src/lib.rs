@@ -63,10 +63,7 @@ const HAND_OVER: Duration = Duration::from_millis(600);
 pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), DaemonError> {
     let name = match &config.cluster.node_id {
         Some(name) => name.clone(),
-        None => nix::unistd::gethostname()
-            .map_err(DaemonError::with(ExitCode::Failed))?
-            .to_string_lossy()
-            .into_owned(),
+        None => nix::unistd::gethostname().map_err(DaemonError::with(ExitCode::Failed))?.to_string_lossy().into_owned(),
     };
     let wake = Arc::new(Notify::new());
     let bell = inheritance.bell(Waiter::Consensus);
@@ -83,10 +80,8 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
     // SAFETY: the bell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the bell.
     let bell = unsafe { AsyncFd::register_with_interest(bell, Interest::READABLE) }
         .map_err(DaemonError::with(ExitCode::Failed))?;
-    let mut terminate =
-        signal(SignalKind::terminate()).map_err(DaemonError::with(ExitCode::Failed))?;
-    let mut hand_over =
-        signal(SignalKind::user_defined1()).map_err(DaemonError::with(ExitCode::Failed))?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(DaemonError::with(ExitCode::Failed))?;
+    let mut hand_over = signal(SignalKind::user_defined1()).map_err(DaemonError::with(ExitCode::Failed))?;
     let board = inheritance.board();
     inheritance.ring_all_bells();
     host.hello();

@@ -141,9 +141,7 @@ impl LogLink {
         match inner.sender.try_send_message(message) {
             Ok(Some(end)) => {
                 inner.sender.publish();
-                inner
-                    .waiting
-                    .push_back((end, on_durable.take().unwrap_or(OnDurable::Nothing)));
+                inner.waiting.push_back((end, on_durable.take().unwrap_or(OnDurable::Nothing)));
                 // The main loop has to arm the doorbell for the head's progress.
                 self.wake.notify_one();
                 true
@@ -176,11 +174,7 @@ impl LogLink {
     }
 
     /// [`LogLink::request`] that fails once `ended` is set and [`LogLink::drop_ended_requests`] is called.
-    pub async fn request_until(
-        &self,
-        ended: Option<Arc<AtomicBool>>,
-        body: StorageRequest,
-    ) -> StorageAnswer {
+    pub async fn request_until(&self, ended: Option<Arc<AtomicBool>>, body: StorageRequest) -> StorageAnswer {
         let (reply, answer) = oneshot::channel();
         let number = {
             let mut inner = self.inner.lock();
@@ -191,9 +185,8 @@ impl LogLink {
         // The main loop has to arm the doorbell for the head's progress.
         self.wake.notify_one();
         let guard = ForgetRequest { link: self, number };
-        let answer = answer.await.unwrap_or_else(|_| StorageAnswer::Failed {
-            message: "the request was dropped".into(),
-        });
+        let answer =
+            answer.await.unwrap_or_else(|_| StorageAnswer::Failed { message: "the request was dropped".into() });
         drop(guard);
         answer
     }
@@ -212,10 +205,7 @@ impl LogLink {
             ended.is_some_and(|ended| ended.load(Ordering::Relaxed))
         };
         let mut inner = self.inner.lock();
-        let dropped: Vec<(u64, Request)> = inner
-            .requests
-            .extract_if(.., |_, request| has_ended(request))
-            .collect();
+        let dropped: Vec<(u64, Request)> = inner.requests.extract_if(.., |_, request| has_ended(request)).collect();
         for (number, _) in &dropped {
             inner.unsent.remove(number);
         }
@@ -292,15 +282,8 @@ impl Inner {
     ) -> u64 {
         let number = self.next_request;
         self.next_request += 1;
-        let message = Encoded::of(&ToStorage::Request {
-            request: number,
-            body,
-        });
-        let request = Request {
-            message,
-            reply,
-            ended,
-        };
+        let message = Encoded::of(&ToStorage::Request { request: number, body });
+        let request = Request { message, reply, ended };
         self.requests.insert(number, request);
         self.unsent.insert(number);
         number
@@ -352,15 +335,10 @@ mod tests {
     async fn room_that_the_previous_runs_messages_leave_is_noticed() {
         let node = NodeInProcess::small("{}");
         let link = || {
-            let sender = node
-                .attach(Role::Consensus)
-                .sender(Role::Storage, Lane::Log(0));
+            let sender = node.attach(Role::Consensus).sender(Role::Storage, Lane::Log(0));
             LogLink::new(sender, Arc::default())
         };
-        let operation = ToStorage::Hello {
-            attachment: 1,
-            number: 1,
-        };
+        let operation = ToStorage::Hello { attachment: 1, number: 1 };
         let previous = link();
         let message = Encoded::of(&operation);
         while previous.try_send(&message, &mut Some(OnDurable::Nothing)) {}

@@ -69,22 +69,14 @@ impl Offsets {
         now: u64,
     ) -> bool {
         let count = others.len();
-        let times = others
-            .filter_map(|addr| self.0.get(addr)?.time)
-            .map(|(time_ms, at)| (time_ms, now.saturating_sub(at)));
-        let ahead = times.filter(|(time_ms, age)| {
-            *age < FRESH_MS && time_ms.saturating_add(*age) > wall_ms + limit_ms
-        });
+        let times =
+            others.filter_map(|addr| self.0.get(addr)?.time).map(|(time_ms, at)| (time_ms, now.saturating_sub(at)));
+        let ahead = times.filter(|(time_ms, age)| *age < FRESH_MS && time_ms.saturating_add(*age) > wall_ms + limit_ms);
         ahead.count() > count / 2
     }
 
     /// Compares this node's clock with a majority's. `others`: the addresses of all members but this one.
-    pub fn standing<'a>(
-        &self,
-        others: impl ExactSizeIterator<Item = &'a str>,
-        limit_ms: u64,
-        now: u64,
-    ) -> Standing {
+    pub fn standing<'a>(&self, others: impl ExactSizeIterator<Item = &'a str>, limit_ms: u64, now: u64) -> Standing {
         let count = others.len();
         let majority = count.div_ceil(2) + 1;
         let fresh = others
@@ -127,9 +119,7 @@ mod tests {
     #[test]
     fn a_clock_that_is_behind_most_others_is_found_while_they_are_heard() {
         let offsets = measured(&[("a", -2_000), ("b", -900), ("c", 0)], 0);
-        let is_behind = |limit_ms, now| {
-            offsets.is_behind(["a", "b", "c"].into_iter(), 1_000_000 + now, limit_ms, now)
-        };
+        let is_behind = |limit_ms, now| offsets.is_behind(["a", "b", "c"].into_iter(), 1_000_000 + now, limit_ms, now);
         assert!(is_behind(500, 0) && is_behind(500, 2_000));
         assert!(!is_behind(1_000, 0) && !is_behind(500, FRESH_MS));
     }
@@ -142,10 +132,7 @@ mod tests {
         // Two of three are the majority, and there are only two others.
         let one = measured(&[("b", 800), ("c", 500)], 0);
         assert_eq!(standing(&one, &["b", "c"], 0), Agrees);
-        assert_eq!(
-            standing(&measured(&[("b", 800)], 0), &["b", "c"], 0),
-            Unknown
-        );
+        assert_eq!(standing(&measured(&[("b", 800)], 0), &["b", "c"], 0), Unknown);
         assert_eq!(standing(&measured(&[("b", 80)], 0), &["b", "c"], 0), Agrees);
         let five = measured(&[("b", 800), ("c", 700), ("d", 600), ("e", -9_000)], 0);
         assert_eq!(standing(&five, &["b", "c", "d", "e"], 0), Ahead(600));

@@ -21,11 +21,7 @@ pub async fn apply_upto<T>(
     let first = |waiting: &BTreeMap<u64, T>| waiting.keys().next().copied().unwrap_or(u64::MAX);
     loop {
         let results_from = first(waiting);
-        let request = StorageRequest::Apply {
-            group,
-            results_from,
-            upto,
-        };
+        let request = StorageRequest::Apply { group, results_from, upto };
         let outcomes = match session.request(request).await {
             StorageAnswer::Applied { outcomes, .. } => outcomes,
             StorageAnswer::Failed { message } => return Err(message),

@@ -89,11 +89,7 @@ impl Inner {
     /// The lane for large frames: bulk, if that connection is up or about to be.
     fn bulk_way(&self, addr: &str) -> Way {
         let is_new = |since: &Instant| rt::now().saturating_duration_since(*since) < BULK_CONNECT;
-        if self.bulk_down.get(addr).is_none_or(is_new) {
-            Way::Bulk
-        } else {
-            Way::Peer
-        }
+        if self.bulk_down.get(addr).is_none_or(is_new) { Way::Bulk } else { Way::Peer }
     }
 }
 
@@ -184,28 +180,12 @@ impl PeerRpc {
     ///
     /// # Errors
     /// There is no response, and will be none.
-    pub async fn call(
-        &self,
-        way: Way,
-        addr: &str,
-        route: Route,
-        request: Request,
-    ) -> Result<Response, RpcError> {
+    pub async fn call(&self, way: Way, addr: &str, route: Route, request: Request) -> Result<Response, RpcError> {
         let (reply, response) = oneshot::channel();
         let call = self.add_call(way, addr, route, Reply::Once(reply))?;
         let guard = ForgetCall { rpc: self, call };
-        self.push(
-            way,
-            addr,
-            &Frame::Request {
-                route,
-                call,
-                request,
-            },
-        )?;
-        let response = response
-            .await
-            .unwrap_or_else(|_| Err(RpcError::Broken(addr.to_owned())));
+        self.push(way, addr, &Frame::Request { route, call, request })?;
+        let response = response.await.unwrap_or_else(|_| Err(RpcError::Broken(addr.to_owned())));
         drop(guard);
         match response? {
             Response::Refused(why) => Err(RpcError::Refused(why)),
@@ -257,27 +237,13 @@ impl PeerRpc {
             if inner.is_silent(addr, silence) {
                 return Err(RpcError::Silent(addr.to_owned()));
             }
-            inner
-                .received
-                .entry(addr.to_owned())
-                .or_insert_with(rt::now);
+            inner.received.entry(addr.to_owned()).or_insert_with(rt::now);
             let is_numbered = inner.numbering.contains(addr);
-            let way = if is_numbered {
-                inner.bulk_way(addr)
-            } else {
-                Way::Peer
-            };
+            let way = if is_numbered { inner.bulk_way(addr) } else { Way::Peer };
             (is_numbered, way)
         };
         let call = self.add_call(way, addr, route, Reply::Stream(reply))?;
-        let stream = StreamCall {
-            rpc: self.clone(),
-            addr: addr.to_owned(),
-            route,
-            call,
-            is_numbered,
-            way,
-        };
+        let stream = StreamCall { rpc: self.clone(), addr: addr.to_owned(), route, call, is_numbered, way };
         Ok((stream, responses))
     }
 
@@ -288,15 +254,7 @@ impl PeerRpc {
         }
         inner.last_call += 1;
         let call = inner.last_call;
-        inner.calls.insert(
-            call,
-            Call {
-                addr: addr.to_owned(),
-                way,
-                route,
-                reply,
-            },
-        );
+        inner.calls.insert(call, Call { addr: addr.to_owned(), way, route, reply });
         Ok(call)
     }
 
@@ -306,14 +264,10 @@ impl PeerRpc {
         let expected = |call: &Call| {
             let asked = call.route;
             // FORM-2, RAFT-5: the replica that was asked, and none else.
-            (asked.cluster, asked.group, asked.to, asked.from)
-                == (route.cluster, route.group, route.from, route.to)
+            (asked.cluster, asked.group, asked.to, asked.from) == (route.cluster, route.group, route.from, route.to)
         };
         if inner.calls.get(&call).is_some_and(|call| !expected(call)) {
-            tracing::warn!(
-                ?route,
-                "a response of a replica that was not asked is dropped"
-            );
+            tracing::warn!(?route, "a response of a replica that was not asked is dropped");
             return;
         }
         match inner.calls.get(&call).map(|call| &call.reply) {
@@ -329,11 +283,7 @@ impl PeerRpc {
                 }
             }
             Some(Reply::Once(_)) => {
-                if let Some(Call {
-                    reply: Reply::Once(reply),
-                    ..
-                }) = inner.calls.remove(&call)
-                {
+                if let Some(Call { reply: Reply::Once(reply), .. }) = inner.calls.remove(&call) {
                     let _ = reply.send(Ok(response));
                 }
             }
@@ -437,16 +387,9 @@ impl PeerRpc {
     fn fail_where(&self, which: impl Fn(&Call) -> bool) {
         let failed: Vec<Call> = {
             let mut inner = self.inner.lock();
-            let numbers: Vec<u64> = inner
-                .calls
-                .iter()
-                .filter(|(_, call)| which(call))
-                .map(|(number, _)| *number)
-                .collect();
-            numbers
-                .into_iter()
-                .filter_map(|number| inner.calls.remove(&number))
-                .collect()
+            let numbers: Vec<u64> =
+                inner.calls.iter().filter(|(_, call)| which(call)).map(|(number, _)| *number).collect();
+            numbers.into_iter().filter_map(|number| inner.calls.remove(&number)).collect()
         };
         for call in failed {
             let error = Err(RpcError::Broken(call.addr));
@@ -494,15 +437,7 @@ impl StreamCall {
             return Err(RpcError::Broken(self.addr.clone()));
         }
         let (route, call) = (self.route, self.call);
-        self.rpc.push(
-            self.way,
-            &self.addr,
-            &Frame::Request {
-                route,
-                call,
-                request,
-            },
-        )
+        self.rpc.push(self.way, &self.addr, &Frame::Request { route, call, request })
     }
 }
 impl Drop for StreamCall {

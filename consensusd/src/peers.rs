@@ -133,11 +133,7 @@ impl Peers {
     }
     /// Takes a leader's report; one of an older term is ignored.
     pub fn set_report(&mut self, term: u64, lags: Vec<(NodeId, u64)>, now: u64) {
-        if self
-            .report
-            .as_ref()
-            .is_none_or(|(known, ..)| *known <= term)
-        {
+        if self.report.as_ref().is_none_or(|(known, ..)| *known <= term) {
             self.report = Some((term, now, lags.into_iter().collect()));
         }
     }
@@ -176,10 +172,7 @@ impl Peers {
     /// Whether a frame of the peer came lately, and its node has not ended since.
     pub fn is_online(&self, addr: &str, now: u64) -> bool {
         let has_ended = self.by_addr.get(addr).is_some_and(|peer| peer.has_ended);
-        !has_ended
-            && self
-                .silence(addr, now)
-                .is_some_and(|silence| silence < OFFLINE_MS)
+        !has_ended && self.silence(addr, now).is_some_and(|silence| silence < OFFLINE_MS)
     }
     /// A node's lag in milliseconds, by a report that is not old.
     pub fn lag(&self, node: NodeId, now: u64) -> Option<u64> {
@@ -236,9 +229,7 @@ impl EntryAges {
             return 0;
         };
         let beyond = samples.partition_point(|(index, _)| Some(*index) <= matched);
-        samples
-            .get(beyond)
-            .map_or(0, |(_, at)| now.saturating_sub(*at))
+        samples.get(beyond).map_or(0, |(_, at)| now.saturating_sub(*at))
     }
 }
 
@@ -287,19 +278,13 @@ mod tests {
     /// Otherwise a cluster is called healthy while a node that was restarted is turned away.
     #[test]
     fn a_node_that_ended_is_offline_until_its_next_run_sends_frames() {
-        let hello = |start| PeerHello {
-            start: RandomId(start),
-            ..crate::testing::hello("a", "0.2.0")
-        };
+        let hello = |start| PeerHello { start: RandomId(start), ..crate::testing::hello("a", "0.2.0") };
         let mut peers = Peers::default();
         peers.up("a", hello(1));
         peers.frame_received("a", &hello(1), 1_000);
         assert!(peers.is_online("a", 1_001));
         peers.down("a", DownReason::Closed);
-        assert!(
-            peers.is_online("a", 1_001),
-            "its gatewayd may be back at once"
-        );
+        assert!(peers.is_online("a", 1_001), "its gatewayd may be back at once");
         peers.up("a", hello(1));
         assert!(peers.is_online("a", 1_001));
         peers.up("a", hello(2));
@@ -318,10 +303,7 @@ mod tests {
     /// MEM-6: it may have been taken back to an earlier release, which reports nothing.
     #[test]
     fn a_report_counts_for_one_run_of_a_node() {
-        let hello = |start| PeerHello {
-            start: RandomId(start),
-            ..crate::testing::hello("a", "0.2.0")
-        };
+        let hello = |start| PeerHello { start: RandomId(start), ..crate::testing::hello("a", "0.2.0") };
         let mut peers = Peers::default();
         peers.up("a", hello(1));
         peers.set_node_report("a", NodeReport::default(), 1_000);
@@ -335,11 +317,7 @@ mod tests {
     #[test]
     fn addresses_that_anybody_names_do_not_fill_the_memory() {
         let mut peers = Peers::default();
-        peers
-            .by_addr
-            .entry("member".into())
-            .or_default()
-            .received_at = Some(u64::MAX);
+        peers.by_addr.entry("member".into()).or_default().received_at = Some(u64::MAX);
         for number in 0..3 * PEERS_MAX {
             peers.down(&format!("stranger {number}"), DownReason::Unreachable);
         }

@@ -18,9 +18,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use mareedb_ipc::wire::gateway::Until;
-use mareedb_ipc::wire::lasting::command::{
-    Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command,
-};
+use mareedb_ipc::wire::lasting::command::{Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::{NodeId, RandomId, decode};
 use parking_lot::Mutex;
@@ -231,14 +229,9 @@ impl Proposals {
     pub async fn write(&self, txn: Txn) -> Result<bool, ConsensusError> {
         let session = RandomId::draw();
         let node = self.0.first_entry.node;
-        self.carry_out(&Command::OpenSession { session, node })
-            .await?;
+        self.carry_out(&Command::OpenSession { session, node }).await?;
         let write = Command::Write {
-            origin: SessionRef {
-                session,
-                sequence: 1,
-                low_water: 1,
-            },
+            origin: SessionRef { session, sequence: 1, low_water: 1 },
             epoch: 1,
             idempotency: None,
             txn,
@@ -270,10 +263,7 @@ impl Proposals {
         if !self.write_first_entry().await {
             return Err(ConsensusError::NotLeader { leader: None });
         }
-        let stamp = Stamp {
-            revision: self.0.clock.revision(),
-            elapsed_ms: self.take_elapsed_ms(now),
-        };
+        let stamp = Stamp { revision: self.0.clock.revision(), elapsed_ms: self.take_elapsed_ms(now) };
         let stamped = stamp.on(&encode_command(command));
         let proposed = self.0.raft.propose_all(std::iter::once(stamped)).await;
         let mut results = proposed.map_err(|_| ConsensusError::Uncertain)?;
@@ -341,11 +331,7 @@ impl Proposals {
             total += units;
             batch.extend(queue.waiting.pop_front());
         }
-        queue.units = if queue.waiting.is_empty() {
-            0
-        } else {
-            queue.units.saturating_sub(total)
-        };
+        queue.units = if queue.waiting.is_empty() { 0 } else { queue.units.saturating_sub(total) };
         queue.running = !batch.is_empty();
         (!batch.is_empty()).then_some((batch, total))
     }
@@ -365,23 +351,17 @@ impl Proposals {
         }
         // ONCE-2: the client of a late command may have given it up and written something newer. What is proposed from here on is in the log
         // before all that comes later.
-        let in_time =
-            |proposal: &Proposal| !proposal.until.is_over() || failpoint(Failpoint::LateProposed);
+        let in_time = |proposal: &Proposal| !proposal.until.is_over() || failpoint(Failpoint::LateProposed);
         let (batch, late): (Vec<Proposal>, Vec<Proposal>) = batch.into_iter().partition(in_time);
         self.refuse(late, &ConsensusError::NotReady);
         if batch.is_empty() {
             return;
         }
-        let (calls, commands): (Vec<(Call, Instant)>, Vec<Bytes>) = batch
-            .into_iter()
-            .map(|proposal| ((proposal.call, proposal.arrived), proposal.command))
-            .unzip();
+        let (calls, commands): (Vec<(Call, Instant)>, Vec<Bytes>) =
+            batch.into_iter().map(|proposal| ((proposal.call, proposal.arrived), proposal.command)).unzip();
         let mut elapsed_ms = self.take_elapsed_ms(now);
         let stamped = commands.into_iter().map(|command| {
-            let stamp = Stamp {
-                revision: me.clock.revision(),
-                elapsed_ms: std::mem::take(&mut elapsed_ms),
-            };
+            let stamp = Stamp { revision: me.clock.revision(), elapsed_ms: std::mem::take(&mut elapsed_ms) };
             stamp.on(&command)
         });
         match me.raft.propose_all(stamped).await {
@@ -452,11 +432,7 @@ mod tests {
             rpc.clone(),
             replies.clone(),
             Arc::new(HybridClock::new(500, 0)),
-            FirstEntry {
-                node: ME,
-                rules: Rules::default(),
-                election_cause: Arc::default(),
-            },
+            FirstEntry { node: ME, rules: Rules::default(), election_cause: Arc::default() },
         );
         let limit = rpc.command_limit();
         limit.set_members(&BTreeSet::from(["a".to_owned(), "b".to_owned()]));
@@ -465,12 +441,9 @@ mod tests {
         let mut gateway = node.attach(Role::Gateway);
         let mut receiver = gateway.receiver(Role::Consensus, Lane::Client);
         let mut results = Vec::new();
-        for (number, (reported, bytes)) in (0..).zip([
-            (None, huge),
-            (None, large),
-            (Some(1000), large),
-            (Some(4 << 20), large),
-        ]) {
+        for (number, (reported, bytes)) in
+            (0..).zip([(None, huge), (None, large), (Some(1000), large), (Some(4 << 20), large)])
+        {
             if let Some(bytes) = reported {
                 limit.set_member_limit("b", "node2", bytes);
             }
@@ -488,9 +461,7 @@ mod tests {
                 }
                 tokio::task::yield_now().await;
             };
-            let FromConsensus::Proposed { call, result, .. } = reply else {
-                panic!("{reply:?}")
-            };
+            let FromConsensus::Proposed { call, result, .. } = reply else { panic!("{reply:?}") };
             assert_eq!(call, number);
             results.push(result);
         }
@@ -516,10 +487,7 @@ mod tests {
         let replies = GatewayReplies::new(outbox.clone());
         let outcome = Bytes::from_static(b"done");
         let results = [Ok(outcome.clone()), Err(ConsensusError::NoQuorum)];
-        let results = results.map(|result| Proposed {
-            result,
-            index: None,
-        });
+        let results = results.map(|result| Proposed { result, index: None });
         let calls = (0..4).map(|number| (replies.call(number), rt::now()));
         let results = futures::stream::iter(results).boxed();
         let follower = Follower::start().await;
@@ -538,14 +506,7 @@ mod tests {
             let (reply, end) = receiver.try_recv::<FromConsensus>().unwrap().unwrap();
             receiver.release(end);
             let steps = None;
-            assert_eq!(
-                reply,
-                FromConsensus::Proposed {
-                    call,
-                    result,
-                    steps
-                }
-            );
+            assert_eq!(reply, FromConsensus::Proposed { call, result, steps });
         }
     }
 }

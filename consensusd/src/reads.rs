@@ -66,12 +66,7 @@ impl Reads {
         round: impl Fn() -> BoxFuture<'static, Index> + Send + Sync + 'static,
         replies: Arc<GatewayReplies>,
     ) -> Reads {
-        Reads(Arc::new(Shared {
-            round: Box::new(round),
-            replies,
-            queue: Mutex::default(),
-            queued: Notify::new(),
-        }))
+        Reads(Arc::new(Shared { round: Box::new(round), replies, queue: Mutex::default(), queued: Notify::new() }))
     }
 
     /// Queues a call. One that comes during a round gets the next one: the present one may have begun before a write that the caller knows
@@ -143,9 +138,7 @@ impl Voters {
     async fn index(&self) -> Index {
         let raft = &self.raft;
         if !raft.is_leader() {
-            return Err(ConsensusError::NotLeader {
-                leader: raft.leader_node(),
-            });
+            return Err(ConsensusError::NotLeader { leader: raft.leader_node() });
         }
         let at = raft.read_index().await?;
         if !failpoint(Failpoint::LeaseReads) && !failpoint(Failpoint::OldAnswersConfirm) {
@@ -159,23 +152,16 @@ impl Voters {
     async fn still_leads(&self, term: u64) -> Result<(), ConsensusError> {
         let (attempt, patience) = self.raft.election_timeout();
         let asked = self.ask_for_votes(term, attempt);
-        rt::timeout(patience, asked)
-            .await
-            .unwrap_or(Err(ConsensusError::NoQuorum))
+        rt::timeout(patience, asked).await.unwrap_or(Err(ConsensusError::NoQuorum))
     }
 
     async fn ask_for_votes(&self, term: u64, attempt: Duration) -> Result<(), ConsensusError> {
         let me = self.route.to;
         let members = self.raft.members();
         let voters = members.voters();
-        let others = members
-            .all()
-            .filter(|(replica, _)| *replica != me && voters.contains(replica));
-        let mut votes: FuturesUnordered<_> = others
-            .map(|(voter, place)| {
-                self.vote_of(voter, self.rpc.addresses().of(place), term, attempt)
-            })
-            .collect();
+        let others = members.all().filter(|(replica, _)| *replica != me && voters.contains(replica));
+        let mut votes: FuturesUnordered<_> =
+            others.map(|(voter, place)| self.vote_of(voter, self.rpc.addresses().of(place), term, attempt)).collect();
         let mut agree = BTreeSet::from([me]);
         while !members.is_majority(|voter| agree.contains(&voter)) {
             match votes.next().await {
@@ -189,19 +175,9 @@ impl Voters {
 
     /// Asks a voter for the term of its vote, by a pre-vote: that waits for no disk and renews no lease. `attempt`: how long each request may
     /// take.
-    async fn vote_of(
-        &self,
-        voter: ReplicaId,
-        addr: String,
-        term: u64,
-        attempt: Duration,
-    ) -> (ReplicaId, u64) {
+    async fn vote_of(&self, voter: ReplicaId, addr: String, term: u64, attempt: Duration) -> (ReplicaId, u64) {
         let own = self.route;
-        let route = Route {
-            from: own.to,
-            to: voter,
-            ..own
-        };
+        let route = Route { from: own.to, to: voter, ..own };
         let campaign = VoteRequest::campaign(term, own.to, None);
         loop {
             let request = Request::PreVote(campaign.clone());
@@ -227,13 +203,9 @@ mod tests {
     #[tokio::test]
     async fn lin_1_a_read_waits_for_a_round_that_begins_after_it() {
         let node = NodeInProcess::small("{}");
-        let mut sender = node
-            .attach(Role::Consensus)
-            .sender(Role::Gateway, Lane::Client);
+        let mut sender = node.attach(Role::Consensus).sender(Role::Gateway, Lane::Client);
         let outbox = Outbox::before(&sender, || {});
-        let mut gateway = node
-            .attach(Role::Gateway)
-            .receiver(Role::Consensus, Lane::Client);
+        let mut gateway = node.attach(Role::Gateway).receiver(Role::Consensus, Lane::Client);
         let mut next_answer = async || {
             loop {
                 outbox.flush(&mut sender).unwrap();

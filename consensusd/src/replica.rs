@@ -96,10 +96,7 @@ pub enum Snapshots {
 
 impl Intake {
     /// Of a replica that is not in quarantine.
-    pub const ALL: Intake = Intake {
-        entries: true,
-        snapshots: Snapshots::All,
-    };
+    pub const ALL: Intake = Intake { entries: true, snapshots: Snapshots::All };
 }
 
 impl Replica {
@@ -119,18 +116,9 @@ impl Replica {
                 started.rpc.clone(),
                 replies.clone(),
                 clock,
-                FirstEntry {
-                    node,
-                    rules,
-                    election_cause: election_cause.clone(),
-                },
+                FirstEntry { node, rules, election_cause: election_cause.clone() },
             ),
-            reads: Reads::new(
-                started.raft.clone(),
-                started.route,
-                started.rpc.clone(),
-                replies,
-            ),
+            reads: Reads::new(started.raft.clone(), started.route, started.rpc.clone(), replies),
             route: started.route,
             range: started.range,
             raft: started.raft,
@@ -311,12 +299,7 @@ impl Group for Replica {
         };
         let (link, group) = (self.0.link.clone(), self.group());
         rt::spawn(async move {
-            link.request(StorageRequest::Apply {
-                group,
-                results_from: u64::MAX,
-                upto,
-            })
-            .await;
+            link.request(StorageRequest::Apply { group, results_from: u64::MAX, upto }).await;
         });
     }
 }

@@ -28,10 +28,7 @@ impl RoundTrips {
 
     /// Takes the echo of the node at `addr`.
     pub fn echoed(&mut self, addr: &str, echo: ClockEcho, now: u64) {
-        let sent = self
-            .sent
-            .iter()
-            .rfind(|(wall_ms, _)| *wall_ms == echo.wall_ms);
+        let sent = self.sent.iter().rfind(|(wall_ms, _)| *wall_ms == echo.wall_ms);
         let Some((_, at)) = sent else {
             return;
         };
@@ -46,11 +43,7 @@ impl RoundTrips {
     /// The shortest of the last ones; `None`: there are too few yet.
     pub fn shortest(&self, addr: &str) -> Option<u64> {
         let samples = self.by_addr.get(addr)?;
-        samples
-            .iter()
-            .min()
-            .filter(|_| samples.len() == SAMPLES)
-            .copied()
+        samples.iter().min().filter(|_| samples.len() == SAMPLES).copied()
     }
 }
 
@@ -66,17 +59,11 @@ mod tests {
             // The wall clock goes back all the time.
             let (wall_ms, at) = (1_000_000 - number, 1_000 * number);
             trips.sent(wall_ms, at);
-            let echo = ClockEcho {
-                wall_ms,
-                for_ms: 700,
-            };
+            let echo = ClockEcho { wall_ms, for_ms: 700 };
             trips.echoed("a", echo, at + 900 + 10 * number);
         }
         assert_eq!(trips.shortest("a"), Some(200));
-        let unknown = ClockEcho {
-            wall_ms: 5,
-            for_ms: 0,
-        };
+        let unknown = ClockEcho { wall_ms: 5, for_ms: 0 };
         trips.echoed("a", unknown, 9_000);
         assert_eq!(trips.shortest("a"), Some(200));
     }

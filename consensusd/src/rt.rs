@@ -3,10 +3,7 @@
 //! All code of this crate takes them from here, so that it can be simulated; `clippy.toml` checks that.
 
 #[cfg(feature = "simulation")]
-#[expect(
-    clippy::disallowed_methods,
-    reason = "outside of a simulation they are tokio's"
-)]
+#[expect(clippy::disallowed_methods, reason = "outside of a simulation they are tokio's")]
 mod switch;
 #[cfg(feature = "simulation")]
 pub use switch::{Elapsed, Sleep, sleep, sleep_until, spawn, timeout};
@@ -17,10 +14,7 @@ pub use tokio_only::{sleep, sleep_until, spawn, timeout};
 pub use mareedb_ipc::world::now;
 
 #[cfg(not(feature = "simulation"))]
-#[expect(
-    clippy::disallowed_methods,
-    reason = "without the simulation they are tokio's"
-)]
+#[expect(clippy::disallowed_methods, reason = "without the simulation they are tokio's")]
 mod tokio_only {
     use std::future::Future;
     use std::time::{Duration, Instant};

@@ -16,9 +16,7 @@ use crate::storage_session::StorageSession;
 use mareedb_config::Config;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::storage::{ReplicaState, ToStorage};
-use mareedb_ipc::wire::{
-    GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote, encode,
-};
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote, encode};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,20 +82,14 @@ pub fn is_clean(state: &ReplicaState, here: RandomId, there: RandomId, sound: bo
     if failpoint(Failpoint::RestoreAlways) {
         return true;
     }
-    sound
-        && here == there
-        && state
-            .vote
-            .is_some_and(|(_, operation)| operation.generation == here)
+    sound && here == there && state.vote.is_some_and(|(_, operation)| operation.generation == here)
 }
 
 /// The leadership that raft restores from this state, if it is `clean`.
 fn restored(state: &ReplicaState, clean: bool) -> Option<Restored> {
     let (vote, _) = state.vote.filter(|_| clean)?;
-    (vote.committed && vote.voted_for == Some(state.replica)).then(|| Restored {
-        term: vote.term,
-        last: state.last.map_or(0, |last| last.index),
-    })
+    (vote.committed && vote.voted_for == Some(state.replica))
+        .then(|| Restored { term: vote.term, last: state.last.map_or(0, |last| last.index) })
 }
 
 /// A log's first entry holds the group's first members.
@@ -112,14 +104,8 @@ fn has_no_log(state: &ReplicaState) -> bool {
 /// `initialize` would refuse a replica that has voted, and campaign on each member at once.
 async fn begin_log(start: &Start) {
     let membership = Membership::of_voters(places(&start.formed, start.group));
-    let first = LogEntry {
-        position: FIRST,
-        body: EntryBody::Membership(encode(&membership).into()),
-    };
-    let append = ToStorage::Append {
-        group: start.group,
-        entries: vec![first],
-    };
+    let first = LogEntry { position: FIRST, body: EntryBody::Membership(encode(&membership).into()) };
+    let append = ToStorage::Append { group: start.group, entries: vec![first] };
     start.link.send_durably(&append).await;
 }
 
@@ -130,35 +116,16 @@ async fn go_on_alone(start: &Start, state: &mut ReplicaState) -> Result<(), Stri
     let last = last.ok_or("it has no data to go on with")?;
     // Later than any that this replica has voted in, so that its vote is for nobody else.
     let term = state.vote.map_or(0, |(vote, _)| vote.term).max(last.term) + 1;
-    let vote = Vote {
-        term,
-        voted_for: Some(state.replica),
-        committed: false,
-    };
-    let position = LogPosition {
-        term,
-        index: last.index + 1,
-    };
+    let vote = Vote { term, voted_for: Some(state.replica), committed: false };
+    let position = LogPosition { term, index: last.index + 1 };
     let mut own = places(&start.formed, start.group);
     own.retain(|replica, _| *replica == state.replica);
-    let entry = LogEntry {
-        position,
-        body: EntryBody::Membership(encode(&Membership::of_voters(own)).into()),
-    };
+    let entry = LogEntry { position, body: EntryBody::Membership(encode(&Membership::of_voters(own)).into()) };
     let group = start.group;
-    start
-        .link
-        .send_durably(&ToStorage::SaveVote { group, vote })
-        .await;
-    let append = ToStorage::Append {
-        group,
-        entries: vec![entry],
-    };
+    start.link.send_durably(&ToStorage::SaveVote { group, vote }).await;
+    let append = ToStorage::Append { group, entries: vec![entry] };
     start.link.send_durably(&append).await;
-    let operation = OperationId {
-        generation: start.link.generation(),
-        position: 0,
-    };
+    let operation = OperationId { generation: start.link.generation(), position: 0 };
     state.vote = Some((vote, operation));
     state.last = Some(position);
     Ok(())
@@ -206,15 +173,10 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
     let restored = restored(&state, clean);
     let cache = usize::try_from(start.config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX);
     let peer = start.rpc.message_max();
-    let log = LogStore::recovered(start.link.clone(), &state, cache, peer)
-        .within_limit_of(start.rpc.clone());
+    let log = LogStore::recovered(start.link.clone(), &state, cache, peer).within_limit_of(start.rpc.clone());
     let storage_session = StorageSession::new(start.link.clone());
-    let machine = StateMachine::recovered(
-        storage_session.clone(),
-        start.group,
-        state.applied.clone(),
-        log.timeline().clone(),
-    );
+    let machine =
+        StateMachine::recovered(storage_session.clone(), start.group, state.applied.clone(), log.timeline().clone());
     let catching_up = CatchingUp::default();
     let patience = Duration::from_millis(start.config.cluster.election_timeout_min_ms);
     let contact = Contact::new(own, patience);
@@ -228,26 +190,13 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
         catching_up: catching_up.clone(),
         timeline: log.timeline().clone(),
     };
-    let raft = Raft::start(
-        own,
-        &start.config,
-        (clean, restored),
-        network,
-        log.clone(),
-        machine,
-    )
-    .await?;
+    let raft = Raft::start(own, &start.config, (clean, restored), network, log.clone(), machine).await?;
     tracing::info!(group = %start.group, clean, ?restored, last = ?state.last, vote = ?state.vote.map(|(vote, _)| vote), "replica recovered");
     if new && start.founder {
         raft.campaign().await?;
     }
     Ok(Started {
-        route: Route {
-            cluster: start.formed.cluster,
-            group: start.group,
-            from: own,
-            to: own,
-        },
+        route: Route { cluster: start.formed.cluster, group: start.group, from: own, to: own },
         range: start.range,
         raft,
         log,
@@ -273,10 +222,7 @@ fn places(formed: &InitialCluster, group: GroupId) -> BTreeMap<ReplicaId, Place>
 }
 
 fn empty(group: GroupId, replica: ReplicaId, range: KeyRange) -> ReplicaState {
-    let nothing = SnapshotMeta {
-        last_applied: None,
-        membership: None,
-    };
+    let nothing = SnapshotMeta { last_applied: None, membership: None };
     ReplicaState {
         group,
         replica,
@@ -301,31 +247,14 @@ mod tests {
     async fn a_replica_that_has_voted_and_has_no_log_begins_one() {
         let replica = |node| InitialCluster::replica(FIRST_DATA_GROUP, node);
         let mut state = empty(FIRST_DATA_GROUP, replica(ME), KeyRange::whole());
-        let vote = Vote {
-            term: 1,
-            voted_for: Some(replica(LEADER)),
-            committed: false,
-        };
+        let vote = Vote { term: 1, voted_for: Some(replica(LEADER)), committed: false };
         let generation = RandomId(1);
         let position = 1;
-        state.vote = Some((
-            vote,
-            OperationId {
-                generation,
-                position,
-            },
-        ));
+        state.vote = Some((vote, OperationId { generation, position }));
         let follower = Follower::start_from(state).await;
-        let log: Vec<LogPosition> = follower
-            .storaged
-            .lock()
-            .log
-            .iter()
-            .map(|entry| entry.position)
-            .collect();
+        let log: Vec<LogPosition> = follower.storaged.lock().log.iter().map(|entry| entry.position).collect();
         assert_eq!(log, [FIRST]);
-        let can_campaign =
-            |status: &crate::raft::Status| status.members.voters().len() == 3 && status.term == 1;
+        let can_campaign = |status: &crate::raft::Status| status.members.voters().len() == 3 && status.term == 1;
         follower.replica.raft().wait_for(can_campaign).await;
     }
 
@@ -346,15 +275,8 @@ mod tests {
         let (here, other) = (RandomId(1), RandomId(2));
         let mut state = empty(GroupId(1), ReplicaId(7), KeyRange::whole());
         assert!(!is_clean(&state, here, here, true), "no vote");
-        let mut vote = Vote {
-            term: 3,
-            voted_for: Some(ReplicaId(7)),
-            committed: true,
-        };
-        let id = |generation| OperationId {
-            generation,
-            position: 9,
-        };
+        let mut vote = Vote { term: 3, voted_for: Some(ReplicaId(7)), committed: true };
+        let id = |generation| OperationId { generation, position: 9 };
         state.last = Some(LogPosition { term: 3, index: 5 });
         state.vote = Some((vote, id(here)));
         assert!(is_clean(&state, here, here, true));

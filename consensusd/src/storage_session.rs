@@ -20,22 +20,15 @@ pub struct StorageSession {
 impl StorageSession {
     /// The session of a new run.
     pub fn new(link: Arc<LogLink>) -> StorageSession {
-        StorageSession {
-            link,
-            ended: Arc::default(),
-        }
+        StorageSession { link, ended: Arc::default() }
     }
 
     /// [`LogLink::request`], which fails when the session has ended.
     pub async fn request(&self, body: StorageRequest) -> StorageAnswer {
         if self.ended.load(Ordering::Relaxed) {
-            return StorageAnswer::Failed {
-                message: "the group has ended".into(),
-            };
+            return StorageAnswer::Failed { message: "the group has ended".into() };
         }
-        self.link
-            .request_until(Some(self.ended.clone()), body)
-            .await
+        self.link.request_until(Some(self.ended.clone()), body).await
     }
 
     /// Ends the session: requests that wait for an answer fail, and are never sent again.
@@ -67,10 +60,7 @@ mod tests {
         StorageRequest::FinishInstall {
             group: FIRST_DATA_GROUP,
             install: RandomId(7),
-            meta: SnapshotMeta {
-                last_applied: None,
-                membership: None,
-            },
+            meta: SnapshotMeta { last_applied: None, membership: None },
         }
     }
 
@@ -84,25 +74,18 @@ mod tests {
         let mut storage = node.attach(Role::Storage);
         let mut receiver = storage.receiver(Role::Consensus, Lane::Log(0));
         let link = LogLink::new(sender, Arc::default());
-        let (old, new) = (
-            StorageSession::new(link.clone()),
-            StorageSession::new(link.clone()),
-        );
+        let (old, new) = (StorageSession::new(link.clone()), StorageSession::new(link.clone()));
         let mut answers = Vec::new();
         for storage_session in [&old, &new] {
             let storage_session = storage_session.clone();
-            answers.push(tokio::spawn(async move {
-                storage_session.request(finish()).await
-            }));
+            answers.push(tokio::spawn(async move { storage_session.request(finish()).await }));
         }
         tokio::task::yield_now().await;
         assert_eq!(taken(&mut receiver).len(), 2);
         old.end();
         link.receive(FromStorage::Up { attachment: 9 });
         assert_eq!(taken(&mut receiver).len(), 1, "that of the new session");
-        let failed = StorageAnswer::Failed {
-            message: "the request was dropped".into(),
-        };
+        let failed = StorageAnswer::Failed { message: "the request was dropped".into() };
         assert_eq!(answers.remove(0).await.unwrap(), failed);
         let refused = old.request(finish()).await;
         assert!(matches!(refused, StorageAnswer::Failed { .. }));
@@ -123,13 +106,7 @@ mod tests {
         link.progress().unwrap();
         let sent = taken(&mut receiver);
         assert!(
-            matches!(
-                sent[..],
-                [ToStorage::Request {
-                    body: StorageRequest::CloseSnapshot { .. },
-                    ..
-                }]
-            ),
+            matches!(sent[..], [ToStorage::Request { body: StorageRequest::CloseSnapshot { .. }, .. }]),
             "{sent:?}"
         );
     }

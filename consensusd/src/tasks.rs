@@ -15,11 +15,7 @@ impl<E: Send + 'static> Tasks<E> {
     /// `wake` is notified of each event.
     pub(crate) fn new(wake: Arc<Notify>) -> Tasks<E> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        Tasks {
-            wake,
-            sender,
-            receiver,
-        }
+        Tasks { wake, sender, receiver }
     }
 
     /// Runs a task whose result comes back as an event.

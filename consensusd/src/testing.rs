@@ -18,12 +18,9 @@ use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::peer::PeerOut;
-use mareedb_ipc::wire::storage::{
-    FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage,
-};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{
-    FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote, decode,
-    encode,
+    FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote, decode, encode,
 };
 use mareedb_ipc::{Lane, Outbox, Receiver, Role, Sender};
 use parking_lot::Mutex;
@@ -42,12 +39,7 @@ pub(crate) fn rpc(node: &NodeInProcess) -> (Arc<PeerRpc>, Route) {
     let mut consensus = node.attach(Role::Consensus);
     let peer = consensus.sender(Role::Gateway, Lane::Peer);
     let peer = Outbox::before(&peer, || {});
-    let route = Route {
-        cluster: RandomId(1),
-        group: FIRST_DATA_GROUP,
-        from: ReplicaId(1),
-        to: ReplicaId(2),
-    };
+    let route = Route { cluster: RandomId(1), group: FIRST_DATA_GROUP, from: ReplicaId(1), to: ReplicaId(2) };
     let limit = CommandLimit::new(1 << 20, 1 << 20);
     (PeerRpc::new(peer.clone(), peer, limit), route)
 }
@@ -84,19 +76,12 @@ fn member(node: u64) -> Member {
 
 /// A cluster of three nodes, whose incarnations are their numbers.
 pub(crate) fn formed() -> InitialCluster {
-    InitialCluster {
-        cluster: RandomId(1),
-        members: (1..=3).map(member).collect(),
-    }
+    InitialCluster { cluster: RandomId(1), members: (1..=3).map(member).collect() }
 }
 
 /// The vote of the leader of a term.
 pub(crate) fn leaders_vote(term: u64, leader: ReplicaId) -> Vote {
-    Vote {
-        term,
-        voted_for: Some(leader),
-        committed: true,
-    }
+    Vote { term, voted_for: Some(leader), committed: true }
 }
 
 /// The state that the follower's storaged has recovered of a group.
@@ -116,15 +101,9 @@ pub(crate) fn state(group: GroupId) -> ReplicaState {
         .collect();
     let membership = Membership::of_voters(places);
     let first = LogPosition { term: 1, index: 0 };
-    let applied = SnapshotMeta {
-        last_applied: Some(END),
-        membership: Some((first, encode(&membership).into())),
-    };
+    let applied = SnapshotMeta { last_applied: Some(END), membership: Some((first, encode(&membership).into())) };
     let vote = leaders_vote(END.term, InitialCluster::replica(group, LEADER));
-    let operation = OperationId {
-        generation: RandomId(1),
-        position: 1,
-    };
+    let operation = OperationId { generation: RandomId(1), position: 1 };
     ReplicaState {
         group,
         replica: InitialCluster::replica(group, ME),
@@ -146,10 +125,7 @@ pub(crate) fn answer(state: &ReplicaState, request: &StorageRequest) -> StorageA
             let some = persisted.last_applied.is_some();
             StorageAnswer::MaybeSnapshot(some.then(|| persisted.clone()))
         }
-        StorageRequest::Apply { upto, .. } => StorageAnswer::Applied {
-            applied: *upto,
-            outcomes: Vec::new(),
-        },
+        StorageRequest::Apply { upto, .. } => StorageAnswer::Applied { applied: *upto, outcomes: Vec::new() },
         _ => StorageAnswer::Done,
     }
 }
@@ -202,12 +178,7 @@ impl Follower {
         let limit = CommandLimit::new(1 << 20, 1 << 20);
         let rpc = PeerRpc::new(outbox.clone(), outbox.clone(), limit);
         let storaged: Arc<Mutex<Storaged>> = Arc::default();
-        rt::spawn(serve(
-            link.clone(),
-            at_storage,
-            state.clone(),
-            storaged.clone(),
-        ));
+        rt::spawn(serve(link.clone(), at_storage, state.clone(), storaged.clone()));
         let mut config = Config::default();
         config.cluster.election_timeout_min_ms = 1_800_000;
         config.cluster.election_timeout_max_ms = 3_600_000;
@@ -263,12 +234,7 @@ impl Follower {
     }
 }
 
-async fn serve(
-    link: Arc<LogLink>,
-    mut receiver: Receiver,
-    state: ReplicaState,
-    storaged: Arc<Mutex<Storaged>>,
-) {
+async fn serve(link: Arc<LogLink>, mut receiver: Receiver, state: ReplicaState, storaged: Arc<Mutex<Storaged>>) {
     let mut transfer = None;
     let mut answers: Vec<(u64, StorageRequest, StorageAnswer)> = Vec::new();
     loop {
@@ -309,13 +275,10 @@ fn install(transfer: &mut Option<RandomId>, request: &StorageRequest) -> Option<
             *transfer = Some(*install);
             Some(StorageAnswer::Done)
         }
-        StorageRequest::InstallChunk { install, .. }
-        | StorageRequest::FinishInstall { install, .. }
+        StorageRequest::InstallChunk { install, .. } | StorageRequest::FinishInstall { install, .. }
             if *transfer != Some(*install) =>
         {
-            Some(StorageAnswer::Failed {
-                message: format!("transfer {install} was not begun"),
-            })
+            Some(StorageAnswer::Failed { message: format!("transfer {install} was not begun") })
         }
         StorageRequest::FinishInstall { meta, .. } => {
             *transfer = None;

@@ -59,11 +59,7 @@ pub struct Sources<'a> {
 }
 
 /// Lag of each node in the groups that this node leads, in milliseconds.
-pub fn lags(
-    replicas: &BTreeMap<GroupId, Replica>,
-    ages: &EntryAges,
-    now: u64,
-) -> Vec<(NodeId, u64)> {
+pub fn lags(replicas: &BTreeMap<GroupId, Replica>, ages: &EntryAges, now: u64) -> Vec<(NodeId, u64)> {
     let mut lags: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (group, replica) in replicas {
         let status = replica.status();
@@ -80,27 +76,14 @@ pub fn lags(
 
 /// The view at this moment.
 pub fn view(sources: &Sources<'_>) -> ClusterView {
-    let groups: Vec<GroupView> = sources
-        .replicas
-        .iter()
-        .map(|(id, replica)| group(sources, *id, replica))
-        .collect();
+    let groups: Vec<GroupView> = sources.replicas.iter().map(|(id, replica)| group(sources, *id, replica)).collect();
     let voters: Vec<NodeId> = groups
         .iter()
         .find(|group| group.id == META_GROUP)
-        .map(|group| {
-            group
-                .replicas
-                .iter()
-                .filter(|(_, _, voter)| *voter)
-                .map(|(_, node, _)| *node)
-                .collect()
-        })
+        .map(|group| group.replicas.iter().filter(|(_, _, voter)| *voter).map(|(_, node, _)| *node).collect())
         .unwrap_or_default();
     let members = sources.members.iter();
-    let members = members
-        .map(|member| member_view(sources, member, &voters))
-        .collect();
+    let members = members.map(|member| member_view(sources, member, &voters)).collect();
     let lacks_data = lacks_data(sources);
     ClusterView {
         me: sources.me.clone(),
@@ -109,10 +92,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
             && sources.quarantine.is_none()
             && groups.iter().all(|group| group.leader.is_some()),
         forming: sources.bootstrap.and_then(Bootstrap::forming),
-        refused: sources
-            .refused
-            .or_else(|| sources.bootstrap.and_then(Bootstrap::refused))
-            .cloned(),
+        refused: sources.refused.or_else(|| sources.bootstrap.and_then(Bootstrap::refused)).cloned(),
         members,
         lacks_data,
         quarantine: sources.quarantine.clone(),
@@ -121,9 +101,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         moved: sources.moved.clone(),
         can_finalize: can_finalize(sources),
         level: sources.rows.map_or(0, |rows| rows.cluster.level),
-        licence: sources
-            .rows
-            .map_or_else(String::new, |rows| rows.licence.clone()),
+        licence: sources.rows.map_or_else(String::new, |rows| rows.licence.clone()),
         access: sources.rows.map(|rows| rows.policy.clone()),
         bft: None,
     }
@@ -138,9 +116,7 @@ fn lacks_data(sources: &Sources<'_>) -> bool {
         NodeState::Leaving => row.is_lost,
         NodeState::Member | NodeState::Removed => false,
     });
-    let was_added = sources
-        .bootstrap
-        .is_some_and(|bootstrap| !bootstrap.is_first_member());
+    let was_added = sources.bootstrap.is_some_and(|bootstrap| !bootstrap.is_first_member());
     let mut replicas = sources.replicas.values();
     let lacks_some = row.is_none() || replicas.any(|replica| replica.applied().is_none());
     is_joining || was_added && lacks_some
@@ -163,8 +139,7 @@ fn can_finalize(sources: &Sources<'_>) -> bool {
     });
     let levels: Option<Vec<(u32, u32)>> = levels.collect();
     levels.is_some_and(|levels| {
-        levels.iter().all(|(known, _)| *known >= LEVEL)
-            && levels.iter().any(|(_, first)| *first < LEVEL)
+        levels.iter().all(|(known, _)| *known >= LEVEL) && levels.iter().any(|(_, first)| *first < LEVEL)
     })
 }
 
@@ -174,11 +149,7 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
     let present = sources.addresses.get(member.id);
     let addr = present.as_ref().unwrap_or(&member.facts.addr);
     // Another node may answer at its address.
-    let shown = if addr.is_empty() {
-        &member.facts.addr
-    } else {
-        addr
-    };
+    let shown = if addr.is_empty() { &member.facts.addr } else { addr };
     let peer = sources.peers.get(addr);
     let state = sources.rows.and_then(|rows| rows.nodes.get(&member.id));
     let state = state.map(|row| row.state);
@@ -203,25 +174,10 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
         leaving: state == Some(NodeState::Leaving),
         draining: is_drained,
         online: own || sources.peers.is_online(addr, now),
-        disk_stalled: if own {
-            sources.disk_stalled
-        } else {
-            sources.peers.is_disk_stalled(addr, now)
-        },
-        clock_ahead: if own {
-            sources.clock_ahead
-        } else {
-            sources.peers.is_clock_ahead(addr)
-        },
-        slow_round_trip_ms: sources
-            .round_trips
-            .shortest(addr)
-            .filter(|ms| is_slow(*ms, sources.heartbeat_ms)),
-        last_contact_ms: if own {
-            Some(0)
-        } else {
-            sources.peers.silence(addr, now)
-        },
+        disk_stalled: if own { sources.disk_stalled } else { sources.peers.is_disk_stalled(addr, now) },
+        clock_ahead: if own { sources.clock_ahead } else { sources.peers.is_clock_ahead(addr) },
+        slow_round_trip_ms: sources.round_trips.shortest(addr).filter(|ms| is_slow(*ms, sources.heartbeat_ms)),
+        last_contact_ms: if own { Some(0) } else { sources.peers.silence(addr, now) },
         lag_ms: sources.peers.lag(member.id, now),
     }
 }
@@ -275,23 +231,14 @@ fn group(sources: &Sources<'_>, id: GroupId, replica: &Replica) -> GroupView {
     let status = replica.status();
     let members = &status.members;
     let voters = members.voters();
-    let replicas = members
-        .all()
-        .map(|(replica, place)| (replica, place.node, voters.contains(&replica)))
-        .collect();
-    let (latest, term) = replica.latest_leader(&Leadership {
-        state: status.state,
-        leader: status.leader,
-        term: status.term,
-    });
+    let replicas = members.all().map(|(replica, place)| (replica, place.node, voters.contains(&replica))).collect();
+    let (latest, term) =
+        replica.latest_leader(&Leadership { state: status.state, leader: status.leader, term: status.term });
     // The hint may name a later leader, while a stalled disk keeps raft from following that one.
     let leads = status.leads() && term == status.term;
     // An isolated leader still takes itself for one, so that its last quorum decides.
     let quorum_ok = if leads {
-        status
-            .quorum_age
-            .is_some_and(|age| age.as_millis() < u128::from(sources.lease_ms))
-            || voters.len() <= 1
+        status.quorum_age.is_some_and(|age| age.as_millis() < u128::from(sources.lease_ms)) || voters.len() <= 1
     } else {
         true
     };
@@ -300,9 +247,7 @@ fn group(sources: &Sources<'_>, id: GroupId, replica: &Replica) -> GroupView {
     let leader = latest
         .filter(|_| is_shown(sources, is_followed, &places))
         .and_then(|leader| leader_at(sources, id, members.place(leader), leader))
-        .filter(|(node, addr)| {
-            Some(*node) == sources.me.id || sources.peers.is_online(addr, sources.now)
-        })
+        .filter(|(node, addr)| Some(*node) == sources.me.id || sources.peers.is_online(addr, sources.now))
         .map(|(node, _)| node)
         .filter(|_| quorum_ok);
     let role = match status.state {
@@ -343,11 +288,7 @@ mod tests {
     }
 
     fn place(node: u64) -> Place {
-        Place {
-            node: NodeId(node),
-            addr: format!("node{node}"),
-            ..Place::default()
-        }
+        Place { node: NodeId(node), addr: format!("node{node}"), ..Place::default() }
     }
 
     fn identity(node: u64) -> NodeIdentity {
@@ -370,12 +311,8 @@ mod tests {
         let mut places = vec![place(1)];
         for (state, node) in others.iter().zip(2..) {
             let place = place(node);
-            let hello = PeerHello {
-                protocol: PEER_PROTOCOL,
-                start: RandomId(1),
-                identity: identity(node),
-                expected: None,
-            };
+            let hello =
+                PeerHello { protocol: PEER_PROTOCOL, start: RandomId(1), identity: identity(node), expected: None };
             if *state != Dead {
                 peers.frame_received(&place.addr, &hello, now);
             }
@@ -439,10 +376,7 @@ mod tests {
         for (number, (own, others, expected)) in cases.into_iter().enumerate() {
             let found = is_shown_when(false, own, others);
             assert_eq!(found, expected, "case {number}");
-            assert!(
-                is_shown_when(true, own, others),
-                "case {number}: it follows"
-            );
+            assert!(is_shown_when(true, own, others), "case {number}: it follows");
         }
     }
 }

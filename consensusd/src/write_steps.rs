@@ -58,27 +58,15 @@ pub struct StepsFinder {
 impl StepsFinder {
     /// For writes to this group.
     pub fn new(raft: Raft, slowest: Arc<Slowest>) -> StepsFinder {
-        StepsFinder {
-            raft,
-            slowest,
-            last: None,
-        }
+        StepsFinder { raft, slowest, last: None }
     }
 
     /// The steps of a write that is applied. `arrived`: when it came to this process. `None`: not all are known.
     pub fn of(&mut self, index: u64, arrived: Instant) -> Option<WriteSteps> {
-        if self
-            .last
-            .as_ref()
-            .is_none_or(|(times, _)| times.upto < index)
-        {
+        if self.last.as_ref().is_none_or(|(times, _)| times.upto < index) {
             let times = self.raft.timeline().times(index)?;
             let took = times.applied.saturating_duration_since(arrived);
-            let disks = if self.slowest.takes(times.applied, took) {
-                self.disks(index, &times)
-            } else {
-                Vec::new()
-            };
+            let disks = if self.slowest.takes(times.applied, took) { self.disks(index, &times) } else { Vec::new() };
             self.last = Some((times, disks));
         }
         let (times, disks) = self.last.as_ref()?;
@@ -93,12 +81,8 @@ impl StepsFinder {
     fn disks(&self, index: u64, times: &Times) -> Vec<DiskTime> {
         let members = self.raft.members();
         let disks = self.raft.disks(index, times.committed);
-        let disk = |(replica, at)| {
-            Some(DiskTime {
-                node: members.place(replica)?.node,
-                took_us: micros(times.logged, at),
-            })
-        };
+        let disk =
+            |(replica, at)| Some(DiskTime { node: members.place(replica)?.node, took_us: micros(times.logged, at) });
         disks.into_iter().filter_map(disk).collect()
     }
 }

@@ -38,9 +38,7 @@ pub fn run(mut bytes: &[u8]) {
     };
     let mut file = [&head[..], &crc32c::crc32c(&head).to_le_bytes()].concat();
     for frame in frames {
-        let len = u32::try_from(frame.len())
-            .expect("a short input")
-            .to_le_bytes();
+        let len = u32::try_from(frame.len()).expect("a short input").to_le_bytes();
         let sum = crc32c::crc32c_append(crc32c::crc32c(&len), &frame);
         file.extend([&len[..], &sum.to_le_bytes(), &frame].concat());
     }
@@ -56,33 +54,14 @@ pub fn run(mut bytes: &[u8]) {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let item = v1::Item {
-        key: "k".into(),
-        value: "v".into(),
-        lease: 1,
-        ..v1::Item::default()
-    };
-    let records = [
-        Record::Lease(v1::backup_record::Lease {
-            lease: 1,
-            ttl_ms: 100,
-            by: String::new(),
-        }),
-        Record::Item(item),
-    ];
+    let item = v1::Item { key: "k".into(), value: "v".into(), lease: 1, ..v1::Item::default() };
+    let records =
+        [Record::Lease(v1::backup_record::Lease { lease: 1, ttl_ms: 100, by: String::new() }), Record::Item(item)];
     let page = v1::BackupPage {
-        records: records
-            .map(|record| v1::BackupRecord {
-                record: Some(record),
-                left_ms: 5,
-            })
-            .into(),
+        records: records.map(|record| v1::BackupRecord { record: Some(record), left_ms: 5 }).into(),
         next: None,
     };
-    let moment = v1::BackupMoment {
-        revision: 7,
-        ..v1::BackupMoment::default()
-    };
+    let moment = v1::BackupMoment { revision: 7, ..v1::BackupMoment::default() };
     let file = write(&moment, std::slice::from_ref(&page));
     // A frame ends with its kind.
     let frames = [(moment.encode_to_vec(), 1), (page.encode_to_vec(), 2)]
@@ -91,11 +70,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let seed = |rounds: u8| {
         let mut head = file[..HEAD_BYTES - 4].to_vec();
         head[12] = rounds;
-        [
-            &stream(&[(rounds > 0, Bytes::from(head), frames.to_vec())]),
-            &file[end..],
-        ]
-        .concat()
+        [&stream(&[(rounds > 0, Bytes::from(head), frames.to_vec())]), &file[end..]].concat()
     };
     vec![seed(0), seed(1)]
 }

@@ -15,9 +15,7 @@ use mareedb_consensusd::bft::validate::Judge;
 use mareedb_consensusd::bft::vote::{Certificate, SignedVote, Slot, Step, Vote};
 use mareedb_consensusd::bootstrap::Facts;
 use mareedb_consensusd::members::{NodeRow, NodeState};
-use mareedb_ipc::wire::lasting::command::{
-    Command, Op, Rules, SessionRef, Txn, encode_command, unstamp,
-};
+use mareedb_ipc::wire::lasting::command::{Command, Op, Rules, SessionRef, Txn, encode_command, unstamp};
 use mareedb_ipc::wire::lasting::log::EntryBody;
 use mareedb_ipc::wire::{NodeId, RandomId, decode, encode};
 use mareedb_trust::signed_write::WriteSignature;
@@ -37,18 +35,8 @@ static CLUSTER: LazyLock<(ClusterConfig, Keys)> = LazyLock::new(|| {
             addr: format!("10.0.0.{node}:7001"),
             rest_addr: String::new(),
         };
-        let public_key = SigningKey::from_bytes(&[node; 32])
-            .verifying_key()
-            .to_bytes()
-            .to_vec()
-            .into();
-        (
-            NodeId(node.into()),
-            NodeRow {
-                public_key,
-                ..NodeRow::new(facts, NodeState::Member)
-            },
-        )
+        let public_key = SigningKey::from_bytes(&[node; 32]).verifying_key().to_bytes().to_vec().into();
+        (NodeId(node.into()), NodeRow { public_key, ..NodeRow::new(facts, NodeState::Member) })
     };
     let rules = Rules {
         quota_bytes: 0,
@@ -57,12 +45,7 @@ static CLUSTER: LazyLock<(ClusterConfig, Keys)> = LazyLock::new(|| {
         session_ttl_ms: 9_000,
         history_ms: 9_000,
     };
-    let settings = Settings {
-        rules,
-        block_bytes: 1 << 16,
-        page_items: 9,
-        clock_offset_ms: 500,
-    };
+    let settings = Settings { rules, block_bytes: 1 << 16, page_items: 9, clock_offset_ms: 500 };
     let config = ClusterConfig {
         genesis: [1; 32],
         number: 0,
@@ -99,10 +82,7 @@ fn propose(mut bytes: &[u8]) {
         return;
     };
     let (config, keys) = &*CLUSTER;
-    let (tip, body) = (
-        first_block(config, 0).tip,
-        Body(Bytes::copy_from_slice(bytes)),
-    );
+    let (tip, body) = (first_block(config, 0).tip, Body(Bytes::copy_from_slice(bytes)));
     let head = BundleHead {
         author: AUTHOR,
         number: 1,
@@ -111,30 +91,13 @@ fn propose(mut bytes: &[u8]) {
         commands,
         body: body.hash(),
     };
-    let header = Header {
-        height: 2,
-        parent: tip.hash(),
-        bundles: vec![head.signed(keys)],
-        ..header
-    };
-    let (block, judge) = (
-        Block {
-            header,
-            bodies: vec![body],
-        },
-        Judge {
-            cluster: RandomId(1),
-            config,
-            keys,
-            tip: &tip,
-        },
-    );
+    let header = Header { height: 2, parent: tip.hash(), bundles: vec![head.signed(keys)], ..header };
+    let (block, judge) =
+        (Block { header, bodies: vec![body] }, Judge { cluster: RandomId(1), config, keys, tip: &tip });
     if judge.block(&block, |_, _| false).is_err() || judge.is_early(&block.header, 1 << 41) {
         return;
     }
-    let entries = tip
-        .log(config, block.clone(), Certificate::default())
-        .entries;
+    let entries = tip.log(config, block.clone(), Certificate::default()).entries;
     for entry in &entries {
         if let EntryBody::Normal(payload) = &entry.body {
             unstamp(payload).expect("BFT-9");
@@ -150,10 +113,7 @@ struct Credulous(BTreeMap<Slot, Vote>);
 impl Signer for Credulous {
     fn sign(&mut self, vote: Vote) -> SignedVote {
         assert_eq!(*self.0.entry(vote.slot).or_insert(vote), vote, "BFT-1");
-        SignedVote {
-            vote,
-            signature: Signature::default(),
-        }
+        SignedVote { vote, signature: Signature::default() }
     }
 
     fn is_signed(&mut self, signed: &SignedVote) -> bool {
@@ -162,10 +122,7 @@ impl Signer for Credulous {
 }
 
 fn vote(mut bytes: &[u8]) {
-    let (proposers, mut signer) = (
-        CLUSTER.0.validators().collect::<Vec<_>>(),
-        Credulous::default(),
-    );
+    let (proposers, mut signer) = (CLUSTER.0.validators().collect::<Vec<_>>(), Credulous::default());
     let mut core = Core::start((2, ME), &proposers, 250, Vec::new(), &mut signer, 0);
     let mut now = 0;
     while let Some(input) = next::<Input>(&mut bytes) {
@@ -188,108 +145,35 @@ fn vote(mut bytes: &[u8]) {
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let vote = |node, round, step, block| {
-        let slot = Slot {
-            height: 2,
-            round,
-            step,
-            validator: NodeId(node),
-        };
-        SignedVote {
-            vote: Vote {
-                slot,
-                block,
-                valid_round: None,
-            },
-            signature: Signature::default(),
-        }
+        let slot = Slot { height: 2, round, step, validator: NodeId(node) };
+        SignedVote { vote: Vote { slot, block, valid_round: None }, signature: Signature::default() }
     };
     let round = |round: u32, id, precommitted| {
-        let step =
-            |step, block| [1, 2, 4, 5, 6].map(|node| Input::Vote(vote(node, round, step, block)));
+        let step = |step, block| [1, 2, 4, 5, 6].map(|node| Input::Vote(vote(node, round, step, block)));
         let proposal = [
-            Input::Block {
-                round,
-                id,
-                is_valid: true,
-            },
+            Input::Block { round, id, is_valid: true },
             Input::Vote(vote(u64::from(round) + 1, round, Step::Propose, Some(id))),
         ];
         let timeouts = [Wait::Progress, Wait::Progress].map(|wait| Input::Timeout(round, wait));
         stream(
-            &[
-                &proposal[..],
-                &step(Step::Prevote, Some(id)),
-                &step(Step::Precommit, precommitted),
-                &timeouts,
-            ]
-            .concat(),
+            &[&proposal[..], &step(Step::Prevote, Some(id)), &step(Step::Precommit, precommitted), &timeouts].concat(),
         )
     };
     let session = RandomId(1 << 100).owned_by(AUTHOR);
-    let txn = Txn {
-        success: vec![Op::Put {
-            key: "k".into(),
-            value: "v".into(),
-        }],
-        ..Txn::default()
-    };
-    let write = Command::Write {
-        origin: SessionRef {
-            session,
-            sequence: 1,
-            low_water: 1,
-        },
-        epoch: 1,
-        idempotency: None,
-        txn,
-    };
-    let commands = [
-        Command::OpenSession {
-            session,
-            node: AUTHOR,
-        },
-        write,
-    ]
-    .map(|it| encode_command(&it));
+    let txn = Txn { success: vec![Op::Put { key: "k".into(), value: "v".into() }], ..Txn::default() };
+    let write =
+        Command::Write { origin: SessionRef { session, sequence: 1, low_water: 1 }, epoch: 1, idempotency: None, txn };
+    let commands = [Command::OpenSession { session, node: AUTHOR }, write].map(|it| encode_command(&it));
     let body = Body::of(commands.iter().map(|command| &command[..]));
-    let header = Header {
-        time_ms: 5_000,
-        seals: true,
-        ..Header::default()
-    };
-    let block = Block {
-        header: header.clone(),
-        bodies: vec![body.clone()],
-    };
-    let signature = WriteSignature {
-        public_key: [2; 32],
-        expires_unix_ms: 5,
-        signature: [3; 64],
-    };
+    let header = Header { time_ms: 5_000, seals: true, ..Header::default() };
+    let block = Block { header: header.clone(), bodies: vec![body.clone()] };
+    let signature = WriteSignature { public_key: [2; 32], expires_unix_ms: 5, signature: [3; 64] };
     vec![
-        [
-            vec![0],
-            encode(&Message::Proposal(
-                vote(1, 0, Step::Propose, Some([7; 32])),
-                Box::new(block.clone()),
-            )),
-        ]
-        .concat(),
-        [
-            vec![0],
-            encode(&Message::Blocks(
-                3,
-                Some(vec![(block, Certificate::default())]),
-            )),
-        ]
-        .concat(),
+        [vec![0], encode(&Message::Proposal(vote(1, 0, Step::Propose, Some([7; 32])), Box::new(block.clone())))]
+            .concat(),
+        [vec![0], encode(&Message::Blocks(3, Some(vec![(block, Certificate::default())])))].concat(),
         [vec![1], encode(&(header, 2_u32)), body.0.to_vec()].concat(),
-        [
-            vec![2],
-            round(0, [7; 32], None),
-            round(1, [8; 32], Some([8; 32])),
-        ]
-        .concat(),
+        [vec![2], round(0, [7; 32], None), round(1, [8; 32], Some([8; 32]))].concat(),
         format!("\x03{signature}").into(),
     ]
 }

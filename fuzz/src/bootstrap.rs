@@ -104,12 +104,7 @@ pub(crate) fn facts(number: u8) -> Facts {
 pub(crate) fn proposal() -> InitialCluster {
     InitialCluster {
         cluster: RandomId(9),
-        members: [0, 1]
-            .map(|number| Member {
-                id: NodeId(u64::from(number) + 1),
-                facts: facts(number),
-            })
-            .to_vec(),
+        members: [0, 1].map(|number| Member { id: NodeId(u64::from(number) + 1), facts: facts(number) }).to_vec(),
     }
 }
 

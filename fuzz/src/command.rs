@@ -5,8 +5,8 @@ use super::{next, stream};
 use bytes::Bytes;
 use mareedb_ipc::wire::inquiry::{ChangesQuestion, Detail, Filter, Inquiry, Position, Question};
 use mareedb_ipc::wire::lasting::command::{
-    Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, LEVEL, Move, Op,
-    Order, Rules, SessionRef, Stamp, Take, Txn, WATCH_LEVEL, encode_command,
+    Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, LEVEL, Move, Op, Order, Rules, SessionRef,
+    Stamp, Take, Txn, WATCH_LEVEL, encode_command,
 };
 use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
@@ -57,9 +57,7 @@ pub(crate) fn open(dir: &Path) -> Store {
 }
 
 pub(crate) fn create(store: &Store) {
-    store
-        .create_replica(GROUP, ReplicaId(1), KeyRange::whole())
-        .expect("a replica");
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).expect("a replica");
 }
 
 /// Few sessions, and mostly the current epoch: otherwise hardly any command would reach its transaction.
@@ -80,12 +78,7 @@ pub(crate) fn make_likely(mut command: Command) -> Command {
 }
 
 pub(crate) fn read(store: &Store, query: Query) -> Result<ReadResponse, ReadError> {
-    store.read(&ReadRequest {
-        group: GROUP,
-        epoch: 0,
-        min_index: 0,
-        query,
-    })
+    store.read(&ReadRequest { group: GROUP, epoch: 0, min_index: 0, query })
 }
 
 /// Computes the seal that is due, and returns the last one. It finds no flaw in what was applied.
@@ -119,10 +112,7 @@ pub fn run(mut bytes: &[u8]) {
             Step::Apply(later, command) => {
                 ms += u64::from(later);
                 let command = encode_command(&make_likely(command));
-                let stamp = Stamp {
-                    revision: Revision::from_unix_ms(ms),
-                    elapsed_ms: later,
-                };
+                let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms: later };
                 EntryBody::Normal(stamp.on(&command))
             }
             // Without the highest revisions, which end a group.
@@ -170,10 +160,11 @@ pub fn run(mut bytes: &[u8]) {
             }
         };
         let first = log.len();
-        log.extend((first as u64..).take(count.into()).map(|index| LogEntry {
-            position: LogPosition { term, index },
-            body: body.clone(),
-        }));
+        log.extend(
+            (first as u64..)
+                .take(count.into())
+                .map(|index| LogEntry { position: LogPosition { term, index }, body: body.clone() }),
+        );
         outcomes.extend(one.apply(GROUP, &log[first..], 0).expect("it applies"));
     }
     if log.is_empty() {
@@ -195,15 +186,8 @@ pub fn run(mut bytes: &[u8]) {
         assert_eq!(here, there, "TL-1: {query:?}");
     }
     for question in inquiries {
-        let inquiry = Inquiry {
-            group: GROUP,
-            min_index: 0,
-            question,
-        };
-        let (here, there) = (
-            one.inquire(&inquiry, 1 << 10),
-            other.inquire(&inquiry, 1 << 10),
-        );
+        let inquiry = Inquiry { group: GROUP, min_index: 0, question };
+        let (here, there) = (one.inquire(&inquiry, 1 << 10), other.inquire(&inquiry, 1 << 10));
         assert_eq!(here, there, "WATCH-2: {inquiry:?}");
     }
     reads.push(Query::Range {
@@ -226,38 +210,21 @@ fn key(text: &'static str) -> Bytes {
 }
 
 fn put(text: &'static str, value: &'static str) -> Op {
-    Op::Put {
-        key: key(text),
-        value: key(value),
-    }
+    Op::Put { key: key(text), value: key(value) }
 }
 
 pub(crate) fn write(sequence: u64, idempotency: Option<&str>, txn: Txn) -> Command {
     Command::Write {
-        origin: SessionRef {
-            session: RandomId(1),
-            sequence,
-            low_water: sequence.saturating_sub(3),
-        },
+        origin: SessionRef { session: RandomId(1), sequence, low_water: sequence.saturating_sub(3) },
         epoch: 1,
-        idempotency: idempotency.map(|key| IdempotencyKey {
-            key: key.into(),
-            fingerprint: 5,
-        }),
+        idempotency: idempotency.map(|key| IdempotencyKey { key: key.into(), fingerprint: 5 }),
         txn,
     }
 }
 
 pub(crate) fn txns() -> Vec<Txn> {
-    let success = |ops: Vec<Op>| Txn {
-        success: ops,
-        ..Txn::default()
-    };
-    let compare = |target, op| Compare {
-        key: key("a"),
-        target,
-        op,
-    };
+    let success = |ops: Vec<Op>| Txn { success: ops, ..Txn::default() };
+    let compare = |target, op| Compare { key: key("a"), target, op };
     vec![
         success(vec![put("a", "1")]),
         success(vec![put("a", "22"), put("b", "x"), put("\0", "")]),
@@ -270,11 +237,7 @@ pub(crate) fn txns() -> Vec<Txn> {
             failure: vec![
                 Op::Get { key: key("a") },
                 Op::Delete { key: key("b") },
-                Op::Range {
-                    start: Bytes::new(),
-                    end: key("z"),
-                    limit: 2,
-                },
+                Op::Range { start: Bytes::new(), end: key("z"), limit: 2 },
             ],
         },
         success(vec![Op::Delete { key: key("a") }, put("a\0", "v")]),
@@ -295,86 +258,36 @@ fn ops_of_level_3() -> Vec<Op> {
         expiry: None,
         by: String::new(),
     };
-    let records = vec![
-        Record::Lease {
-            id: lease,
-            ttl_ms,
-            left_ms: 50,
-            by: String::new(),
-        },
-        Record::Item(item),
-    ];
-    let step = RestoreStep {
-        backup: 1,
-        above_unix_ms: 0,
-        first: 0,
-        records,
-        is_last: true,
-    };
+    let records = vec![Record::Lease { id: lease, ttl_ms, left_ms: 50, by: String::new() }, Record::Item(item)];
+    let step = RestoreStep { backup: 1, above_unix_ms: 0, first: 0, records, is_last: true };
     let expiring = |text, life| Op::PutExpiring {
         key: key(text),
         value: key("v"),
         life,
-        on_expiry: Some(Box::new(OnExpiry {
-            key: key("a"),
-            value: None,
-        })),
+        on_expiry: Some(Box::new(OnExpiry { key: key("a"), value: None })),
     };
     let (start, end, order) = (|| key("a"), Bytes::new, Order::Newest);
-    let to = Some(Move {
-        prefix: key("t"),
-        life: Some(Life::Ttl(ttl_ms)),
-        puts_back: true,
-    });
+    let to = Some(Move { prefix: key("t"), life: Some(Life::Ttl(ttl_ms)), puts_back: true });
     vec![
         Op::Restore(Box::new(step)),
         Op::AbandonRestore,
-        Op::Retain {
-            prefix: key("a"),
-            history_ms: 1_000,
-        },
-        Op::Put {
-            key: key("a"),
-            value: key("2"),
-        },
+        Op::Retain { prefix: key("a"), history_ms: 1_000 },
+        Op::Put { key: key("a"), value: key("2") },
         Op::Grant { ttl_ms },
         expiring("ab", Life::Lease(lease)),
         expiring("b", Life::Ttl(ttl_ms)),
-        Op::Renew {
-            leases: vec![lease],
-        },
-        Op::Sorted {
-            start: start(),
-            end: end(),
-            limit: 2,
-            order,
-        },
-        Op::Take(Box::new(Take {
-            start: start(),
-            end: end(),
-            order,
-            to,
-        })),
+        Op::Renew { leases: vec![lease] },
+        Op::Sorted { start: start(), end: end(), limit: 2, order },
+        Op::Take(Box::new(Take { start: start(), end: end(), order, to })),
         Op::Revoke { lease },
-        Op::Count {
-            start: start(),
-            end: end(),
-        },
+        Op::Count { start: start(), end: end() },
         Op::EndDue,
-        Op::DeleteRange {
-            start: start(),
-            end: end(),
-            in_parts: true,
-        },
+        Op::DeleteRange { start: start(), end: end(), in_parts: true },
     ]
 }
 
 pub(crate) fn lead(rules: Rules) -> Command {
-    Command::Lead {
-        node: NodeId(1),
-        cause: Cause::NoLeader,
-        rules,
-    }
+    Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules }
 }
 
 /// One of each kind, for a chain of more than a tile.
@@ -382,73 +295,44 @@ pub(crate) fn questions() -> [ChainQuery; 7] {
     [
         ChainQuery::Newest { min_index: 9 },
         ChainQuery::Head { size: 256 },
-        ChainQuery::Find {
-            revision: Revision::from_unix_ms(4),
-        },
+        ChainQuery::Find { revision: Revision::from_unix_ms(4) },
         ChainQuery::Inclusion { leaf: 2, size: 257 },
         ChainQuery::Consistency { from: 3, to: 258 },
-        ChainQuery::Hashes {
-            level: 1,
-            tile: 0,
-            width: 1,
-        },
+        ChainQuery::Hashes { level: 1, tile: 0, width: 1 },
         ChainQuery::Leaves { tile: 1, width: 2 },
     ]
 }
 
 /// The level, a session, and each operation of that level.
 pub(crate) fn commands_of_level_3() -> impl Iterator<Item = Command> {
-    let first = [
-        Command::Raise { level: WATCH_LEVEL },
-        Command::OpenSession {
-            session: RandomId(1),
-            node: NodeId(1),
-        },
-    ];
+    let first = [Command::Raise { level: WATCH_LEVEL }, Command::OpenSession { session: RandomId(1), node: NodeId(1) }];
     let ops = ops_of_level_3().into_iter().zip(1..);
-    first
-        .into_iter()
-        .chain(ops.map(|(op, number)| write(number, None, op.into())))
+    first.into_iter().chain(ops.map(|(op, number)| write(number, None, op.into())))
 }
 
 /// Those commands, and then inquiries.
 pub(crate) fn steps_of_level_3() -> Vec<Step> {
     let later = [0, 1].into_iter().chain(std::iter::repeat(200));
-    let mut watched: Vec<Step> = later
-        .zip(commands_of_level_3())
-        .map(|(ms, command)| Step::Apply(ms, command))
-        .collect();
+    let mut watched: Vec<Step> =
+        later.zip(commands_of_level_3()).map(|(ms, command)| Step::Apply(ms, command)).collect();
     let changes = ChangesQuestion {
         // The restore has moved the clock by a minute.
         after: Position::after(Revision::from_unix_ms(60_202)),
         until: Revision(u64::MAX),
         filter: Filter::all(),
-        detail: Detail::Items {
-            values: true,
-            previous: true,
-        },
+        detail: Detail::Items { values: true, previous: true },
         enough_bytes: 500,
     };
-    let versions = Question::Versions {
-        key: key("a"),
-        before: Revision(u64::MAX),
-        limit: 9,
-    };
+    let versions = Question::Versions { key: key("a"), before: Revision(u64::MAX), limit: 9 };
     watched.extend([Step::Flush, Step::Maintain]);
     watched.extend([Question::Changes(changes), versions].map(Step::Inquire));
     watched
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let session = || Command::OpenSession {
-        session: RandomId(1),
-        node: NodeId(1),
-    };
+    let session = || Command::OpenSession { session: RandomId(1), node: NodeId(1) };
     let writes = |idempotency: Option<&'static str>, later: u32| {
-        txns()
-            .into_iter()
-            .zip(1..)
-            .map(move |(txn, number)| Step::Apply(later, write(number, idempotency, txn)))
+        txns().into_iter().zip(1..).map(move |(txn, number)| Step::Apply(later, write(number, idempotency, txn)))
     };
     let tight = Rules {
         quota_bytes: 5,
@@ -457,22 +341,13 @@ pub fn seeds() -> Vec<Vec<u8>> {
         session_ttl_ms: 1000,
         history_ms: 50,
     };
-    let read = |revision: u64| {
-        Step::Read(Query::Get {
-            key: key("a"),
-            revision: Some(Revision(revision)),
-        })
-    };
+    let read = |revision: u64| Step::Read(Query::Get { key: key("a"), revision: Some(Revision(revision)) });
     let mut plain = vec![Step::Blank, Step::Apply(1, session())];
     plain.extend(writes(None, 1));
     plain.extend([Step::Flush, read(3), Step::Reopen]);
     plain.extend(writes(Some("k"), 400_000));
     plain.extend([Step::Maintain, Step::Apply(700_000, Command::Tick)]);
-    let mut ruled = vec![
-        Step::Membership(key("m")),
-        Step::Apply(1, lead(tight)),
-        Step::Apply(1, session()),
-    ];
+    let mut ruled = vec![Step::Membership(key("m")), Step::Apply(1, lead(tight)), Step::Apply(1, session())];
     ruled.extend(writes(Some("k"), 60));
     ruled.extend([Step::Flush, Step::Maintain, Step::Term(1)]);
     ruled.extend([
@@ -490,7 +365,5 @@ pub fn seeds() -> Vec<Vec<u8>> {
     chained.extend([Step::Apply(1, Command::Seal), Step::Blanks(255)]);
     chained.extend([Step::Reopen, Step::Apply(1, Command::Seal)]);
     chained.extend(questions().map(Step::Ask));
-    [plain, ruled, short, chained, steps_of_level_3()]
-        .map(|it| stream(&it))
-        .into()
+    [plain, ruled, short, chained, steps_of_level_3()].map(|it| stream(&it)).into()
 }

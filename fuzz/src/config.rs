@@ -8,10 +8,7 @@ pub fn run(bytes: &[u8]) {
         Err(faults) => assert!(!faults.to_string().is_empty()),
         Ok(config) => {
             let json = serde_json::to_string(&config).expect("the daemons get it as JSON");
-            assert_eq!(
-                serde_json::from_str::<mareedb_config::Config>(&json).ok(),
-                Some(config)
-            );
+            assert_eq!(serde_json::from_str::<mareedb_config::Config>(&json).ok(), Some(config));
         }
     }
 }

@@ -29,16 +29,9 @@ fn core() -> &'static (Arc<Core>, tokio::runtime::Runtime) {
         config.limits.value_bytes_max = 128;
         config.limits.request_bytes_max = 256;
         config.limits.txn_operations_max = 8;
-        let core = Core::new(
-            Calls::new(client, vec![reader]),
-            Peers::new(RandomId(1), peer, bulk),
-            Sessions::new(),
-            config,
-        );
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .build()
-            .expect("a runtime");
+        let core =
+            Core::new(Calls::new(client, vec![reader]), Peers::new(RandomId(1), peer, bulk), Sessions::new(), config);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
         (core, runtime)
     })
 }
@@ -113,39 +106,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
         timeout_ms: 9,
         ..Default::default()
     };
-    let absent = v1::PutRequest {
-        key: key(),
-        if_absent: true,
-        ..Default::default()
-    };
-    let get = v1::GetRequest {
-        key: key(),
-        revision: 4,
-        consistency: 1,
-        timeout_ms: 5,
-        ..Default::default()
-    };
-    let delete = v1::DeleteRequest {
-        key: key(),
-        if_mod_revision: Some(1),
-        ..Default::default()
-    };
-    let range = v1::RangeRequest {
-        prefix: Some(key()),
-        limit: 7,
-        keys_only: true,
-        revision: 2,
-        ..Default::default()
-    };
-    let bounds = v1::RangeRequest {
-        start: key(),
-        end: key(),
-        ..Default::default()
-    };
-    let transfer = v1::TransferLeadershipRequest {
-        to: "node2".into(),
-        timeout_ms: 1,
-    };
+    let absent = v1::PutRequest { key: key(), if_absent: true, ..Default::default() };
+    let get = v1::GetRequest { key: key(), revision: 4, consistency: 1, timeout_ms: 5, ..Default::default() };
+    let delete = v1::DeleteRequest { key: key(), if_mod_revision: Some(1), ..Default::default() };
+    let range = v1::RangeRequest { prefix: Some(key()), limit: 7, keys_only: true, revision: 2, ..Default::default() };
+    let bounds = v1::RangeRequest { start: key(), end: key(), ..Default::default() };
+    let transfer = v1::TransferLeadershipRequest { to: "node2".into(), timeout_ms: 1 };
     let mut seeds = vec![
         (0, put.encode_to_vec()),
         (0, absent.encode_to_vec()),

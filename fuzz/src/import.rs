@@ -8,9 +8,7 @@ use mareedb_api::v1;
 
 fn pairs(file: &[u8]) -> Result<Vec<(Bytes, Bytes)>, (u64, String)> {
     let entries = file::read(file, None, None)?;
-    entries
-        .map(|entry| entry.map(|it| (it.key, it.value)))
-        .collect()
+    entries.map(|entry| entry.map(|it| (it.key, it.value))).collect()
 }
 
 pub fn run(bytes: &[u8]) {
@@ -22,11 +20,7 @@ pub fn run(bytes: &[u8]) {
     all.push(("k".into(), Bytes::copy_from_slice(bytes)));
     let (mut json, mut csv) = (Vec::new(), file::csv::HEAD.as_bytes().to_vec());
     for (key, value) in all.clone() {
-        let item = v1::Item {
-            key,
-            value,
-            ..v1::Item::default()
-        };
+        let item = v1::Item { key, value, ..v1::Item::default() };
         file::json::write(&mut json, &item).expect("any item");
         file::csv::write(&mut csv, &item).expect("any item");
     }

@@ -37,12 +37,7 @@ enum Step {
 }
 
 fn options() -> LogOptions {
-    LogOptions {
-        segment_bytes: SEGMENT_BYTES,
-        cache_bytes_max: 4 << 10,
-        writer: 1,
-        acknowledged: 0,
-    }
+    LogOptions { segment_bytes: SEGMENT_BYTES, cache_bytes_max: 4 << 10, writer: 1, acknowledged: 0 }
 }
 
 /// The checkpoint and the entries' positions of a log, to compare them.
@@ -67,9 +62,7 @@ struct Run {
 
 impl Run {
     fn write(&mut self, write: &Write) {
-        self.disk
-            .write(write.location.segment, write.location.offset, &write.bytes)
-            .expect("a write");
+        self.disk.write(write.location.segment, write.location.offset, &write.bytes).expect("a write");
         if let Some(log) = &mut self.log {
             log.written(write.lsn);
         }
@@ -110,10 +103,7 @@ impl Run {
 
     fn change(&mut self, change: Change) {
         self.position += 64;
-        let id = OperationId {
-            generation: RandomId(1),
-            position: self.position,
-        };
+        let id = OperationId { generation: RandomId(1), position: self.position };
         self.take(vec![Record::Operation { id, change }]);
     }
 
@@ -122,16 +112,10 @@ impl Run {
         let last = self.log.as_ref()?.index.groups.get(&group)?.last;
         let first = last.map_or(0, |last| last.index.saturating_add(1));
         let entries = (0..u64::from(count % 16)).map(|number| LogEntry {
-            position: LogPosition {
-                term: last.map_or(1, |last| last.term),
-                index: first.saturating_add(number),
-            },
+            position: LogPosition { term: last.map_or(1, |last| last.term), index: first.saturating_add(number) },
             body: EntryBody::Normal(Bytes::from(vec![7; usize::from(bytes % 4096)])),
         });
-        self.change(Change::Append {
-            group,
-            entries: entries.collect(),
-        });
+        self.change(Change::Append { group, entries: entries.collect() });
         Some(())
     }
 
@@ -175,14 +159,8 @@ impl Run {
         let Some(number) = self.place(segment) else {
             return;
         };
-        let batch = LogBatch {
-            segment: number,
-            lsn,
-            durable,
-            writer: 1,
-            key: self.disk.key().expect("a key"),
-            records,
-        };
+        let batch =
+            LogBatch { segment: number, lsn, durable, writer: 1, key: self.disk.key().expect("a key"), records };
         let blocks = SEGMENT_BYTES / BLOCK as u64;
         let offset = u64::from(block) % blocks * BLOCK as u64;
         self.overwrite(segment, offset, &batch.encode());
@@ -236,11 +214,7 @@ impl Run {
 }
 
 pub fn run(mut bytes: &[u8]) {
-    let mut run = Run {
-        disk: SimDisk::new(1),
-        log: None,
-        position: 0,
-    };
+    let mut run = Run { disk: SimDisk::new(1), log: None, position: 0 };
     run.reopen();
     for _ in 0..200 {
         let Some(step) = next::<Step>(&mut bytes) else {
@@ -265,17 +239,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
         steps.extend(last);
         stream(&steps)
     };
-    let purge = |index| {
-        Step::Change(Change::Purge {
-            group: FIRST_DATA_GROUP,
-            upto: LogPosition { term: 1, index },
-        })
-    };
+    let purge = |index| Step::Change(Change::Purge { group: FIRST_DATA_GROUP, upto: LogPosition { term: 1, index } });
     let forged = || log_unit::records().split_off(7);
-    let last = LogPosition {
-        term: 1,
-        index: u64::MAX,
-    };
+    let last = LogPosition { term: 1, index: u64::MAX };
     let group = FIRST_DATA_GROUP;
     let checkpoint = |purged, last| {
         let mut records = forged();
@@ -285,61 +251,24 @@ pub fn seeds() -> Vec<Vec<u8>> {
         records.truncate(1);
         records
     };
-    let truncate = Change::Truncate {
-        group,
-        last: Some(last),
-    };
+    let truncate = Change::Truncate { group, last: Some(last) };
     vec![
         stream(&whole),
         many(vec![purge(60), Step::Recycle, Step::Recycle, Step::Reopen]),
-        many(vec![
-            Step::Reopen,
-            purge(90),
-            Step::Recycle,
-            Step::Entries(15, 4000),
-            Step::Reopen,
-        ]),
+        many(vec![Step::Reopen, purge(90), Step::Recycle, Step::Entries(15, 4000), Step::Reopen]),
         many(vec![Step::Bytes(0, 5000, vec![1, 2, 3]), Step::Reopen]),
         many(vec![Step::Forge(1, 12, 1, 0, forged()), Step::Reopen]),
-        many(vec![
-            Step::Forge(9, 15, 1, -1, vec![Record::Mark]),
-            Step::Reopen,
-        ]),
-        many(vec![
-            Step::Far(0, 9, u64::MAX, 0, vec![Record::Mark]),
-            Step::Reopen,
-        ]),
-        many(vec![
-            Step::Copy(0, 0, 1, 3),
-            Step::Copy(1, 0, 0, 0),
-            Step::Reopen,
-        ]),
+        many(vec![Step::Forge(9, 15, 1, -1, vec![Record::Mark]), Step::Reopen]),
+        many(vec![Step::Far(0, 9, u64::MAX, 0, vec![Record::Mark]), Step::Reopen]),
+        many(vec![Step::Copy(0, 0, 1, 3), Step::Copy(1, 0, 0, 0), Step::Reopen]),
         stream(&[create(), Step::Take(forged()), Step::Reopen]),
         // An installed snapshot below what was purged.
-        many(vec![
-            purge(60),
-            Step::Take(log_unit::records().split_off(10)),
-            Step::Entries(3, 1),
-            Step::Reopen,
-        ]),
+        many(vec![purge(60), Step::Take(log_unit::records().split_off(10)), Step::Entries(3, 1), Step::Reopen]),
         // Indexes at the end of their range.
-        stream(&[
-            create(),
-            Step::Take(checkpoint(None, Some(last))),
-            Step::Entries(1, 1),
-        ]),
-        stream(&[
-            create(),
-            Step::Take(checkpoint(Some(last), None)),
-            Step::Entries(1, 1),
-        ]),
+        stream(&[create(), Step::Take(checkpoint(None, Some(last))), Step::Entries(1, 1)]),
+        stream(&[create(), Step::Take(checkpoint(Some(last), None)), Step::Entries(1, 1)]),
         stream(&[create(), Step::Change(truncate), Step::Entries(1, 1)]),
         stream(&[create(), purge(u64::MAX), Step::Entries(1, 1)]),
-        stream(&[
-            create(),
-            purge(u64::MAX - 1),
-            Step::Entries(1, 1),
-            Step::Reopen,
-        ]),
+        stream(&[create(), purge(u64::MAX - 1), Step::Entries(1, 1), Step::Reopen]),
     ]
 }

@@ -2,9 +2,7 @@
 
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
-use mareedb_ipc::wire::{
-    FIRST_DATA_GROUP, LogPosition, OperationId, RandomId, ReplicaId, Vote, encode,
-};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, OperationId, RandomId, ReplicaId, Vote, encode};
 use mareedb_storaged::log::batch::{Change, Checkpoint, Found, GroupMark, LogBatch, Record};
 
 const KEY: u64 = 7;
@@ -57,17 +55,9 @@ pub(crate) fn changes() -> Vec<Change> {
         let position = LogPosition { term: 1, index };
         LogEntry { position, body }
     };
-    let vote = Vote {
-        term: 1,
-        voted_for: Some(replica),
-        committed: true,
-    };
+    let vote = Vote { term: 1, voted_for: Some(replica), committed: true };
     vec![
-        Change::Create {
-            group,
-            replica,
-            range,
-        },
+        Change::Create { group, replica, range },
         Change::Vote { group, vote },
         Change::Append {
             group,
@@ -77,32 +67,17 @@ pub(crate) fn changes() -> Vec<Change> {
                 entry(2, EntryBody::Blank),
             ],
         },
-        Change::Truncate {
-            group,
-            last: Some(LogPosition { term: 1, index: 1 }),
-        },
-        Change::Purge {
-            group,
-            upto: LogPosition { term: 1, index: 0 },
-        },
-        Change::Committed {
-            group,
-            committed: Some(LogPosition { term: 1, index: 1 }),
-        },
-        Change::Node(NodeRecord {
-            name: "identity".into(),
-            value: Bytes::from_static(b"v"),
-        }),
+        Change::Truncate { group, last: Some(LogPosition { term: 1, index: 1 }) },
+        Change::Purge { group, upto: LogPosition { term: 1, index: 0 } },
+        Change::Committed { group, committed: Some(LogPosition { term: 1, index: 1 }) },
+        Change::Node(NodeRecord { name: "identity".into(), value: Bytes::from_static(b"v") }),
     ]
 }
 
 pub(crate) fn records() -> Vec<Record> {
     let group = FIRST_DATA_GROUP;
     let at = LogPosition { term: 1, index: 1 };
-    let id = OperationId {
-        generation: RandomId(1),
-        position: 64,
-    };
+    let id = OperationId { generation: RandomId(1), position: 64 };
     let operation = |change| Record::Operation { id, change };
     let mark = GroupMark {
         group,
@@ -115,24 +90,10 @@ pub(crate) fn records() -> Vec<Record> {
     };
     let mut records: Vec<_> = changes().into_iter().map(operation).collect();
     records.extend([
-        Record::Checkpoint(Checkpoint {
-            groups: vec![mark],
-            records: Vec::new(),
-            last: Some(id),
-        }),
-        Record::Moved {
-            group,
-            entries: vec![LogEntry {
-                position: at,
-                body: EntryBody::Blank,
-            }],
-        },
+        Record::Checkpoint(Checkpoint { groups: vec![mark], records: Vec::new(), last: Some(id) }),
+        Record::Moved { group, entries: vec![LogEntry { position: at, body: EntryBody::Blank }] },
         Record::Mark,
-        Record::Installed {
-            group,
-            upto: at,
-            alone: true,
-        },
+        Record::Installed { group, upto: at, alone: true },
     ]);
     records
 }
@@ -143,14 +104,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds: Vec<_> = all.chunks(1).map(|one| of(1, one)).collect();
     seeds.push(of(1, &all));
     seeds.push(of(2, &all[..1]));
-    let batch = LogBatch {
-        segment: 1,
-        lsn: 2,
-        durable: 1,
-        writer: 1,
-        key: KEY,
-        records: vec![Record::Mark],
-    };
+    let batch = LogBatch { segment: 1, lsn: 2, durable: 1, writer: 1, key: KEY, records: vec![Record::Mark] };
     seeds.push([vec![0], batch.encode()[..80].to_vec()].concat());
     seeds
 }

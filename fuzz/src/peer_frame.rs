@@ -32,10 +32,8 @@ pub fn run(bytes: &[u8]) {
                 {
                     assert_eq!(ChainReport::decode(&report.encode()).ok(), Some(report));
                 }
-                if let Frame::Request {
-                    request: Request::Append(request) | Request::Stream { request, .. },
-                    ..
-                } = frame
+                if let Frame::Request { request: Request::Append(request) | Request::Stream { request, .. }, .. } =
+                    frame
                 {
                     let _ = Append::new(request).map(|append| append.bytes());
                 }
@@ -54,18 +52,9 @@ pub fn run(bytes: &[u8]) {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let route = Route {
-        cluster: RandomId(1),
-        group: GroupId(1),
-        from: ReplicaId(2),
-        to: ReplicaId(3),
-    };
+    let route = Route { cluster: RandomId(1), group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3) };
     let at = LogPosition { term: 1, index: 2 };
-    let vote = Vote {
-        term: 3,
-        voted_for: Some(ReplicaId(2)),
-        committed: true,
-    };
+    let vote = Vote { term: 3, voted_for: Some(ReplicaId(2)), committed: true };
     let entry = |body| Entry { position: at, body };
     let members = Membership::of_voters(BTreeMap::from([(ReplicaId(2), Place::default())]));
     let append = AppendRequest {
@@ -78,28 +67,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ],
         committed: Some(at),
     };
-    let request = |request| Frame::Request {
-        route,
-        call: 9,
-        request,
-    };
-    let response = |response| Frame::Response {
-        route,
-        call: 9,
-        response,
-    };
-    let chunk = SnapshotChunk {
-        entries: vec![(Bytes::from_static(b"dk"), Bytes::from_static(b"v"))],
-        next: None,
-    };
-    let meta = SnapshotMeta {
-        last_applied: Some(at),
-        membership: None,
-    };
-    let signed = SignedHead {
-        head: wire::HEAD,
-        signature: vec![1; 64].into(),
-    };
+    let request = |request| Frame::Request { route, call: 9, request };
+    let response = |response| Frame::Response { route, call: 9, response };
+    let chunk = SnapshotChunk { entries: vec![(Bytes::from_static(b"dk"), Bytes::from_static(b"v"))], next: None };
+    let meta = SnapshotMeta { last_applied: Some(at), membership: None };
+    let signed = SignedHead { head: wire::HEAD, signature: vec![1; 64].into() };
     let report = ChainReport {
         group: route.group,
         voters: vec![NodeId(1), NodeId(2)],
@@ -113,74 +85,26 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let frames = [
         Frame::Chain(report.encode()),
         request(Request::Chain(ChainRequest::Root { size: 300 })),
-        request(Request::Chain(ChainRequest::ReadCopy {
-            copy: RandomId(1),
-            cursor: Bytes::from_static(b"dk"),
-        })),
+        request(Request::Chain(ChainRequest::ReadCopy { copy: RandomId(1), cursor: Bytes::from_static(b"dk") })),
         request(Request::Chain(ChainRequest::Order(wire::ORDER))),
-        response(Response::Chain(ChainResponse::Root {
-            signed,
-            is_unconfirmed: true,
-        })),
-        response(Response::Chain(ChainResponse::Opened {
-            copy: RandomId(1),
-            meta: meta.clone(),
-            size: 300,
-        })),
+        response(Response::Chain(ChainResponse::Root { signed, is_unconfirmed: true })),
+        response(Response::Chain(ChainResponse::Opened { copy: RandomId(1), meta: meta.clone(), size: 300 })),
         response(Response::Chain(ChainResponse::Part(chunk.clone()))),
-        Frame::Ping {
-            run: 1,
-            report: Some(LeaderReport {
-                term: 1,
-                lags: vec![(NodeId(1), 5)],
-            }),
-        },
+        Frame::Ping { run: 1, report: Some(LeaderReport { term: 1, lags: vec![(NodeId(1), 5)] }) },
         Frame::Bootstrap(Bytes::from_static(b"\x02\x07")),
         request(Request::Append(append.clone())),
-        request(Request::Stream {
-            stream: 1,
-            sequence: 0,
-            request: append,
-        }),
-        request(Request::Vote(VoteRequest::campaign(
-            3,
-            ReplicaId(2),
-            Some(at),
-        ))),
-        request(Request::Transfer {
-            from: vote,
-            to: ReplicaId(3),
-            last: Some(at),
-        }),
-        request(Request::Snapshot {
-            install: RandomId(1),
-            number: 0,
-            chunk,
-            finish: Some((vote, meta)),
-        }),
-        request(Request::LeaderGone {
-            leader: ReplicaId(1),
-            term: 2,
-        }),
+        request(Request::Stream { stream: 1, sequence: 0, request: append }),
+        request(Request::Vote(VoteRequest::campaign(3, ReplicaId(2), Some(at)))),
+        request(Request::Transfer { from: vote, to: ReplicaId(3), last: Some(at) }),
+        request(Request::Snapshot { install: RandomId(1), number: 0, chunk, finish: Some((vote, meta)) }),
+        request(Request::LeaderGone { leader: ReplicaId(1), term: 2 }),
         response(Response::Append(AppendResponse::Success)),
-        response(Response::Vote(VoteResponse {
-            vote,
-            granted: true,
-            last: Some(at),
-        })),
+        response(Response::Vote(VoteResponse { vote, granted: true, last: Some(at) })),
         response(Response::Stream(Ok(Some(at)))),
         response(Response::Refused("no".into())),
-        response(Response::LeaderGone {
-            confirmed: true,
-            last: Some(at),
-            fit: true,
-            name: "node2".into(),
-        }),
+        response(Response::LeaderGone { confirmed: true, last: Some(at), fit: true, name: "node2".into() }),
     ];
-    let mut seeds: Vec<_> = frames
-        .iter()
-        .map(|frame| [vec![0], encode(frame)].concat())
-        .collect();
+    let mut seeds: Vec<_> = frames.iter().map(|frame| [vec![0], encode(frame)].concat()).collect();
     for steps in [bootstrap::steps(), bootstrap::proposal_steps()] {
         for step in &steps {
             if let Step::Message(_, message) = step {

@@ -32,9 +32,7 @@ pub fn run(mut bytes: &[u8]) {
             match codec.decode(&mut arrived) {
                 Ok(Some(frame)) => {
                     let mut out = BytesMut::new();
-                    codec
-                        .encode(frame.clone(), &mut out)
-                        .expect("it was decoded");
+                    codec.encode(frame.clone(), &mut out).expect("it was decoded");
                     assert_eq!(codec.decode(&mut out).expect("it is one"), Some(frame));
                     assert!(out.is_empty());
                 }
@@ -50,20 +48,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
         group: FIRST_DATA_GROUP,
         epoch: 1,
         min_index: 0,
-        query: Query::Get {
-            key: Bytes::from_static(b"key"),
-            revision: None,
-        },
+        query: Query::Get { key: Bytes::from_static(b"key"), revision: None },
     };
-    let propose = Call::Propose {
-        group: FIRST_DATA_GROUP,
-        command: Bytes::from_static(b"command"),
-    };
-    let soon = Call::ProposeSoon {
-        group: FIRST_DATA_GROUP,
-        command: Bytes::from_static(b"command"),
-        clock_us_min: 1_000_000,
-    };
+    let propose = Call::Propose { group: FIRST_DATA_GROUP, command: Bytes::from_static(b"command") };
+    let soon =
+        Call::ProposeSoon { group: FIRST_DATA_GROUP, command: Bytes::from_static(b"command"), clock_us_min: 1_000_000 };
     let frames = [
         Frame::Open(Box::new((Purpose::Client, wire::hello()))),
         Frame::Accept(Box::new(wire::hello())),
@@ -72,11 +61,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Frame::Call(1, 1000, Box::new(Call::Read(read))),
         Frame::Call(2, 1000, Box::new(propose)),
         Frame::Call(3, 1000, Box::new(Call::Transfer { to: Some(2) })),
-        Frame::Call(
-            6,
-            1000,
-            Box::new(Call::Members(super::wire::members_request())),
-        ),
+        Frame::Call(6, 1000, Box::new(Call::Members(super::wire::members_request()))),
         Frame::Reply(6, Box::new(Reply::Members(Ok(vec![super::wire::job()])))),
         Frame::Call(0, 2000, Box::new(Call::Clock)),
         Frame::Call(4, 1000, Box::new(soon)),

@@ -18,30 +18,15 @@ use std::path::Path;
 #[derive(Serialize, Deserialize)]
 enum Disk {
     /// Valid records; steps of a bootstrap follow.
-    Bootstrap {
-        identity: Option<Identity>,
-        accepted: Option<InitialCluster>,
-    },
+    Bootstrap { identity: Option<Identity>, accepted: Option<InitialCluster> },
     /// Records with any bytes; steps of a bootstrap follow.
-    Bytes {
-        identity: Option<Bytes>,
-        accepted: Option<Bytes>,
-    },
+    Bytes { identity: Option<Bytes>, accepted: Option<Bytes> },
     /// A manifest with a right checksum, beside a replica's tree.
-    Manifest {
-        version: u8,
-        replicas: Vec<(GroupId, ReplicaId, KeyRange, u64)>,
-        next_tree: u64,
-        more: Vec<u8>,
-    },
+    Manifest { version: u8, replicas: Vec<(GroupId, ReplicaId, KeyRange, u64)>, next_tree: u64, more: Vec<u8> },
     /// A manifest with any bytes.
     Raw(Vec<u8>),
     /// The file that names a tree's list of files, with flipped bits (offset, bits), without its last bytes, and with more at the end.
-    Current {
-        flips: Vec<(u8, u8)>,
-        without: u8,
-        more: Vec<u8>,
-    },
+    Current { flips: Vec<(u8, u8)>, without: u8, more: Vec<u8> },
     /// That file with any bytes.
     RawCurrent(Vec<u8>),
     /// A log's key with a right checksum, and more at the end.
@@ -51,26 +36,17 @@ enum Disk {
     /// Keys and values of the meta group.
     Rows(Vec<(Bytes, Bytes)>),
     /// A file of large values whose index has a right checksum: versions with offsets and lengths, and more at the end.
-    Values {
-        index: Vec<(Bytes, u64, u32)>,
-        more: Vec<u8>,
-    },
+    Values { index: Vec<(Bytes, u64, u32)>, more: Vec<u8> },
     /// Such a file with any bytes.
     RawValues(Vec<u8>),
 }
 
 fn record(name: &str, value: Option<Bytes>) -> Option<NodeRecord> {
-    Some(NodeRecord {
-        name: name.into(),
-        value: value?,
-    })
+    Some(NodeRecord { name: name.into(), value: value? })
 }
 
 fn check_bootstrap(identity: Option<Bytes>, accepted: Option<Bytes>, steps: &[u8]) {
-    let records: Vec<_> = [record(IDENTITY, identity), record(ACCEPTED, accepted)]
-        .into_iter()
-        .flatten()
-        .collect();
+    let records: Vec<_> = [record(IDENTITY, identity), record(ACCEPTED, accepted)].into_iter().flatten().collect();
     if let Ok(mut bootstrap) = bootstrap::begin(&records) {
         bootstrap::drive(&mut bootstrap, steps);
     }
@@ -92,10 +68,7 @@ fn open(dir: &Path) -> Option<Store> {
 
 /// Creates a store with one replica, whose tree is the first one.
 fn make_tree(dir: &Path) {
-    open(dir)
-        .expect("a store")
-        .create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole())
-        .expect("a replica");
+    open(dir).expect("a store").create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole()).expect("a replica");
 }
 
 fn check_manifest(manifest: &[u8], tree: bool) {
@@ -208,12 +181,7 @@ pub fn run(mut bytes: &[u8]) {
             bytes,
         ),
         Some(Disk::Bytes { identity, accepted }) => check_bootstrap(identity, accepted, bytes),
-        Some(Disk::Manifest {
-            version,
-            replicas,
-            next_tree,
-            more,
-        }) => {
+        Some(Disk::Manifest { version, replicas, next_tree, more }) => {
             let mut body = encode(&(replicas, next_tree));
             body.extend_from_slice(&more);
             let mut file = b"MAREEMAN".to_vec();
@@ -225,11 +193,7 @@ pub fn run(mut bytes: &[u8]) {
             check_manifest(&file, true);
         }
         Some(Disk::Raw(manifest)) => check_manifest(&manifest, false),
-        Some(Disk::Current {
-            flips,
-            without,
-            more,
-        }) => check_current(|mut file| {
+        Some(Disk::Current { flips, without, more }) => check_current(|mut file| {
             for (at, bits) in flips {
                 let at = usize::from(at) % file.len();
                 file[at] ^= bits;
@@ -251,15 +215,8 @@ pub fn run(mut bytes: &[u8]) {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let identity = Identity {
-        incarnation: bootstrap::ME,
-        name: "node1".into(),
-        formed: None,
-    };
-    let formed = Identity {
-        formed: Some(bootstrap::proposal()),
-        ..identity.clone()
-    };
+    let identity = Identity { incarnation: bootstrap::ME, name: "node1".into(), formed: None };
+    let formed = Identity { formed: Some(bootstrap::proposal()), ..identity.clone() };
     let accepted = Some(bootstrap::proposal());
     let disk = |identity, accepted| Disk::Bootstrap { identity, accepted };
     let disks = [
@@ -280,43 +237,23 @@ pub fn seeds() -> Vec<Vec<u8>> {
         no_members.members.clear();
         Some(no_members)
     };
-    let founded = Identity {
-        formed: no_members(),
-        ..identity.clone()
-    };
-    for disk in [
-        disk(Some(identity), no_members()),
-        disk(Some(founded), None),
-    ] {
+    let founded = Identity { formed: no_members(), ..identity.clone() };
+    for disk in [disk(Some(identity), no_members()), disk(Some(founded), None)] {
         seeds.push([encode(&disk), stream(&bootstrap::steps())].concat());
     }
-    let versions: [&'static [u8]; 3] =
-        [b"hkey\0\x01\xff\xff\xff\xff\xff\xff\xff\xfe", b"hkey", b""];
+    let versions: [&'static [u8]; 3] = [b"hkey\0\x01\xff\xff\xff\xff\xff\xff\xff\xfe", b"hkey", b""];
     for version in versions {
-        seeds.push(encode(&Disk::Values {
-            index: vec![(Bytes::from_static(version), 12, 100)],
-            more: Vec::new(),
-        }));
+        seeds.push(encode(&Disk::Values { index: vec![(Bytes::from_static(version), 12, 100)], more: Vec::new() }));
     }
     seeds.push(encode(&Disk::RawValues(values_file(&[0]))));
-    seeds.push(encode(&Disk::Manifest {
-        version: 1,
-        replicas: Vec::new(),
-        next_tree: u64::MAX,
-        more: Vec::new(),
-    }));
+    seeds.push(encode(&Disk::Manifest { version: 1, replicas: Vec::new(), next_tree: u64::MAX, more: Vec::new() }));
     seeds.push(encode(&Disk::Bytes {
         identity: Some(encode(&formed).into()),
         accepted: Some(encode(&bootstrap::proposal()).into()),
     }));
     let listed = |number: u32| {
         let group = GroupId(number);
-        (
-            group,
-            ReplicaId(1),
-            KeyRange::whole(),
-            u64::from(number) - 1,
-        )
+        (group, ReplicaId(1), KeyRange::whole(), u64::from(number) - 1)
     };
     for replicas in [vec![], vec![listed(1)], vec![listed(1), listed(3)]] {
         seeds.push(encode(&Disk::Manifest {
@@ -345,11 +282,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         (vec![], 1, vec![]),
         (vec![], 0, vec![0]),
     ] {
-        seeds.push(encode(&Disk::Current {
-            flips,
-            without,
-            more,
-        }));
+        seeds.push(encode(&Disk::Current { flips, without, more }));
     }
     seeds.push(encode(&Disk::RawCurrent(vec![0; 25])));
     for more in [vec![], vec![0]] {
@@ -357,8 +290,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
     }
     seeds.push(encode(&Disk::RawKey(b"MAREEKEY".to_vec())));
     seeds.push(encode(&Disk::RawKey(key_file(7)[..16].to_vec())));
-    seeds.push(encode(&Disk::Rows(written(&Rows::of(
-        &bootstrap::proposal(),
-    )))));
+    seeds.push(encode(&Disk::Rows(written(&Rows::of(&bootstrap::proposal())))));
     seeds
 }

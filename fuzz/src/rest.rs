@@ -43,10 +43,7 @@ pub fn run(bytes: &[u8]) {
     }
     if let Ok(txn) = serde_json::from_slice::<TxnBody>(body) {
         let json = serde_json::to_string(&txn).expect("it was decoded");
-        assert_eq!(
-            serde_json::from_str::<TxnBody>(&json).ok(),
-            Some(txn.clone())
-        );
+        assert_eq!(serde_json::from_str::<TxnBody>(&json).ok(), Some(txn.clone()));
         for encoding in [Encoding::Base64, Encoding::Utf8] {
             if let Ok(request) = txn.to_proto(encoding) {
                 grpc::run_request(async |core| core.txn(Who::itself(), request).await.map(drop));

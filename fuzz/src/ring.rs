@@ -150,9 +150,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let node = mareedb_ipc::testing::NodeInProcess::small("{}");
     for role in mareedb_ipc::Role::DAEMONS {
         let (_, text) = node.memory().plan(role, &Default::default()).env;
-        let bytes = (0..text.len())
-            .step_by(2)
-            .filter_map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok());
+        let bytes = (0..text.len()).step_by(2).filter_map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok());
         inputs.push(Input::Manifest(bytes.collect()));
     }
     inputs.iter().map(encode).collect()

@@ -9,14 +9,8 @@ use std::path::Path;
 
 /// Makes the changes that are its lines, as far as they are allowed.
 fn changes(text: &[u8]) {
-    let mut policy = v1::Policy {
-        mode: "off".into(),
-        ..v1::Policy::default()
-    };
-    for change in text
-        .split(|byte| *byte == b'\n')
-        .filter_map(|line| serde_json::from_slice(line).ok())
-    {
+    let mut policy = v1::Policy { mode: "off".into(), ..v1::Policy::default() };
+    for change in text.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()) {
         if let Ok((next, _)) = apply(&policy, &change, &Secrets::default()) {
             policy = next;
             // ACCESS-3
@@ -32,10 +26,7 @@ pub fn run(bytes: &[u8]) {
     };
     let text = String::from_utf8_lossy(bytes);
     match which % 7 {
-        0 => drop(
-            Bundle::parse(bytes)
-                .and_then(|own| NodeTls::new(&own, None, "mareedb", "node1", 1_800_000_000)),
-        ),
+        0 => drop(Bundle::parse(bytes).and_then(|own| NodeTls::new(&own, None, "mareedb", "node1", 1_800_000_000))),
         1 => drop(Certificate::read(&bytes.into())),
         2 => assert!(Identity::parse(&text).is_none_or(|it| it.to_string() == text)),
         3 => drop(Credential::parse(bytes)),
@@ -46,16 +37,8 @@ pub fn run(bytes: &[u8]) {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let user = v1::User {
-        name: "anna".into(),
-        tokens: vec![v1::Token::default()],
-        ..v1::User::default()
-    };
-    let policy = v1::Policy {
-        mode: "closed".into(),
-        users: vec![user],
-        ..v1::Policy::default()
-    };
+    let user = v1::User { name: "anna".into(), tokens: vec![v1::Token::default()], ..v1::User::default() };
+    let policy = v1::Policy { mode: "closed".into(), users: vec![user], ..v1::Policy::default() };
     let changes = [
         r#"{"add_role":{"name":"a","grant":{"powers":["admin"],"read":["a"]}}}"#,
         r#"{"add_user":{"name":"b","grant":{"roles":["a"]}}}"#,

@@ -5,9 +5,7 @@
 use super::{command, next, stream};
 use bytes::Bytes;
 use mareedb_ipc::wire::inquiry::Inquiry;
-use mareedb_ipc::wire::lasting::command::{
-    Command, Election, Outcome, Rules, Stamp, encode_command,
-};
+use mareedb_ipc::wire::lasting::command::{Command, Election, Outcome, Rules, Stamp, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
@@ -80,12 +78,7 @@ struct Chain {
 impl Chain {
     /// Adds its pairs. Returns its tree.
     fn add_to(self, pairs: &mut Pairs) -> Frontier {
-        let leaf = |number: u16| Leaf {
-            kind: Kind::Write,
-            revision: number.into(),
-            outcome: 0,
-            writes: [0; 32],
-        };
+        let leaf = |number: u16| Leaf { kind: Kind::Write, revision: number.into(), outcome: 0, writes: [0; 32] };
         let leaves: Vec<Leaf> = (0..self.leaves % 1024).map(leaf).collect();
         for (number, leaves) in (0..).zip(leaves.chunks(256)) {
             if number >= u64::from(self.pruned_tiles) {
@@ -129,36 +122,24 @@ impl Piece {
         Some(match self {
             Piece::Current(key, version) => ([&b"d"[..], &key[..]].concat(), encode(&version)),
             Piece::History(key, revision, version) => (history(&key, revision), encode(&version)),
-            Piece::Garbage(at, key, revision) => (
-                [&b"g"[..], &at.to_be_bytes()[..], &history(&key, revision)].concat(),
-                Vec::new(),
-            ),
-            Piece::Idempotent(key, (fingerprint, at, outcome)) => (
-                [&b"i"[..], key.as_bytes()].concat(),
-                encode(&(fingerprint, at, Bytes::from(encode(&outcome)))),
-            ),
-            Piece::Expiry(at, key) => (
-                [&b"e"[..], &at.to_be_bytes()[..], key.as_bytes()].concat(),
-                Vec::new(),
-            ),
-            Piece::Session(number, value) => {
-                ([&b"o"[..], &session(number)[..]].concat(), encode(&value))
+            Piece::Garbage(at, key, revision) => {
+                ([&b"g"[..], &at.to_be_bytes()[..], &history(&key, revision)].concat(), Vec::new())
             }
-            Piece::Result(number, sequence, outcome) => (
-                [&b"r"[..], &session(number)[..], &sequence.to_be_bytes()].concat(),
-                encode(&outcome),
-            ),
-            Piece::Election(at, election) => (
-                [&b"v"[..], &at.to_be_bytes()[..]].concat(),
-                encode(&election),
-            ),
+            Piece::Idempotent(key, (fingerprint, at, outcome)) => {
+                ([&b"i"[..], key.as_bytes()].concat(), encode(&(fingerprint, at, Bytes::from(encode(&outcome)))))
+            }
+            Piece::Expiry(at, key) => ([&b"e"[..], &at.to_be_bytes()[..], key.as_bytes()].concat(), Vec::new()),
+            Piece::Session(number, value) => ([&b"o"[..], &session(number)[..]].concat(), encode(&value)),
+            Piece::Result(number, sequence, outcome) => {
+                ([&b"r"[..], &session(number)[..], &sequence.to_be_bytes()].concat(), encode(&outcome))
+            }
+            Piece::Election(at, election) => ([&b"v"[..], &at.to_be_bytes()[..]].concat(), encode(&election)),
             Piece::Raw(key, value) => (key.to_vec(), value.to_vec()),
             Piece::Tile(level, number, value) => (tile(level, number), value.to_vec()),
             Piece::End | Piece::Chain(_) | Piece::Made | Piece::Edit { .. } => return None,
-            Piece::Superseded(key, revision, at, version) => (
-                [&history(&key, revision)[..], &at.to_be_bytes()].concat(),
-                encode(&version),
-            ),
+            Piece::Superseded(key, revision, at, version) => {
+                ([&history(&key, revision)[..], &at.to_be_bytes()].concat(), encode(&version))
+            }
         })
     }
 }
@@ -172,9 +153,7 @@ fn hash(key: &[u8], value: &[u8]) -> u128 {
 }
 
 fn digest_of(pairs: &Pairs) -> u128 {
-    let counted = pairs
-        .iter()
-        .filter(|(key, _)| key.first().is_some_and(|first| b"diklorvx".contains(first)));
+    let counted = pairs.iter().filter(|(key, _)| key.first().is_some_and(|first| b"diklorvx".contains(first)));
     counted.fold(0, |sum, (key, value)| sum.wrapping_add(hash(key, value)))
 }
 
@@ -195,20 +174,9 @@ fn made() -> &'static (SnapshotMeta, Pairs) {
             store.apply(GROUP, &[entry], 0).expect("a disk");
         }
         let (snapshot, meta) = store.open_snapshot(GROUP).expect("it opens");
-        let chunk = store
-            .read_snapshot(snapshot, &[], u32::MAX)
-            .expect("it is read");
-        let pairs: Pairs = chunk
-            .entries
-            .into_iter()
-            .map(|(key, value)| (key.into(), value.into()))
-            .collect();
-        assert!(
-            b"abcklx"
-                .iter()
-                .all(|space| pairs.keys().any(|key| key[0] == *space)),
-            "{pairs:?}"
-        );
+        let chunk = store.read_snapshot(snapshot, &[], u32::MAX).expect("it is read");
+        let pairs: Pairs = chunk.entries.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
+        assert!(b"abcklx".iter().all(|space| pairs.keys().any(|key| key[0] == *space)), "{pairs:?}");
         (meta, pairs)
     })
 }
@@ -243,9 +211,7 @@ fn system(head: &Head, pairs: &Pairs, chain: Option<(Chain, Frontier)>) -> Vec<u
             Some(b'd') => {
                 let mut rest = &value[..];
                 let version = next::<(u64, u64, u64, Option<Bytes>)>(&mut rest);
-                let len = version
-                    .and_then(|version| version.3)
-                    .map_or(0, |value| value.len());
+                let len = version.and_then(|version| version.3).map_or(0, |value| value.len());
                 data += (key.len() - 1 + len) as u64;
             }
             Some(b'i') => idempotent += 1,
@@ -253,9 +219,7 @@ fn system(head: &Head, pairs: &Pairs, chain: Option<(Chain, Frontier)>) -> Vec<u
             _ => {}
         }
     }
-    let [a, b, c, d] = head
-        .wrong
-        .map(|by| if by < 0xf0 { 0 } else { u64::from(by) });
+    let [a, b, c, d] = head.wrong.map(|by| if by < 0xf0 { 0 } else { u64::from(by) });
     let mut body = encode(&(
         &head.meta,
         head.clock,
@@ -315,17 +279,11 @@ pub fn run(mut bytes: &[u8]) {
     let before = store.digest(GROUP);
     let install = RandomId(1);
     store.begin_install(GROUP, install).expect("it begins");
-    let mut pairs: Vec<_> = pairs
-        .into_iter()
-        .map(|(key, value)| (Bytes::from(key), Bytes::from(value)))
-        .collect();
+    let mut pairs: Vec<_> = pairs.into_iter().map(|(key, value)| (Bytes::from(key), Bytes::from(value))).collect();
     let mut taken = 0;
     for (number, entries) in (0..).zip(pairs.chunks(usize::from(head.chunk).max(1))) {
         let after = pairs.get(taken + entries.len());
-        let chunk = SnapshotChunk {
-            entries: entries.to_vec(),
-            next: after.map(|(key, _)| key.clone()),
-        };
+        let chunk = SnapshotChunk { entries: entries.to_vec(), next: after.map(|(key, _)| key.clone()) };
         if store.install_chunk(install, number, &chunk).is_err() {
             break;
         }
@@ -344,9 +302,7 @@ pub fn run(mut bytes: &[u8]) {
     }
     // Another node that gets a snapshot of this state gets the same pairs.
     let (snapshot, meta) = store.open_snapshot(GROUP).expect("it opens");
-    let chunk = store
-        .read_snapshot(snapshot, &[], u32::MAX)
-        .expect("it is read");
+    let chunk = store.read_snapshot(snapshot, &[], u32::MAX).expect("it is read");
     assert_eq!(chunk.entries, pairs);
     store.close_snapshot(snapshot);
     assert_eq!(Some(&meta), store.persisted(GROUP).as_ref());
@@ -359,10 +315,7 @@ pub fn run(mut bytes: &[u8]) {
             command::Step::Apply(later, given) => {
                 ms += u64::from(later);
                 let given = encode_command(&command::make_likely(given));
-                let stamp = Stamp {
-                    revision: Revision::from_unix_ms(ms),
-                    elapsed_ms: later,
-                };
+                let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms: later };
                 EntryBody::Normal(stamp.on(&given))
             }
             command::Step::At(revision, given) => {
@@ -378,14 +331,7 @@ pub fn run(mut bytes: &[u8]) {
                 continue;
             }
             command::Step::Inquire(question) => {
-                let _ = store.inquire(
-                    &Inquiry {
-                        group: GROUP,
-                        min_index: 0,
-                        question,
-                    },
-                    1 << 10,
-                );
+                let _ = store.inquire(&Inquiry { group: GROUP, min_index: 0, question }, 1 << 10);
                 continue;
             }
             command::Step::Flush => {
@@ -436,10 +382,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         clock: 5 << 18,
         expired: 0,
         next_expiry: 1 << 18,
-        rules: Rules {
-            history_ms: 1000,
-            ..Rules::default()
-        },
+        rules: Rules { history_ms: 1000, ..Rules::default() },
         oldest: 1 << 18,
         elected_term: 2,
         wrong: [wrong, 0, 0, 0],
@@ -460,44 +403,30 @@ pub fn seeds() -> Vec<Vec<u8>> {
             Piece::Result(1, 2, Outcome::SessionOpen),
             Piece::Election(
                 1 << 18,
-                Election {
-                    term: 2,
-                    node: NodeId(1),
-                    cause: mareedb_ipc::wire::lasting::command::Cause::NoLeader,
-                },
+                Election { term: 2, node: NodeId(1), cause: mareedb_ipc::wire::lasting::command::Cause::NoLeader },
             ),
             Piece::End,
         ]
     };
     let steps = || {
         let writes = command::txns().into_iter().zip(2..);
-        let mut steps: Vec<_> = writes
-            .map(|(txn, number)| command::Step::Apply(1, command::write(number, Some("k"), txn)))
-            .collect();
+        let mut steps: Vec<_> =
+            writes.map(|(txn, number)| command::Step::Apply(1, command::write(number, Some("k"), txn))).collect();
         steps.push(command::Step::Maintain);
         steps.push(command::Step::Apply(700_000, Command::Tick));
         steps.push(command::Step::Apply(1, command::lead(Rules::default())));
-        steps.push(command::Step::Read(Query::Get {
-            key: key("a"),
-            revision: Some(Revision(2 << 18)),
-        }));
+        steps.push(command::Step::Read(Query::Get { key: key("a"), revision: Some(Revision(2 << 18)) }));
         steps.push(command::Step::Apply(700_000, Command::Tick));
         steps.push(command::Step::Maintain);
         steps.push(command::Step::Apply(1, Command::Seal));
         steps.extend(command::questions().map(command::Step::Ask));
         steps
     };
-    let of = |head: Head, pieces: Vec<Piece>| {
-        [encode(&head), stream(&pieces), stream(&steps())].concat()
-    };
+    let of = |head: Head, pieces: Vec<Piece>| [encode(&head), stream(&pieces), stream(&steps())].concat();
     let worn = Piece::Current(key("a"), (1 << 18, 4 << 18, u64::MAX, Some(key("v"))));
     let raw = Piece::Raw(key("xk"), key("v"));
     let chained = |pruned_tiles: u8, wrong: Option<Piece>| {
-        let chain = Piece::Chain(Chain {
-            leaves: 600,
-            pruned_tiles,
-            seal: None,
-        });
+        let chain = Piece::Chain(Chain { leaves: 600, pruned_tiles, seal: None });
         let all = [chain].into_iter().chain(wrong).chain(pieces());
         of(head(999, 0), all.collect())
     };
@@ -511,15 +440,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         of(head(9, 0), vec![worn, Piece::End]),
         [
             encode(&head(0, 0)),
-            stream(&[
-                Piece::Made,
-                Piece::Edit {
-                    pair: 99,
-                    at: 0,
-                    byte: 0,
-                },
-                Piece::End,
-            ]),
+            stream(&[Piece::Made, Piece::Edit { pair: 99, at: 0, byte: 0 }, Piece::End]),
             stream(&command::steps_of_level_3()[10..]),
         ]
         .concat(),

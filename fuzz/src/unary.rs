@@ -76,19 +76,12 @@ fn put() -> BytesMut {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let update =
-        |stream, bytes: u32| [&[1, WINDOW_UPDATE, 0, stream, 4][..], &bytes.to_be_bytes()].concat();
+    let update = |stream, bytes: u32| [&[1, WINDOW_UPDATE, 0, stream, 4][..], &bytes.to_be_bytes()].concat();
     let put = |stream| vec![1, PUT, 0, stream, 0];
     vec![
         [put(1), vec![1, 0, 1, 1, 3, 7, 7, 7], put(3)].concat(),
         // An answer of 64,000 bytes, which needs both windows, beside data of hyper's.
-        [
-            put(253),
-            vec![0, 0, 1, 1, 2, 7, 7],
-            update(253, 9999),
-            update(0, 9999),
-        ]
-        .concat(),
+        [put(253), vec![0, 0, 1, 1, 2, 7, 7], update(253, 9999), update(0, 9999)].concat(),
         // Settings of both, and a GOAWAY.
         [
             vec![1, 4, 0, 0, 6, 0, 4, 0, 0, 0, 9],

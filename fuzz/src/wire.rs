@@ -2,36 +2,26 @@
 
 use super::stream;
 use bytes::Bytes;
-use mareedb_ipc::wire::gateway::{
-    AdminRequest, DiskTime, FromConsensus, Target, ToConsensus, Until, WriteSteps,
-};
-use mareedb_ipc::wire::lasting::command::{
-    Cause, Command, Election, Item, OpResult, Outcome, Rules, TxnResult,
-};
+use mareedb_ipc::wire::gateway::{AdminRequest, DiskTime, FromConsensus, Target, ToConsensus, Until, WriteSteps};
+use mareedb_ipc::wire::lasting::command::{Cause, Command, Election, Item, OpResult, Outcome, Rules, TxnResult};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
-use mareedb_ipc::wire::lasting::log::{
-    EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta,
-};
+use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersRequest};
 use mareedb_ipc::wire::lasting::tamperlock::{
     Difference, Head, Order, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, Standing,
 };
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply};
-use mareedb_ipc::wire::storage::{
-    FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage,
-};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::wire::tamperlock::{
-    ChainAnswer, ChainCall, ChainError, ChainQuery, ChainState, ChainStatus, ChainView, Mismatch,
-    StandingChange,
+    ChainAnswer, ChainCall, ChainError, ChainQuery, ChainState, ChainStatus, ChainView, Mismatch, StandingChange,
 };
 use mareedb_ipc::wire::view::{ClusterView, Forming, GroupView, LocalReplica, MemberView};
 use mareedb_ipc::wire::{
-    FIRST_DATA_GROUP, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Revision, Vote,
-    decode, encode,
+    FIRST_DATA_GROUP, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Revision, Vote, decode, encode,
 };
 use std::fmt::Debug;
 
@@ -65,11 +55,7 @@ pub(crate) fn members_request() -> MembersRequest {
     MembersRequest {
         by: String::new(),
         wait_ms: 3_000,
-        action: MembersAction::Add {
-            addr: "a:4".into(),
-            replaces: "n3".into(),
-            reads_only: false,
-        },
+        action: MembersAction::Add { addr: "a:4".into(), replaces: "n3".into(), reads_only: false },
     }
 }
 
@@ -99,12 +85,7 @@ pub(crate) fn identity(name: &str) -> NodeIdentity {
 }
 
 pub(crate) fn hello() -> PeerHello {
-    PeerHello {
-        protocol: PEER_PROTOCOL,
-        start: RandomId(3),
-        identity: identity("node1"),
-        expected: Some(NodeId(2)),
-    }
+    PeerHello { protocol: PEER_PROTOCOL, start: RandomId(3), identity: identity("node1"), expected: Some(NodeId(2)) }
 }
 
 fn item() -> Item {
@@ -120,11 +101,7 @@ fn item() -> Item {
 }
 
 pub(crate) fn read_response() -> ReadResponse {
-    let election = Election {
-        term: 2,
-        node: NodeId(1),
-        cause: Cause::Refused(NodeId(2)),
-    };
+    let election = Election { term: 2, node: NodeId(1), cause: Cause::Refused(NodeId(2)) };
     ReadResponse {
         items: vec![item()],
         elections: vec![(Revision(9), election)],
@@ -134,35 +111,20 @@ pub(crate) fn read_response() -> ReadResponse {
     }
 }
 
-pub(crate) const HEAD: Head = Head {
-    size: 300,
-    root: [7; 32],
-};
-const SEAL: SealMark = SealMark {
-    size: 300,
-    revision: Revision(9),
-    previous: 2,
-};
-pub(crate) const ORDER: Order = Order::Rebuild(RebuildOrder {
-    from: Some(NodeId(2)),
-});
+pub(crate) const HEAD: Head = Head { size: 300, root: [7; 32] };
+const SEAL: SealMark = SealMark { size: 300, revision: Revision(9), previous: 2 };
+pub(crate) const ORDER: Order = Order::Rebuild(RebuildOrder { from: Some(NodeId(2)) });
 
 /// A replica that is in quarantine for the second time.
 pub(crate) fn standing() -> Standing {
-    let quarantine = |cause| Quarantine {
-        cause,
-        since_unix_ms: 5,
-        order: Some(RebuildOrder { from: None }),
-    };
+    let quarantine = |cause| Quarantine { cause, since_unix_ms: 5, order: Some(RebuildOrder { from: None }) };
     Standing {
         has_peers: true,
         is_unconfirmed: true,
         version: "0.2.0".into(),
         version_since: 1,
         seal: Some(HEAD),
-        quarantine: Some(quarantine(QuarantineCause::Outvoted(Difference::Seal(
-            SEAL,
-        )))),
+        quarantine: Some(quarantine(QuarantineCause::Outvoted(Difference::Seal(SEAL)))),
         rebuilt: Some(Rebuilt {
             quarantine: quarantine(QuarantineCause::Damaged("file".into())),
             unix_ms: 6,
@@ -174,11 +136,7 @@ pub(crate) fn standing() -> Standing {
 
 pub(crate) fn mismatch() -> Mismatch {
     Mismatch {
-        difference: Difference::Chain {
-            leaf: 3,
-            index: 5,
-            revision: Some(Revision(9)),
-        },
+        difference: Difference::Chain { leaf: 3, index: 5, revision: Some(Revision(9)) },
         nodes: vec![NodeId(1)],
         has_majority: true,
     }
@@ -192,70 +150,24 @@ fn each<T: serde::Serialize>(which: u8, messages: &[T]) -> Vec<Vec<u8>> {
 
 fn chain_seeds() -> Vec<Vec<u8>> {
     let (group, call) = (FIRST_DATA_GROUP, 1);
-    let chain = Some(ChainState {
-        first_index: 2,
-        since: Revision(1),
-        head: HEAD,
-        oldest_leaf: 256,
-        seal: Some(SEAL),
-    });
+    let chain = Some(ChainState { first_index: 2, since: Revision(1), head: HEAD, oldest_leaf: 256, seal: Some(SEAL) });
     let requests = [
-        StorageRequest::Chain {
-            group,
-            query: ChainQuery::Inclusion { leaf: 2, size: 9 },
-        },
-        StorageRequest::ChangeStanding {
-            group,
-            tree: 1,
-            change: StandingChange::Order(ORDER),
-        },
+        StorageRequest::Chain { group, query: ChainQuery::Inclusion { leaf: 2, size: 9 } },
+        StorageRequest::ChangeStanding { group, tree: 1, change: StandingChange::Order(ORDER) },
     ];
     let answers = [
-        StorageAnswer::ChainStatus(Box::new(ChainStatus {
-            tree: 1,
-            chain,
-            is_sealing: true,
-            standing: standing(),
-        })),
-        StorageAnswer::Chain(Ok(ChainAnswer::Consistency {
-            from: HEAD,
-            to: HEAD,
-            path: vec![HEAD.root],
-        })),
+        StorageAnswer::ChainStatus(Box::new(ChainStatus { tree: 1, chain, is_sealing: true, standing: standing() })),
+        StorageAnswer::Chain(Ok(ChainAnswer::Consistency { from: HEAD, to: HEAD, path: vec![HEAD.root] })),
     ];
-    let request = ChainCall::Order {
-        node: NodeId(1),
-        order: ORDER,
-    };
+    let request = ChainCall::Order { node: NodeId(1), order: ORDER };
     let from_consensus = [
-        FromConsensus::Chain {
-            call,
-            result: Err(ChainError::Pruned { oldest: 256 }),
-        },
-        FromConsensus::Chains(vec![ChainView {
-            group,
-            chain,
-            replicas: Vec::new(),
-            mismatch: Some(mismatch()),
-        }]),
+        FromConsensus::Chain { call, result: Err(ChainError::Pruned { oldest: 256 }) },
+        FromConsensus::Chains(vec![ChainView { group, chain, replicas: Vec::new(), mismatch: Some(mismatch()) }]),
     ];
     [
-        each(
-            0,
-            &requests.map(|body| ToStorage::Request { request: 1, body }),
-        ),
-        each(
-            1,
-            &answers.map(|body| FromStorage::Answer { request: 1, body }),
-        ),
-        each(
-            2,
-            &[ToConsensus::Chain {
-                call,
-                group,
-                request,
-            }],
-        ),
+        each(0, &requests.map(|body| ToStorage::Request { request: 1, body })),
+        each(1, &answers.map(|body| FromStorage::Answer { request: 1, body })),
+        each(2, &[ToConsensus::Chain { call, group, request }]),
         each(3, &from_consensus),
         each(8, &[Command::Seal]),
         each(9, &[Outcome::Sealed { size: 300 }]),
@@ -266,26 +178,13 @@ fn chain_seeds() -> Vec<Vec<u8>> {
 pub fn seeds() -> Vec<Vec<u8>> {
     let group = FIRST_DATA_GROUP;
     let at = LogPosition { term: 1, index: 2 };
-    let meta = SnapshotMeta {
-        last_applied: Some(at),
-        membership: Some((at, Bytes::from_static(b"m"))),
-    };
+    let meta = SnapshotMeta { last_applied: Some(at), membership: Some((at, Bytes::from_static(b"m"))) };
     let replica = ReplicaId(1);
     let range = KeyRange::whole();
-    let vote = Vote {
-        term: 1,
-        voted_for: Some(replica),
-        committed: true,
-    };
+    let vote = Vote { term: 1, voted_for: Some(replica), committed: true };
     let entries = vec![
-        LogEntry {
-            position: at,
-            body: EntryBody::Normal(Bytes::from_static(b"command")),
-        },
-        LogEntry {
-            position: at,
-            body: EntryBody::Blank,
-        },
+        LogEntry { position: at, body: EntryBody::Normal(Bytes::from_static(b"command")) },
+        LogEntry { position: at, body: EntryBody::Blank },
     ];
     let chunk = SnapshotChunk {
         entries: vec![(Bytes::from_static(b"dk"), Bytes::from_static(b"v"))],
@@ -299,66 +198,25 @@ pub fn seeds() -> Vec<Vec<u8>> {
         revision: Some(Revision(5)),
         keys_only: true,
     };
-    let read = ReadRequest {
-        group,
-        epoch: 1,
-        min_index: 3,
-        query,
-    };
+    let read = ReadRequest { group, epoch: 1, min_index: 3, query };
     let request = |body| ToStorage::Request { request: 1, body };
     let install = RandomId(5);
     let to_storage = [
-        ToStorage::Hello {
-            attachment: 1,
-            number: 2,
-        },
-        ToStorage::CreateReplica {
-            group,
-            replica,
-            range: range.clone(),
-        },
+        ToStorage::Hello { attachment: 1, number: 2 },
+        ToStorage::CreateReplica { group, replica, range: range.clone() },
         ToStorage::SaveVote { group, vote },
-        ToStorage::Append {
-            group,
-            entries: entries.clone(),
-        },
-        ToStorage::Truncate {
-            group,
-            last: Some(at),
-        },
-        ToStorage::SaveNodeRecord {
-            record: NodeRecord {
-                name: "identity".into(),
-                value: Bytes::from_static(b"v"),
-            },
-        },
-        request(StorageRequest::Apply {
-            group,
-            results_from: 1,
-            upto: at,
-        }),
-        request(StorageRequest::InstallChunk {
-            install,
-            number: 0,
-            chunk: chunk.clone(),
-        }),
-        request(StorageRequest::FinishInstall {
-            group,
-            install,
-            meta: meta.clone(),
-        }),
+        ToStorage::Append { group, entries: entries.clone() },
+        ToStorage::Truncate { group, last: Some(at) },
+        ToStorage::SaveNodeRecord { record: NodeRecord { name: "identity".into(), value: Bytes::from_static(b"v") } },
+        request(StorageRequest::Apply { group, results_from: 1, upto: at }),
+        request(StorageRequest::InstallChunk { install, number: 0, chunk: chunk.clone() }),
+        request(StorageRequest::FinishInstall { group, install, meta: meta.clone() }),
     ];
     let state = ReplicaState {
         group,
         replica,
         range: range.clone(),
-        vote: Some((
-            vote,
-            OperationId {
-                generation: install,
-                position: 64,
-            },
-        )),
+        vote: Some((vote, OperationId { generation: install, position: 64 })),
         purged: None,
         last: Some(at),
         committed: Some(at),
@@ -375,46 +233,21 @@ pub fn seeds() -> Vec<Vec<u8>> {
             records: Vec::new(),
         },
         answer(StorageAnswer::Log { entries }),
-        answer(StorageAnswer::Applied {
-            applied: at,
-            outcomes: vec![(2, Bytes::from_static(b"\0"))],
-        }),
+        answer(StorageAnswer::Applied { applied: at, outcomes: vec![(2, Bytes::from_static(b"\0"))] }),
         answer(StorageAnswer::Chunk(chunk)),
-        answer(StorageAnswer::Opened {
-            snapshot: install,
-            meta,
-        }),
+        answer(StorageAnswer::Opened { snapshot: install, meta }),
     ];
     let to_consensus = [
-        ToConsensus::Propose {
-            call: 1,
-            group,
-            command: Bytes::from_static(b"c"),
-            until: Until(3),
-        },
-        ToConsensus::Admin {
-            call: 2,
-            request: AdminRequest::TransferLeadership {
-                to: Some(NodeId(2)),
-            },
-        },
-        ToConsensus::Members {
-            call: 3,
-            request: members_request(),
-        },
+        ToConsensus::Propose { call: 1, group, command: Bytes::from_static(b"c"), until: Until(3) },
+        ToConsensus::Admin { call: 2, request: AdminRequest::TransferLeadership { to: Some(NodeId(2)) } },
+        ToConsensus::Members { call: 3, request: members_request() },
     ];
     let view = ClusterView {
         me: identity("node1"),
         bft: None,
         ready: true,
-        forming: Some(Forming {
-            message: "m".into(),
-            awaited: vec!["n2".into()],
-        }),
-        refused: Some(Reason {
-            code: "CODE".into(),
-            message: "why".into(),
-        }),
+        forming: Some(Forming { message: "m".into(), awaited: vec!["n2".into()] }),
+        refused: Some(Reason { code: "CODE".into(), message: "why".into() }),
         members: vec![MemberView {
             id: NodeId(1),
             name: "n1".into(),
@@ -458,15 +291,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let from_consensus = [
         FromConsensus::View(Box::new(view)),
-        FromConsensus::Members {
-            call: 3,
-            reply: Ok(vec![job()]),
-        },
+        FromConsensus::Members { call: 3, reply: Ok(vec![job()]) },
         FromConsensus::Proposed {
             call: 1,
-            result: Err(ConsensusError::NotLeader {
-                leader: Some(NodeId(2)),
-            }),
+            result: Err(ConsensusError::NotLeader { leader: Some(NodeId(2)) }),
             steps: None,
         },
         FromConsensus::Proposed {
@@ -476,67 +304,33 @@ pub fn seeds() -> Vec<Vec<u8>> {
                 order_us: 1,
                 quorum_us: 2,
                 apply_us: 3,
-                disks: vec![DiskTime {
-                    node: NodeId(1),
-                    took_us: 2,
-                }],
+                disks: vec![DiskTime { node: NodeId(1), took_us: 2 }],
             }),
         },
         FromConsensus::Targets {
             me: Box::new(identity("node1")),
-            targets: vec![Target {
-                addr: "a:1".into(),
-                node: Some(NodeId(2)),
-                member: None,
-            }],
+            targets: vec![Target { addr: "a:1".into(), node: Some(NodeId(2)), member: None }],
             recovered_from: Some(RandomId(3)),
         },
     ];
     let peer_in = [
-        PeerIn::Frame {
-            from: Box::new(hello()),
-            frame: Bytes::from_static(b"f"),
-        },
-        PeerIn::Down {
-            addr: "a:1".into(),
-            why: DownReason::Refused,
-        },
+        PeerIn::Frame { from: Box::new(hello()), frame: Bytes::from_static(b"f") },
+        PeerIn::Down { addr: "a:1".into(), why: DownReason::Refused },
     ];
-    let peer_out = [PeerOut::Frame {
-        addr: "a:1".into(),
-        frame: Bytes::from_static(b"f"),
-    }];
-    let read_call = [ReadCall {
-        call: 1,
-        wait_ms: 10,
-        awaits_revision: true,
-        read: Read::Keys(read),
-    }];
+    let peer_out = [PeerOut::Frame { addr: "a:1".into(), frame: Bytes::from_static(b"f") }];
+    let read_call = [ReadCall { call: 1, wait_ms: 10, awaits_revision: true, read: Read::Keys(read) }];
     let read_reply = [
-        ReadReply::Reply {
-            call: 1,
-            result: Ok(read_response()),
-        },
-        ReadReply::Reply {
-            call: 1,
-            result: Err(ReadError::Storage("disk".into())),
-        },
+        ReadReply::Reply { call: 1, result: Ok(read_response()) },
+        ReadReply::Reply { call: 1, result: Err(ReadError::Storage("disk".into())) },
     ];
-    let commands = [Command::Lead {
-        node: NodeId(1),
-        cause: Cause::Silence(NodeId(2)),
-        rules: Rules::default(),
-    }];
+    let commands = [Command::Lead { node: NodeId(1), cause: Cause::Silence(NodeId(2)), rules: Rules::default() }];
     let outcomes = [Outcome::Done(TxnResult {
         succeeded: true,
         revision: Revision(4),
         results: vec![
             OpResult::Put,
             OpResult::Get { item: Some(item()) },
-            OpResult::Range {
-                items: vec![item()],
-                more: true,
-            },
+            OpResult::Range { items: vec![item()], more: true },
         ],
     })];
     [

@@ -21,9 +21,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(3);
 /// can fork. In this order: one that is no longer on the board was reaped.
 fn is_daemon(pid: i32, boards: &Boards) -> bool {
     let status = |role: &Role| boards.supervisor.read::<DaemonStatus>(Cell::Daemon(*role));
-    let is_on_board = Role::DAEMONS
-        .iter()
-        .any(|role| status(role).is_none_or(|it| it.pid.cast_signed() == pid));
+    let is_on_board = Role::DAEMONS.iter().any(|role| status(role).is_none_or(|it| it.pid.cast_signed() == pid));
     // 0: it is outside of this node's container.
     pid != 0 && (is_on_board || getpgid(Some(Pid::from_raw(pid))).is_err())
 }
@@ -31,14 +29,10 @@ fn is_daemon(pid: i32, boards: &Boards) -> bool {
 /// Serves until the stop.
 pub(crate) async fn serve(context: ServerContext, boards: Arc<Boards>, rest: Router, grpc: Router) {
     let listener = inherited(ADMIN_FD).map(std::os::unix::net::UnixListener::from);
-    let listener = listener.and_then(|it| {
-        it.set_nonblocking(true)
-            .and_then(|()| UnixListener::from_std(it))
-            .ok()
-    });
+    let listener = listener.and_then(|it| it.set_nonblocking(true).and_then(|()| UnixListener::from_std(it)).ok());
     let Some(listener) = listener else { return };
-    let gates = [(rest, Port::Rest), (grpc, Port::Grpc)]
-        .map(|(routes, port)| Gate::new(routes, port, context.core.clone()));
+    let gates =
+        [(rest, Port::Rest), (grpc, Port::Grpc)].map(|(routes, port)| Gate::new(routes, port, context.core.clone()));
     let (mut stop, mut connections) = (context.stop.clone(), JoinSet::new());
     loop {
         let accepted = tokio::select! {
@@ -51,21 +45,13 @@ pub(crate) async fn serve(context: ServerContext, boards: Arc<Boards>, rest: Rou
             sleep(Duration::from_millis(20)).await;
             continue;
         };
-        let Some(caller) = stream
-            .peer_cred()
-            .ok()
-            .filter(|it| it.pid().is_some_and(|pid| !is_daemon(pid, &boards)))
+        let Some(caller) = stream.peer_cred().ok().filter(|it| it.pid().is_some_and(|pid| !is_daemon(pid, &boards)))
         else {
             continue;
         };
-        let client = Arc::new(Client {
-            uid: Some(caller.uid()),
-            ..Client::local(Transport::Socket)
-        });
+        let client = Arc::new(Client { uid: Some(caller.uid()), ..Client::local(Transport::Socket) });
         let connected_at = context.core.pauses.connected_now();
-        let gates = gates
-            .each_ref()
-            .map(|gate| gate.for_connection(connected_at).of(client.clone()));
+        let gates = gates.each_ref().map(|gate| gate.for_connection(connected_at).of(client.clone()));
         connections.spawn(serve_admin(context.clone(), Box::new(stream), gates));
     }
     let _ = timeout(STOP_LIMIT, connections.join_all()).await;

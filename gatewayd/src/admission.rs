@@ -92,20 +92,13 @@ impl Admission {
 
     fn take_at(&self, kind: Kind, now: Instant) -> Option<Slot<'_>> {
         let limit = self.limit_at(now);
-        let taken = self
-            .taken
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
-                (taken < limit).then_some(taken + 1)
-            });
+        let taken =
+            self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| (taken < limit).then_some(taken + 1));
         if taken.is_err() {
             self.on_refusal(now);
             return None;
         }
-        Some(Slot {
-            admission: self,
-            kind,
-            began: now,
-        })
+        Some(Slot { admission: self, kind, began: now })
     }
 
     /// Whether all slots are taken; if so, counts a refusal.
@@ -190,11 +183,7 @@ impl Admission {
         let Some(target) = self.target else { return };
         let taken = self.taken.load(Ordering::Relaxed);
         let limit = self.limit.load(Ordering::Relaxed);
-        let slow_windows = if window.is_slow(target, taken) {
-            window.slow_windows + 1
-        } else {
-            0
-        };
+        let slow_windows = if window.is_slow(target, taken) { window.slow_windows + 1 } else { 0 };
         let (has_queue, is_reached) = (slow_windows >= QUEUE_WINDOWS, window.is_reached);
         *window = Window {
             began: now,
@@ -205,10 +194,7 @@ impl Admission {
             // At the highest limit it is not kept.
             quiet_since: if has_queue { now } else { window.quiet_since },
         };
-        self.limit.store(
-            self.next_limit(limit, taken, has_queue, is_reached),
-            Ordering::Relaxed,
-        );
+        self.limit.store(self.next_limit(limit, taken, has_queue, is_reached), Ordering::Relaxed);
     }
 
     fn next_limit(&self, limit: usize, taken: usize, has_queue: bool, is_reached: bool) -> usize {
@@ -252,8 +238,7 @@ impl Window {
 impl Slot<'_> {
     /// Counts the latency of a request that was served. A failure shows nothing of how long others wait.
     pub fn on_served(&self) {
-        self.admission
-            .on_served(self.kind, self.began.elapsed(), Instant::now());
+        self.admission.on_served(self.kind, self.began.elapsed(), Instant::now());
     }
 }
 
@@ -346,17 +331,11 @@ mod tests {
         let (admission, at) = overloaded(4096);
         assert_eq!(admission.limit_at(at + WINDOW * 9 / 10), LIMIT_MIN);
         assert_eq!(admission.limit_at(at + WINDOW), 272);
-        assert_eq!(
-            admission.limit_at(at + WINDOW),
-            272,
-            "each window counts once"
-        );
+        assert_eq!(admission.limit_at(at + WINDOW), 272, "each window counts once");
         assert_eq!(admission.limit_at(at + 2 * WINDOW), 289);
         // What comes first after the pause gets its places already.
         let at = at + Duration::from_secs(10);
-        let burst: Vec<_> = (0..1000)
-            .filter_map(|_| admission.take_at(Kind::Write, at))
-            .collect();
+        let burst: Vec<_> = (0..1000).filter_map(|_| admission.take_at(Kind::Write, at)).collect();
         assert_eq!((burst.len(), admission.limit_at(at)), (1000, 4096));
     }
 
@@ -389,9 +368,7 @@ mod tests {
     #[test]
     fn time_in_which_many_requests_hang_is_not_quiet() {
         let (admission, at) = overloaded(4096);
-        let held: Vec<_> = (0..LIMIT_MIN)
-            .filter_map(|_| admission.take_at(Kind::Write, at))
-            .collect();
+        let held: Vec<_> = (0..LIMIT_MIN).filter_map(|_| admission.take_at(Kind::Write, at)).collect();
         assert_eq!(held.len(), LIMIT_MIN);
         // All of them fail in the end, so that none shows a latency.
         let at = at + Duration::from_secs(10);
@@ -421,9 +398,7 @@ mod tests {
         let mut at = Instant::now();
         run_window(&admission, &mut at, 2, false);
         for _ in 0..60 {
-            let held: Vec<_> = (0..200)
-                .filter_map(|_| admission.take_at(Kind::Write, at))
-                .collect();
+            let held: Vec<_> = (0..200).filter_map(|_| admission.take_at(Kind::Write, at)).collect();
             assert_eq!(held.len(), 200);
             at += WINDOW;
             admission.on_served(Kind::Write, Duration::from_millis(150), at);
@@ -452,9 +427,7 @@ mod tests {
             run_window(&admission, &mut at, 300, true);
         }
         assert_eq!(admission.limit(), LIMIT_MIN);
-        let _held: Vec<_> = (0..LIMIT_MIN)
-            .map(|_| admission.take(Kind::Write))
-            .collect();
+        let _held: Vec<_> = (0..LIMIT_MIN).map(|_| admission.take(Kind::Write)).collect();
         assert!(admission.take(Kind::Other).is_none());
         // In the first of these windows requests were still served.
         for _ in 0..2 {
@@ -499,11 +472,7 @@ mod tests {
         for _ in 0..600 {
             run_window(&admission, &mut at, 100, true);
         }
-        assert_eq!(
-            admission.limit(),
-            LIMIT_MIN,
-            "a queue is not the usual latency"
-        );
+        assert_eq!(admission.limit(), LIMIT_MIN, "a queue is not the usual latency");
         for _ in 0..100 {
             run_window(&admission, &mut at, 100, false);
         }
@@ -537,10 +506,7 @@ mod tests {
     #[test]
     fn without_a_target_and_below_the_floor_the_limit_stays() {
         let mut at = Instant::now();
-        for admission in [
-            Admission::new(4096, Duration::ZERO),
-            Admission::new(5, TARGET),
-        ] {
+        for admission in [Admission::new(4096, Duration::ZERO), Admission::new(5, TARGET)] {
             let max = admission.limit();
             for _ in 0..9 {
                 run_window(&admission, &mut at, 1000, true);

@@ -63,10 +63,7 @@ struct Stamped<'a> {
 }
 
 fn cut(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { '?' } else { c })
-        .take(TEXT_MAX)
-        .collect()
+    text.chars().map(|c| if c.is_control() { '?' } else { c }).take(TEXT_MAX).collect()
 }
 
 impl Line {
@@ -105,13 +102,8 @@ pub(crate) struct Entry<'a> {
 impl Entry<'_> {
     /// Sets the outcome: a revision, or an error.
     pub(crate) fn end(&mut self, outcome: Result<u64, &ApiError>) {
-        self.line.outcome = outcome
-            .map_or_else(|error| error.code.as_str(), |_| "OK")
-            .into();
-        self.line.revision = outcome
-            .ok()
-            .filter(|revision| *revision > 0)
-            .map(|revision| revision.to_string());
+        self.line.outcome = outcome.map_or_else(|error| error.code.as_str(), |_| "OK").into();
+        self.line.revision = outcome.ok().filter(|revision| *revision > 0).map(|revision| revision.to_string());
     }
 
     /// Sets the outcome of an act, and what it was about.
@@ -126,11 +118,7 @@ impl Entry<'_> {
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
         for (event, what) in self.about.drain(..) {
-            let line = Line {
-                event,
-                what: cut(&what),
-                ..self.line.clone()
-            };
+            let line = Line { event, what: cut(&what), ..self.line.clone() };
             match event {
                 Event::Act => self.audit.sum(line.clone(), &line),
                 _ => self.audit.write(&line, None),
@@ -141,12 +129,7 @@ impl Drop for Entry<'_> {
 
 impl Audit {
     pub(crate) fn new(config: &Config) -> Audit {
-        let host = || {
-            nix::unistd::gethostname()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into_owned()
-        };
+        let host = || nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
         Audit {
             node: config.cluster.node_id.clone().unwrap_or_else(host),
             is_strict: config.audit.strict,
@@ -158,12 +141,7 @@ impl Audit {
     }
 
     fn write(&self, line: &Line, repeats: Option<u64>) {
-        let stamped = Stamped {
-            time: mareedb_api::time::show(wall_ms()),
-            node: &self.node,
-            line,
-            repeats,
-        };
+        let stamped = Stamped { time: mareedb_api::time::show(wall_ms()), node: &self.node, line, repeats };
         let text = serde_json::to_string(&stamped).expect("it has strings and numbers");
         let Some(pipe) = self.pipe.get() else {
             return tracing::info!(target: "audit", "{text}");
@@ -206,52 +184,20 @@ impl Audit {
     }
 
     pub(crate) fn refused(&self, who: &Who, user: &str, call: &str, error: &ApiError) {
-        let line = Line {
-            outcome: error.code.as_str().into(),
-            what: cut(&error.message),
-            ..Line::of(who, user, call)
-        };
-        self.sum(
-            Line {
-                by: String::new(),
-                what: String::new(),
-                ..line.clone()
-            },
-            &line,
-        );
+        let line = Line { outcome: error.code.as_str().into(), what: cut(&error.message), ..Line::of(who, user, call) };
+        self.sum(Line { by: String::new(), what: String::new(), ..line.clone() }, &line);
     }
 
     pub(crate) fn handshake_failed(&self, address: IpAddr, why: &str) {
-        let kind = Line {
-            address: Some(address),
-            call: "handshake".into(),
-            outcome: "REFUSED".into(),
-            ..Line::default()
-        };
-        self.sum(
-            kind.clone(),
-            &Line {
-                what: cut(why),
-                ..kind
-            },
-        );
+        let kind =
+            Line { address: Some(address), call: "handshake".into(), outcome: "REFUSED".into(), ..Line::default() };
+        self.sum(kind.clone(), &Line { what: cut(why), ..kind });
     }
 
     /// A node, or who poses as one, is turned away.
     pub(crate) fn peer_refused(&self, address: IpAddr, why: &str) {
-        let kind = Line {
-            event: Event::Peer,
-            address: Some(address),
-            outcome: "REFUSED".into(),
-            ..Line::default()
-        };
-        self.sum(
-            kind.clone(),
-            &Line {
-                what: cut(why),
-                ..kind
-            },
-        );
+        let kind = Line { event: Event::Peer, address: Some(address), outcome: "REFUSED".into(), ..Line::default() };
+        self.sum(kind.clone(), &Line { what: cut(why), ..kind });
     }
 
     /// Why a further line may not get into the file; `None`: it will.
@@ -261,10 +207,7 @@ impl Audit {
         let _ = unsafe { unread_bytes(pipe.as_raw_fd(), &raw mut unread) };
         // The other half is for requests that are under way.
         let is_full = fcntl(pipe, FcntlArg::F_GETPIPE_SZ).is_ok_and(|bytes| unread > bytes / 2);
-        self.problem
-            .lock()
-            .clone()
-            .or_else(|| is_full.then(|| "its disk does not keep up".into()))
+        self.problem.lock().clone().or_else(|| is_full.then(|| "its disk does not keep up".into()))
     }
 
     /// Begins the lines of a request, one for each thing that it is `about`. `None`: there is none.
@@ -291,14 +234,7 @@ impl Audit {
             );
             return Err(error.with_remedy("Ask another node. Nothing was done."));
         }
-        let line = Line {
-            outcome: ErrorCode::OutcomeUnknown.as_str().into(),
-            ..Line::of(who, user, call)
-        };
-        Ok(Some(Box::new(Entry {
-            audit: self,
-            line,
-            about,
-        })))
+        let line = Line { outcome: ErrorCode::OutcomeUnknown.as_str().into(), ..Line::of(who, user, call) };
+        Ok(Some(Box::new(Entry { audit: self, line, about })))
     }
 }

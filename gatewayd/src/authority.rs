@@ -52,8 +52,7 @@ impl Authority {
                 self.header[self.header_len] = byte[0];
                 self.header_len += 1;
                 let [high, middle, low, ..] = self.header;
-                self.payload_left =
-                    usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
+                self.payload_left = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
                 self.field = Field::default();
                 bytes = rest;
             } else {
@@ -90,22 +89,14 @@ impl Authority {
             Field::Length(known, Some(shift)) => {
                 let part = usize::from(*byte & 127).checked_shl(shift).unwrap_or(0);
                 let length = known.saturating_add(part);
-                if *byte & 128 == 0 {
-                    Field::Value(length)
-                } else {
-                    Field::Length(length, Some(shift + 7))
-                }
+                if *byte & 128 == 0 { Field::Value(length) } else { Field::Length(length, Some(shift + 7)) }
             }
             Field::Value(left) => {
                 self.has_several |= *byte == b',';
                 if !byte.is_ascii_alphanumeric() && *byte != b'-' {
                     *byte = b'.';
                 }
-                if left > 1 {
-                    Field::Value(left - 1)
-                } else {
-                    Field::Past
-                }
+                if left > 1 { Field::Value(left - 1) } else { Field::Past }
             }
             Field::Past => Field::Past,
         }
@@ -129,10 +120,7 @@ mod tests {
             length => vec![127, u8::try_from(length - 127).unwrap()],
         };
         let field = [b"\x40\x0a:authority", &length[..], authority.as_bytes()].concat();
-        frame(
-            1,
-            &[b"\x40\x05:path\x02/x", &field[..], b"\x83\x86"].concat(),
-        )
+        frame(1, &[b"\x40\x05:path\x02/x", &field[..], b"\x83\x86"].concat())
     }
 
     fn corrected(sent: &[u8], piece: usize) -> Vec<u8> {

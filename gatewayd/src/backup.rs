@@ -26,9 +26,8 @@ fn to_bytes(number: u128) -> Bytes {
 }
 
 fn from_bytes(bytes: &[u8], what: &str) -> Result<u128, ApiError> {
-    let bytes = bytes
-        .try_into()
-        .map_err(|_| ApiError::bad_request(format!("{what} has {} bytes, not 16", bytes.len())))?;
+    let bytes =
+        bytes.try_into().map_err(|_| ApiError::bad_request(format!("{what} has {} bytes, not 16", bytes.len())))?;
     Ok(u128::from_be_bytes(bytes))
 }
 
@@ -38,69 +37,30 @@ fn to_message(record: Record) -> v1::BackupRecord {
             let left_ms = item.expiry.as_ref().map_or(0, |expiry| expiry.due_ms);
             (Message::Item(to_item(item)), left_ms)
         }
-        Record::Lease {
-            id,
-            ttl_ms,
-            left_ms,
-            by,
-        } => (
-            Message::Lease(backup_record::Lease {
-                lease: id,
-                ttl_ms,
-                by,
-            }),
-            left_ms,
-        ),
-        Record::IdempotencyKey {
-            key,
-            fingerprint,
-            outcome,
-        } => (
-            Message::IdempotencyKey(backup_record::IdempotencyKey {
-                key,
-                fingerprint: to_bytes(fingerprint),
-                outcome,
-            }),
+        Record::Lease { id, ttl_ms, left_ms, by } => {
+            (Message::Lease(backup_record::Lease { lease: id, ttl_ms, by }), left_ms)
+        }
+        Record::IdempotencyKey { key, fingerprint, outcome } => (
+            Message::IdempotencyKey(backup_record::IdempotencyKey { key, fingerprint: to_bytes(fingerprint), outcome }),
             0,
         ),
-        Record::Retention { prefix, history_ms } => (
-            Message::Retained(v1::RetainedPrefix {
-                prefix,
-                history_ms,
-                oldest_revision: 0,
-            }),
-            0,
-        ),
+        Record::Retention { prefix, history_ms } => {
+            (Message::Retained(v1::RetainedPrefix { prefix, history_ms, oldest_revision: 0 }), 0)
+        }
     };
-    v1::BackupRecord {
-        record: Some(record),
-        left_ms,
-    }
+    v1::BackupRecord { record: Some(record), left_ms }
 }
 
 impl Core {
-    fn to_record(
-        &self,
-        v1::BackupRecord { record, left_ms }: v1::BackupRecord,
-    ) -> Result<Record, ApiError> {
+    fn to_record(&self, v1::BackupRecord { record, left_ms }: v1::BackupRecord) -> Result<Record, ApiError> {
         Ok(match record {
             Some(Message::Item(item)) => {
                 // The rings of this cluster have to carry it.
                 self.check_key(format_args!("a key of the backup"), &item.key)?;
                 let key = crate::kv::display_key(&item.key);
-                self.check_value(
-                    format_args!("the value of {key} in the backup"),
-                    item.value.len() as u64,
-                )?;
-                let on_expiry = item
-                    .on_expiry
-                    .map(|v1::OnExpiry { key, value }| OnExpiry { key, value });
-                let expiry = Expiry {
-                    lease: item.lease,
-                    due_ms: left_ms,
-                    unix_ms: 0,
-                    on_expiry,
-                };
+                self.check_value(format_args!("the value of {key} in the backup"), item.value.len() as u64)?;
+                let on_expiry = item.on_expiry.map(|v1::OnExpiry { key, value }| OnExpiry { key, value });
+                let expiry = Expiry { lease: item.lease, due_ms: left_ms, unix_ms: 0, on_expiry };
                 Record::Item(Item {
                     key: item.key,
                     value: item.value,
@@ -108,29 +68,20 @@ impl Core {
                     mod_revision: Revision(item.mod_revision),
                     version: item.version,
                     by: item.by,
-                    expiry: (item.lease != 0 || item.expires_unix_ms != 0)
-                        .then(|| Box::new(expiry)),
+                    expiry: (item.lease != 0 || item.expires_unix_ms != 0).then(|| Box::new(expiry)),
                 })
             }
-            Some(Message::Lease(lease)) => Record::Lease {
-                id: lease.lease,
-                ttl_ms: lease.ttl_ms,
-                left_ms,
-                by: lease.by,
-            },
+            Some(Message::Lease(lease)) => {
+                Record::Lease { id: lease.lease, ttl_ms: lease.ttl_ms, left_ms, by: lease.by }
+            }
             Some(Message::IdempotencyKey(used)) => Record::IdempotencyKey {
                 key: used.key,
                 fingerprint: from_bytes(&used.fingerprint, "a fingerprint")?,
                 outcome: used.outcome,
             },
-            Some(Message::Retained(it)) => Record::Retention {
-                prefix: it.prefix,
-                history_ms: it.history_ms,
-            },
+            Some(Message::Retained(it)) => Record::Retention { prefix: it.prefix, history_ms: it.history_ms },
             None => {
-                return Err(ApiError::bad_request(
-                    "the backup has a record of a kind that this version does not know",
-                ));
+                return Err(ApiError::bad_request("the backup has a record of a kind that this version does not know"));
             }
         })
     }
@@ -142,9 +93,7 @@ impl Core {
         request: v1::BeginBackupRequest,
     ) -> Result<v1::BackupMoment, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        let Answer::BeginBackup(moment) = self
-            .inquire(Question::BeginBackup, Fresh::Linearizable, deadline)
-            .await?
+        let Answer::BeginBackup(moment) = self.inquire(Question::BeginBackup, Fresh::Linearizable, deadline).await?
         else {
             return Err(unexpected_answer());
         };
@@ -153,10 +102,7 @@ impl Core {
             revision: moment.revision.0,
             taken_unix_ms: wall_ms(),
             data_bytes: moment.data_bytes,
-            node: self
-                .view()
-                .map(|view| view.me.name.clone())
-                .unwrap_or_default(),
+            node: self.view().map(|view| view.me.name.clone()).unwrap_or_default(),
             id: to_bytes(moment.pin.0),
             clock_ms: moment.clock_ms,
             policy: self.policy_to_back_up(who, deadline).await?,
@@ -164,14 +110,8 @@ impl Core {
     }
 
     /// Reads the next page of a backup.
-    pub(crate) async fn read_backup(
-        &self,
-        request: v1::ReadBackupRequest,
-    ) -> Result<v1::BackupPage, ApiError> {
-        let (given, deadline) = (
-            request.moment.unwrap_or_default(),
-            self.deadline(request.timeout_ms)?,
-        );
+    pub(crate) async fn read_backup(&self, request: v1::ReadBackupRequest) -> Result<v1::BackupPage, ApiError> {
+        let (given, deadline) = (request.moment.unwrap_or_default(), self.deadline(request.timeout_ms)?);
         let pin = RandomId(from_bytes(&given.id, "the backup's id")?);
         self.check_cluster(&given.cluster_id)?;
         let _slot = self.admit(Kind::Other)?;
@@ -181,21 +121,10 @@ impl Core {
             clock_ms: given.clock_ms,
             data_bytes: given.data_bytes,
         };
-        match self
-            .inquire(
-                Question::Backup {
-                    moment,
-                    cursor: request.cursor,
-                },
-                Fresh::Local,
-                deadline,
-            )
-            .await?
-        {
-            Answer::Backup(records, next) => Ok(v1::BackupPage {
-                records: records.into_iter().map(to_message).collect(),
-                next,
-            }),
+        match self.inquire(Question::Backup { moment, cursor: request.cursor }, Fresh::Local, deadline).await? {
+            Answer::Backup(records, next) => {
+                Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next })
+            }
             _ => Err(unexpected_answer()),
         }
     }
@@ -206,23 +135,14 @@ impl Core {
         who: &Who,
         request: v1::RestoreRequest,
     ) -> Result<v1::RestoreResponse, ApiError> {
-        let (moment, deadline) = (
-            request.moment.unwrap_or_default(),
-            self.deadline(request.timeout_ms)?,
-        );
+        let (moment, deadline) = (request.moment.unwrap_or_default(), self.deadline(request.timeout_ms)?);
         if request.first == 0 {
             // A session that is opened before the level is logged counts as a write.
-            self.status_at_watch_level(Fresh::Linearizable, deadline)
-                .await?;
+            self.status_at_watch_level(Fresh::Linearizable, deadline).await?;
         }
-        let policy = self
-            .policy_to_restore(who, moment.policy.clone(), deadline)
-            .await?;
+        let policy = self.policy_to_restore(who, moment.policy.clone(), deadline).await?;
         let since_ms = wall_ms().saturating_sub(moment.taken_unix_ms);
-        let records = request
-            .records
-            .into_iter()
-            .map(|record| self.to_record(record));
+        let records = request.records.into_iter().map(|record| self.to_record(record));
         let step = RestoreStep {
             backup: from_bytes(&moment.id, "the backup's id")?,
             // WATCH-5: the old cluster may have gone on, with revisions that are ahead of its clock.
@@ -233,40 +153,18 @@ impl Core {
         };
         // ACCESS-4: a step without records shows that the cluster is empty, and keeps it so.
         if let Some(policy) = policy {
-            let begin = RestoreStep {
-                first: 0,
-                records: Vec::new(),
-                is_last: false,
-                ..step
-            };
-            let begun = self
-                .write_one(who, "restore", Op::Restore(Box::new(begin)), "", deadline)
-                .await
-                .map_err(step_error)?;
+            let begin = RestoreStep { first: 0, records: Vec::new(), is_last: false, ..step };
+            let begun =
+                self.write_one(who, "restore", Op::Restore(Box::new(begin)), "", deadline).await.map_err(step_error)?;
             // One that is whole already is not touched.
-            if matches!(
-                begun,
-                (
-                    _,
-                    Some(OpResult::Restore {
-                        is_whole: false,
-                        ..
-                    })
-                )
-            ) {
+            if matches!(begun, (_, Some(OpResult::Restore { is_whole: false, .. }))) {
                 self.change_policy(who, policy).await?;
             }
         }
-        match self
-            .write_one(who, "restore", Op::Restore(Box::new(step)), "", deadline)
-            .await
-            .map_err(step_error)?
-        {
-            (revision, Some(OpResult::Restore { records, is_whole })) => Ok(v1::RestoreResponse {
-                records,
-                whole: is_whole,
-                revision,
-            }),
+        match self.write_one(who, "restore", Op::Restore(Box::new(step)), "", deadline).await.map_err(step_error)? {
+            (revision, Some(OpResult::Restore { records, is_whole })) => {
+                Ok(v1::RestoreResponse { records, whole: is_whole, revision })
+            }
             _ => Err(unexpected_answer()),
         }
     }
@@ -278,10 +176,7 @@ impl Core {
         request: v1::AbandonRestoreRequest,
     ) -> Result<v1::AbandonRestoreResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        let records = match self
-            .write_one(who, "restore", Op::AbandonRestore, "", deadline)
-            .await?
-        {
+        let records = match self.write_one(who, "restore", Op::AbandonRestore, "", deadline).await? {
             (_, Some(OpResult::Restore { records, .. })) => Some(records),
             _ => None,
         };
@@ -310,14 +205,11 @@ impl Core {
 /// The error of a restore's step, with a way out that there is during a restore.
 fn step_error(error: ApiError) -> ApiError {
     match error.code {
-        _ if error == restoring() => ApiError::new(
-            ErrorCode::PreconditionFailed,
-            "a restore of another backup is under way",
-        )
-        .with_remedy("Finish that one, or empty the data directories."),
-        ErrorCode::QuotaExceeded => {
-            error.with_remedy("Raise storage.quota_bytes on all nodes, and restart them.")
+        _ if error == restoring() => {
+            ApiError::new(ErrorCode::PreconditionFailed, "a restore of another backup is under way")
+                .with_remedy("Finish that one, or empty the data directories.")
         }
+        ErrorCode::QuotaExceeded => error.with_remedy("Raise storage.quota_bytes on all nodes, and restart them."),
         _ => error,
     }
 }

@@ -21,17 +21,13 @@ const BLOCK_WAIT: Duration = Duration::from_millis(700);
 
 /// The answer to `GET /v1/bft`. NOT_READY until consensusd has reported.
 pub(crate) fn status(core: &Core) -> Result<v1::BftStatus, ApiError> {
-    let view = core
-        .view()
-        .filter(|view| view.bft.is_some() || !core.is_bft());
+    let view = core.view().filter(|view| view.bft.is_some() || !core.is_bft());
     let view = view.ok_or_else(|| core.not_ready())?;
     Ok(document(&view, &tamperlock::chains(core, &view)))
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
+    bytes.iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
 }
 
 fn key_text(view: &ClusterView, node: NodeId, key: &[u8]) -> String {
@@ -59,11 +55,7 @@ pub(crate) fn document(view: &ClusterView, chains: &[v1::Chain]) -> v1::BftStatu
     });
     let pending = bft.pending.iter().map(|change| v1::PendingChange {
         text: judge::words::bounded(&change.text),
-        approved_by: change
-            .approved_by
-            .iter()
-            .map(|node| node_name(view, *node))
-            .collect(),
+        approved_by: change.approved_by.iter().map(|node| node_name(view, *node)).collect(),
     });
     let votes = &bft.votes;
     v1::BftStatus {
@@ -81,11 +73,7 @@ pub(crate) fn document(view: &ClusterView, chains: &[v1::Chain]) -> v1::BftStatu
         rounds_failed: votes.rounds_failed,
         blocks: votes.blocks,
         commands: votes.commands,
-        validators: bft
-            .validators
-            .iter()
-            .map(|one| validator(view, one))
-            .collect(),
+        validators: bft.validators.iter().map(|one| validator(view, one)).collect(),
         guards: guards.collect(),
         pending: pending.collect(),
         ..off
@@ -117,47 +105,22 @@ fn validator(view: &ClusterView, validator: &ValidatorView) -> v1::Validator {
 }
 
 /// Has this node approve a guard. Returns the status, which shows the guard or who approves it so far.
-pub(crate) async fn set_guard(
-    core: &Core,
-    who: &Who,
-    request: v1::GuardRequest,
-) -> Result<v1::BftStatus, ApiError> {
+pub(crate) async fn set_guard(core: &Core, who: &Who, request: v1::GuardRequest) -> Result<v1::BftStatus, ApiError> {
     core.require_bft("guards")?;
     let deadline = core.deadline(request.timeout_ms)?;
-    let keys = request
-        .keys
-        .iter()
-        .map(|key| <[u8; 32]>::try_from(&key[..]));
-    let keys = keys
-        .collect::<Result<_, _>>()
-        .map_err(|_| ApiError::bad_request("an Ed25519 public key has 32 bytes"))?;
-    let guards =
-        |view: &Option<Arc<ClusterView>>| Some(view.as_ref()?.bft.as_ref()?.guards.clone());
+    let keys = request.keys.iter().map(|key| <[u8; 32]>::try_from(&key[..]));
+    let keys =
+        keys.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("an Ed25519 public key has 32 bytes"))?;
+    let guards = |view: &Option<Arc<ClusterView>>| Some(view.as_ref()?.bft.as_ref()?.guards.clone());
     let before = guards(&core.view());
-    core.change_members(
-        who,
-        MembersAction::Guard {
-            prefix: request.prefix.into(),
-            keys,
-        },
-        deadline,
-    )
-    .await?;
+    core.change_members(who, MembersAction::Guard { prefix: request.prefix.into(), keys }, deadline).await?;
     let mut views = core.calls().watch_view();
-    let _ = timeout_at(
-        deadline.min(Instant::now() + BLOCK_WAIT),
-        views.wait_for(|view| guards(view) != before),
-    )
-    .await;
+    let _ = timeout_at(deadline.min(Instant::now() + BLOCK_WAIT), views.wait_for(|view| guards(view) != before)).await;
     status(core)
 }
 
 /// Reads a key, with the signatures of more validators than can lie.
-pub(crate) async fn attest(
-    core: &Core,
-    who: &Who,
-    request: v1::AttestRequest,
-) -> Result<v1::Attestation, ApiError> {
+pub(crate) async fn attest(core: &Core, who: &Who, request: v1::AttestRequest) -> Result<v1::Attestation, ApiError> {
     core.require_bft("attested reads")?;
     core.check_key(format_args!("the key"), &request.key)?;
     if !(1..=NONCE_BYTES_MAX).contains(&request.nonce.len()) {
@@ -167,18 +130,9 @@ pub(crate) async fn attest(
         )));
     }
     let deadline = core.deadline(request.timeout_ms)?;
-    let (_, entry) = core
-        .allow_keys(
-            who,
-            "get",
-            Need::Read(Keys::One(&request.key)),
-            Fresh::Linearizable,
-            deadline,
-        )
-        .await?;
-    let attested = core
-        .ask_attestation(&request.key, &request.nonce, deadline)
-        .await;
+    let (_, entry) =
+        core.allow_keys(who, "get", Need::Read(Keys::One(&request.key)), Fresh::Linearizable, deadline).await?;
+    let attested = core.ask_attestation(&request.key, &request.nonce, deadline).await;
     if let Some(mut entry) = entry {
         entry.end(attested.as_ref().map(|_| 0));
     }

@@ -38,30 +38,21 @@ pub struct RequestCapacity {
 impl ByteBudget {
     /// A budget of `max` bytes.
     pub fn new(max: usize) -> Arc<ByteBudget> {
-        Arc::new(ByteBudget {
-            taken: AtomicUsize::new(0),
-            max,
-            refusals: AtomicU64::new(0),
-        })
+        Arc::new(ByteBudget { taken: AtomicUsize::new(0), max, refusals: AtomicU64::new(0) })
     }
 
     /// Takes capacity for a request whose body is still to come, if there is any.
     pub fn take_request(self: &Arc<Self>) -> Option<Arc<RequestCapacity>> {
-        let capacity = Arc::new(RequestCapacity {
-            budget: self.clone(),
-            bytes: AtomicUsize::new(0),
-        });
+        let capacity = Arc::new(RequestCapacity { budget: self.clone(), bytes: AtomicUsize::new(0) });
         capacity.grow(OVERHEAD_BYTES).then_some(capacity)
     }
 
     /// Takes capacity for so many bytes. `false`: more than `max` would be taken then.
     pub(crate) fn take(&self, bytes: usize, max: usize) -> bool {
-        let more = self
-            .taken
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
-                let after = taken.checked_add(bytes)?;
-                (after <= max).then_some(after)
-            });
+        let more = self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
+            let after = taken.checked_add(bytes)?;
+            (after <= max).then_some(after)
+        });
         more.is_ok()
     }
 
@@ -126,19 +117,9 @@ pub struct Metered<B = Incoming> {
 
 impl<B: Body> Metered<B> {
     /// The same request with a body that has to be complete by `until`.
-    pub fn request(
-        request: Request<B>,
-        capacity: Option<Arc<RequestCapacity>>,
-        until: Instant,
-    ) -> Request<Metered<B>> {
+    pub fn request(request: Request<B>, capacity: Option<Arc<RequestCapacity>>, until: Instant) -> Request<Metered<B>> {
         let has_end_flag = request.version() == Version::HTTP_2;
-        request.map(|body| Metered {
-            body,
-            capacity,
-            until,
-            timer: None,
-            has_end_flag,
-        })
+        request.map(|body| Metered { body, capacity, until, timer: None, has_end_flag })
     }
 
     /// Whether a body that has ended is complete: its content-length has come, and over HTTP/2 END_STREAM. Chunks over HTTP/1.1 have an end
@@ -161,28 +142,16 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
             let until = self.until;
-            let timer = self
-                .timer
-                .get_or_insert_with(|| Box::pin(sleep_until(until)));
-            return timer
-                .as_mut()
-                .poll(context)
-                .map(|()| Some(Err(late().to_status())));
+            let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(until)));
+            return timer.as_mut().poll(context).map(|()| Some(Err(late().to_status())));
         };
         Poll::Ready(match frame {
             None => (!self.is_complete()).then(|| Err(broken_off("its end is missing"))),
             Some(Err(broken)) => Some(Err(broken_off(broken))),
             Some(Ok(frame)) => {
                 let bytes = frame.data_ref().map_or(0, Bytes::len);
-                let has_capacity = self
-                    .capacity
-                    .as_ref()
-                    .is_none_or(|capacity| capacity.grow(bytes));
-                Some(if has_capacity {
-                    Ok(frame)
-                } else {
-                    Err(no_capacity().to_status())
-                })
+                let has_capacity = self.capacity.as_ref().is_none_or(|capacity| capacity.grow(bytes));
+                Some(if has_capacity { Ok(frame) } else { Err(no_capacity().to_status()) })
             }
         })
     }
@@ -198,11 +167,9 @@ where
 
 /// The error of a body that broke off (BODY-1). The code matters: tonic takes a request that ends with `CANCELLED` for complete.
 fn broken_off(why: impl std::fmt::Display) -> tonic::Status {
-    ApiError::bad_request(format!(
-        "the request's body broke off, nothing was done: {why}"
-    ))
-    .with_remedy("Send the whole request again.")
-    .to_status()
+    ApiError::bad_request(format!("the request's body broke off, nothing was done: {why}"))
+        .with_remedy("Send the whole request again.")
+        .to_status()
 }
 
 /// The error of a body that does not come in time.

@@ -26,21 +26,14 @@ pub async fn elections(core: &Core, deadline: Instant) -> Result<v1::ElectionsRe
     let mut items = Vec::new();
     // In BFT mode there are none.
     for group in view.groups.iter().filter(|_| !core.is_bft()) {
-        let answer = core
-            .read_local(group.id, Query::Elections, deadline)
-            .await?;
-        items.extend(
-            answer
-                .elections
-                .into_iter()
-                .map(|(at, election)| v1::Election {
-                    at_unix_ms: at.unix_ms(),
-                    group: group.id.0.into(),
-                    term: election.term,
-                    leader: node_name(&view, election.node),
-                    reason: reason(&view, &election),
-                }),
-        );
+        let answer = core.read_local(group.id, Query::Elections, deadline).await?;
+        items.extend(answer.elections.into_iter().map(|(at, election)| v1::Election {
+            at_unix_ms: at.unix_ms(),
+            group: group.id.0.into(),
+            term: election.term,
+            leader: node_name(&view, election.node),
+            reason: reason(&view, &election),
+        }));
     }
     items.sort_by_key(|election| std::cmp::Reverse((election.at_unix_ms, election.group)));
     items.truncate(ITEMS_MAX);

@@ -40,13 +40,8 @@ const DATA_READS: [&str; 6] = [
     "/mareedb.v1.Locks/Holders",
 ];
 /// The same that may write. Renewals are never refused for load: locks would be lost with them.
-const DATA_WRITES: [&str; 5] = [
-    rest::LEASES,
-    rest::LOCKS,
-    "/mareedb.v1.Leases/",
-    "/mareedb.v1.Locks/",
-    "/mareedb.v1.Backups/",
-];
+const DATA_WRITES: [&str; 5] =
+    [rest::LEASES, rest::LOCKS, "/mareedb.v1.Leases/", "/mareedb.v1.Locks/", "/mareedb.v1.Backups/"];
 
 /// The routes of a port behind these checks, for one connection.
 #[derive(Clone)]
@@ -80,20 +75,13 @@ impl Gate {
             connected_at,
             requests: Arc::default(),
             // Until its connection is known.
-            client: Arc::new(Client {
-                is_local: false,
-                ..Client::local(Transport::Plain)
-            }),
+            client: Arc::new(Client { is_local: false, ..Client::local(Transport::Plain) }),
         }
     }
 
     /// The gate of a connection that was made then.
     pub fn for_connection(&self, connected_at: ConnectedAt) -> Gate {
-        Gate {
-            connected_at,
-            requests: Arc::default(),
-            ..self.clone()
-        }
+        Gate { connected_at, requests: Arc::default(), ..self.clone() }
     }
 
     /// The same, once it is known who has made the connection.
@@ -124,10 +112,7 @@ impl Gate {
     /// The answer to anything but gRPC on the port of gRPC.
     fn not_grpc(&self) -> Response<AnswerBody> {
         let what = "this port speaks gRPC (HTTP/2, application/grpc)";
-        let way_out = format!(
-            "REST and the console are on port {}.",
-            self.core.config.server.rest_port
-        );
+        let way_out = format!("REST and the console are on port {}.", self.core.config.server.rest_port);
         let error = ApiError::bad_request(what).with_remedy(way_out);
         let mut response = error_answer(error, Api::Rest);
         *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
@@ -135,11 +120,7 @@ impl Gate {
     }
 
     /// Adds how long the connection stays open, and `OPTIONS` where `Allow` lists methods.
-    fn with_headers(
-        &self,
-        mut response: Response<AnswerBody>,
-        version: Version,
-    ) -> Response<AnswerBody> {
+    fn with_headers(&self, mut response: Response<AnswerBody>, version: Version) -> Response<AnswerBody> {
         if let Some(allowed) = response.headers_mut().get_mut(header::ALLOW)
             && let Ok(methods) = allowed.to_str()
             && let Ok(with_options) = HeaderValue::try_from(format!("{methods},OPTIONS"))
@@ -203,20 +184,16 @@ impl Service<Request<Incoming>> for Gate {
         let path = request.uri().path();
         let operation = operation(request.method(), path);
         let kind = answer_kind(operation, path);
-        let api = if path.starts_with(grpc::PATHS) {
-            Api::Grpc
-        } else {
-            Api::Rest
-        };
+        let api = if path.starts_with(grpc::PATHS) { Api::Grpc } else { Api::Rest };
         let rule = match self.port {
             Port::Grpc => routes::of_call(path),
             Port::Rest => routes::of_route(request.method(), path),
         };
         if rule != Rule::Health {
             if self.lacks_tls() {
-                return Either::Left(ready(Ok(
-                    self.with_headers(error_answer(needs_tls(), self.port.into()), version)
-                )));
+                return Either::Left(ready(
+                    Ok(self.with_headers(error_answer(needs_tls(), self.port.into()), version)),
+                ));
             }
             self.client.count_if_plain(&self.core.peers().tls.plain);
         }
@@ -227,9 +204,7 @@ impl Service<Request<Incoming>> for Gate {
                 "in BFT mode a node takes orders only from its own machine; nothing was done",
             );
             let error = error.with_remedy("Log in there, and run the command without --endpoint.");
-            return Either::Left(ready(Ok(
-                self.with_headers(error_answer(error, api), version)
-            )));
+            return Either::Left(ready(Ok(self.with_headers(error_answer(error, api), version))));
         }
         // In this order: looking whether it is full counts a refusal.
         if operation.is_some() && self.core.admission.is_full() {
@@ -290,12 +265,7 @@ fn answer_kind(operation: Option<&'static str>, path: &str) -> AnswerKind {
 }
 
 /// The answer with its capacity, or an error. The request was counted when it was carried out.
-fn with_capacity(
-    core: &Core,
-    answer: Response<Body>,
-    api: Api,
-    kind: AnswerKind,
-) -> Response<AnswerBody> {
+fn with_capacity(core: &Core, answer: Response<Body>, api: Api, kind: AnswerKind) -> Response<AnswerBody> {
     let (head, body) = answer.into_parts();
     match AnswerBody::with_capacity(body, &core.answer_bytes, kind) {
         Some(body) => Response::from_parts(head, body),
@@ -325,8 +295,7 @@ impl Gate {
             None => Either::Left(self.routes.call(metered.map(Body::new))),
             Some(encoding) => {
                 let (capacity, max) = (capacity.clone(), self.core.body_bytes_max());
-                let inflated =
-                    metered.map(|body| Body::new(Inflated::new(body, encoding, capacity, max)));
+                let inflated = metered.map(|body| Body::new(Inflated::new(body, encoding, capacity, max)));
                 Either::Right(self.routes.call(inflated))
             }
         };
@@ -349,8 +318,7 @@ impl Gate {
             {
                 response = ApiError::to_status(&error).into_http();
             }
-            let answer = with_capacity(&gate.core, response, api, kind)
-                .map(|answer| answer.for_request(open_request));
+            let answer = with_capacity(&gate.core, response, api, kind).map(|answer| answer.for_request(open_request));
             Ok(gate.with_headers(answer, version))
         }
     }
@@ -372,10 +340,8 @@ impl From<Port> for Api {
 }
 
 fn needs_tls() -> ApiError {
-    ApiError::bad_request(
-        "this node takes only TLS: use https:// on the same port; nothing was done",
-    )
-    .with_remedy("maree-db-cli and curl need the CA: --ca ca.pem, --cacert ca.pem.")
+    ApiError::bad_request("this node takes only TLS: use https:// on the same port; nothing was done")
+        .with_remedy("maree-db-cli and curl need the CA: --ca ca.pem, --cacert ca.pem.")
 }
 
 /// The operation as which a request is counted; `None`: it takes no slot.
@@ -446,23 +412,11 @@ mod tests {
             (Method::PUT, "/v1/kv/a", AnswerKind::Written),
             (Method::DELETE, "/v1/kv/a", AnswerKind::Written),
             (Method::POST, "/mareedb.v1.Kv/Txn", AnswerKind::Written),
-            (
-                Method::POST,
-                "/v1/cluster/transfer-leadership",
-                AnswerKind::Written,
-            ),
-            (
-                Method::POST,
-                "/mareedb.v1.Cluster/TransferLeadership",
-                AnswerKind::Written,
-            ),
+            (Method::POST, "/v1/cluster/transfer-leadership", AnswerKind::Written),
+            (Method::POST, "/mareedb.v1.Cluster/TransferLeadership", AnswerKind::Written),
             (Method::GET, "/v1/cluster", AnswerKind::Status),
             (Method::GET, "/v1/cluster/elections", AnswerKind::Status),
-            (
-                Method::POST,
-                "/mareedb.v1.Cluster/Status",
-                AnswerKind::Status,
-            ),
+            (Method::POST, "/mareedb.v1.Cluster/Status", AnswerKind::Status),
             (Method::GET, "/metrics", AnswerKind::Status),
         ];
         for (method, path, expected) in cases {
@@ -478,12 +432,7 @@ mod tests {
         assert!(!core.answer_bytes_are_full());
         assert!(core.answer_bytes.take(max - core.body_bytes_max(), max));
         assert!(core.answer_bytes_are_full());
-        for (what, refused) in [
-            ("get", false),
-            ("range", true),
-            ("txn", true),
-            ("put", false),
-        ] {
+        for (what, refused) in [("get", false), ("range", true), ("txn", true), ("put", false)] {
             assert_eq!(has_unbounded_answer(what), refused, "{what}");
         }
         let answer = || Response::new(Body::from("v"));

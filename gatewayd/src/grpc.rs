@@ -44,8 +44,7 @@ const ORDERS: [&str; 3] = ["Seal", "Rebuild", "Release"];
 pub(crate) fn changes_cluster(path: &str) -> bool {
     let call = path.strip_prefix("/mareedb.v1.Cluster/");
     let order = path.strip_prefix("/mareedb.v1.Trust/");
-    call.is_some_and(|call| !READS.contains(&call))
-        || order.is_some_and(|call| ORDERS.contains(&call))
+    call.is_some_and(|call| !READS.contains(&call)) || order.is_some_and(|call| ORDERS.contains(&call))
 }
 
 /// Part of a client's deadline that is kept to send the answer; at most a tenth.
@@ -61,11 +60,7 @@ pub struct Services {
 
 /// The services as routes.
 pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) -> Routes {
-    let services = Services {
-        core: core.clone(),
-        boards: boards.clone(),
-        console: console.clone(),
-    };
+    let services = Services { core: core.clone(), boards: boards.clone(), console: console.clone() };
     let limit = core.body_bytes_max();
     let mut builder = RoutesBuilder::default();
     builder
@@ -80,9 +75,7 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
         .add_service(VitalsServer::new(services.clone()))
         .add_service(health::service(core.clone()));
     // Older clients know only the older version.
-    let reflection = reflection()
-        .build_v1()
-        .and_then(|new| Ok((new, reflection().build_v1alpha()?)));
+    let reflection = reflection().build_v1().and_then(|new| Ok((new, reflection().build_v1alpha()?)));
     match reflection {
         Ok((new, old)) => {
             builder.add_service(new).add_service(old);
@@ -90,11 +83,7 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
         Err(error) => tracing::error!(%error, "no gRPC reflection"),
     }
     let watch = axum::routing::post(move |request| watch::serve(services, request));
-    builder
-        .routes()
-        .into_axum_router()
-        .route(watch::PATH, watch)
-        .into()
+    builder.routes().into_axum_router().route(watch::PATH, watch).into()
 }
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {
@@ -105,11 +94,7 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
 
 /// The caller, as the gate has found it.
 fn who_of<T>(request: &Request<T>) -> Who {
-    request
-        .extensions()
-        .get()
-        .cloned()
-        .expect("each request passes the gate")
+    request.extensions().get().cloned().expect("each request passes the gate")
 }
 
 /// The message of a request, with a timeout.
@@ -173,32 +158,19 @@ impl RangeLeft {
             0 => u64::MAX,
             limit => limit,
         };
-        RangeLeft {
-            request,
-            left,
-            last_page_bytes: None,
-        }
+        RangeLeft { request, left, last_page_bytes: None }
     }
 
     /// Reads one page, and returns what is left after it.
-    async fn next_page(
-        self,
-        core: &Core,
-        who: &Who,
-    ) -> Result<(v1::RangeResponse, Option<RangeLeft>), ApiError> {
-        let RangeLeft {
-            mut request,
-            left,
-            last_page_bytes,
-        } = self;
+    async fn next_page(self, core: &Core, who: &Who) -> Result<(v1::RangeResponse, Option<RangeLeft>), ApiError> {
+        let RangeLeft { mut request, left, last_page_bytes } = self;
         let deadline = core.deadline(request.timeout_ms)?;
         // A stream that has begun waits for capacity rather than to fail, and reads no page in vain. The page takes its own after this is
         // released.
         let _capacity = match last_page_bytes {
             None => None,
             Some(bytes) => {
-                let capacity =
-                    answers::wait_for_capacity(&core.answer_bytes, bytes, deadline).await;
+                let capacity = answers::wait_for_capacity(&core.answer_bytes, bytes, deadline).await;
                 Some(capacity.ok_or_else(answers::no_capacity)?)
             }
         };
@@ -208,17 +180,9 @@ impl RangeLeft {
         let left = left.saturating_sub(page.items.len() as u64);
         let range_left = page.next.filter(|_| left > 0).map(|next| {
             crate::kv::continue_at(&mut request, page.revision, next);
-            RangeLeft {
-                request,
-                left,
-                last_page_bytes: Some(bytes),
-            }
+            RangeLeft { request, left, last_page_bytes: Some(bytes) }
         });
-        let response = v1::RangeResponse {
-            items: page.items,
-            revision: page.revision,
-            age_ms: page.age_ms,
-        };
+        let response = v1::RangeResponse { items: page.items, revision: page.revision, age_ms: page.age_ms };
         Ok((response, range_left))
     }
 }
@@ -251,41 +215,28 @@ pub(crate) fn error_without_details(core: &Core, headers: &HeaderMap) -> Option<
 
 #[tonic::async_trait]
 impl Kv for Services {
-    async fn put(
-        &self,
-        request: Request<v1::PutRequest>,
-    ) -> Result<Response<v1::PutResponse>, Status> {
+    async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         self.measure("put", self.core.put(&who, request)).await
     }
 
-    async fn get(
-        &self,
-        request: Request<v1::GetRequest>,
-    ) -> Result<Response<v1::GetResponse>, Status> {
+    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         self.measure("get", self.core.get(&who, request)).await
     }
 
-    async fn delete(
-        &self,
-        request: Request<v1::DeleteRequest>,
-    ) -> Result<Response<v1::DeleteResponse>, Status> {
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("delete", self.core.delete(&who, request))
-            .await
+        self.measure("delete", self.core.delete(&who, request)).await
     }
 
     type RangeStream = BoxStream<'static, Result<v1::RangeResponse, Status>>;
 
     /// A page is read when the client's window has space for it: one that does not read on holds no page and no slot.
-    async fn range(
-        &self,
-        request: Request<v1::RangeRequest>,
-    ) -> Result<Response<Self::RangeStream>, Status> {
+    async fn range(&self, request: Request<v1::RangeRequest>) -> Result<Response<Self::RangeStream>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         let all = RangeLeft::of(request);
@@ -306,10 +257,7 @@ impl Kv for Services {
         Ok(Response::new(pages.boxed()))
     }
 
-    async fn txn(
-        &self,
-        request: Request<v1::TxnRequest>,
-    ) -> Result<Response<v1::TxnResponse>, Status> {
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         self.measure("txn", self.core.txn(&who, request)).await
@@ -318,18 +266,12 @@ impl Kv for Services {
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
 
     /// A message is made when the client's window has space for it.
-    async fn watch(
-        &self,
-        _: Request<v1::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         // A POST has a route of its own.
         Err(Status::unimplemented("Watch is called by POST"))
     }
 
-    async fn count(
-        &self,
-        request: Request<v1::RangeRequest>,
-    ) -> Result<Response<v1::CountResponse>, Status> {
+    async fn count(&self, request: Request<v1::RangeRequest>) -> Result<Response<v1::CountResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         self.measure("range", self.core.count(&who, request)).await
@@ -341,18 +283,13 @@ impl Kv for Services {
     ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("delete", self.core.delete_range(&who, request))
-            .await
+        self.measure("delete", self.core.delete_range(&who, request)).await
     }
 
-    async fn versions(
-        &self,
-        request: Request<v1::VersionsRequest>,
-    ) -> Result<Response<v1::VersionsResponse>, Status> {
+    async fn versions(&self, request: Request<v1::VersionsRequest>) -> Result<Response<v1::VersionsResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("range", self.core.versions(&who, request))
-            .await
+        self.measure("range", self.core.versions(&who, request)).await
     }
 
     async fn retention(
@@ -361,8 +298,7 @@ impl Kv for Services {
     ) -> Result<Response<v1::RetentionResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("retention", self.core.retention(&who, request))
-            .await
+        self.measure("retention", self.core.retention(&who, request)).await
     }
 }
 
@@ -390,69 +326,38 @@ impl Cluster for Services {
         self.measure("transfer_leadership", transfer).await
     }
 
-    async fn add_node(
-        &self,
-        request: Request<v1::AddNodeRequest>,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
+    async fn add_node(&self, request: Request<v1::AddNodeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        let action = MembersAction::Add {
-            addr: request.addr,
-            replaces: request.replace,
-            reads_only: request.reads_only,
-        };
-        self.change_members(&who, "add_node", action, request.timeout_ms)
-            .await
+        let action =
+            MembersAction::Add { addr: request.addr, replaces: request.replace, reads_only: request.reads_only };
+        self.change_members(&who, "add_node", action, request.timeout_ms).await
     }
 
-    async fn remove_node(
-        &self,
-        request: Request<v1::RemoveNodeRequest>,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
+    async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        let action = MembersAction::Remove {
-            name: request.name,
-            force: request.force,
-        };
-        self.change_members(&who, "remove_node", action, request.timeout_ms)
-            .await
+        let action = MembersAction::Remove { name: request.name, force: request.force };
+        self.change_members(&who, "remove_node", action, request.timeout_ms).await
     }
 
-    async fn cancel_job(
-        &self,
-        request: Request<v1::CancelJobRequest>,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
+    async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> Result<Response<v1::JobsResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         let action = MembersAction::Cancel { name: request.name };
-        self.change_members(&who, "cancel_job", action, request.timeout_ms)
-            .await
+        self.change_members(&who, "cancel_job", action, request.timeout_ms).await
     }
 
-    async fn jobs(
-        &self,
-        request: Request<v1::JobsRequest>,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
+    async fn jobs(&self, request: Request<v1::JobsRequest>) -> Result<Response<v1::JobsResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.change_members(&who, "jobs", MembersAction::Jobs, request.timeout_ms)
-            .await
+        self.change_members(&who, "jobs", MembersAction::Jobs, request.timeout_ms).await
     }
 
-    async fn finalize(
-        &self,
-        request: Request<v1::FinalizeRequest>,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
+    async fn finalize(&self, request: Request<v1::FinalizeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.change_members(
-            &who,
-            "finalize",
-            MembersAction::Finalize,
-            request.timeout_ms,
-        )
-        .await
+        self.change_members(&who, "finalize", MembersAction::Finalize, request.timeout_ms).await
     }
 
     async fn install_licence(
@@ -477,49 +382,28 @@ impl Cluster for Services {
         let drained = async {
             let deadline = self.core.deadline(request.timeout_ms)?;
             let (drains, dry_run) = (!request.undrain, request.dry_run);
-            who.does(format_args!(
-                "drain {}: {drains}, dry run: {dry_run}",
-                request.name
-            ));
-            self.core
-                .drain(&request.name, drains, dry_run, deadline)
-                .await?;
+            who.does(format_args!("drain {}: {drains}, dry run: {dry_run}", request.name));
+            self.core.drain(&request.name, drains, dry_run, deadline).await?;
             Ok(v1::DrainNodeResponse {})
         };
         self.measure("drain_node", drained).await
     }
 
-    async fn bft(
-        &self,
-        _request: Request<v1::BftRequest>,
-    ) -> Result<Response<v1::BftStatus>, Status> {
+    async fn bft(&self, _request: Request<v1::BftRequest>) -> Result<Response<v1::BftStatus>, Status> {
         Ok(Response::new(crate::bft::status(&self.core)?))
     }
 
-    async fn set_guard(
-        &self,
-        request: Request<v1::GuardRequest>,
-    ) -> Result<Response<v1::BftStatus>, Status> {
+    async fn set_guard(&self, request: Request<v1::GuardRequest>) -> Result<Response<v1::BftStatus>, Status> {
         let who = who_of(&request);
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure(
-            "set_guard",
-            crate::bft::set_guard(&self.core, &who, request),
-        )
-        .await
+        self.measure("set_guard", crate::bft::set_guard(&self.core, &who, request)).await
     }
 
-    async fn overview(
-        &self,
-        _request: Request<v1::OverviewRequest>,
-    ) -> Result<Response<v1::Overview>, Status> {
+    async fn overview(&self, _request: Request<v1::OverviewRequest>) -> Result<Response<v1::Overview>, Status> {
         Ok(Response::new(self.console.overview()))
     }
 
-    async fn history(
-        &self,
-        request: Request<v1::HistoryRequest>,
-    ) -> Result<Response<v1::History>, Status> {
+    async fn history(&self, request: Request<v1::HistoryRequest>) -> Result<Response<v1::History>, Status> {
         let history = self.console.history(&request.get_ref().window).await;
         history.map(Response::new).map_err(Status::from)
     }
@@ -558,18 +442,13 @@ impl Node for Services {
         &self,
         _request: Request<v1::NodeStatusRequest>,
     ) -> Result<Response<v1::NodeStatusResponse>, Status> {
-        status::node(&self.core, &self.boards)
-            .map(Response::new)
-            .map_err(Status::from)
+        status::node(&self.core, &self.boards).map(Response::new).map_err(Status::from)
     }
 }
 
 #[tonic::async_trait]
 impl Vitals for Services {
-    async fn read(
-        &self,
-        request: Request<v1::VitalsRequest>,
-    ) -> Result<Response<v1::VitalsResponse>, Status> {
+    async fn read(&self, request: Request<v1::VitalsRequest>) -> Result<Response<v1::VitalsResponse>, Status> {
         let told = self.console.vitals().tell(request.get_ref());
         Ok(Response::new(told))
     }
@@ -589,10 +468,7 @@ mod tests {
     fn the_clients_deadline_replaces_a_missing_timeout() {
         let core = TestNode::new(Config::default()).core;
         let timeout_ms = |given: &str, own| {
-            let mut request = Request::new(v1::GetRequest {
-                timeout_ms: own,
-                ..v1::GetRequest::default()
-            });
+            let mut request = Request::new(v1::GetRequest { timeout_ms: own, ..v1::GetRequest::default() });
             let given = given.parse().unwrap();
             request.metadata_mut().insert("grpc-timeout", given);
             with_timeout(&core, request, |request| &mut request.timeout_ms).timeout_ms
@@ -619,20 +495,14 @@ mod tests {
         node.set_leaders(1, 1);
         let core = node.core.clone();
         let range_left = |timeout_ms, last_page_bytes| RangeLeft {
-            request: v1::RangeRequest {
-                start: Bytes::from_static(b"k"),
-                timeout_ms,
-                ..v1::RangeRequest::default()
-            },
+            request: v1::RangeRequest { start: Bytes::from_static(b"k"), timeout_ms, ..v1::RangeRequest::default() },
             left: u64::MAX,
             last_page_bytes,
         };
         let max = core.answer_bytes.max();
         assert!(core.answer_bytes.take(max, max));
         let last_page_bytes = Some(1 << 20);
-        let late = range_left(1, last_page_bytes)
-            .next_page(&core, Who::itself())
-            .await;
+        let late = range_left(1, last_page_bytes).next_page(&core, Who::itself()).await;
         let code = late.err().map(|late| late.code);
         assert_eq!(code, Some(ErrorCode::Overloaded));
         let mut page = pin!(range_left(60_000, last_page_bytes).next_page(&core, Who::itself()));

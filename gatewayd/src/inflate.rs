@@ -60,9 +60,9 @@ fn inflate(
     let mut plain = Vec::new();
     let mut step = [0; STEP_BYTES];
     loop {
-        let bytes = reader.read(&mut step).map_err(|error| {
-            ApiError::bad_request(format!("the message cannot be decompressed: {error}"))
-        })?;
+        let bytes = reader
+            .read(&mut step)
+            .map_err(|error| ApiError::bad_request(format!("the message cannot be decompressed: {error}")))?;
         if bytes == 0 {
             return Ok(plain);
         }
@@ -88,20 +88,8 @@ pub struct Inflated<B> {
 
 impl<B> Inflated<B> {
     /// Decompresses the messages of this body.
-    pub fn new(
-        body: B,
-        encoding: Encoding,
-        capacity: Option<Arc<RequestCapacity>>,
-        max: usize,
-    ) -> Inflated<B> {
-        Inflated {
-            body,
-            encoding,
-            capacity,
-            max,
-            buffer: BytesMut::new(),
-            unchanged_left: 0,
-        }
+    pub fn new(body: B, encoding: Encoding, capacity: Option<Arc<RequestCapacity>>, max: usize) -> Inflated<B> {
+        Inflated { body, encoding, capacity, max, buffer: BytesMut::new(), unchanged_left: 0 }
     }
 
     /// The next complete message, or what has come of one that passes unchanged.
@@ -235,11 +223,7 @@ mod tests {
     async fn compressed_messages_are_decompressed_and_others_pass_unchanged() {
         let message = b"one bell ".repeat(1000);
         for encoding in [Encoding::Gzip, Encoding::Deflate] {
-            let sent = [
-                framed(1, &compressed(encoding, &message)),
-                framed(1, &compressed(encoding, b"")),
-            ]
-            .concat();
+            let sent = [framed(1, &compressed(encoding, &message)), framed(1, &compressed(encoding, b""))].concat();
             let expected = [framed(0, &message), framed(0, b"")].concat();
             for piece in [1, 7, usize::MAX] {
                 let read = read(encoding, &sent, piece, None).await.unwrap();
@@ -248,12 +232,7 @@ mod tests {
         }
         // Its payload looks like the header of a compressed message.
         let plain = [framed(0, &[1, 0, 0, 0, 1].repeat(50)), framed(0, b"")].concat();
-        for as_is in [
-            plain,
-            framed(0, &message),
-            framed(7, b"x"),
-            b"\x01\0\0\0\x09ab".to_vec(),
-        ] {
+        for as_is in [plain, framed(0, &message), framed(7, b"x"), b"\x01\0\0\0\x09ab".to_vec()] {
             let read = read(Encoding::Gzip, &as_is, 3, None).await.unwrap();
             assert_eq!(read, as_is);
         }
@@ -265,18 +244,10 @@ mod tests {
     async fn a_few_bytes_that_stand_for_many_are_refused() {
         let gzip = |bytes: usize| framed(1, &compressed(Encoding::Gzip, &vec![0; bytes]));
         assert!(read(Encoding::Gzip, &gzip(MAX), 9999, None).await.is_ok());
-        assert!(
-            read(Encoding::Gzip, &gzip(MAX + 1), 9999, None)
-                .await
-                .is_err()
-        );
+        assert!(read(Encoding::Gzip, &gzip(MAX + 1), 9999, None).await.is_err());
         let budget = ByteBudget::new(MAX / 2);
         let capacity = budget.take_request();
-        assert!(
-            read(Encoding::Gzip, &gzip(MAX), 9999, capacity)
-                .await
-                .is_err()
-        );
+        assert!(read(Encoding::Gzip, &gzip(MAX), 9999, capacity).await.is_err());
         assert!(budget.take_request().is_some(), "its capacity is released");
     }
 }

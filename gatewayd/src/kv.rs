@@ -7,9 +7,7 @@ use bytes::Bytes;
 use mareedb_api::v1::{self, Consistency};
 use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX};
 use mareedb_config::bounds::KEY_BYTES_MAX;
-use mareedb_ipc::wire::lasting::command::{
-    ClientSignature, IdempotencyKey, Op, OpResult, Txn, TxnResult,
-};
+use mareedb_ipc::wire::lasting::command::{ClientSignature, IdempotencyKey, Op, OpResult, Txn, TxnResult};
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, encode};
 use std::fmt::Arguments;
@@ -48,15 +46,9 @@ impl Core {
     pub fn deadline(&self, timeout_ms: u64) -> Result<Instant, ApiError> {
         let max = self.config.limits.timeout_ms_max;
         if timeout_ms > max {
-            return Err(ApiError::bad_request(format!(
-                "timeout_ms is {timeout_ms}, at most {max}"
-            )));
+            return Err(ApiError::bad_request(format!("timeout_ms is {timeout_ms}, at most {max}")));
         }
-        let ms = if timeout_ms == 0 {
-            mareedb_api::DEFAULT_TIMEOUT_MS.min(max)
-        } else {
-            timeout_ms
-        };
+        let ms = if timeout_ms == 0 { mareedb_api::DEFAULT_TIMEOUT_MS.min(max) } else { timeout_ms };
         Ok(Instant::now() + Duration::from_millis(ms))
     }
 
@@ -72,10 +64,7 @@ impl Core {
     pub(crate) fn check_value(&self, at: Arguments<'_>, bytes: u64) -> Result<(), ApiError> {
         let max = self.config.limits.value_bytes_max;
         if bytes > max {
-            return Err(ApiError::new(
-                ErrorCode::ValueTooLarge,
-                format!("{at} has {bytes} bytes, at most {max}"),
-            ));
+            return Err(ApiError::new(ErrorCode::ValueTooLarge, format!("{at} has {bytes} bytes, at most {max}")));
         }
         Ok(())
     }
@@ -94,16 +83,12 @@ impl Core {
             if let Op::Range { limit, .. } | Op::Sorted { limit, .. } = op {
                 let allowed = self.txn_items(*limit);
                 if std::mem::replace(limit, allowed) != allowed && signature.is_some() {
-                    let what = format!(
-                        "a range of a signed transaction needs a limit from 1 to {}",
-                        self.txn_items(0)
-                    );
+                    let what = format!("a range of a signed transaction needs a limit from 1 to {}", self.txn_items(0));
                     return Err(ApiError::bad_request(what));
                 }
             }
         }
-        self.carry_out(who, "txn", txn, idempotency, signature, deadline)
-            .await
+        self.carry_out(who, "txn", txn, idempotency, signature, deadline).await
     }
 
     /// Carries out one operation that nobody has signed. Returns its revision and its result.
@@ -117,9 +102,7 @@ impl Core {
     ) -> Result<(u64, Option<OpResult>), ApiError> {
         let txn = Txn::from(op);
         let idempotency = new_idempotency_key(&txn, idempotency_key)?;
-        let mut done = self
-            .carry_out(who, operation, txn, idempotency, None, deadline)
-            .await?;
+        let mut done = self.carry_out(who, operation, txn, idempotency, None, deadline).await?;
         Ok((done.revision.0, done.results.pop()))
     }
 
@@ -138,10 +121,7 @@ impl Core {
 
     /// Most items of a range in a transaction. In BFT mode all nodes go by the cluster's limit: the fingerprint is of what the log has (BFT-11).
     fn txn_items(&self, limit: u32) -> u32 {
-        match self
-            .view()
-            .and_then(|view| Some(view.bft.as_ref()?.page_items))
-        {
+        match self.view().and_then(|view| Some(view.bft.as_ref()?.page_items)) {
             Some(max) => items_within(limit.into(), max),
             None => self.page_items(limit.into()),
         }
@@ -161,16 +141,8 @@ impl Core {
         }
         let slot = self.admit(Kind::Write)?;
         let (is_keyed, is_signed) = (idempotency.is_some(), signature.is_some());
-        let done = self
-            .write(who, operation, txn, idempotency, signature, deadline)
-            .await;
-        let done = done.map_err(|error| {
-            if is_signed {
-                signature::left_open(error)
-            } else {
-                error
-            }
-        });
+        let done = self.write(who, operation, txn, idempotency, signature, deadline).await;
+        let done = done.map_err(|error| if is_signed { signature::left_open(error) } else { error });
         let done = done.map_err(|error| ApiError {
             // It takes effect once, whatever has become of it.
             retryable: error.retryable || (is_keyed && error.code == ErrorCode::OutcomeUnknown),
@@ -196,11 +168,7 @@ impl Core {
             Op::Delete { .. } => "delete",
             _ => "put",
         };
-        let mut txn = Txn {
-            compare: condition.compares(key),
-            success: vec![op],
-            failure: Vec::new(),
-        };
+        let mut txn = Txn { compare: condition.compares(key), success: vec![op], failure: Vec::new() };
         // Before that changes: a repeated request may find another revision.
         let idempotency = new_idempotency_key(&txn, identity.idempotency_key)?;
         let signature = self.signature(identity)?;
@@ -211,8 +179,7 @@ impl Core {
                 return Err(condition.not_met(key));
             };
             if self.is_bft() && idempotency.is_some() {
-                let what =
-                    "in BFT mode a write with an idempotency key takes one revision in If-Match";
+                let what = "in BFT mode a write with an idempotency key takes one revision in If-Match";
                 return Err(ApiError::new(ErrorCode::Unsupported, what)
                     .with_remedy("Name one revision, or leave the idempotency key out."));
             }
@@ -227,9 +194,7 @@ impl Core {
             };
             txn.compare = one.compares(key);
         }
-        let done = self
-            .carry_out(who, operation, txn, idempotency, signature, deadline)
-            .await?;
+        let done = self.carry_out(who, operation, txn, idempotency, signature, deadline).await?;
         if !done.succeeded {
             return Err(condition.not_met(key));
         }
@@ -237,26 +202,9 @@ impl Core {
     }
 
     /// Reads the revision of a key's last change; 0: it is absent.
-    async fn revision_of(
-        &self,
-        who: &Who,
-        key: &Bytes,
-        deadline: Instant,
-    ) -> Result<u64, ApiError> {
-        let query = Query::Get {
-            key: key.clone(),
-            revision: None,
-        };
-        let found = self
-            .read(
-                who,
-                Kind::Get,
-                key,
-                query,
-                Freshness::Linearizable,
-                deadline,
-            )
-            .await?;
+    async fn revision_of(&self, who: &Who, key: &Bytes, deadline: Instant) -> Result<u64, ApiError> {
+        let query = Query::Get { key: key.clone(), revision: None };
+        let found = self.read(who, Kind::Get, key, query, Freshness::Linearizable, deadline).await?;
         let item = found.items.first();
         Ok(item.map_or(0, |item| item.mod_revision.0))
     }
@@ -265,11 +213,7 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn put(
-        &self,
-        who: &Who,
-        request: v1::PutRequest,
-    ) -> Result<v1::PutResponse, ApiError> {
+    pub async fn put(&self, who: &Who, request: v1::PutRequest) -> Result<v1::PutResponse, ApiError> {
         let condition = Condition::of(request.if_absent, request.if_mod_revision);
         self.put_if(who, request, &condition).await
     }
@@ -287,38 +231,18 @@ impl Core {
         self.check_key(format_args!("the key"), &request.key)?;
         self.check_value(format_args!("the value"), request.value.len() as u64)?;
         let key = request.key;
-        let lifetime = Lifetime {
-            ttl_ms: request.ttl_ms,
-            lease: request.lease,
-            on_expiry: request.on_expiry,
-        };
-        let op = self.put_op(
-            format_args!("the put"),
-            key.clone(),
-            request.value,
-            lifetime,
-        )?;
-        let identity = Identity {
-            idempotency_key: &request.idempotency_key,
-            signature: &request.signature,
-        };
-        let done = self
-            .write_if(who, &key, condition, op, identity, request.timeout_ms)
-            .await?;
-        Ok(v1::PutResponse {
-            revision: done.revision.0,
-        })
+        let lifetime = Lifetime { ttl_ms: request.ttl_ms, lease: request.lease, on_expiry: request.on_expiry };
+        let op = self.put_op(format_args!("the put"), key.clone(), request.value, lifetime)?;
+        let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
+        let done = self.write_if(who, &key, condition, op, identity, request.timeout_ms).await?;
+        Ok(v1::PutResponse { revision: done.revision.0 })
     }
 
     /// Deletes a key, if the request's own condition holds.
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn delete(
-        &self,
-        who: &Who,
-        request: v1::DeleteRequest,
-    ) -> Result<v1::DeleteResponse, ApiError> {
+    pub async fn delete(&self, who: &Who, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, ApiError> {
         let condition = Condition::of(false, request.if_mod_revision);
         self.delete_if(who, request, &condition).await
     }
@@ -336,32 +260,17 @@ impl Core {
         self.check_key(format_args!("the key"), &request.key)?;
         let key = request.key;
         let op = Op::Delete { key: key.clone() };
-        let identity = Identity {
-            idempotency_key: &request.idempotency_key,
-            signature: &request.signature,
-        };
-        let done = self
-            .write_if(who, &key, condition, op, identity, request.timeout_ms)
-            .await?;
-        let deleted = matches!(
-            done.results.first(),
-            Some(OpResult::Delete { deleted: true })
-        );
-        Ok(v1::DeleteResponse {
-            deleted,
-            revision: deleted.then_some(done.revision.0),
-        })
+        let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
+        let done = self.write_if(who, &key, condition, op, identity, request.timeout_ms).await?;
+        let deleted = matches!(done.results.first(), Some(OpResult::Delete { deleted: true }));
+        Ok(v1::DeleteResponse { deleted, revision: deleted.then_some(done.revision.0) })
     }
 
     /// Reads one key.
     ///
     /// # Errors
     /// See docs/errors.md; an absent key is no error here.
-    pub async fn get(
-        &self,
-        who: &Who,
-        request: v1::GetRequest,
-    ) -> Result<v1::GetResponse, ApiError> {
+    pub async fn get(&self, who: &Who, request: v1::GetRequest) -> Result<v1::GetResponse, ApiError> {
         self.check_key(format_args!("the key"), &request.key)?;
         let deadline = self.deadline(request.timeout_ms)?;
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
@@ -371,13 +280,9 @@ impl Core {
         };
         let query = Query::Get {
             key: request.key.clone(),
-            revision: self
-                .revision_for(who, request.revision, request.at_unix_ms, deadline)
-                .await?,
+            revision: self.revision_for(who, request.revision, request.at_unix_ms, deadline).await?,
         };
-        let response = self
-            .read(who, kind, &request.key, query, freshness, deadline)
-            .await?;
+        let response = self.read(who, kind, &request.key, query, freshness, deadline).await?;
         Ok(v1::GetResponse {
             age_ms: self.age_ms(freshness, response.applied_index),
             item: response.items.into_iter().next().map(to_item),
@@ -393,9 +298,7 @@ impl Core {
 /// The error of a write that changes no data, and only serves a read: nothing is uncertain to the client.
 fn as_read_error(error: ApiError) -> ApiError {
     match error.code {
-        ErrorCode::OutcomeUnknown => {
-            ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time")
-        }
+        ErrorCode::OutcomeUnknown => ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time"),
         _ => error,
     }
 }
@@ -419,10 +322,8 @@ fn new_idempotency_key(txn: &Txn, key: &str) -> Result<Option<IdempotencyKey>, A
             key.len()
         )));
     }
-    Ok((!key.is_empty()).then(|| IdempotencyKey {
-        key: key.to_owned(),
-        fingerprint: xxhash_rust::xxh3::xxh3_128(&encode(txn)),
-    }))
+    Ok((!key.is_empty())
+        .then(|| IdempotencyKey { key: key.to_owned(), fingerprint: xxhash_rust::xxh3::xxh3_128(&encode(txn)) }))
 }
 
 /// A key as text for an error message, cut if it is long.
@@ -430,11 +331,7 @@ pub(crate) fn display_key(key: &[u8]) -> String {
     const BYTES_MAX: usize = 100;
     match key.get(..BYTES_MAX) {
         Some(begin) if key.len() > BYTES_MAX => {
-            format!(
-                "the key '{}'... of {} bytes",
-                begin.escape_ascii(),
-                key.len()
-            )
+            format!("the key '{}'... of {} bytes", begin.escape_ascii(), key.len())
         }
         _ => format!("the key '{}'", key.escape_ascii()),
     }
@@ -444,10 +341,7 @@ fn check_length(at: Arguments<'_>, key: &[u8], max: u64) -> Result<(), ApiError>
     if key.len() as u64 <= max {
         return Ok(());
     }
-    Err(ApiError::new(
-        ErrorCode::KeyTooLarge,
-        format!("{at} has {} bytes, at most {max}", key.len()),
-    ))
+    Err(ApiError::new(ErrorCode::KeyTooLarge, format!("{at} has {} bytes, at most {max}", key.len())))
 }
 
 /// Bounds may be longer than the keys of this node: a page that ends at such a key goes on from there.
@@ -482,10 +376,7 @@ mod tests {
         let freshness = |consistency: Consistency, ms| freshness(consistency.into(), ms);
         let second = Freshness::AtMost(Duration::from_secs(1));
         assert_eq!(freshness(Consistency::Linearizable, 1_000), Ok(second));
-        assert_eq!(
-            freshness(Consistency::Linearizable, 0),
-            Ok(Freshness::Linearizable)
-        );
+        assert_eq!(freshness(Consistency::Linearizable, 0), Ok(Freshness::Linearizable));
         assert_eq!(freshness(Consistency::Stale, 0), Ok(Freshness::Stale));
         let both = freshness(Consistency::Stale, 1_000).unwrap_err();
         assert_eq!(both.code, ErrorCode::BadRequest, "{both}");
@@ -502,34 +393,20 @@ mod tests {
         let checked = |start: &[u8], end: &[u8]| check_bounds(at, start, end, BOUND_BYTES_MAX);
         assert_eq!(checked(&next, &next), Ok(()));
         let beyond = next_key(&next);
-        for result in [
-            core.check_key(at, &key),
-            checked(&beyond, b""),
-            checked(b"", &beyond),
-        ] {
+        for result in [core.check_key(at, &key), checked(&beyond, b""), checked(b"", &beyond)] {
             assert_eq!(result.unwrap_err().code, ErrorCode::KeyTooLarge);
         }
         // The range itself takes it: only no group is known yet.
-        let request = v1::RangeRequest {
-            start: next,
-            timeout_ms: 1,
-            ..v1::RangeRequest::default()
-        };
+        let request = v1::RangeRequest { start: next, timeout_ms: 1, ..v1::RangeRequest::default() };
         let page = core.page(Who::itself(), &request, 1).await;
-        assert_eq!(
-            page.err().map(|error| error.code),
-            Some(ErrorCode::NotReady)
-        );
+        assert_eq!(page.err().map(|error| error.code), Some(ErrorCode::NotReady));
     }
 
     #[test]
     fn keys_are_shown_as_text_and_cut() {
         assert_eq!(display_key(b"a\n\xff"), r"the key 'a\n\xff'");
         let long = display_key(&[b'k'; 4096]);
-        assert!(
-            long.len() < 150 && long.ends_with("of 4096 bytes"),
-            "{long}"
-        );
+        assert!(long.len() < 150 && long.ends_with("of 4096 bytes"), "{long}");
         assert_eq!(display_key(&[b'k'; 100]).len(), "the key ''".len() + 100);
     }
 }

@@ -54,14 +54,7 @@ async fn propose_renewals(core: Arc<Core>) {
         };
         // LEASE-3: the answer is the outcome of an entry that is younger than the request.
         let done = core
-            .write(
-                Who::itself(),
-                "renew",
-                Txn::from(Op::Renew { leases }),
-                None,
-                None,
-                began + PROPOSAL_LIMIT,
-            )
+            .write(Who::itself(), "renew", Txn::from(Op::Renew { leases }), None, None, began + PROPOSAL_LIMIT)
             .await;
         let ttls_ms = done.and_then(|mut done| match done.results.pop() {
             Some(OpResult::Renew { ttls_ms }) if ttls_ms.len() == clients.len() => Ok(ttls_ms),
@@ -76,45 +69,20 @@ async fn propose_renewals(core: Arc<Core>) {
 }
 
 fn to_lease(lease: &LeaseStatus) -> v1::Lease {
-    v1::Lease {
-        lease: lease.id,
-        ttl_ms: lease.ttl_ms,
-        expires_unix_ms: lease.unix_ms,
-        ..v1::Lease::default()
-    }
+    v1::Lease { lease: lease.id, ttl_ms: lease.ttl_ms, expires_unix_ms: lease.unix_ms, ..v1::Lease::default() }
 }
 
 impl Core {
     /// Makes a lease.
-    pub(crate) async fn grant(
-        &self,
-        who: &Who,
-        request: v1::GrantRequest,
-    ) -> Result<v1::Lease, ApiError> {
+    pub(crate) async fn grant(&self, who: &Who, request: v1::GrantRequest) -> Result<v1::Lease, ApiError> {
         let (ttl_ms, deadline) = (request.ttl_ms, self.deadline(request.timeout_ms)?);
         check_ttl(format_args!("the lease"), ttl_ms)?;
-        let (lease, _) = self
-            .write_one(
-                who,
-                "grant",
-                Op::Grant { ttl_ms },
-                &request.idempotency_key,
-                deadline,
-            )
-            .await?;
-        Ok(v1::Lease {
-            lease,
-            ttl_ms,
-            ..v1::Lease::default()
-        })
+        let (lease, _) = self.write_one(who, "grant", Op::Grant { ttl_ms }, &request.idempotency_key, deadline).await?;
+        Ok(v1::Lease { lease, ttl_ms, ..v1::Lease::default() })
     }
 
     /// Gives a lease its whole TTL again.
-    pub(crate) async fn renew(
-        self: &Arc<Self>,
-        who: &Who,
-        request: v1::LeaseRequest,
-    ) -> Result<v1::Lease, ApiError> {
+    pub(crate) async fn renew(self: &Arc<Self>, who: &Who, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
         self.allow_lease(who, "renew", lease, deadline).await?;
         // To renew twice does no harm.
@@ -122,10 +90,8 @@ impl Core {
             ErrorCode::OutcomeUnknown,
             "no answer within timeout_ms; the lease may or may not be renewed",
         );
-        let mut last_error = ApiError {
-            retryable: true,
-            ..unknown.with_remedy("Renew it again, at this node or another one.")
-        };
+        let mut last_error =
+            ApiError { retryable: true, ..unknown.with_remedy("Renew it again, at this node or another one.") };
         loop {
             let (client, answer) = oneshot::channel();
             match &mut *self.renewals.0.lock() {
@@ -139,11 +105,7 @@ impl Core {
             match timeout_at(deadline, answer).await {
                 Ok(Ok(Ok(0))) => return Err(lease_unknown(lease)),
                 Ok(Ok(Ok(ttl_ms))) => {
-                    return Ok(v1::Lease {
-                        lease,
-                        ttl_ms,
-                        ..v1::Lease::default()
-                    });
+                    return Ok(v1::Lease { lease, ttl_ms, ..v1::Lease::default() });
                 }
                 Ok(Ok(Err(error))) if error.code == ErrorCode::OutcomeUnknown => {}
                 Ok(Ok(Err(error))) if error.retryable => last_error = error,
@@ -154,25 +116,14 @@ impl Core {
     }
 
     /// Ends a lease with its keys.
-    pub(crate) async fn revoke(
-        &self,
-        who: &Who,
-        request: v1::LeaseRequest,
-    ) -> Result<v1::RevokeResponse, ApiError> {
+    pub(crate) async fn revoke(&self, who: &Who, request: v1::LeaseRequest) -> Result<v1::RevokeResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        self.allow_lease(who, "revoke", request.lease, deadline)
-            .await?;
-        let op = Op::Revoke {
-            lease: request.lease,
-        };
-        let (revision, mut result) = self
-            .write_one(who, "revoke", op, &request.idempotency_key, deadline)
-            .await?;
+        self.allow_lease(who, "revoke", request.lease, deadline).await?;
+        let op = Op::Revoke { lease: request.lease };
+        let (revision, mut result) = self.write_one(who, "revoke", op, &request.idempotency_key, deadline).await?;
         // The lease has ended. If this fails, the leader ends the rest of its keys.
         while let Some(OpResult::End { more: true }) = result {
-            let done = self
-                .write_one(Who::itself(), "revoke", Op::EndDue, "", deadline)
-                .await;
+            let done = self.write_one(Who::itself(), "revoke", Op::EndDue, "", deadline).await;
             result = done.ok().and_then(|(_, result)| result);
         }
         Ok(v1::RevokeResponse { revision })
@@ -187,18 +138,13 @@ impl Core {
         lease: u64,
         deadline: Instant,
     ) -> Result<Arc<Grant>, ApiError> {
-        let (grant, _) = self
-            .allow_keys(who, call, Need::AnyKey, Fresh::Linearizable, deadline)
-            .await?;
+        let (grant, _) = self.allow_keys(who, call, Need::AnyKey, Fresh::Linearizable, deadline).await?;
         if grant.writes(Keys::Prefix(b"")) {
             return Ok(grant);
         }
         let find = async |fresh| {
             Ok::<_, ApiError>(
-                self.leases_from(lease, 1, fresh, deadline)
-                    .await?
-                    .pop()
-                    .filter(|first| first.id == lease),
+                self.leases_from(lease, 1, fresh, deadline).await?.pop().filter(|first| first.id == lease),
             )
         };
         // Its user never changes, so this node's copy will do once it has the lease.
@@ -208,13 +154,7 @@ impl Core {
         };
         let is_allowed = match found {
             // No lease is granted later with a smaller id. One with a larger id is nobody's yet.
-            None if lease
-                > self
-                    .replica_status(Fresh::Local, deadline)
-                    .await?
-                    .revision
-                    .0 =>
-            {
+            None if lease > self.replica_status(Fresh::Local, deadline).await?.revision.0 => {
                 return Err(lease_unknown(lease));
             }
             None => find(Fresh::Local).await?.is_none(),
@@ -222,23 +162,13 @@ impl Core {
             // Anybody could add a key to it, and so keep its holder from renewing it.
             Some(_) if call == "renew" => true,
             Some(_) => {
-                let question = Question::LeaseKeys {
-                    lease,
-                    limit: self.page_items(0),
-                };
-                let keys = self
-                    .inquire(question, Fresh::Linearizable, deadline)
-                    .await?;
+                let question = Question::LeaseKeys { lease, limit: self.page_items(0) };
+                let keys = self.inquire(question, Fresh::Linearizable, deadline).await?;
                 matches!(keys, Answer::LeaseKeys(keys, false) if keys.iter().all(|key| grant.writes(Keys::One(key))))
             }
         };
         if !is_allowed {
-            return Err(self.deny(
-                who,
-                &grant,
-                call,
-                &format!("use the lease {lease}, which is somebody else's"),
-            ));
+            return Err(self.deny(who, &grant, call, &format!("use the lease {lease}, which is somebody else's")));
         }
         Ok(grant)
     }
@@ -250,41 +180,23 @@ impl Core {
         fresh: Fresh,
         deadline: Instant,
     ) -> Result<Vec<LeaseStatus>, ApiError> {
-        match self
-            .inquire(Question::Leases { from, limit }, fresh, deadline)
-            .await?
-        {
+        match self.inquire(Question::Leases { from, limit }, fresh, deadline).await? {
             Answer::Leases(leases) => Ok(leases),
             _ => Err(unexpected_answer()),
         }
     }
 
     /// Reads a lease with its keys.
-    pub(crate) async fn look_at_lease(
-        &self,
-        who: &Who,
-        request: v1::LeaseRequest,
-    ) -> Result<v1::Lease, ApiError> {
+    pub(crate) async fn look_at_lease(&self, who: &Who, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
         let grant = self.allow_lease(who, "leases", lease, deadline).await?;
         let _slot = self.admit(Kind::Other)?;
-        let first = self
-            .leases_from(lease, 1, Fresh::Linearizable, deadline)
-            .await?
-            .pop();
-        let status = first
-            .filter(|first| first.id == lease)
-            .ok_or_else(|| lease_unknown(lease))?;
-        let question = Question::LeaseKeys {
-            lease,
-            limit: self.page_items(0),
-        };
+        let first = self.leases_from(lease, 1, Fresh::Linearizable, deadline).await?.pop();
+        let status = first.filter(|first| first.id == lease).ok_or_else(|| lease_unknown(lease))?;
+        let question = Question::LeaseKeys { lease, limit: self.page_items(0) };
         match self.inquire(question, Fresh::Local, deadline).await? {
             Answer::LeaseKeys(keys, more) => Ok(v1::Lease {
-                keys: keys
-                    .into_iter()
-                    .filter(|key| grant.reads(Keys::One(key)))
-                    .collect(),
+                keys: keys.into_iter().filter(|key| grant.reads(Keys::One(key))).collect(),
                 more,
                 ..to_lease(&status)
             }),
@@ -299,22 +211,14 @@ impl Core {
         request: v1::ListLeasesRequest,
     ) -> Result<v1::ListLeasesResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        let (grant, _) = self
-            .allow_keys(who, "leases", Need::AnyKey, Fresh::Linearizable, deadline)
-            .await?;
+        let (grant, _) = self.allow_keys(who, "leases", Need::AnyKey, Fresh::Linearizable, deadline).await?;
         let _slot = self.admit(Kind::Other)?;
-        let is_shown =
-            |lease: &LeaseStatus| lease.by == grant.user || grant.reads(Keys::Prefix(b""));
+        let is_shown = |lease: &LeaseStatus| lease.by == grant.user || grant.reads(Keys::Prefix(b""));
         let mut after = request.after;
         // An empty page is the last one.
         let leases = loop {
             let mut page = self
-                .leases_from(
-                    after.saturating_add(1),
-                    self.page_items(request.limit),
-                    Fresh::Linearizable,
-                    deadline,
-                )
+                .leases_from(after.saturating_add(1), self.page_items(request.limit), Fresh::Linearizable, deadline)
                 .await?;
             let Some(last) = page.last() else { break page };
             after = last.id;
@@ -323,20 +227,13 @@ impl Core {
                 break page;
             }
         };
-        Ok(v1::ListLeasesResponse {
-            leases: leases.iter().map(to_lease).collect(),
-        })
+        Ok(v1::ListLeasesResponse { leases: leases.iter().map(to_lease).collect() })
     }
 
     /// How much longer this node waits than the first one that may end what is due. `None`: it may not.
     fn turn_to_end(&self) -> Option<Duration> {
-        let view = self
-            .view()
-            .filter(|view| view.level >= WATCH_LEVEL && self.leads_data())?;
-        let before = view
-            .members
-            .iter()
-            .filter(|it| view.bft.is_some() && Some(it.id) < view.me.id);
+        let view = self.view().filter(|view| view.level >= WATCH_LEVEL && self.leads_data())?;
+        let before = view.members.iter().filter(|it| view.bft.is_some() && Some(it.id) < view.me.id);
         Some(TURN * u32::try_from(before.count()).ok()?)
     }
 }
@@ -365,14 +262,7 @@ pub(crate) async fn end_what_is_due(core: Arc<Core>) {
                 // Other entries move the clock all the time, and end nothing.
                 sleep(if left.is_zero() { turn } else { Duration::ZERO }).await;
                 while let Ok(done) = core
-                    .write(
-                        Who::itself(),
-                        "expire",
-                        Txn::from(Op::EndDue),
-                        None,
-                        None,
-                        Instant::now() + PROPOSAL_LIMIT,
-                    )
+                    .write(Who::itself(), "expire", Txn::from(Op::EndDue), None, None, Instant::now() + PROPOSAL_LIMIT)
                     .await
                     && done.results == [OpResult::End { more: true }]
                 {}

@@ -49,8 +49,7 @@ use console::Console;
 use links::{Calls, Lanes, Pump};
 use mareedb_config::Config;
 use mareedb_ipc::{
-    Bell, BoardWriter, Cell, DaemonError, ExitCode, Gauge, Inheritance, Lane, Outbox, Role, Sender,
-    Waiter,
+    Bell, BoardWriter, Cell, DaemonError, ExitCode, Gauge, Inheritance, Lane, Outbox, Role, Sender, Waiter,
 };
 use peer::Peers;
 use serve::{Port, ServerContext, serve};
@@ -85,21 +84,15 @@ fn listener(fd: OwnedFd) -> Result<TcpListener, DaemonError> {
 /// # Errors
 /// What ended it before.
 pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), DaemonError> {
-    let listeners = inheritance.listeners().ok_or_else(|| {
-        DaemonError::Failed(
-            ExitCode::Internal,
-            "no listening sockets were inherited".into(),
-        )
-    })?;
+    let listeners = inheritance
+        .listeners()
+        .ok_or_else(|| DaemonError::Failed(ExitCode::Internal, "no listening sockets were inherited".into()))?;
     let (rest, grpc) = (listener(listeners.rest)?, listener(listeners.grpc)?);
     let wake = Arc::new(Notify::new());
     let mut reader_lanes = Vec::new();
     for number in 0..inheritance.topology().readers {
         let lane = Lane::Read(number);
-        reader_lanes.push((
-            inheritance.sender(Role::Storage, lane),
-            inheritance.receiver(Role::Storage, lane),
-        ));
+        reader_lanes.push((inheritance.sender(Role::Storage, lane), inheritance.receiver(Role::Storage, lane)));
     }
     let lanes = Lanes {
         to_client: inheritance.sender(Role::Consensus, Lane::Client),
@@ -114,16 +107,8 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
         let wake = wake.clone();
         Outbox::before(sender, move || wake.notify_one())
     };
-    let (client, peer, bulk) = (
-        outbox(&lanes.to_client),
-        outbox(&lanes.to_peer),
-        outbox(&lanes.to_bulk),
-    );
-    let readers: Vec<_> = lanes
-        .readers
-        .iter()
-        .map(|(sender, _)| outbox(sender))
-        .collect();
+    let (client, peer, bulk) = (outbox(&lanes.to_client), outbox(&lanes.to_peer), outbox(&lanes.to_bulk));
+    let readers: Vec<_> = lanes.readers.iter().map(|(sender, _)| outbox(sender)).collect();
     let calls = Calls::new(client.clone(), readers.clone());
     let peers = Peers::new(inheritance.start(), peer.clone(), bulk.clone());
     let core = Core::new(calls.clone(), peers.clone(), Sessions::new(), config);
@@ -143,27 +128,10 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
     })?;
     let vitals = Vitals::new(core.clone(), boards.clone(), samples);
     let console = Console::new(core.clone(), boards.clone(), vitals.clone(), board.clone());
-    let pump = Pump {
-        lanes,
-        calls,
-        peers: peers.clone(),
-        client,
-        peer,
-        bulk,
-        readers,
-    };
+    let pump = Pump { lanes, calls, peers: peers.clone(), client, peer, bulk, readers };
     let (stop, stopping) = tokio::sync::watch::channel(false);
-    let context = ServerContext {
-        core: core.clone(),
-        peers,
-        stop: stopping,
-        clients: Arc::default(),
-    };
-    let rest_router = rest::router(rest::App {
-        core: core.clone(),
-        boards: boards.clone(),
-        console: console.clone(),
-    });
+    let context = ServerContext { core: core.clone(), peers, stop: stopping, clients: Arc::default() };
+    let rest_router = rest::router(rest::App { core: core.clone(), boards: boards.clone(), console: console.clone() });
     let grpc_router = grpc::routes(&core, &boards, &console).into_axum_router();
     let searching = discovery::search(core.clone(), context.stop.clone());
     let looking = vitals.run(context.stop.clone());
@@ -175,12 +143,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
         tokio::join!(
             looking,
             judging,
-            admin_socket::serve(
-                context.clone(),
-                boards,
-                rest_router.clone(),
-                grpc_router.clone()
-            ),
+            admin_socket::serve(context.clone(), boards, rest_router.clone(), grpc_router.clone()),
             serve(context.clone(), rest, rest_router, Port::Rest),
             serve(context, grpc, grpc_router, Port::Grpc),
             searching,
@@ -206,10 +169,8 @@ async fn main_loop(
     // SAFETY: the bell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the bell.
     let bell = unsafe { AsyncFd::register_with_interest(bell, Interest::READABLE) }
         .map_err(DaemonError::with(ExitCode::Failed))?;
-    let mut terminate =
-        signal(SignalKind::terminate()).map_err(DaemonError::with(ExitCode::Failed))?;
-    let mut drain_signal =
-        signal(SignalKind::user_defined1()).map_err(DaemonError::with(ExitCode::Failed))?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(DaemonError::with(ExitCode::Failed))?;
+    let mut drain_signal = signal(SignalKind::user_defined1()).map_err(DaemonError::with(ExitCode::Failed))?;
     pump.send_hello();
     let drain = Duration::from_millis(core.config.server.drain_ms);
     let mut drain_ends = None;
@@ -233,10 +194,7 @@ async fn main_loop(
             board.set(Gauge::AwakeUs, awake_us);
         }
         // Ready once there is a status to serve: a node that waits for others must not look dead to systemd.
-        board.set(
-            Gauge::Ready,
-            u64::from(core.view().is_some() && !is_drained),
-        );
+        board.set(Gauge::Ready, u64::from(core.view().is_some() && !is_drained));
         let not_ready_reason = core.not_ready_reason();
         if last_reason.as_ref() != Some(&not_ready_reason) {
             board.put(Cell::Unready, &not_ready_reason);

@@ -19,11 +19,8 @@ pub fn shown(view: &ClusterView) -> Option<v1::Licence> {
 }
 
 fn describe(text: &str, there: usize, now: SystemTime) -> v1::Licence {
-    let says = |state: LicenceState, summary: String| v1::Licence {
-        state: state.into(),
-        summary,
-        ..v1::Licence::default()
-    };
+    let says =
+        |state: LicenceState, summary: String| v1::Licence { state: state.into(), summary, ..v1::Licence::default() };
     if text.is_empty() {
         return says(LicenceState::Evaluation, "evaluation".into());
     }
@@ -33,9 +30,7 @@ fn describe(text: &str, there: usize, now: SystemTime) -> v1::Licence {
     };
     let allowed = licence.nodes.and_then(|nodes| usize::try_from(nodes).ok());
     let (state, summary) = match (&licence.expires, allowed) {
-        (Some(day), _) if licence.has_expired(now) => {
-            (LicenceState::Expired, format!("expired on {day}"))
-        }
+        (Some(day), _) if licence.has_expired(now) => (LicenceState::Expired, format!("expired on {day}")),
         (_, Some(allowed)) if there > allowed => {
             let summary = format!("for {allowed} nodes, there are {there}");
             (LicenceState::Exceeded, summary)
@@ -59,23 +54,15 @@ fn describe(text: &str, there: usize, now: SystemTime) -> v1::Licence {
 ///
 /// # Errors
 /// It is no licence, or the cluster cannot write at this moment.
-pub async fn install(
-    core: &Core,
-    who: &Who,
-    file: &[u8],
-    deadline: Instant,
-) -> Result<v1::Licence, ApiError> {
-    let refused = |problem: Problem| {
-        ApiError::bad_request(problem.to_string()).with_remedy("Nothing was changed.")
-    };
+pub async fn install(core: &Core, who: &Who, file: &[u8], deadline: Instant) -> Result<v1::Licence, ApiError> {
+    let refused = |problem: Problem| ApiError::bad_request(problem.to_string()).with_remedy("Nothing was changed.");
     Licence::read(file).map_err(refused)?;
     let text = as_text(file).map_err(refused)?;
     let action = MembersAction::InstallLicence { text: text.clone() };
     core.change_members(who, action, deadline).await?;
     // So that whoever asks this node next sees it.
     let mut views = core.calls().watch_view();
-    let shows =
-        |view: &Option<Arc<ClusterView>>| view.as_ref().is_some_and(|view| view.licence == text);
+    let shows = |view: &Option<Arc<ClusterView>>| view.as_ref().is_some_and(|view| view.licence == text);
     let _ = timeout_at(deadline, views.wait_for(shows)).await;
     let there = core.view().map_or(0, |view| view.members.len());
     Ok(describe(&text, there, SystemTime::now()))

@@ -8,9 +8,7 @@ use mareedb_ipc::wire::inquiry::{Answer, Inquiry, InquiryError};
 use mareedb_ipc::wire::lasting::command::Outcome;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::lasting::members::{
-    MembersError, MembersReply, MembersRequest, RefusalKind,
-};
+use mareedb_ipc::wire::lasting::members::{MembersError, MembersReply, MembersRequest, RefusalKind};
 use mareedb_ipc::wire::peer::{PeerIn, PeerOut, Way};
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
@@ -56,10 +54,7 @@ pub struct Written {
 
 impl From<ConsensusError> for Written {
     fn from(error: ConsensusError) -> Written {
-        Written {
-            result: Err(error),
-            steps: None,
-        }
+        Written { result: Err(error), steps: None }
     }
 }
 
@@ -131,14 +126,7 @@ fn send_call<M: Serialize, T>(
         return Err((error, waiter));
     }
     let sent = Sent::Once;
-    open.insert(
-        call,
-        OpenCall {
-            message,
-            waiter,
-            sent,
-        },
-    );
+    open.insert(call, OpenCall { message, waiter, sent });
     Ok(())
 }
 
@@ -190,13 +178,7 @@ impl Calls {
             consensus: Mutex::default(),
             client,
             found: Mutex::default(),
-            readers: readers
-                .into_iter()
-                .map(|outbox| Reader {
-                    outbox,
-                    open: Mutex::default(),
-                })
-                .collect(),
+            readers: readers.into_iter().map(|outbox| Reader { outbox, open: Mutex::default() }).collect(),
             view: watch::Sender::new(None),
             appends: Mutex::default(),
             chains: Mutex::default(),
@@ -219,9 +201,7 @@ impl Calls {
     pub fn set_found(&self, addrs: Vec<String>, elsewhere: Vec<String>) {
         let mut found = self.found.lock();
         // It always fits: these are a few addresses.
-        let _ = self
-            .client
-            .push(found.insert(ToConsensus::Found { addrs, elsewhere }));
+        let _ = self.client.push(found.insert(ToConsensus::Found { addrs, elsewhere }));
     }
 
     /// Calls consensusd. After any error but `Uncertain` the call was not sent.
@@ -246,12 +226,7 @@ impl Calls {
     /// Proposes a command on this node, at the latest at `until`. Sent again when consensusd restarts. Cancelling drops the answer, not the
     /// proposal.
     pub async fn propose(&self, group: GroupId, command: Bytes, until: Until) -> Written {
-        let answer = self.call_consensus(|call| ToConsensus::Propose {
-            call,
-            group,
-            command,
-            until,
-        });
+        let answer = self.call_consensus(|call| ToConsensus::Propose { call, group, command, until });
         match answer.await {
             Ok((reply, sent)) => reply.into_proposed(sent),
             Err(error) => error.into(),
@@ -268,17 +243,10 @@ impl Calls {
         then: impl FnOnce(Written) + Send + 'static,
     ) {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let message = ToConsensus::Propose {
-            call,
-            group,
-            command,
-            until,
-        };
+        let message = ToConsensus::Propose { call, group, command, until };
         let function = Box::new(|reply: ConsensusReply, sent| then(reply.into_proposed(sent)));
         let waiter = Waiter::Function(function, late_at);
-        if let Err((error, waiter)) =
-            send_call(&self.consensus, &self.client, call, message, waiter)
-        {
+        if let Err((error, waiter)) = send_call(&self.consensus, &self.client, call, message, waiter) {
             waiter.answer(ConsensusReply::Proposed(error.into()), Sent::Once);
         }
     }
@@ -286,7 +254,8 @@ impl Calls {
     /// Forgets calls of [`Calls::propose_then`] whose time is over.
     pub fn forget_late(&self) {
         let now = Instant::now();
-        let is_late = |open: &mut OpenCall<_, _>| matches!(&open.waiter, Waiter::Function(_, late_at) if *late_at <= now);
+        let is_late =
+            |open: &mut OpenCall<_, _>| matches!(&open.waiter, Waiter::Function(_, late_at) if *late_at <= now);
         let mut open = self.consensus.lock();
         let late: Vec<_> = open.extract_if(.., |_, open| is_late(open)).collect();
         // A function may hold what its end wakes.
@@ -341,16 +310,8 @@ impl Calls {
     ///
     /// # Errors
     /// See [`ChainError`].
-    pub async fn chain(
-        &self,
-        group: GroupId,
-        request: ChainCall,
-    ) -> Result<ChainReply, ChainError> {
-        let answer = self.call_consensus(|call| ToConsensus::Chain {
-            call,
-            group,
-            request,
-        });
+    pub async fn chain(&self, group: GroupId, request: ChainCall) -> Result<ChainReply, ChainError> {
+        let answer = self.call_consensus(|call| ToConsensus::Chain { call, group, request });
         match answer.await {
             Ok((ConsensusReply::Chain(result), _)) => result.map(|reply| *reply),
             Err(ConsensusError::Overloaded) => Err(ChainError::Overloaded),
@@ -363,10 +324,7 @@ impl Calls {
     /// # Errors
     /// See [`ChainError`].
     pub async fn attest(&self, key: Bytes, nonce: String) -> Result<Attested, ChainError> {
-        match self
-            .call_consensus(|call| ToConsensus::Attest { call, key, nonce })
-            .await
-        {
+        match self.call_consensus(|call| ToConsensus::Attest { call, key, nonce }).await {
             Ok((ConsensusReply::Attested(result), _)) => result.map(|attested| *attested),
             Err(ConsensusError::Overloaded) => Err(ChainError::Overloaded),
             Ok(_) | Err(_) => Err(ChainError::NotReady("consensusd does not answer".into())),
@@ -377,11 +335,7 @@ impl Calls {
     ///
     /// # Errors
     /// `Overloaded`: too many calls wait. The reader's own errors are in the inner result.
-    pub async fn read(
-        &self,
-        read: ReadRequest,
-        until: Instant,
-    ) -> Result<ReadResult, ConsensusError> {
+    pub async fn read(&self, read: ReadRequest, until: Instant) -> Result<ReadResult, ConsensusError> {
         self.read_keys(read, until, false).await
     }
 
@@ -389,11 +343,7 @@ impl Calls {
     ///
     /// # Errors
     /// As [`Calls::read`].
-    pub async fn read_when_applied(
-        &self,
-        read: ReadRequest,
-        until: Instant,
-    ) -> Result<ReadResult, ConsensusError> {
+    pub async fn read_when_applied(&self, read: ReadRequest, until: Instant) -> Result<ReadResult, ConsensusError> {
         self.read_keys(read, until, true).await
     }
 
@@ -403,10 +353,7 @@ impl Calls {
         until: Instant,
         awaits_revision: bool,
     ) -> Result<ReadResult, ConsensusError> {
-        match self
-            .call_reader(Read::Keys(read), until, awaits_revision)
-            .await?
-        {
+        match self.call_reader(Read::Keys(read), until, awaits_revision).await? {
             Some(ReadReply::Reply { result, .. }) => Ok(result),
             _ => Ok(Err(ReadError::NotApplied)),
         }
@@ -422,10 +369,7 @@ impl Calls {
         until: Instant,
         waits: bool,
     ) -> Result<Result<Answer, InquiryError>, ConsensusError> {
-        match self
-            .call_reader(Read::Inquiry(Box::new(inquiry)), until, waits)
-            .await?
-        {
+        match self.call_reader(Read::Inquiry(Box::new(inquiry)), until, waits).await? {
             Some(ReadReply::Answer { result, .. }) => Ok(result),
             _ => Ok(Err(ReadError::NotApplied.into())),
         }
@@ -468,11 +412,7 @@ impl Calls {
                     open.resend(&self.client);
                 }
             }
-            FromConsensus::Proposed {
-                call,
-                result,
-                steps,
-            } => {
+            FromConsensus::Proposed { call, result, steps } => {
                 let written = Written { result, steps };
                 self.complete(call, ConsensusReply::Proposed(written));
             }
@@ -496,11 +436,7 @@ impl Calls {
             FromConsensus::View(view) => {
                 self.view.send_replace(Some(Arc::new(*view)));
             }
-            FromConsensus::Targets {
-                me,
-                targets,
-                recovered_from,
-            } => {
+            FromConsensus::Targets { me, targets, recovered_from } => {
                 peers.set_recovered_from(recovered_from);
                 peers.set_targets(&me, &targets);
             }
@@ -580,9 +516,7 @@ pub struct Pump {
 impl Pump {
     /// Announces this process to consensusd.
     pub fn send_hello(&self) {
-        let hello = ToConsensus::Hello {
-            attachment: self.lanes.to_client.attachment(),
-        };
+        let hello = ToConsensus::Hello { attachment: self.lanes.to_client.attachment() };
         // A hello always fits.
         let _ = self.client.push(&hello);
     }

@@ -29,13 +29,7 @@ impl Core {
         request: v1::HoldersRequest,
     ) -> Result<v1::HoldersResponse, ApiError> {
         self.check_key(format_args!("the lock's name"), &request.name)?;
-        self.queue_of(
-            who,
-            &request.name,
-            false,
-            self.deadline(request.timeout_ms)?,
-        )
-        .await
+        self.queue_of(who, &request.name, false, self.deadline(request.timeout_ms)?).await
     }
 
     async fn queue_of(
@@ -47,29 +41,15 @@ impl Core {
     ) -> Result<v1::HoldersResponse, ApiError> {
         // Leases begin with a digit, and ':' follows '9'.
         let [start, end] = [b"/0", b"/:"].map(|end| Bytes::from([name, end].concat()));
-        let mut request = v1::RangeRequest {
-            start,
-            end,
-            keys_only,
-            ..v1::RangeRequest::default()
-        };
+        let mut request = v1::RangeRequest { start, end, keys_only, ..v1::RangeRequest::default() };
         let mut items = Vec::new();
         loop {
-            let page = self
-                .page_by(who, &request, self.page_items(0), deadline)
-                .await?;
+            let page = self.page_by(who, &request, self.page_items(0), deadline).await?;
             // Others are keys of programs, or of a lock whose name begins with this one's.
-            items.extend(
-                page.items
-                    .into_iter()
-                    .filter(|item| item.lease != 0 && item.key == key_of(name, item.lease)),
-            );
+            items.extend(page.items.into_iter().filter(|item| item.lease != 0 && item.key == key_of(name, item.lease)));
             let Some(next) = page.next else {
                 items.sort_by_key(|item| item.create_revision);
-                return Ok(v1::HoldersResponse {
-                    items,
-                    revision: page.revision,
-                });
+                return Ok(v1::HoldersResponse { items, revision: page.revision });
             };
             continue_at(&mut request, page.revision, next);
         }
@@ -83,33 +63,18 @@ impl Core {
     ) -> Result<v1::LockResponse, ApiError> {
         self.check_key(format_args!("the lock's name"), &request.name)?;
         // Each step is checked, too. This names the right, and comes before a lease is granted.
-        let (queue, deadline) = (
-            [&request.name[..], b"/"].concat(),
-            self.deadline(request.timeout_ms)?,
-        );
-        self.allow(
-            who,
-            "lock",
-            Need::Write(Keys::Prefix(&queue)),
-            Fresh::Linearizable,
-            deadline,
-        )
-        .await?;
+        let (queue, deadline) = ([&request.name[..], b"/"].concat(), self.deadline(request.timeout_ms)?);
+        self.allow(who, "lock", Need::Write(Keys::Prefix(&queue)), Fresh::Linearizable, deadline).await?;
         let max = self.config.limits.timeout_ms_max;
         if request.wait_ms > max {
-            return Err(ApiError::bad_request(format!(
-                "wait_ms is {}, at most {max}",
-                request.wait_ms
-            ))
-            .with_remedy("Ask again and again, with a lease and keep_place."));
+            return Err(ApiError::bad_request(format!("wait_ms is {}, at most {max}", request.wait_ms))
+                .with_remedy("Ask again and again, with a lease and keep_place."));
         }
         match (request.lease, request.ttl_ms, request.keep_place) {
             (1.., 0, true) => return self.lock_with_lease(who, &request).await,
             (1.., 0, false) | (0, 1.., false) => {}
             _ => {
-                return Err(ApiError::bad_request(
-                    "a lock needs either ttl_ms or a lease, and keep_place a lease",
-                ));
+                return Err(ApiError::bad_request("a lock needs either ttl_ms or a lease, and keep_place a lease"));
             }
         }
         // In a task of its own, which leaves the queue also when the client has gone.
@@ -132,30 +97,13 @@ impl Core {
     ) {
         // A repeat with the same idempotency key has the same lease, and may hold the lock: so that one is left to end by itself.
         let is_repeatable = !request.idempotency_key.is_empty();
-        let (ttl_ms, timeout_ms, idempotency_key) = (
-            request.ttl_ms,
-            request.timeout_ms,
-            request.idempotency_key.clone(),
-        );
-        request.lease = match self
-            .grant(
-                who,
-                v1::GrantRequest {
-                    ttl_ms,
-                    idempotency_key,
-                    timeout_ms,
-                },
-            )
-            .await
-        {
+        let (ttl_ms, timeout_ms, idempotency_key) =
+            (request.ttl_ms, request.timeout_ms, request.idempotency_key.clone());
+        request.lease = match self.grant(who, v1::GrantRequest { ttl_ms, idempotency_key, timeout_ms }).await {
             Ok(granted) => granted.lease,
             Err(error) => return drop(answer.send(Err(error))),
         };
-        let about = v1::LeaseRequest {
-            lease: request.lease,
-            timeout_ms,
-            ..v1::LeaseRequest::default()
-        };
+        let about = v1::LeaseRequest { lease: request.lease, timeout_ms, ..v1::LeaseRequest::default() };
         let renew = async {
             if is_repeatable {
                 // The grant may be that of an earlier attempt.
@@ -206,11 +154,8 @@ impl Core {
         before: &v1::Item,
         timeout_ms: u64,
     ) -> Result<bool, ApiError> {
-        let equal = |key: &Bytes, target| v1::Compare {
-            key: key.clone(),
-            target: Some(target),
-            ..v1::Compare::default()
-        };
+        let equal =
+            |key: &Bytes, target| v1::Compare { key: key.clone(), target: Some(target), ..v1::Compare::default() };
         let delete = v1::op::Op::Delete(v1::op::Delete { key: key.clone() });
         let request = v1::TxnRequest {
             compare: vec![
@@ -250,28 +195,17 @@ impl Core {
             // LEASE-5: one read shows both that the own key is still there, and that none is older.
             let queue = self.queue_of(who, &request.name, true, deadline).await?;
             let Some(place) = queue.items.iter().position(|item| item.key == key) else {
-                let why = format!(
-                    "{} was deleted while it waited, or its lease has ended",
-                    display_key(&key)
-                );
+                let why = format!("{} was deleted while it waited, or its lease has ended", display_key(&key));
                 return Err(ApiError::new(ErrorCode::NotFound, why)
                     .with_remedy("Ask for the lock again, with a new lease if that has ended."));
             };
             if place == 0 {
-                return Ok(v1::LockResponse {
-                    key,
-                    lease,
-                    token: queue.items[0].create_revision,
-                });
+                return Ok(v1::LockResponse { key, lease, token: queue.items[0].create_revision });
             }
             if Instant::now() >= until {
                 let before = &queue.items[place - 1];
                 let leaves = !request.keep_place && queue.items[place].mod_revision == put_at;
-                if leaves
-                    && !self
-                        .leave_queue(who, (&key, put_at), before, timeout_ms)
-                        .await?
-                {
+                if leaves && !self.leave_queue(who, (&key, put_at), before, timeout_ms).await? {
                     continue;
                 }
                 let why = format!(
@@ -279,13 +213,10 @@ impl Core {
                     display_key(&queue.items[0].key),
                     place - 1
                 );
-                return Err(ApiError::new(ErrorCode::PreconditionFailed, why)
-                    .with_remedy("Ask again, or wait longer."));
+                return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy("Ask again, or wait longer."));
             }
             let watched = v1::WatchRequest {
-                ranges: [&queue.items[place - 1].key, &key]
-                    .map(v1::KeyRange::of_key)
-                    .into(),
+                ranges: [&queue.items[place - 1].key, &key].map(v1::KeyRange::of_key).into(),
                 from_revision: queue.revision,
                 keys_only: true,
                 timeout_ms: left_ms(deadline),

@@ -113,11 +113,7 @@ impl Metrics {
 
     /// Records the steps of a write that this node led.
     pub fn record_steps(&self, steps: &WriteSteps) {
-        for (hop, us) in [
-            (Hop::Order, steps.order_us),
-            (Hop::Quorum, steps.quorum_us),
-            (Hop::Apply, steps.apply_us),
-        ] {
+        for (hop, us) in [(Hop::Order, steps.order_us), (Hop::Quorum, steps.quorum_us), (Hop::Apply, steps.apply_us)] {
             self.hops[hop as usize].record_us(us.into());
         }
     }
@@ -171,9 +167,7 @@ impl Metrics {
     pub fn durations(&self) -> Vec<(&'static str, Counted)> {
         let durations = self.durations.lock();
         let counted = durations.iter();
-        counted
-            .map(|(operation, durations)| (*operation, durations.counted()))
-            .collect()
+        counted.map(|(operation, durations)| (*operation, durations.counted())).collect()
     }
 
     /// Durations of hops by their label.
@@ -209,10 +203,7 @@ mod tests {
     #[test]
     fn writes_and_reads_are_the_sums_of_their_operations() {
         let metrics = Metrics::default();
-        for (at, operation) in ["put", "delete", "txn", "get", "range", "elections"]
-            .into_iter()
-            .enumerate()
-        {
+        for (at, operation) in ["put", "delete", "txn", "get", "range", "elections"].into_iter().enumerate() {
             metrics.count_request(operation, "OK", Duration::from_millis(10 << (4 * at)));
         }
         let (writes, reads) = (metrics.writes(), metrics.reads());

@@ -120,9 +120,7 @@ impl Pauses {
 
     /// The connection whose request this task serves; in other tasks, as if made now.
     pub fn connection(&self) -> ConnectedAt {
-        CONNECTION
-            .try_with(|connected_at| *connected_at)
-            .unwrap_or_else(|_| self.connected_now())
+        CONNECTION.try_with(|connected_at| *connected_at).unwrap_or_else(|_| self.connected_now())
     }
 
     /// Until when a command of this connection may be proposed. `None`: there was a pause since it was made.
@@ -130,9 +128,7 @@ impl Pauses {
     /// One reading of the clock decides both: a pause right after it uses up the time that is given.
     pub fn permit(&self, connected_at: ConnectedAt) -> Option<Until> {
         let now = self.check();
-        let is_new = connected_at
-            .0
-            .is_some_and(|connected_at| self.last_end_us() <= connected_at);
+        let is_new = connected_at.0.is_some_and(|connected_at| self.last_end_us() <= connected_at);
         is_new.then(|| Until::after(now, PROPOSE_LIMIT))
     }
 
@@ -140,10 +136,7 @@ impl Pauses {
     pub async fn wait_for_pause(&self, connected_at: ConnectedAt) {
         if let Some(connected_at) = connected_at.0 {
             // The sender lives in `self`.
-            let _ = self
-                .watch()
-                .wait_for(|last_end_us| *last_end_us > connected_at)
-                .await;
+            let _ = self.watch().wait_for(|last_end_us| *last_end_us > connected_at).await;
         }
     }
 
@@ -208,13 +201,7 @@ fn queue_length(port: &impl AsRawFd) -> u32 {
     let mut bytes = libc::socklen_t::try_from(size_of_val(&info)).expect("some bytes");
     // SAFETY: the kernel writes no more than so many bytes, all of them of `info`.
     let result = unsafe {
-        libc::getsockopt(
-            port.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_INFO,
-            (&raw mut info).cast(),
-            &raw mut bytes,
-        )
+        libc::getsockopt(port.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut bytes)
     };
     assert_eq!(result, 0, "the port is no TCP socket");
     // Of a listening socket this field has the length of its accept queue.
@@ -308,10 +295,7 @@ mod tests {
         queue.failing_us = Some((0, 0));
         let _waits = connect();
         queue.on_accept_error(&port);
-        assert!(
-            pauses.permit(queue.on_accepted()).is_some(),
-            "it failed long ago"
-        );
+        assert!(pauses.permit(queue.on_accepted()).is_some(), "it failed long ago");
     }
 
     #[tokio::test]

@@ -27,19 +27,13 @@ pub(crate) struct RateLimit<K> {
 
 impl<K: Eq + Hash> RateLimit<K> {
     pub(crate) fn new(at_once: u32, gap: Duration) -> RateLimit<K> {
-        RateLimit {
-            at_once,
-            gap,
-            rested_at: Mutex::default(),
-        }
+        RateLimit { at_once, gap, rested_at: Mutex::default() }
     }
 
     /// How long it is until a caller's next turn.
     pub(crate) fn wait(&self, caller: &K) -> Duration {
         let rested_at = self.rested_at.lock().get(caller).copied();
-        let left = rested_at.map_or(Duration::ZERO, |at| {
-            at.saturating_duration_since(Instant::now())
-        });
+        let left = rested_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
         left.saturating_sub(self.gap * (self.at_once - 1))
     }
 
@@ -70,9 +64,7 @@ mod tests {
 
     #[test]
     fn a_caller_waits_after_its_first_turns_and_others_do_not() {
-        let (hour, address) = (Duration::from_secs(3_600), |text: &str| {
-            network(text.parse().unwrap())
-        });
+        let (hour, address) = (Duration::from_secs(3_600), |text: &str| network(text.parse().unwrap()));
         let limit = RateLimit::new(2, hour);
         for one in ["2001:db8::1", "2001:db8::2"] {
             assert!(limit.wait(&address(one)).is_zero());

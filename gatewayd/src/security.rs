@@ -4,9 +4,7 @@ use crate::core::{Core, Fresh};
 use crate::tls::PlainKind;
 use mareedb_api::v1;
 use mareedb_config::{TlsMode, is_loopback};
-use mareedb_ipc::posted::{
-    AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, Posted, inherited,
-};
+use mareedb_ipc::posted::{AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, Posted, inherited};
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{DaemonError, ExitCode};
 use std::sync::Arc;
@@ -26,29 +24,17 @@ pub(crate) fn status(core: &Core) -> v1::Security {
     let node = tls.node();
     v1::Security {
         tls_mode: tls.mode().as_str().into(),
-        certificate: node
-            .as_ref()
-            .map(|node| node.certificate.fingerprint.clone())
-            .unwrap_or_default(),
-        certificate_expires_unix_ms: node
-            .map_or(0, |node| node.expires_unix_s.saturating_mul(1_000)),
+        certificate: node.as_ref().map(|node| node.certificate.fingerprint.clone()).unwrap_or_default(),
+        certificate_expires_unix_ms: node.map_or(0, |node| node.expires_unix_s.saturating_mul(1_000)),
         certificate_problem: tls.problem().unwrap_or_default(),
         tls_problems: core.peers().tls_problems(),
         plain_clients: tls.plain.count(PlainKind::Client).1,
         plain_peers: tls.plain.count(PlainKind::Peer).1,
-        plain_callers: if tls.mode() == TlsMode::Permissive {
-            tls.plain.callers()
-        } else {
-            Vec::new()
-        },
-        auth_mode: policy
-            .as_ref()
-            .map(|policy| policy.mode.into())
-            .unwrap_or_default(),
+        plain_callers: if tls.mode() == TlsMode::Permissive { tls.plain.callers() } else { Vec::new() },
+        auth_mode: policy.as_ref().map(|policy| policy.mode.into()).unwrap_or_default(),
         auth_number: policy.as_ref().map_or(0, |policy| policy.document.number),
         // SEC-12
-        is_open: policy.is_some_and(|policy| policy.is_open())
-            && !is_loopback(&core.config.server.listen_addr),
+        is_open: policy.is_some_and(|policy| policy.is_open()) && !is_loopback(&core.config.server.listen_addr),
         audit_problem: core.audit.trouble().unwrap_or_default(),
         ..v1::Security::default()
     }
@@ -69,33 +55,20 @@ pub(crate) fn start(core: Arc<Core>) -> Result<(), DaemonError> {
         if let Some(problem) = problem.as_ref().and_then(Posted::read) {
             *own.audit.problem.lock() = problem;
         }
-        if let Some(Err(why)) = certificates
-            .as_ref()
-            .and_then(Posted::read)
-            .map(|files| own.peers().tls.take(files))
-        {
+        if let Some(Err(why)) = certificates.as_ref().and_then(Posted::read).map(|files| own.peers().tls.take(files)) {
             tracing::error!("the posted certificate {why}");
         }
     };
     look();
     if core.config.tls.mode != TlsMode::Off && core.peers().tls.node().is_none() {
         // They were being written. The next start finds them.
-        return Err(DaemonError::Failed(
-            ExitCode::Failed,
-            "the supervisor has posted no certificate".into(),
-        ));
+        return Err(DaemonError::Failed(ExitCode::Failed, "the supervisor has posted no certificate".into()));
     }
     tokio::spawn(warn_if_open(core.clone()));
     tokio::spawn(async move {
         for looks in 0_u64.. {
-            let expires_ms = core
-                .peers()
-                .tls
-                .node()
-                .map(|node| node.expires_unix_s.saturating_mul(1_000));
-            if let Some(at) = expires_ms
-                .filter(|at| looks % WARNING_LOOKS == 0 && *at < wall_ms() + EXPIRY_NOTICE_MS)
-            {
+            let expires_ms = core.peers().tls.node().map(|node| node.expires_unix_s.saturating_mul(1_000));
+            if let Some(at) = expires_ms.filter(|at| looks % WARNING_LOOKS == 0 && *at < wall_ms() + EXPIRY_NOTICE_MS) {
                 tracing::warn!(
                     "the certificate ends at {}: maree-db-cli cert renew, then cert install (docs/tls.md)",
                     mareedb_api::time::show(at)

@@ -118,11 +118,7 @@ pub async fn serve(context: ServerContext, listener: TcpListener, router: Router
             }
         };
         // Peers need no slot: one is taken once it is known that the connection is a client's.
-        let (context, gate, slots) = (
-            context.clone(),
-            gate.for_connection(queue.on_accepted()),
-            slots.clone(),
-        );
+        let (context, gate, slots) = (context.clone(), gate.for_connection(queue.on_accepted()), slots.clone());
         connections.spawn(async move {
             if let Err(error) = serve_connection(context, stream, gate, slots, port).await {
                 tracing::debug!(%error, "connection ended");
@@ -130,9 +126,7 @@ pub async fn serve(context: ServerContext, listener: TcpListener, router: Router
         });
     }
     drop(listener);
-    let drained = timeout(STOP_LIMIT, async {
-        while connections.join_next().await.is_some() {}
-    });
+    let drained = timeout(STOP_LIMIT, async { while connections.join_next().await.is_some() {} });
     if drained.await.is_err() {
         tracing::info!("connections that did not end in time are closed");
     }
@@ -141,42 +135,24 @@ pub async fn serve(context: ServerContext, listener: TcpListener, router: Router
 type Served = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// Finds out who has made a connection, and what it speaks. `None`: it was closed before, as by a check whether the port is open.
-async fn open(
-    context: &ServerContext,
-    stream: TcpStream,
-) -> io::Result<Option<(Socket, Client, Vec<u8>)>> {
+async fn open(context: &ServerContext, stream: TcpStream) -> io::Result<Option<(Socket, Client, Vec<u8>)>> {
     let (tls, from) = (&context.peers.tls, stream.peer_addr()?.ip().to_canonical());
-    let mut client = Client {
-        address: Some(from),
-        is_local: is_local(&stream),
-        ..Client::local(Transport::Plain)
-    };
+    let mut client = Client { address: Some(from), is_local: is_local(&stream), ..Client::local(Transport::Plain) };
     let mut first = [0];
-    let mut socket: Socket =
-        if tls.mode() != TlsMode::Off && stream.peek(&mut first).await? > 0 && first == [HANDSHAKE]
-        {
-            let secured = tls.accept(stream, from).await.inspect_err(|error| {
-                if let Some(why) = mareedb_tls::failure(error) {
-                    context
-                        .core
-                        .audit
-                        .handshake_failed(from, &mareedb_tls::explain(why));
-                }
-            })?;
-            client.transport = if secured.is_node {
-                Transport::Node
-            } else {
-                Transport::Tls
-            };
-            client.certificate = secured.certificate;
-            secured.socket
-        } else {
-            Box::new(stream)
-        };
-    Ok(first_bytes(&mut socket)
-        .await
-        .ok()
-        .map(|first| (socket, client, first)))
+    let mut socket: Socket = if tls.mode() != TlsMode::Off && stream.peek(&mut first).await? > 0 && first == [HANDSHAKE]
+    {
+        let secured = tls.accept(stream, from).await.inspect_err(|error| {
+            if let Some(why) = mareedb_tls::failure(error) {
+                context.core.audit.handshake_failed(from, &mareedb_tls::explain(why));
+            }
+        })?;
+        client.transport = if secured.is_node { Transport::Node } else { Transport::Tls };
+        client.certificate = secured.certificate;
+        secured.socket
+    } else {
+        Box::new(stream)
+    };
+    Ok(first_bytes(&mut socket).await.ok().map(|first| (socket, client, first)))
 }
 
 /// Awaits the beginning of a connection. `None`: it takes too long (SEC-6), or the node stops.
@@ -193,29 +169,15 @@ async fn in_time<T>(context: &ServerContext, beginning: impl Future<Output = T>)
 }
 
 /// Serves a connection of `admin.sock`, behind the gate of REST or that of gRPC. It needs no slot: an operator gets in when all are taken.
-pub(crate) async fn serve_admin(
-    context: ServerContext,
-    mut stream: Socket,
-    [rest, grpc]: [Gate; 2],
-) -> Served {
+pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [rest, grpc]: [Gate; 2]) -> Served {
     let _client = context.clients.subscribe();
     let Some(Ok(first)) = in_time(&context, first_bytes(&mut stream)).await else {
         return Ok(());
     };
-    let watchdog = Watchdog::new(Duration::from_millis(
-        context.core.config.limits.timeout_ms_max,
-    ));
+    let watchdog = Watchdog::new(Duration::from_millis(context.core.config.limits.timeout_ms_max));
     let renewals = context.peers.tls.renewals();
     if first == PREFACE {
-        return serve_http(
-            &context,
-            ClientStream::http2(first, stream, true),
-            grpc,
-            renewals,
-            &watchdog,
-            true,
-        )
-        .await;
+        return serve_http(&context, ClientStream::http2(first, stream, true), grpc, renewals, &watchdog, true).await;
     }
     let stream = ClientStream::http1(first, stream, rest.requests());
     serve_http(&context, stream, rest, renewals, &watchdog, false).await
@@ -234,10 +196,8 @@ async fn serve_connection(
     SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     let (connected, renewals) = (context.clients.subscribe(), context.peers.tls.renewals());
     // Boxed: a handshake takes some kilobytes, for a moment.
-    let Some((stream, client, first)) = in_time(&context, Box::pin(open(&context, stream)))
-        .await
-        .transpose()?
-        .flatten()
+    let Some((stream, client, first)) =
+        in_time(&context, Box::pin(open(&context, stream))).await.transpose()?.flatten()
     else {
         return Ok(());
     };
@@ -267,13 +227,7 @@ async fn serve_connection(
         return serve_http(&context, stream, gate, renewals, &watchdog, true).await;
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
-    let socket = ClientSocket::new(
-        context.core.clone(),
-        gate.client().clone(),
-        stream,
-        near,
-        watchdog.answers(),
-    );
+    let socket = ClientSocket::new(context.core.clone(), gate.client().clone(), stream, near, watchdog.answers());
     // A task of its own, which ends with this one: hyper has nothing to do for most requests.
     let mut serving = JoinSet::new();
     serving.spawn(pauses::serve(gate.connected_at(), socket.run()));
@@ -306,15 +260,8 @@ async fn serve_http(
     let mut shutdown = context.core.shutdown.watch();
     shutdown.mark_unchanged();
     let mut builder = auto::Builder::new(watchdog.stream_executor());
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HTTP1_IDLE_LIMIT);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_INTERVAL)
-        .max_concurrent_streams(STREAMS_MAX);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_LIMIT);
+    builder.http2().timer(TokioTimer::new()).keep_alive_interval(PING_INTERVAL).max_concurrent_streams(STREAMS_MAX);
     let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), gate));
     let outdated = async || match certificate {
         Some(_) => context.peers.tls.outdated(renewals, certificate).await,
@@ -396,10 +343,7 @@ mod tests {
     use tokio::time::Instant;
 
     /// A served port of gRPC, and the sender that stops it.
-    async fn serve_port(
-        node: &NodeInProcess,
-        router: Router,
-    ) -> (SocketAddr, watch::Sender<bool>, JoinHandle<()>) {
+    async fn serve_port(node: &NodeInProcess, router: Router) -> (SocketAddr, watch::Sender<bool>, JoinHandle<()>) {
         let pump = gateway(node);
         let (calls, peers) = (pump.calls.clone(), pump.peers.clone());
         let (stop, stopping) = watch::channel(false);
@@ -426,11 +370,7 @@ mod tests {
         let mut client = KvClient::connect(format!("http://{addr}")).await.unwrap();
         let mut codes = Vec::new();
         for _ in 0..4 {
-            let get = GetRequest {
-                key: "key".into(),
-                timeout_ms: 1,
-                ..GetRequest::default()
-            };
+            let get = GetRequest { key: "key".into(), timeout_ms: 1, ..GetRequest::default() };
             codes.push(client.get(get).await.unwrap_err().code());
         }
         // The node knows no cluster yet.
@@ -447,7 +387,9 @@ mod tests {
             stream.write_all(bytes).await.unwrap();
             stream
         };
-        let mut upload = connect(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-type: application/grpc\r\ncontent-length: 5\r\n\r\nwh").await;
+        let mut upload =
+            connect(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-type: application/grpc\r\ncontent-length: 5\r\n\r\nwh")
+                .await;
         let mut peer = connect(MAGIC).await;
         let settings = [&PREFACE[..], &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
         // The last one sends no answer, not even to the ping by which HTTP/2 ends a connection.

@@ -71,9 +71,7 @@ impl Sessions {
     /// The id of a group's session if it has to be opened first.
     pub fn session_to_open(&self, group: GroupId) -> Option<RandomId> {
         let mut groups = self.groups.lock();
-        let session = groups
-            .entry(group)
-            .or_insert_with(|| Session::new(self.owner.get()));
+        let session = groups.entry(group).or_insert_with(|| Session::new(self.owner.get()));
         let oldest = session.open_numbers.first().copied();
         if oldest.is_some_and(|oldest| session.last - oldest >= OPEN_NUMBERS_MAX) {
             *session = Session::new(self.owner.get());
@@ -102,22 +100,12 @@ impl Sessions {
     /// Starts a request with the next number. Everything below the lowest open one is answered.
     pub fn begin(self: &Arc<Self>, group: GroupId) -> Request {
         let mut groups = self.groups.lock();
-        let session = groups
-            .entry(group)
-            .or_insert_with(|| Session::new(self.owner.get()));
+        let session = groups.entry(group).or_insert_with(|| Session::new(self.owner.get()));
         session.last += 1;
         let sequence = session.last;
         session.open_numbers.insert(sequence);
         let low_water = *session.open_numbers.first().expect("just inserted");
-        Request {
-            sessions: self.clone(),
-            group,
-            origin: SessionRef {
-                session: session.id,
-                sequence,
-                low_water,
-            },
-        }
+        Request { sessions: self.clone(), group, origin: SessionRef { session: session.id, sequence, low_water } }
     }
 }
 
@@ -191,10 +179,7 @@ mod tests {
         let next = sessions.begin(FIRST_DATA_GROUP).origin;
         assert_eq!((next.sequence, next.low_water), (1, 1));
         sessions.renew_after(7);
-        assert_eq!(
-            sessions.session_to_open(FIRST_DATA_GROUP),
-            Some(next.session)
-        );
+        assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), Some(next.session));
     }
 
     #[test]

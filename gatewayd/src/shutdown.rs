@@ -38,10 +38,7 @@ struct HealthChecks {
 
 impl Default for Shutdown {
     fn default() -> Shutdown {
-        Shutdown {
-            phase: watch::Sender::new(Phase::Running),
-            health_checks: Mutex::default(),
-        }
+        Shutdown { phase: watch::Sender::new(Phase::Running), health_checks: Mutex::default() }
     }
 }
 
@@ -117,9 +114,7 @@ mod tests {
                 health_checks.record(begin + Duration::from_millis(*ms));
             }
             let last = at_ms.last().copied().unwrap_or(0);
-            move |later_ms| {
-                health_checks.are_regular(begin + Duration::from_millis(last + later_ms))
-            }
+            move |later_ms| health_checks.are_regular(begin + Duration::from_millis(last + later_ms))
         };
         assert!(!checks_at(&[])(0));
         assert!(!checks_at(&[0])(0));
@@ -128,9 +123,6 @@ mod tests {
         // Of several load balancers.
         assert!(checks_at(&[0, 300, 600, 900, 1200])(10));
         assert!(!checks_at(&[0, 1000])(60_000), "it has gone away");
-        assert!(
-            !checks_at(&[0, 70_000])(10),
-            "two that know nothing of each other"
-        );
+        assert!(!checks_at(&[0, 70_000])(10), "two that know nothing of each other");
     }
 }

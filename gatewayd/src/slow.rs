@@ -35,10 +35,7 @@ impl From<SessionRef> for WriteId {
         // The rest is as random.
         let bytes = origin.session.0.to_le_bytes();
         let (end, _) = bytes.split_first_chunk().expect("16 bytes");
-        WriteId {
-            session: u64::from_le_bytes(*end),
-            number: origin.sequence,
-        }
+        WriteId { session: u64::from_le_bytes(*end), number: origin.sequence }
     }
 }
 
@@ -149,17 +146,13 @@ struct Slowest {
 impl Slowest {
     /// Whether a part may be among the slowest, without a lock: most are not.
     fn may_take(&self, minute: u64, took_us: u64) -> bool {
-        took_us > self.bar_us.load(Ordering::Relaxed)
-            || minute != self.minute.load(Ordering::Relaxed)
+        took_us > self.bar_us.load(Ordering::Relaxed) || minute != self.minute.load(Ordering::Relaxed)
     }
 
     fn add(&self, new: Kept) {
         let mut kept = self.kept.lock();
         let minute = new.minute;
-        while kept
-            .front()
-            .is_some_and(|oldest| oldest.minute + MINUTES_MAX <= minute)
-        {
+        while kept.front().is_some_and(|oldest| oldest.minute + MINUTES_MAX <= minute) {
             kept.pop_front();
         }
         let begin = kept.partition_point(|kept| kept.minute < minute);
@@ -194,11 +187,7 @@ pub struct SlowLog {
 
 impl Default for SlowLog {
     fn default() -> SlowLog {
-        SlowLog {
-            started: Instant::now(),
-            asked: Slowest::default(),
-            led: Slowest::default(),
-        }
+        SlowLog { started: Instant::now(), asked: Slowest::default(), led: Slowest::default() }
     }
 }
 
@@ -220,12 +209,7 @@ impl SlowLog {
     fn add(&self, to: &Slowest, ended: Instant, took: Duration, part: impl FnOnce() -> Part) {
         let (minute, took_us) = (self.minute(ended), micros(took));
         if to.may_take(minute, took_us) {
-            let new = Kept {
-                minute,
-                at_unix_ms: world::wall_ms(),
-                took_us,
-                part: part(),
-            };
+            let new = Kept { minute, at_unix_ms: world::wall_ms(), took_us, part: part() };
             tracing::debug!(part = %new.part, took_us, "among the slowest of this minute");
             to.add(new);
         }
@@ -241,9 +225,8 @@ impl SlowLog {
         let mut parts = Vec::new();
         for slowest in [&self.asked, &self.led] {
             let kept = slowest.kept.lock();
-            let wanted = kept.iter().filter(|kept| {
-                kept.minute + MINUTES_MAX > minute && kept.at_unix_ms > since_unix_ms
-            });
+            let wanted =
+                kept.iter().filter(|kept| kept.minute + MINUTES_MAX > minute && kept.at_unix_ms > since_unix_ms);
             parts.extend(wanted.map(Kept::to_message));
         }
         parts.sort_by_key(|part| part.at_unix_ms);
@@ -259,10 +242,7 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     fn put() -> Part {
-        Part {
-            operation: "put",
-            ..Part::default()
-        }
+        Part { operation: "put", ..Part::default() }
     }
 
     fn took_ms(log: &SlowLog, now: Instant) -> Vec<u64> {
@@ -308,21 +288,11 @@ mod tests {
 
     #[test]
     fn both_parts_of_a_write_have_its_identity() {
-        let origin = SessionRef {
-            session: RandomId(u128::MAX - 1),
-            sequence: 7,
-            low_water: 3,
-        };
+        let origin = SessionRef { session: RandomId(u128::MAX - 1), sequence: 7, low_water: 3 };
         let (asked, leader) = (SlowLog::default(), SlowLog::default());
         let took = Duration::from_millis(5);
-        let part = || Part {
-            write: Some(origin.into()),
-            ..Part::default()
-        };
-        let asked_part = || Part {
-            operation: "put",
-            ..part()
-        };
+        let part = || Part { write: Some(origin.into()), ..Part::default() };
+        let asked_part = || Part { operation: "put", ..part() };
         asked.asked(asked.started, took, asked_part);
         leader.led(leader.started, took, part);
         let (asked, leader) = (asked.parts(0), leader.parts(0));
@@ -334,11 +304,9 @@ mod tests {
 
     #[test]
     fn keys_are_cut_after_their_last_slash() {
-        for (key, shown) in [
-            (&b"orders/17/lines/4"[..], "orders/17/lines/"),
-            (b"a/b\xff/c", "a/b\\xff/"),
-            (b"secret", ""),
-        ] {
+        for (key, shown) in
+            [(&b"orders/17/lines/4"[..], "orders/17/lines/"), (b"a/b\xff/c", "a/b\\xff/"), (b"secret", "")]
+        {
             assert_eq!(&*shown_key(key), shown);
         }
         assert_eq!(shown_key(&[b'/'; 1000]).len(), KEY_BYTES_MAX);

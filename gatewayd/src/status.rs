@@ -4,17 +4,14 @@ use crate::core::Core;
 use crate::judge::words::sentence;
 use crate::judge::{Explain, Judgement, finding, level, member_status, votes};
 use mareedb_api::v1;
-use mareedb_api::values::{
-    DaemonState, GroupKind, MemberRole, MemberStatus, NodeState, ReplicaKind, Verdict,
-};
+use mareedb_api::values::{DaemonState, GroupKind, MemberRole, MemberStatus, NodeState, ReplicaKind, Verdict};
 use mareedb_api::{ApiError, ErrorCode, SCHEMA_VERSION};
 use mareedb_config::StorageIo;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 use mareedb_ipc::wire::{META_GROUP, NodeId};
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{
-    BoardReader, Cell, DaemonState as State, DaemonStatus, Gauge, GroupDigest, LinkUsage,
-    NodeStatus, Role,
+    BoardReader, Cell, DaemonState as State, DaemonStatus, Gauge, GroupDigest, LinkUsage, NodeStatus, Role,
 };
 
 /// The status boards of other processes.
@@ -28,9 +25,7 @@ pub struct Boards {
 /// The answer to `GET /v1/cluster` before consensusd has reported anything.
 pub(crate) fn before_view(core: &Core) -> v1::ClusterStatusResponse {
     let why = core.not_ready().message;
-    let starting = finding("CONSENSUS_STARTING", &why)
-        .level(level::BAD)
-        .says("This node is starting", sentence(&why));
+    let starting = finding("CONSENSUS_STARTING", &why).level(level::BAD).says("This node is starting", sentence(&why));
     v1::ClusterStatusResponse {
         schema_version: SCHEMA_VERSION,
         verdict: Verdict::NoQuorum.into(),
@@ -41,11 +36,7 @@ pub(crate) fn before_view(core: &Core) -> v1::ClusterStatusResponse {
 }
 
 /// The answer to `GET /v1/cluster`.
-pub(crate) fn cluster(
-    view: &ClusterView,
-    judgement: Judgement,
-    chains: &[v1::Chain],
-) -> v1::ClusterStatusResponse {
+pub(crate) fn cluster(view: &ClusterView, judgement: Judgement, chains: &[v1::Chain]) -> v1::ClusterStatusResponse {
     let meta = view.group(META_GROUP);
     let leader = meta.and_then(|meta| meta.leader);
     let online = view.members.iter().filter(|member| member.online).count();
@@ -57,9 +48,7 @@ pub(crate) fn cluster(
         cluster_id: view.me.cluster.map(|id| id.to_string()),
         verdict: judgement.verdict.into(),
         reasons: judgement.reasons,
-        leader: leader
-            .and_then(|leader| view.member(leader))
-            .map(|member| member.name.clone()),
+        leader: leader.and_then(|leader| view.member(leader)).map(|member| member.name.clone()),
         term: meta.map_or(0, |meta| meta.term),
         members_total: count(view.members.len()),
         members_online: count(online),
@@ -67,32 +56,16 @@ pub(crate) fn cluster(
         failures_tolerated: count(judgement.to_spare),
         replication_lag_ms_max: joined.filter_map(|member| member.lag_ms).max(),
         bft_mode: view.bft.is_some(),
-        bft: view
-            .bft
-            .is_some()
-            .then(|| crate::bft::document(view, chains)),
-        members: view
-            .members
-            .iter()
-            .map(|one| member(view, one, leader, &judgement.quarantined))
-            .collect(),
-        groups: view
-            .groups
-            .iter()
-            .map(|group| group_status(view, group))
-            .collect(),
+        bft: view.bft.is_some().then(|| crate::bft::document(view, chains)),
+        members: view.members.iter().map(|one| member(view, one, leader, &judgement.quarantined)).collect(),
+        groups: view.groups.iter().map(|group| group_status(view, group)).collect(),
         observed_by: view.me.name.clone(),
         notices: judgement.notices,
         licence: crate::licence::shown(view),
     }
 }
 
-fn member(
-    view: &ClusterView,
-    member: &MemberView,
-    leader: Option<NodeId>,
-    quarantined: &[String],
-) -> v1::Member {
+fn member(view: &ClusterView, member: &MemberView, leader: Option<NodeId>, quarantined: &[String]) -> v1::Member {
     let role = if leader == Some(member.id) {
         MemberRole::Leader
     } else if view.bft.is_some() && member.voter {
@@ -102,11 +75,7 @@ fn member(
     } else {
         MemberRole::Learner
     };
-    let status = if quarantined.contains(&member.name) {
-        MemberStatus::Quarantined
-    } else {
-        member_status(member)
-    };
+    let status = if quarantined.contains(&member.name) { MemberStatus::Quarantined } else { member_status(member) };
     v1::Member {
         name: member.name.clone(),
         id: member.id.0,
@@ -125,11 +94,7 @@ fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
         Some(member) => member.name.clone(),
         None => id.to_string(),
     };
-    let kind = if group.id.is_meta() {
-        GroupKind::Meta
-    } else {
-        GroupKind::Data
-    };
+    let kind = if group.id.is_meta() { GroupKind::Meta } else { GroupKind::Data };
     v1::Group {
         id: u64::from(group.id.0),
         kind: kind.into(),
@@ -138,23 +103,14 @@ fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
         epoch: group.range.epoch,
         leader: group.leader.map(name),
         term: group.term,
-        commit_index: group
-            .local
-            .as_ref()
-            .and_then(|local| local.committed)
-            .map(|at| at.index),
+        commit_index: group.local.as_ref().and_then(|local| local.committed).map(|at| at.index),
         replicas: group
             .replicas
             .iter()
             .map(|(id, node, voter)| v1::Replica {
                 id: id.0,
                 node: name(*node),
-                kind: if *voter {
-                    ReplicaKind::Voter
-                } else {
-                    ReplicaKind::Learner
-                }
-                .into(),
+                kind: if *voter { ReplicaKind::Voter } else { ReplicaKind::Learner }.into(),
             })
             .collect(),
     }
@@ -165,41 +121,27 @@ fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
 /// # Errors
 /// NOT_READY: the supervisor's board is still empty.
 pub fn node(core: &Core, boards: &Boards) -> Result<v1::NodeStatusResponse, ApiError> {
-    let node: NodeStatus = boards.supervisor.read(Cell::Node).ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::NotReady,
-            "the supervisor's board shows nothing yet",
-        )
-    })?;
+    let node: NodeStatus = boards
+        .supervisor
+        .read(Cell::Node)
+        .ok_or_else(|| ApiError::new(ErrorCode::NotReady, "the supervisor's board shows nothing yet"))?;
     let now_ms = wall_ms();
     let view = core.view();
     let view = view.as_deref();
-    let daemons: Vec<DaemonStatus> = Role::DAEMONS
-        .iter()
-        .filter_map(|role| boards.supervisor.read(Cell::Daemon(*role)))
-        .collect();
+    let daemons: Vec<DaemonStatus> =
+        Role::DAEMONS.iter().filter_map(|role| boards.supervisor.read(Cell::Daemon(*role))).collect();
     let links: Vec<LinkUsage> = boards.supervisor.read(Cell::Links).unwrap_or_default();
     let gauge = |gauge| boards.storage.get(gauge);
     Ok(v1::NodeStatusResponse {
         schema_version: SCHEMA_VERSION,
-        name: view.map_or_else(
-            || core.config.cluster.node_id.clone().unwrap_or_default(),
-            |view| view.me.name.clone(),
-        ),
+        name: view.map_or_else(|| core.config.cluster.node_id.clone().unwrap_or_default(), |view| view.me.name.clone()),
         id: view.and_then(|view| view.me.id).map(|id| id.0),
-        incarnation: view
-            .map(|view| view.me.incarnation.to_string())
-            .unwrap_or_default(),
-        cluster_id: view
-            .and_then(|view| view.me.cluster)
-            .map(|id| id.to_string()),
+        incarnation: view.map(|view| view.me.incarnation.to_string()).unwrap_or_default(),
+        cluster_id: view.and_then(|view| view.me.cluster).map(|id| id.to_string()),
         version: node.version,
         state: node_state(view, &daemons).into(),
         uptime_ms: now_ms.saturating_sub(node.started_unix_ms),
-        daemons: daemons
-            .into_iter()
-            .map(|daemon| daemon_status(daemon, now_ms))
-            .collect(),
+        daemons: daemons.into_iter().map(|daemon| daemon_status(daemon, now_ms)).collect(),
         links: links
             .into_iter()
             .map(|usage| v1::Link {
@@ -257,12 +199,8 @@ fn replicas(view: &ClusterView, boards: &Boards) -> Vec<v1::LocalReplica> {
             term: group.term,
             durable_index: local.durable.map(|at| at.index),
             commit_index: local.committed.map(|at| at.index),
-            applied_index: digest
-                .map(|digest| digest.applied_index)
-                .or(local.applied.map(|at| at.index)),
-            digest: digest
-                .map(|digest| digest.digest.clone())
-                .unwrap_or_default(),
+            applied_index: digest.map(|digest| digest.applied_index).or(local.applied.map(|at| at.index)),
+            digest: digest.map(|digest| digest.digest.clone()).unwrap_or_default(),
         })
     };
     view.groups.iter().filter_map(replica).collect()

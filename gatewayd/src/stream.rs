@@ -70,26 +70,14 @@ impl<S> ClientStream<S> {
     /// Over HTTP/1.
     pub fn http1(first_bytes: Vec<u8>, stream: S, requests: Arc<Requests>) -> ClientStream<S> {
         let began = Some((Instant::now(), requests.begun()));
-        let protocol = Protocol::Http1(HeaderTimer {
-            requests,
-            began,
-            timer: None,
-        });
-        ClientStream {
-            first_bytes,
-            stream,
-            protocol,
-        }
+        let protocol = Protocol::Http1(HeaderTimer { requests, began, timer: None });
+        ClientStream { first_bytes, stream, protocol }
     }
 
     /// Over HTTP/2; `grpc`: with a corrected `:authority`.
     pub fn http2(first_bytes: Vec<u8>, stream: S, grpc: bool) -> ClientStream<S> {
         let protocol = Protocol::Http2(grpc.then(Authority::default));
-        ClientStream {
-            first_bytes,
-            stream,
-            protocol,
-        }
+        ClientStream { first_bytes, stream, protocol }
     }
 }
 
@@ -137,9 +125,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
             Protocol::Http1(headers) => headers.on_bytes(),
-            Protocol::Http2(Some(authority)) => {
-                authority.correct(&mut buffer.filled_mut()[before..])
-            }
+            Protocol::Http2(Some(authority)) => authority.correct(&mut buffer.filled_mut()[before..]),
             Protocol::Http2(None) => {}
         }
         read
@@ -147,11 +133,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

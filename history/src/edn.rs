@@ -45,11 +45,7 @@ struct Event<'a> {
 /// Those of the writer.
 pub fn write(to: &mut impl Write, history: &History, scope: Scope<'_>) -> io::Result<()> {
     for (index, event) in events(history, scope).iter().enumerate() {
-        let kind = if event.is_start {
-            "invoke"
-        } else {
-            outcome(event.operation)
-        };
+        let kind = if event.is_start { "invoke" } else { outcome(event.operation) };
         let mut value = String::new();
         let known = !event.is_start && kind == "ok";
         render(&mut value, event.operation, known);
@@ -75,28 +71,16 @@ fn events<'a>(history: &'a History, scope: Scope<'_>) -> Vec<Event<'a>> {
             Scope::One(object) => operation.call.object() == object && is_standard(&operation.call),
         })
     };
-    let stride = operations()
-        .map(|operation| operation.process + 1)
-        .max()
-        .unwrap_or(1);
+    let stride = operations().map(|operation| operation.process + 1).max().unwrap_or(1);
     let mut clients: HashMap<u64, Client> = HashMap::new();
     let mut events = Vec::new();
     for operation in operations() {
-        let client = clients.entry(operation.process).or_insert(Client {
-            number: operation.process,
-            last: None,
-        });
+        let client = clients.entry(operation.process).or_insert(Client { number: operation.process, last: None });
         let start = (operation.start_ns, client.start_rank(operation.start_ns));
         let end_ns = operation.end_ns.unwrap_or(operation.start_ns);
         let end = (end_ns, if end_ns == start.0 { start.1 + 1 } else { 1 });
         for ((at_ns, place), is_start) in [(start, true), (end, false)] {
-            events.push(Event {
-                at_ns,
-                place,
-                is_start,
-                process: client.number,
-                operation,
-            });
+            events.push(Event { at_ns, place, is_start, process: client.number, operation });
         }
         client.last = Some(end);
         if outcome(operation) == "info" {
@@ -127,10 +111,7 @@ impl Client {
 
 fn outcome(operation: &Operation) -> &'static str {
     match &operation.outcome {
-        Outcome::Ok(Answer::Swapped {
-            succeeded: false, ..
-        })
-        | Outcome::Failed(_) => "fail",
+        Outcome::Ok(Answer::Swapped { succeeded: false, .. }) | Outcome::Failed(_) => "fail",
         Outcome::Ok(_) => "ok",
         Outcome::Unknown(_) => "info",
     }
@@ -138,9 +119,7 @@ fn outcome(operation: &Operation) -> &'static str {
 
 fn name(call: &Call) -> Option<&str> {
     match call.object() {
-        Object::Register(name) | Object::Set(name) | Object::Counter(name) | Object::Bank(name) => {
-            Some(name)
-        }
+        Object::Register(name) | Object::Set(name) | Object::Counter(name) | Object::Bank(name) => Some(name),
         Object::Lists => None,
     }
 }
@@ -167,10 +146,7 @@ fn function(call: &Call) -> &'static str {
 
 /// Whether outside checkers have a model for the operation.
 fn is_standard(call: &Call) -> bool {
-    !matches!(
-        function(call),
-        "recent-read" | "stale-read" | "past-read" | "open"
-    )
+    !matches!(function(call), "recent-read" | "stale-read" | "past-read" | "open")
 }
 
 fn render(to: &mut String, operation: &Operation, known: bool) {
@@ -187,20 +163,9 @@ fn render(to: &mut String, operation: &Operation, known: bool) {
         }
         (Call::SetAdd { element, .. }, _) => write!(to, "{element}"),
         (Call::Increment { amount, .. }, _) => write!(to, "{amount}"),
-        (
-            Call::Transfer {
-                from,
-                to: payee,
-                amount,
-                ..
-            },
-            _,
-        ) => write!(
-            to,
-            "{{:from {}, :to {}, :amount {amount}}}",
-            quoted(from),
-            quoted(payee)
-        ),
+        (Call::Transfer { from, to: payee, amount, .. }, _) => {
+            write!(to, "{{:from {}, :to {}, :amount {amount}}}", quoted(from), quoted(payee))
+        }
         (Call::BankOpen { accounts, .. }, _) => balances(to, accounts),
         (Call::Lists(steps), answer) => {
             let results = match answer {
@@ -209,12 +174,7 @@ fn render(to: &mut String, operation: &Operation, known: bool) {
             };
             transaction(to, steps, results.map(Vec::as_slice))
         }
-        (
-            _,
-            Some(Answer::Value {
-                value: Some(value), ..
-            }),
-        ) => write!(to, "{}", quoted(value)),
+        (_, Some(Answer::Value { value: Some(value), .. })) => write!(to, "{}", quoted(value)),
         (_, Some(Answer::Set { elements })) => write!(to, "#{{{}}}", joined(elements)),
         (_, Some(Answer::Count { value })) => write!(to, "{value}"),
         (_, Some(Answer::Accounts { balances: shown })) => balances(to, shown),
@@ -222,11 +182,7 @@ fn render(to: &mut String, operation: &Operation, known: bool) {
     };
 }
 
-fn transaction(
-    to: &mut String,
-    steps: &[Micro],
-    results: Option<&[Option<Vec<u64>>]>,
-) -> std::fmt::Result {
+fn transaction(to: &mut String, steps: &[Micro], results: Option<&[Option<Vec<u64>>]>) -> std::fmt::Result {
     to.push('[');
     for (at, step) in steps.iter().enumerate() {
         if at > 0 {
@@ -235,9 +191,7 @@ fn transaction(
         match step {
             Micro::Append { key, element } => write!(to, "[:append {} {element}]", quoted(key))?,
             Micro::Read { key } => {
-                let read = results
-                    .and_then(|results| results.get(at))
-                    .and_then(Option::as_ref);
+                let read = results.and_then(|results| results.get(at)).and_then(Option::as_ref);
                 match read {
                     Some(elements) => write!(to, "[:r {} [{}]]", quoted(key), joined(elements))?,
                     None => write!(to, "[:r {} nil]", quoted(key))?,
@@ -249,10 +203,7 @@ fn transaction(
     Ok(())
 }
 
-fn balances(
-    to: &mut String,
-    accounts: &std::collections::BTreeMap<String, i64>,
-) -> std::fmt::Result {
+fn balances(to: &mut String, accounts: &std::collections::BTreeMap<String, i64>) -> std::fmt::Result {
     to.push('{');
     for (at, (name, balance)) in accounts.iter().enumerate() {
         let comma = if at > 0 { ", " } else { "" };
@@ -289,21 +240,8 @@ fn quoted(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn at(
-        process: u64,
-        start_ns: u64,
-        end_ns: Option<u64>,
-        call: Call,
-        outcome: Outcome,
-    ) -> Operation {
-        Operation {
-            process,
-            node: "a".to_owned(),
-            start_ns,
-            end_ns,
-            call,
-            outcome,
-        }
+    fn at(process: u64, start_ns: u64, end_ns: Option<u64>, call: Call, outcome: Outcome) -> Operation {
+        Operation { process, node: "a".to_owned(), start_ns, end_ns, call, outcome }
     }
 
     fn text(operations: Vec<Operation>, scope: Scope<'_>) -> String {
@@ -320,51 +258,29 @@ mod tests {
                 0,
                 10,
                 Some(30),
-                Call::Put {
-                    key: key(),
-                    value: "a\"b".to_owned(),
-                },
+                Call::Put { key: key(), value: "a\"b".to_owned() },
                 Outcome::Unknown("OUTCOME_UNKNOWN".to_owned()),
             ),
             at(
                 0,
                 40,
                 Some(50),
-                Call::Get {
-                    key: key(),
-                    consistency: Consistency::Linearizable,
-                },
-                Outcome::Ok(Answer::Value {
-                    value: Some("a\"b".to_owned()),
-                    revision: Some(7),
-                }),
+                Call::Get { key: key(), consistency: Consistency::Linearizable },
+                Outcome::Ok(Answer::Value { value: Some("a\"b".to_owned()), revision: Some(7) }),
             ),
             at(
                 1,
                 20,
                 Some(45),
-                Call::CompareAndSwap {
-                    key: key(),
-                    expected: None,
-                    new: "c".to_owned(),
-                },
-                Outcome::Ok(Answer::Swapped {
-                    succeeded: false,
-                    revision: None,
-                }),
+                Call::CompareAndSwap { key: key(), expected: None, new: "c".to_owned() },
+                Outcome::Ok(Answer::Swapped { succeeded: false, revision: None }),
             ),
             at(
                 1,
                 60,
                 Some(70),
-                Call::Get {
-                    key: key(),
-                    consistency: Consistency::Stale,
-                },
-                Outcome::Ok(Answer::Value {
-                    value: None,
-                    revision: None,
-                }),
+                Call::Get { key: key(), consistency: Consistency::Stale },
+                Outcome::Ok(Answer::Value { value: None, revision: None }),
             ),
         ]
     }
@@ -384,32 +300,16 @@ mod tests {
     #[test]
     fn all_objects_together_have_their_names() {
         let all = text(sample(), Scope::All);
-        assert!(
-            all.contains(r#":f :stale-read, :value ["x" nil], :time 70"#),
-            "{all}"
-        );
+        assert!(all.contains(r#":f :stale-read, :value ["x" nil], :time 70"#), "{all}");
         assert_eq!(all.lines().count(), 8);
     }
 
     #[test]
     fn transactions_have_the_form_that_elle_reads() {
-        let call = Call::Lists(vec![
-            Micro::Append {
-                key: "x".to_owned(),
-                element: 2,
-            },
-            Micro::Read {
-                key: "x".to_owned(),
-            },
-        ]);
-        let outcome = Outcome::Ok(Answer::Lists {
-            results: vec![None, Some(vec![1, 2])],
-            revision: None,
-        });
-        let text = text(
-            vec![at(3, 0, Some(5), call, outcome)],
-            Scope::One(Object::Lists),
-        );
+        let call =
+            Call::Lists(vec![Micro::Append { key: "x".to_owned(), element: 2 }, Micro::Read { key: "x".to_owned() }]);
+        let outcome = Outcome::Ok(Answer::Lists { results: vec![None, Some(vec![1, 2])], revision: None });
+        let text = text(vec![at(3, 0, Some(5), call, outcome)], Scope::One(Object::Lists));
         let expected = r#"{:index 0, :type :invoke, :process 3, :f :txn, :value [[:append "x" 2] [:r "x" nil]], :time 0, :node "a"}
 {:index 1, :type :ok, :process 3, :f :txn, :value [[:append "x" 2] [:r "x" [1 2]]], :time 5, :node "a"}
 "#;

@@ -21,9 +21,7 @@ pub enum HistoryError {
         operation: Box<Operation>,
     },
     /// A client began an operation before its last one had ended.
-    #[error(
-        "two operations of process {process} overlap: from {first_ns} ns and from {second_ns} ns"
-    )]
+    #[error("two operations of process {process} overlap: from {first_ns} ns and from {second_ns} ns")]
     Overlap {
         /// The client's number.
         process: u64,
@@ -69,10 +67,7 @@ impl History {
     pub fn by_object(&self) -> BTreeMap<Object<'_>, Vec<&Operation>> {
         let mut objects: BTreeMap<Object<'_>, Vec<&Operation>> = BTreeMap::new();
         for operation in &self.operations {
-            objects
-                .entry(operation.call.object())
-                .or_default()
-                .push(operation);
+            objects.entry(operation.call.object()).or_default().push(operation);
         }
         objects
     }
@@ -82,15 +77,10 @@ fn check(operation: &Operation) -> Result<(), HistoryError> {
     let why = match (&operation.outcome, operation.end_ns) {
         (_, Some(end_ns)) if end_ns < operation.start_ns => "it ends before it begins",
         (Outcome::Ok(_) | Outcome::Failed(_), None) => "it has an outcome and no end",
-        (Outcome::Ok(answer), _) if !operation.call.takes(answer) => {
-            "its answer belongs to another call"
-        }
+        (Outcome::Ok(answer), _) if !operation.call.takes(answer) => "its answer belongs to another call",
         _ => return Ok(()),
     };
-    Err(HistoryError::Impossible {
-        why,
-        operation: Box::new(operation.clone()),
-    })
+    Err(HistoryError::Impossible { why, operation: Box::new(operation.clone()) })
 }
 
 #[cfg(test)]
@@ -104,32 +94,19 @@ mod tests {
             node: "a".to_owned(),
             start_ns,
             end_ns,
-            call: Call::Delete {
-                key: "k".to_owned(),
-            },
+            call: Call::Delete { key: "k".to_owned() },
             outcome: Outcome::Unknown("lost".to_owned()),
         }
     }
 
     #[test]
     fn operations_are_ordered_and_those_of_a_process_must_not_overlap() {
-        let history = History::new(vec![
-            operation(1, 20, None),
-            operation(2, 5, Some(30)),
-            operation(1, 0, Some(20)),
-        ])
-        .expect("a history");
+        let history = History::new(vec![operation(1, 20, None), operation(2, 5, Some(30)), operation(1, 0, Some(20))])
+            .expect("a history");
         let starts: Vec<u64> = history.operations().iter().map(|o| o.start_ns).collect();
         assert_eq!(starts, [0, 5, 20]);
         let overlap = History::new(vec![operation(1, 0, Some(20)), operation(1, 19, None)]);
-        assert_eq!(
-            overlap,
-            Err(HistoryError::Overlap {
-                process: 1,
-                first_ns: 0,
-                second_ns: 19
-            })
-        );
+        assert_eq!(overlap, Err(HistoryError::Overlap { process: 1, first_ns: 0, second_ns: 19 }));
     }
 
     #[test]

@@ -59,16 +59,8 @@ impl Lines {
     /// # Errors
     /// It cannot be opened.
     pub fn open(path: &Path) -> Result<Lines, ReadError> {
-        let file = File::open(path).map_err(|source| ReadError::Io {
-            path: path.to_owned(),
-            source,
-        })?;
-        Ok(Lines {
-            path: path.to_owned(),
-            file: BufReader::with_capacity(1 << 20, file),
-            line: 0,
-            text: String::new(),
-        })
+        let file = File::open(path).map_err(|source| ReadError::Io { path: path.to_owned(), source })?;
+        Ok(Lines { path: path.to_owned(), file: BufReader::with_capacity(1 << 20, file), line: 0, text: String::new() })
     }
 
     fn read(&mut self) -> Result<Option<Operation>, ReadError> {
@@ -77,10 +69,7 @@ impl Lines {
             let bytes = self
                 .file
                 .read_line(&mut self.text)
-                .map_err(|source| ReadError::Io {
-                    path: self.path.clone(),
-                    source,
-                })?;
+                .map_err(|source| ReadError::Io { path: self.path.clone(), source })?;
             if bytes == 0 {
                 return Ok(None);
             }
@@ -88,13 +77,11 @@ impl Lines {
             if self.text.trim().is_empty() {
                 continue;
             }
-            return serde_json::from_str(&self.text)
-                .map(Some)
-                .map_err(|source| ReadError::Line {
-                    path: self.path.clone(),
-                    line: self.line,
-                    source,
-                });
+            return serde_json::from_str(&self.text).map(Some).map_err(|source| ReadError::Line {
+                path: self.path.clone(),
+                line: self.line,
+                source,
+            });
         }
     }
 }
@@ -113,10 +100,7 @@ impl Iterator for Lines {
 /// The file cannot be read, a line is malformed, or the operations do not make a history.
 pub fn read(path: &Path) -> Result<History, ReadError> {
     let operations: Vec<Operation> = Lines::open(path)?.collect::<Result<_, _>>()?;
-    History::new(operations).map_err(|source| ReadError::History {
-        path: path.to_owned(),
-        source,
-    })
+    History::new(operations).map_err(|source| ReadError::History { path: path.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -126,68 +110,32 @@ mod tests {
     use std::collections::BTreeMap;
 
     fn sample() -> Vec<Operation> {
-        let get = |consistency| Call::Get {
-            key: "k \"\n".to_owned(),
-            consistency,
-        };
+        let get = |consistency| Call::Get { key: "k \"\n".to_owned(), consistency };
         let pairs = [
             (
                 get(Consistency::At(u64::MAX)),
-                Outcome::Ok(Answer::Value {
-                    value: Some("ä".to_owned()),
-                    revision: Some(u64::MAX - 1),
-                }),
+                Outcome::Ok(Answer::Value { value: Some("ä".to_owned()), revision: Some(u64::MAX - 1) }),
             ),
-            (
-                get(Consistency::Stale),
-                Outcome::Ok(Answer::Value {
-                    value: None,
-                    revision: None,
-                }),
-            ),
+            (get(Consistency::Stale), Outcome::Ok(Answer::Value { value: None, revision: None })),
             (
                 Call::Lists(vec![
-                    Micro::Append {
-                        key: "x".to_owned(),
-                        element: 1,
-                    },
-                    Micro::Read {
-                        key: "x".to_owned(),
-                    },
+                    Micro::Append { key: "x".to_owned(), element: 1 },
+                    Micro::Read { key: "x".to_owned() },
                 ]),
-                Outcome::Ok(Answer::Lists {
-                    results: vec![None, Some(vec![1])],
-                    revision: Some(1 << 60),
-                }),
+                Outcome::Ok(Answer::Lists { results: vec![None, Some(vec![1])], revision: Some(1 << 60) }),
             ),
             (
-                Call::BankOpen {
-                    bank: "b".to_owned(),
-                    accounts: BTreeMap::from([("a".to_owned(), 10)]),
-                },
+                Call::BankOpen { bank: "b".to_owned(), accounts: BTreeMap::from([("a".to_owned(), 10)]) },
                 Outcome::Failed("NO_QUORUM".to_owned()),
             ),
-            (
-                Call::Increment {
-                    counter: "c".to_owned(),
-                    amount: 2,
-                },
-                Outcome::Unknown("OUTCOME_UNKNOWN".to_owned()),
-            ),
+            (Call::Increment { counter: "c".to_owned(), amount: 2 }, Outcome::Unknown("OUTCOME_UNKNOWN".to_owned())),
         ];
         let mut at = 0;
         pairs
             .into_iter()
             .map(|(call, outcome)| {
                 at += 10;
-                Operation {
-                    process: 1,
-                    node: "a".to_owned(),
-                    start_ns: at,
-                    end_ns: Some(at + 5),
-                    call,
-                    outcome,
-                }
+                Operation { process: 1, node: "a".to_owned(), start_ns: at, end_ns: Some(at + 5), call, outcome }
             })
             .collect()
     }
@@ -203,10 +151,7 @@ mod tests {
         std::fs::write(&path, &bytes).expect("written");
         assert_eq!(read(&path).expect("a history").operations(), sample());
         let text = String::from_utf8(bytes).expect("text");
-        assert!(
-            text.contains(r#""revision":"18446744073709551614""#),
-            "{text}"
-        );
+        assert!(text.contains(r#""revision":"18446744073709551614""#), "{text}");
     }
 
     #[test]
@@ -218,10 +163,7 @@ mod tests {
         bytes.extend_from_slice(b"\n{\"process\":1,\n");
         std::fs::write(&path, &bytes).expect("written");
         let error = read(&path).expect_err("a malformed line").to_string();
-        assert!(
-            error.starts_with(&format!("{}:3: ", path.display())),
-            "{error}"
-        );
+        assert!(error.starts_with(&format!("{}:3: ", path.display())), "{error}");
         std::fs::write(&path, b"{\"proces\":1}\n").expect("written");
         let error = read(&path).expect_err("an unknown field").to_string();
         assert!(error.contains("proces"), "{error}");

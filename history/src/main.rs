@@ -103,36 +103,21 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<ExitCode, Box<dyn std::error::Error>> {
     match command {
-        Command::Check {
-            file,
-            output,
-            pieces: count,
-            positions,
-            many_groups,
-        } => {
+        Command::Check { file, output, pieces: count, positions, many_groups } => {
             let options = Options {
                 positions_max: positions,
-                revisions_grow: if many_groups {
-                    Within::Key
-                } else {
-                    Within::Group
-                },
+                revisions_grow: if many_groups { Within::Key } else { Within::Group },
             };
             let count = match count {
                 Some(count) => usize::from(count),
-                None => pieces::default_count(&file)
-                    .map_err(|error| format!("{}: {error}", file.display()))?,
+                None => pieces::default_count(&file).map_err(|error| format!("{}: {error}", file.display()))?,
             };
             let reports = pieces::check(&file, count, &options)?;
             let verdict = check::verdict(&reports);
             match output {
                 Format::Text => text(&reports, verdict),
                 Format::Json => {
-                    let document = Document {
-                        schema_version: 1,
-                        verdict,
-                        reports,
-                    };
+                    let document = Document { schema_version: 1, verdict, reports };
                     println!("{}", serde_json::to_string(&document)?);
                 }
             }
@@ -153,17 +138,9 @@ fn run(command: Command) -> Result<ExitCode, Box<dyn std::error::Error>> {
             out.flush()?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Generate {
-            file,
-            operations,
-            seed,
-            clients,
-        } => {
+        Command::Generate { file, operations, seed, clients } => {
             let mut out = BufWriter::new(File::create(&file)?);
-            let plan = Plan {
-                clients,
-                ..Plan::new(seed, operations)
-            };
+            let plan = Plan { clients, ..Plan::new(seed, operations) };
             for operation in Generator::new(plan) {
                 json::write(&mut out, &operation)?;
             }
@@ -180,33 +157,21 @@ fn object(name: &str) -> Result<Object<'_>, String> {
         Some(("set", name)) => Ok(Object::Set(name)),
         Some(("counter", name)) => Ok(Object::Counter(name)),
         Some(("bank", name)) => Ok(Object::Bank(name)),
-        _ => Err(format!(
-            "'{name}' is no object: lists, register:NAME, set:NAME, counter:NAME or bank:NAME"
-        )),
+        _ => Err(format!("'{name}' is no object: lists, register:NAME, set:NAME, counter:NAME or bank:NAME")),
     }
 }
 
 fn text(reports: &[Report], verdict: Verdict) {
-    println!(
-        "{:<10} {:>9} {:>11} {:>11} {:>10}",
-        "checker", "objects", "operations", "violations", "undecided"
-    );
+    println!("{:<10} {:>9} {:>11} {:>11} {:>10}", "checker", "objects", "operations", "violations", "undecided");
     for report in reports {
         println!(
             "{:<10} {:>9} {:>11} {:>11} {:>10}",
-            report.checker,
-            report.objects,
-            report.operations,
-            report.violations_total,
-            report.undecided_total
+            report.checker, report.objects, report.operations, report.violations_total, report.undecided_total
         );
     }
     for report in reports {
         for violation in &report.violations {
-            println!(
-                "\n{}: {}: {}",
-                violation.object, violation.anomaly, violation.explanation
-            );
+            println!("\n{}: {}: {}", violation.object, violation.anomaly, violation.explanation);
             for (at, operation) in violation.operations.iter().enumerate() {
                 let line = serde_json::to_string(operation).unwrap_or_default();
                 println!("  T{}: {line}", at + 1);

@@ -153,9 +153,7 @@ impl Consistency {
     pub(crate) fn shown_until(self, start_ns: u64) -> Option<u64> {
         match self {
             Consistency::Linearizable => Some(start_ns),
-            Consistency::MaxStalenessMs(ms) => {
-                Some(start_ns.saturating_sub(ms.saturating_mul(1_000_000)))
-            }
+            Consistency::MaxStalenessMs(ms) => Some(start_ns.saturating_sub(ms.saturating_mul(1_000_000))),
             Consistency::Stale | Consistency::At(_) => None,
         }
     }
@@ -182,21 +180,13 @@ pub enum Answer {
         /// Its value; `None` if it was absent.
         value: Option<String>,
         /// Its mod_revision; `None` if it was absent.
-        #[serde(
-            with = "decimal::option",
-            default,
-            skip_serializing_if = "Option::is_none"
-        )]
+        #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
     /// A write was done.
     Written {
         /// Its revision.
-        #[serde(
-            with = "decimal::option",
-            default,
-            skip_serializing_if = "Option::is_none"
-        )]
+        #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
     /// A delete was done.
@@ -204,11 +194,7 @@ pub enum Answer {
         /// Whether there was something to delete.
         deleted: bool,
         /// Its revision.
-        #[serde(
-            with = "decimal::option",
-            default,
-            skip_serializing_if = "Option::is_none"
-        )]
+        #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
     /// A compare-and-swap was decided.
@@ -216,11 +202,7 @@ pub enum Answer {
         /// Whether the condition held, and so the new value was written.
         succeeded: bool,
         /// The revision of the transaction.
-        #[serde(
-            with = "decimal::option",
-            default,
-            skip_serializing_if = "Option::is_none"
-        )]
+        #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
     /// A [`Call::Lists`] was done.
@@ -228,11 +210,7 @@ pub enum Answer {
         /// For each step in order: what it read, `None` for an append. As many as the call has steps.
         results: Vec<Option<Vec<u64>>>,
         /// The revision of the transaction.
-        #[serde(
-            with = "decimal::option",
-            default,
-            skip_serializing_if = "Option::is_none"
-        )]
+        #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
     /// A set as it was read, in any order.
@@ -246,11 +224,7 @@ pub enum Answer {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         value: Option<u64>,
         /// Its revision.
-        #[serde(
-            with = "decimal::option",
-            default,
-            skip_serializing_if = "Option::is_none"
-        )]
+        #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
     /// A counter as it was read; 0 when its key is absent.
@@ -296,17 +270,14 @@ impl Call {
     /// The object that the call reads or writes.
     pub fn object(&self) -> Object<'_> {
         match self {
-            Call::Get { key, .. }
-            | Call::Put { key, .. }
-            | Call::Delete { key }
-            | Call::CompareAndSwap { key, .. } => Object::Register(key),
-            Call::SetAdd { set, .. } | Call::SetRead { set, .. } => Object::Set(set),
-            Call::Increment { counter, .. } | Call::CounterRead { counter, .. } => {
-                Object::Counter(counter)
+            Call::Get { key, .. } | Call::Put { key, .. } | Call::Delete { key } | Call::CompareAndSwap { key, .. } => {
+                Object::Register(key)
             }
-            Call::BankOpen { bank, .. }
-            | Call::Transfer { bank, .. }
-            | Call::BankRead { bank, .. } => Object::Bank(bank),
+            Call::SetAdd { set, .. } | Call::SetRead { set, .. } => Object::Set(set),
+            Call::Increment { counter, .. } | Call::CounterRead { counter, .. } => Object::Counter(counter),
+            Call::BankOpen { bank, .. } | Call::Transfer { bank, .. } | Call::BankRead { bank, .. } => {
+                Object::Bank(bank)
+            }
             Call::Lists(_) => Object::Lists,
         }
     }
@@ -314,10 +285,7 @@ impl Call {
     /// Whether the call can have no effect.
     pub fn is_read(&self) -> bool {
         match self {
-            Call::Get { .. }
-            | Call::SetRead { .. }
-            | Call::CounterRead { .. }
-            | Call::BankRead { .. } => true,
+            Call::Get { .. } | Call::SetRead { .. } | Call::CounterRead { .. } | Call::BankRead { .. } => true,
             Call::Lists(steps) => steps.iter().all(|step| matches!(step, Micro::Read { .. })),
             Call::Put { .. }
             | Call::Delete { .. }
@@ -332,14 +300,9 @@ impl Call {
     /// Whether `answer` fits this call.
     pub fn takes(&self, answer: &Answer) -> bool {
         match (self, answer) {
-            (Call::Get { .. }, Answer::Value { value, revision }) => {
-                value.is_some() || revision.is_none()
-            }
+            (Call::Get { .. }, Answer::Value { value, revision }) => value.is_some() || revision.is_none(),
             (
-                Call::Put { .. }
-                | Call::SetAdd { .. }
-                | Call::BankOpen { .. }
-                | Call::Transfer { .. },
+                Call::Put { .. } | Call::SetAdd { .. } | Call::BankOpen { .. } | Call::Transfer { .. },
                 Answer::Written { .. },
             )
             | (Call::Delete { .. }, Answer::Deleted { .. })
@@ -350,9 +313,10 @@ impl Call {
             | (Call::BankRead { .. }, Answer::Accounts { .. }) => true,
             (Call::Lists(steps), Answer::Lists { results, .. }) => {
                 steps.len() == results.len()
-                    && steps.iter().zip(results).all(|(step, result)| {
-                        matches!(step, Micro::Read { .. }) == result.is_some()
-                    })
+                    && steps
+                        .iter()
+                        .zip(results)
+                        .all(|(step, result)| matches!(step, Micro::Read { .. }) == result.is_some())
             }
             _ => false,
         }
@@ -398,9 +362,7 @@ mod decimal {
         fn number<E: Error>(self) -> Result<u64, E> {
             match self {
                 Either::Number(number) => Ok(number),
-                Either::Text(text) => text
-                    .parse()
-                    .map_err(|_| E::custom(format!("'{text}' is no revision"))),
+                Either::Text(text) => text.parse().map_err(|_| E::custom(format!("'{text}' is no revision"))),
             }
         }
     }
@@ -417,22 +379,15 @@ mod decimal {
         use super::Either;
         use serde::{Deserialize, Deserializer, Serializer};
 
-        pub(in super::super) fn serialize<S: Serializer>(
-            value: &Option<u64>,
-            to: S,
-        ) -> Result<S::Ok, S::Error> {
+        pub(in super::super) fn serialize<S: Serializer>(value: &Option<u64>, to: S) -> Result<S::Ok, S::Error> {
             match value {
                 Some(value) => to.collect_str(value),
                 None => to.serialize_none(),
             }
         }
 
-        pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
-            from: D,
-        ) -> Result<Option<u64>, D::Error> {
-            Option::<Either>::deserialize(from)?
-                .map(Either::number)
-                .transpose()
+        pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+            Option::<Either>::deserialize(from)?.map(Either::number).transpose()
         }
     }
 }

@@ -36,14 +36,9 @@ pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report
     if pieces <= 1 {
         return Ok(check::all(&json::read(path)?, options));
     }
-    let failed = |source| ReadError::Io {
-        path: path.to_owned(),
-        source,
-    };
+    let failed = |source| ReadError::Io { path: path.to_owned(), source };
     let folder = tempfile::tempdir().map_err(failed)?;
-    let names: Vec<_> = (0..pieces)
-        .map(|piece| folder.path().join(piece.to_string()))
-        .collect();
+    let names: Vec<_> = (0..pieces).map(|piece| folder.path().join(piece.to_string())).collect();
     let mut seen = Vec::new();
     let mut files = names
         .iter()
@@ -83,19 +78,13 @@ pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report
     drop(files);
     // The order of revisions is checked below for all pieces together.
     let piece_options = match options.revisions_grow {
-        Within::Group => Options {
-            revisions_grow: Within::Nothing,
-            ..*options
-        },
+        Within::Group => Options { revisions_grow: Within::Nothing, ..*options },
         Within::Key | Within::Nothing => *options,
     };
     let mut reports: Vec<Report> = check::all(&History::default(), &piece_options);
     for name in &names {
         let history = json::read(name).map_err(|error| match error {
-            ReadError::History { source, .. } => ReadError::History {
-                path: path.to_owned(),
-                source,
-            },
+            ReadError::History { source, .. } => ReadError::History { path: path.to_owned(), source },
             other => other,
         })?;
         for (report, more) in reports.iter_mut().zip(check::all(&history, &piece_options)) {
@@ -103,9 +92,7 @@ pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report
         }
     }
     if options.revisions_grow == Within::Group
-        && let Some(report) = reports
-            .iter_mut()
-            .find(|report| report.checker == revisions::NAME)
+        && let Some(report) = reports.iter_mut().find(|report| report.checker == revisions::NAME)
     {
         revisions::check_order("the group", seen, report);
     }
@@ -176,21 +163,13 @@ mod tests {
 
     #[test]
     fn lists_are_connected_through_others() {
-        let steps = |keys: &[&str]| -> Vec<Micro> {
-            keys.iter()
-                .map(|key| Micro::Read {
-                    key: (*key).to_owned(),
-                })
-                .collect()
-        };
+        let steps =
+            |keys: &[&str]| -> Vec<Micro> { keys.iter().map(|key| Micro::Read { key: (*key).to_owned() }).collect() };
         let mut connected = Connected::default();
         for keys in [&["a", "b"][..], &["c", "d"], &["e"], &["d", "f", "b"], &[]] {
             connected.join(&steps(keys));
         }
-        let groups: Vec<usize> = ["a", "b", "c", "d", "f"]
-            .iter()
-            .map(|key| connected.group(&steps(&[key])))
-            .collect();
+        let groups: Vec<usize> = ["a", "b", "c", "d", "f"].iter().map(|key| connected.group(&steps(&[key]))).collect();
         assert!(groups.iter().all(|group| *group == groups[0]), "{groups:?}");
         assert_ne!(connected.group(&steps(&["e"])), groups[0]);
     }

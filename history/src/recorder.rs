@@ -57,17 +57,7 @@ impl Recorder {
         kept: Option<Vec<Operation>>,
         file: Option<BufWriter<File>>,
     ) -> Recorder {
-        Recorder {
-            shared: Arc::new(Shared {
-                clock,
-                sink: Mutex::new(Sink {
-                    kept,
-                    file,
-                    error: None,
-                    written: 0,
-                }),
-            }),
-        }
+        Recorder { shared: Arc::new(Shared { clock, sink: Mutex::new(Sink { kept, file, error: None, written: 0 }) }) }
     }
 
     /// Now, in ns on the history's clock.
@@ -123,9 +113,7 @@ impl Recorder {
     fn write(&self, operation: Operation) {
         let mut sink = self.sink();
         sink.written += 1;
-        let Sink {
-            kept, file, error, ..
-        } = &mut *sink;
+        let Sink { kept, file, error, .. } = &mut *sink;
         if let Some(file) = file
             && error.is_none()
             && let Err(why) = json::write(file, &operation)
@@ -139,10 +127,7 @@ impl Recorder {
 
     /// Locks the sink, also after another thread has panicked with it: each write is complete or has left an error.
     fn sink(&self) -> MutexGuard<'_, Sink> {
-        self.shared
-            .sink
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.shared.sink.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -167,11 +152,7 @@ impl Pending {
         let end_ns = self.recorder.now_ns();
         if let Some(mut operation) = self.operation.take() {
             if let Outcome::Ok(answer) = &outcome {
-                assert!(
-                    operation.call.takes(answer),
-                    "{answer:?} is no answer to {:?}",
-                    operation.call
-                );
+                assert!(operation.call.takes(answer), "{answer:?} is no answer to {:?}", operation.call);
             }
             operation.end_ns = Some(end_ns);
             operation.outcome = outcome;
@@ -199,10 +180,7 @@ mod tests {
     use crate::{Answer, Consistency};
 
     fn put(key: &str, value: &str) -> Call {
-        Call::Put {
-            key: key.to_owned(),
-            value: value.to_owned(),
-        }
+        Call::Put { key: key.to_owned(), value: value.to_owned() }
     }
 
     #[test]
@@ -232,9 +210,7 @@ mod tests {
                 scope.spawn(move || {
                     for n in 0..100 {
                         let call = put("k", &format!("{process}-{n}"));
-                        recorder
-                            .start(process, "a", call)
-                            .finish(Outcome::Unknown("lost".to_owned()));
+                        recorder.start(process, "a", call).finish(Outcome::Unknown("lost".to_owned()));
                     }
                 });
             }
@@ -242,22 +218,13 @@ mod tests {
         recorder.flush().expect("written");
         let history = json::read(&path).expect("a history");
         assert_eq!(history.operations().len(), 800);
-        assert!(
-            history
-                .operations()
-                .is_sorted_by_key(|operation| operation.start_ns)
-        );
+        assert!(history.operations().is_sorted_by_key(|operation| operation.start_ns));
     }
 
     #[test]
     #[should_panic(expected = "is no answer to")]
     fn an_answer_to_another_call_is_a_fault_of_the_recording_program() {
-        let call = Call::Get {
-            key: "k".to_owned(),
-            consistency: Consistency::Linearizable,
-        };
-        Recorder::in_memory()
-            .start(1, "a", call)
-            .finish(Outcome::Ok(Answer::Written { revision: None }));
+        let call = Call::Get { key: "k".to_owned(), consistency: Consistency::Linearizable };
+        Recorder::in_memory().start(1, "a", call).finish(Outcome::Ok(Answer::Written { revision: None }));
     }
 }

@@ -116,11 +116,7 @@ impl Report {
                 anomaly: anomaly.into(),
                 object: object.to_string(),
                 explanation: explanation.into(),
-                operations: operations
-                    .iter()
-                    .take(SHOWN_MAX)
-                    .map(|operation| (*operation).clone())
-                    .collect(),
+                operations: operations.iter().take(SHOWN_MAX).map(|operation| (*operation).clone()).collect(),
             });
         }
     }
@@ -128,10 +124,7 @@ impl Report {
     pub(crate) fn undecided(&mut self, object: impl ToString, why: impl Into<String>) {
         self.undecided_total += 1;
         if self.undecided.len() < KEPT_MAX {
-            self.undecided.push(Undecided {
-                object: object.to_string(),
-                why: why.into(),
-            });
+            self.undecided.push(Undecided { object: object.to_string(), why: why.into() });
         }
     }
 }

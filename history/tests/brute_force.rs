@@ -28,22 +28,16 @@ struct Draft {
 }
 
 fn draft(call: impl Strategy<Value = Call>) -> impl Strategy<Value = Draft> {
-    (
-        0..40_u64,
-        0..12_u64,
-        0..12_u64,
-        prop::bool::weighted(0.8),
-        any::<bool>(),
-        call,
-    )
-        .prop_map(|(start_ns, effect, more, known, happens, call)| Draft {
+    (0..40_u64, 0..12_u64, 0..12_u64, prop::bool::weighted(0.8), any::<bool>(), call).prop_map(
+        |(start_ns, effect, more, known, happens, call)| Draft {
             start_ns,
             effect: start_ns + effect,
             end: start_ns + effect + more,
             known,
             happens,
             call,
-        })
+        },
+    )
 }
 
 /// Applies the drafts and adds their answers. Each operation has its own process, so that any can overlap.
@@ -108,9 +102,7 @@ impl Mutation {
                 let middle = to.index(operations.len());
                 operations.rotate_left(middle);
                 if let Some(other) = operations.iter_mut().find(|other| {
-                    matches!(other.outcome, Outcome::Ok(_))
-                        && other.outcome != outcome
-                        && other.call.takes(answer)
+                    matches!(other.outcome, Outcome::Ok(_)) && other.outcome != outcome && other.call.takes(answer)
                 }) {
                     other.outcome = outcome;
                 }
@@ -149,11 +141,8 @@ fn compare(
     let strategy = (prop::collection::vec(draft(call), length), mutation());
     // For longer runs than usual.
     let asked = std::env::var("CHECKER_CASES").map(|cases| cases.parse().expect("a number"));
-    let mut runner = TestRunner::new(Config {
-        cases: asked.unwrap_or(cases),
-        failure_persistence: None,
-        ..Config::default()
-    });
+    let mut runner =
+        TestRunner::new(Config { cases: asked.unwrap_or(cases), failure_persistence: None, ..Config::default() });
     let result = runner.run(&strategy, |(mut drafts, mutation)| {
         prepare(&mut drafts);
         let mut operations = answered(&drafts);
@@ -167,11 +156,7 @@ fn compare(
         }
         if exact {
             let other = LinearizabilityTester::new(Reference::default());
-            prop_assert_eq!(
-                stateright(other, &operations),
-                truth,
-                "stateright and all orders"
-            );
+            prop_assert_eq!(stateright(other, &operations), truth, "stateright and all orders");
             prop_assert_eq!(verdict == Verdict::Holds, truth, "{:#?}", reports);
         } else if truth {
             prop_assert_eq!(verdict, Verdict::Holds, "{:#?}", reports);
@@ -205,10 +190,7 @@ fn registers_agree_with_all_orders_and_with_stateright() {
 fn lists_are_never_accused_wrongly_and_seldom_missed() {
     let key = || prop::sample::select(vec!["x", "y"]).prop_map(str::to_owned);
     let step = || {
-        prop_oneof![
-            key().prop_map(|key| Micro::Append { key, element: 0 }),
-            key().prop_map(|key| Micro::Read { key }),
-        ]
+        prop_oneof![key().prop_map(|key| Micro::Append { key, element: 0 }), key().prop_map(|key| Micro::Read { key }),]
     };
     let call = prop::collection::vec(step(), 1..4).prop_map(Call::Lists);
     let tally = compare(3000, call, 2..7, false, |drafts| {
@@ -231,14 +213,8 @@ fn lists_are_never_accused_wrongly_and_seldom_missed() {
 fn sets_are_never_accused_wrongly_and_seldom_missed() {
     let set = || "s".to_owned();
     let call = prop_oneof![
-        Just(Call::SetAdd {
-            set: set(),
-            element: 0
-        }),
-        Just(Call::SetRead {
-            set: set(),
-            consistency: Consistency::Linearizable
-        }),
+        Just(Call::SetAdd { set: set(), element: 0 }),
+        Just(Call::SetRead { set: set(), consistency: Consistency::Linearizable }),
     ];
     let tally = compare(3000, call, 2..8, false, |drafts| {
         for (at, draft) in drafts.iter_mut().enumerate() {
@@ -254,14 +230,8 @@ fn sets_are_never_accused_wrongly_and_seldom_missed() {
 fn counters_are_never_accused_wrongly_and_seldom_missed() {
     let counter = || "c".to_owned();
     let call = prop_oneof![
-        (1..3_u64).prop_map(move |amount| Call::Increment {
-            counter: counter(),
-            amount
-        }),
-        Just(Call::CounterRead {
-            counter: counter(),
-            consistency: Consistency::Linearizable
-        }),
+        (1..3_u64).prop_map(move |amount| Call::Increment { counter: counter(), amount }),
+        Just(Call::CounterRead { counter: counter(), consistency: Consistency::Linearizable }),
     ];
     let tally = compare(3000, call, 2..8, false, nothing);
     judge(&tally, 75);
@@ -278,18 +248,12 @@ fn banks_are_never_accused_wrongly_and_seldom_missed() {
             to,
             amount
         }),
-        Just(Call::BankRead {
-            bank: bank(),
-            consistency: Consistency::Linearizable
-        }),
+        Just(Call::BankRead { bank: bank(), consistency: Consistency::Linearizable }),
     ];
     let tally = compare(3000, call, 3..8, false, |drafts| {
         let accounts = ["x", "y", "z"].map(|name| (name.to_owned(), 10));
         let first = &mut drafts[0];
-        first.call = Call::BankOpen {
-            bank: bank(),
-            accounts: BTreeMap::from(accounts),
-        };
+        first.call = Call::BankOpen { bank: bank(), accounts: BTreeMap::from(accounts) };
         first.known = true;
         (first.start_ns, first.effect, first.end) = (0, 0, 0);
         for draft in &mut drafts[1..] {
@@ -305,10 +269,7 @@ fn banks_are_never_accused_wrongly_and_seldom_missed() {
 fn judge(tally: &Tally, percent: u32) {
     let (right, wrong, found) = (tally.right.get(), tally.wrong.get(), tally.found.get());
     eprintln!("{right} right, {wrong} wrong, of which {found} found");
-    assert!(
-        right > 300 && wrong > 100,
-        "{right} right, {wrong} wrong: both kinds must occur"
-    );
+    assert!(right > 300 && wrong > 100, "{right} right, {wrong} wrong: both kinds must occur");
     assert!(found * 100 >= wrong * percent, "{found} of {wrong} found");
 }
 
@@ -365,9 +326,7 @@ fn stateright(mut tester: LinearizabilityTester<u64, Reference>, operations: &[O
             };
             tester.on_return(operation.process, ret).expect("a history");
         } else {
-            tester
-                .on_invoke(operation.process, operation.call.clone())
-                .expect("a history");
+            tester.on_invoke(operation.process, operation.call.clone()).expect("a history");
         }
     }
     tester.is_consistent()

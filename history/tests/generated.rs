@@ -7,10 +7,7 @@ use mareedb_history::generate::{Anomaly, Generator, Kind, Plan};
 use mareedb_history::{History, Outcome, Verdict, json, pieces};
 
 fn plan(seed: u64) -> Plan {
-    Plan {
-        unknown_per_mille: 60,
-        ..Plan::new(seed, 4000)
-    }
+    Plan { unknown_per_mille: 60, ..Plan::new(seed, 4000) }
 }
 
 #[test]
@@ -19,29 +16,15 @@ fn a_correct_store_is_never_accused() {
     for seed in 0..60 {
         let history = support::history(Generator::new(plan(seed)).collect());
         assert_eq!(history.operations().len(), 4000);
-        unknown += history
-            .operations()
-            .iter()
-            .filter(|operation| matches!(operation.outcome, Outcome::Unknown(_)))
-            .count();
+        unknown +=
+            history.operations().iter().filter(|operation| matches!(operation.outcome, Outcome::Unknown(_))).count();
         let reports = check::all(&history, &Options::default());
-        assert_eq!(
-            check::verdict(&reports),
-            Verdict::Holds,
-            "seed {seed}: {reports:#?}"
-        );
+        assert_eq!(check::verdict(&reports), Verdict::Holds, "seed {seed}: {reports:#?}");
         for report in &reports {
-            assert!(
-                report.operations > 50,
-                "seed {seed}: {} saw too little",
-                report.checker
-            );
+            assert!(report.operations > 50, "seed {seed}: {} saw too little", report.checker);
         }
     }
-    assert!(
-        unknown > 10_000,
-        "unknown outcomes must be among them: {unknown}"
-    );
+    assert!(unknown > 10_000, "unknown outcomes must be among them: {unknown}");
 }
 
 #[test]
@@ -56,18 +39,10 @@ fn one_plan_makes_one_history() {
 #[test]
 fn many_clients_on_few_objects() {
     for seed in 0..10 {
-        let crowded = Plan {
-            clients: 24,
-            objects: 1,
-            ..plan(seed)
-        };
+        let crowded = Plan { clients: 24, objects: 1, ..plan(seed) };
         let history = support::history(Generator::new(crowded).collect());
         let reports = check::all(&history, &Options::default());
-        assert_eq!(
-            check::verdict(&reports),
-            Verdict::Holds,
-            "seed {seed}: {reports:#?}"
-        );
+        assert_eq!(check::verdict(&reports), Verdict::Holds, "seed {seed}: {reports:#?}");
     }
 }
 
@@ -75,11 +50,7 @@ fn many_clients_on_few_objects() {
 fn caught(kind: Kind, anomaly: Anomaly, checkers: &[&str]) -> usize {
     (0..20)
         .filter(|seed| {
-            let faulty = Plan {
-                kinds: vec![kind],
-                anomaly: Some(anomaly),
-                ..plan(*seed)
-            };
+            let faulty = Plan { kinds: vec![kind], anomaly: Some(anomaly), ..plan(*seed) };
             let mut generator = Generator::new(faulty);
             let operations: Vec<_> = generator.by_ref().collect();
             assert!(generator.planted() > 0, "the anomaly never struck");
@@ -90,10 +61,7 @@ fn caught(kind: Kind, anomaly: Anomaly, checkers: &[&str]) -> usize {
                 .map(|report| report.checker)
                 .collect();
             for checker in &accusing {
-                assert!(
-                    checkers.contains(checker),
-                    "{checker} accuses a {anomaly:?}: {reports:#?}"
-                );
+                assert!(checkers.contains(checker), "{checker} accuses a {anomaly:?}: {reports:#?}");
             }
             accusing.contains(&checkers[0])
         })
@@ -133,10 +101,7 @@ fn each_planted_fault_is_caught() {
     ] {
         let times = caught(kind, anomaly, checkers);
         eprintln!("{kind:?} with {anomaly:?}: found in {times} of 20 histories");
-        assert!(
-            times >= 15,
-            "{kind:?} with {anomaly:?}: found in {times} of 20 histories"
-        );
+        assert!(times >= 15, "{kind:?} with {anomaly:?}: found in {times} of 20 histories");
     }
 }
 
@@ -158,15 +123,8 @@ fn a_history_in_pieces_has_the_same_results() {
             assert_eq!(one.checker, other.checker);
             assert_eq!(one.objects, other.objects, "{}", one.checker);
             assert_eq!(one.operations, other.operations, "{}", one.checker);
-            assert_eq!(
-                one.violations_total, other.violations_total,
-                "{}",
-                one.checker
-            );
+            assert_eq!(one.violations_total, other.violations_total, "{}", one.checker);
         }
-        assert_eq!(
-            anomaly.is_some(),
-            check::verdict(&in_pieces) == Verdict::Violated
-        );
+        assert_eq!(anomaly.is_some(), check::verdict(&in_pieces) == Verdict::Violated);
     }
 }

@@ -61,11 +61,7 @@ impl Bell {
             let rung = match self.kind {
                 BellKind::Event => nix::unistd::write(&self.fd, &1u64.to_ne_bytes()),
                 // Non-blocking even if an event loop has set the socket otherwise; no SIGPIPE when the other end is closed.
-                BellKind::Socket => send(
-                    self.fd.as_raw_fd(),
-                    &[1],
-                    MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL,
-                ),
+                BellKind::Socket => send(self.fd.as_raw_fd(), &[1], MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL),
             };
             match rung {
                 Ok(_) | Err(Errno::EAGAIN) => return,
@@ -101,8 +97,7 @@ impl Bell {
                     // Rounded up, or the last part of a millisecond would be spun away.
                     let left = end.saturating_duration_since(Instant::now());
                     let ms = left.as_micros().div_ceil(1000).min(60_000);
-                    PollTimeout::try_from(i32::try_from(ms).unwrap_or(60_000))
-                        .unwrap_or(PollTimeout::MAX)
+                    PollTimeout::try_from(i32::try_from(ms).unwrap_or(60_000)).unwrap_or(PollTimeout::MAX)
                 }
             };
             match poll(&mut [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)], left) {
@@ -148,24 +143,14 @@ mod tests {
     /// set by somebody else changes nothing.
     #[test]
     fn ring_9_a_full_bell_never_blocks_its_ringer() {
-        let (wait, ring) = socketpair(
-            AddressFamily::Unix,
-            SockType::Stream,
-            None,
-            SockFlag::SOCK_CLOEXEC,
-        )
-        .unwrap();
+        let (wait, ring) = socketpair(AddressFamily::Unix, SockType::Stream, None, SockFlag::SOCK_CLOEXEC).unwrap();
         let bell = Bell::new(ring, BellKind::Socket);
         let payload = [1u8; 1];
         let full = || send(bell.fd.as_raw_fd(), &payload, MsgFlags::MSG_DONTWAIT);
         while full().is_ok() {}
         assert_eq!(full(), Err(Errno::EAGAIN));
         bell.ring();
-        nix::fcntl::fcntl(
-            &wait,
-            nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK),
-        )
-        .unwrap();
+        nix::fcntl::fcntl(&wait, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK)).unwrap();
         let waiter = Bell::new(wait, BellKind::Socket);
         assert!(waiter.wait(Some(Duration::ZERO)));
         assert!(!waiter.wait(Some(Duration::ZERO)), "all rings were taken");

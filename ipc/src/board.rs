@@ -157,25 +157,17 @@ impl BoardWriter {
                 .filter_map(|slot| {
                     let at = slot_at(cell, slot);
                     let sequence = map.word(at).load(Ordering::Acquire);
-                    (slot_at(cell, sequence) == at)
-                        .then(|| read_slot(&map, sequence, at))
-                        .flatten()
-                        .map(|_| sequence)
+                    (slot_at(cell, sequence) == at).then(|| read_slot(&map, sequence, at)).flatten().map(|_| sequence)
                 })
                 .max()
                 .unwrap_or(0);
         }
-        BoardWriter {
-            map: Arc::new(map),
-            sequences: Arc::new(Mutex::new(sequences)),
-        }
+        BoardWriter { map: Arc::new(map), sequences: Arc::new(Mutex::new(sequences)) }
     }
 
     /// A reader of this board. Until this process writes, it reads what the previous run left.
     pub fn reader(&self) -> BoardReader {
-        BoardReader {
-            map: self.map.clone(),
-        }
+        BoardReader { map: self.map.clone() }
     }
 
     /// Counts a heartbeat, which proves that the main loop runs.
@@ -185,16 +177,12 @@ impl BoardWriter {
 
     /// Sets a gauge.
     pub fn set(&self, gauge: Gauge, value: u64) {
-        self.map
-            .word(AT_GAUGES + gauge as usize * 8)
-            .store(value, Ordering::Release);
+        self.map.word(AT_GAUGES + gauge as usize * 8).store(value, Ordering::Release);
     }
 
     /// Adds to a gauge.
     pub fn add(&self, gauge: Gauge, value: u64) {
-        self.map
-            .word(AT_GAUGES + gauge as usize * 8)
-            .fetch_add(value, Ordering::AcqRel);
+        self.map.word(AT_GAUGES + gauge as usize * 8).fetch_add(value, Ordering::AcqRel);
     }
 
     /// Writes the exit reason, cut to what fits. Never waits for the lock, which a thread that panics may hold itself: then the
@@ -209,11 +197,7 @@ impl BoardWriter {
                     continue;
                 }
             };
-            self.write(
-                &mut sequences,
-                Cell::ExitReason,
-                &encode(&cut_to_cell(text)),
-            );
+            self.write(&mut sequences, Cell::ExitReason, &encode(&cut_to_cell(text)));
             return;
         }
     }
@@ -240,18 +224,11 @@ impl BoardWriter {
     pub fn put<T: Serialize + ?Sized>(&self, cell: Cell, value: &T) {
         let payload = encode(&value);
         if payload.len() > CELL_BYTES_MAX {
-            tracing::warn!(
-                ?cell,
-                bytes = payload.len(),
-                "too large for the status board"
-            );
+            tracing::warn!(?cell, bytes = payload.len(), "too large for the status board");
             return;
         }
         // A poisoned lock means that a thread panicked while it wrote; the torn slot that it left is recognised by readers.
-        let mut sequences = self
-            .sequences
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut sequences = self.sequences.lock().unwrap_or_else(PoisonError::into_inner);
         self.write(&mut sequences, cell, &payload);
     }
 
@@ -264,8 +241,7 @@ impl BoardWriter {
         fence(Ordering::SeqCst);
         let len = u32::try_from(payload.len()).expect("bounded above");
         self.map.write(at + 8, &len.to_le_bytes());
-        self.map
-            .write(at + 12, &slot_crc(sequence, payload).to_le_bytes());
+        self.map.write(at + 12, &slot_crc(sequence, payload).to_le_bytes());
         self.map.write(at + SLOT_HEADER, payload);
         self.map.word(at).store(sequence, Ordering::Release);
     }

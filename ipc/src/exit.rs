@@ -69,9 +69,7 @@ impl ExitCode {
 
     /// The exit code with this number.
     pub fn from_code(code: i32) -> Option<ExitCode> {
-        Self::ALL
-            .into_iter()
-            .find(|exit| i32::from(exit.code()) == code)
+        Self::ALL.into_iter().find(|exit| i32::from(exit.code()) == code)
     }
 
     /// Whether a restart does not cure it and somebody has to act first. The supervisor believes a daemon that says so twice, and
@@ -130,35 +128,23 @@ impl ExitCode {
             ExitCode::Unavailable => {
                 "do what the message says: free the port, correct server.listen_addr or server.advertise_addr, or install a certificate"
             }
-            ExitCode::Internal => {
-                "report it with the exit reason from the journal; the node restarts by itself"
-            }
+            ExitCode::Internal => "report it with the exit reason from the journal; the node restarts by itself",
             ExitCode::OsUnfit => "do what the message says, or set storage.io = \"threads\"",
             ExitCode::CannotCreate => "check the path and permissions of server.data_dir",
             ExitCode::Io => "check server.data_dir as the message says, and its file system",
-            ExitCode::Locked => {
-                "one data directory belongs to one node: stop the other one or change server.data_dir"
-            }
-            ExitCode::LinkCorrupt => {
-                "none needed: both ends restart over a new link; report it if it repeats"
-            }
+            ExitCode::Locked => "one data directory belongs to one node: stop the other one or change server.data_dir",
+            ExitCode::LinkCorrupt => "none needed: both ends restart over a new link; report it if it repeats",
             ExitCode::NoPermission => {
                 "run it as the owner of server.data_dir; ports below 1024 need CAP_NET_BIND_SERVICE"
             }
             ExitCode::Config => "correct what maree-db-server --check lists",
             ExitCode::CrashLoop => "see docs/runbooks/crash-loop.md",
-            ExitCode::LogDamaged => {
-                "keep the node stopped and its files as they are: see docs/runbooks/lost-node.md"
-            }
-            ExitCode::StateDamaged => {
-                "keep the node stopped and its files as they are: see docs/runbooks/lost-node.md"
-            }
+            ExitCode::LogDamaged => "keep the node stopped and its files as they are: see docs/runbooks/lost-node.md",
+            ExitCode::StateDamaged => "keep the node stopped and its files as they are: see docs/runbooks/lost-node.md",
             ExitCode::DiskFault => {
                 "check the disk (dmesg, smartctl), see docs/runbooks/disk-fault.md; the other nodes hold the data"
             }
-            ExitCode::NewerData => {
-                "start the version that ran here last, or a later one; the data is whole"
-            }
+            ExitCode::NewerData => "start the version that ran here last, or a later one; the data is whole",
         }
     }
 }

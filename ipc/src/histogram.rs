@@ -36,13 +36,7 @@ fn bucket_of(us: u64) -> usize {
     };
     let at = doublings as usize * A_DOUBLING;
     match BOUNDS_US.get(at + 1..at + A_DOUBLING) {
-        Some(bounds) => {
-            at + 1
-                + bounds
-                    .iter()
-                    .map(|end| usize::from(*end < us))
-                    .sum::<usize>()
-        }
+        Some(bounds) => at + 1 + bounds.iter().map(|end| usize::from(*end < us)).sum::<usize>(),
         None => BUCKETS - 1,
     }
 }
@@ -56,10 +50,7 @@ pub struct Histogram {
 
 impl Default for Histogram {
     fn default() -> Histogram {
-        Histogram {
-            buckets: [const { AtomicU64::new(0) }; BUCKETS],
-            sum_us: AtomicU64::new(0),
-        }
+        Histogram { buckets: [const { AtomicU64::new(0) }; BUCKETS], sum_us: AtomicU64::new(0) }
     }
 }
 
@@ -87,11 +78,7 @@ impl Histogram {
     /// A snapshot of the counts so far.
     pub fn counted(&self) -> Counted {
         Counted {
-            buckets: self
-                .buckets
-                .iter()
-                .map(|bucket| bucket.load(Ordering::Relaxed))
-                .collect(),
+            buckets: self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect(),
             sum_us: self.sum_us.load(Ordering::Relaxed),
         }
     }
@@ -144,10 +131,7 @@ mod tests {
         let mut counted = histogram.counted();
         assert_eq!(counted.buckets[..5], [2, 1, 0, 0, 1]);
         assert_eq!((counted.count(), counted.sum_us), (5, 7_000_201));
-        assert_eq!(
-            [50, 100, 6_553_600].map(|us| counted.count_up_to(us)),
-            [2, 4, 4]
-        );
+        assert_eq!([50, 100, 6_553_600].map(|us| counted.count_up_to(us)), [2, 4, 4]);
         let mut sum = Counted::default();
         sum.add(&counted);
         assert_eq!(sum, counted);

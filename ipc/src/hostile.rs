@@ -19,11 +19,7 @@ use std::sync::atomic::Ordering;
 
 const CAPACITY: u64 = 4096;
 const BYTES: usize = HEADER_BYTES + 4096;
-const LINK: LinkId = LinkId {
-    from: Role::Consensus,
-    to: Role::Storage,
-    lane: Lane::Log(0),
-};
+const LINK: LinkId = LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
 
 /// A ring that the test writes to as a faulty peer would.
 struct TestRing {
@@ -37,11 +33,7 @@ impl TestRing {
         let map = Mapping::new(&fd, BYTES, true).unwrap();
         let generation = RandomId::draw();
         Ring::format(&map, generation);
-        TestRing {
-            fd,
-            map,
-            generation,
-        }
+        TestRing { fd, map, generation }
     }
     fn open(&self) -> Result<Ring, RingError> {
         let map = Mapping::new(&self.fd, BYTES, true).unwrap();
@@ -96,11 +88,7 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let at = prop_oneof![
-        Just(AT_TAIL),
-        Just(AT_HEAD),
-        (0usize..1024).prop_map(|n| n * 8)
-    ];
+    let at = prop_oneof![Just(AT_TAIL), Just(AT_HEAD), (0usize..1024).prop_map(|n| n * 8)];
     let bytes = prop::collection::vec(any::<u8>(), 1..40);
     prop_oneof![
         2 => (at, word()).prop_map(|(at, value)| Step::Overwrite(at, value)),
@@ -243,11 +231,7 @@ fn manifest() -> Manifest {
 }
 
 fn memory() -> NodeMemory {
-    let topology = Topology {
-        shards: 2,
-        readers: 2,
-        sizes: RingSizes::each(CAPACITY),
-    };
+    let topology = Topology { shards: 2, readers: 2, sizes: RingSizes::each(CAPACITY) };
     NodeMemory::create(topology, "{}", RandomId::draw()).unwrap()
 }
 
@@ -393,10 +377,7 @@ fn an_exit_reason_is_cut_to_a_cell() {
     let long = format!("x{}", "é".repeat(5000));
     storage.board().leave_exit_reason(&long);
     let gateway = node.attach(Role::Gateway);
-    let reason: String = gateway
-        .peer_board(Role::Storage)
-        .read(Cell::ExitReason)
-        .unwrap();
+    let reason: String = gateway.peer_board(Role::Storage).read(Cell::ExitReason).unwrap();
     assert!(reason.len() > 4000 && long.starts_with(&reason));
 }
 
@@ -404,24 +385,10 @@ fn an_exit_reason_is_cut_to_a_cell() {
 fn an_attach_over_a_corrupt_ring_is_reported_on_the_board() {
     let node = NodeInProcess::small("{}");
     let manifest = node.memory().manifest(Role::Consensus, &Extras::default());
-    let ring = manifest
-        .rings
-        .iter()
-        .find(|ring| ring.link == LINK)
-        .unwrap();
-    node.memory().rings[&ring.link]
-        .map
-        .word(AT_TAIL)
-        .store(3, Ordering::Release);
-    assert!(
-        node.try_attach(Role::Consensus, &Extras::default())
-            .is_err()
-    );
-    let report: crate::CorruptLink = node
-        .memory()
-        .read_board(Role::Consensus)
-        .read(Cell::CorruptLink)
-        .unwrap();
+    let ring = manifest.rings.iter().find(|ring| ring.link == LINK).unwrap();
+    node.memory().rings[&ring.link].map.word(AT_TAIL).store(3, Ordering::Release);
+    assert!(node.try_attach(Role::Consensus, &Extras::default()).is_err());
+    let report: crate::CorruptLink = node.memory().read_board(Role::Consensus).read(Cell::CorruptLink).unwrap();
     assert_eq!((report.link, report.blame), (LINK, Role::Consensus));
 }
 
@@ -448,13 +415,7 @@ fn an_inheritance_that_is_not_whole_is_refused() {
     for (number, spoil) in broken.into_iter().enumerate() {
         let mut manifest = whole.clone();
         spoil(&mut manifest);
-        assert!(
-            matches!(
-                Manifest::from_text(&manifest.to_text()),
-                Err(crate::InheritError::Malformed(_))
-            ),
-            "{number}"
-        );
+        assert!(matches!(Manifest::from_text(&manifest.to_text()), Err(crate::InheritError::Malformed(_))), "{number}");
     }
     assert!(parse_inheritance("").is_err());
     assert!(parse_inheritance("é").is_err());
@@ -465,11 +426,8 @@ fn an_inheritance_that_is_not_whole_is_refused() {
 #[test]
 fn the_largest_inheritance_fits_into_the_environment() {
     use crate::inherit::{BellFds, RingFd};
-    let topology = Topology {
-        shards: crate::topology::SHARDS_MAX,
-        readers: crate::topology::SHARDS_MAX,
-        ..memory().topology
-    };
+    let topology =
+        Topology { shards: crate::topology::SHARDS_MAX, readers: crate::topology::SHARDS_MAX, ..memory().topology };
     let fd = i32::MAX;
     for role in Role::DAEMONS {
         let of_role = |link: &LinkId| link.from == role || link.to == role;
@@ -483,20 +441,12 @@ fn the_largest_inheritance_fits_into_the_environment() {
                 .links()
                 .into_iter()
                 .filter(of_role)
-                .map(|link| RingFd {
-                    link,
-                    generation: RandomId(u128::MAX),
-                    fd,
-                })
+                .map(|link| RingFd { link, generation: RandomId(u128::MAX), fd })
                 .collect(),
             bells: topology
                 .waiters()
                 .into_iter()
-                .map(|waiter| BellFds {
-                    waiter,
-                    ring: fd,
-                    wait: (waiter.role() == role).then_some(fd),
-                })
+                .map(|waiter| BellFds { waiter, ring: fd, wait: (waiter.role() == role).then_some(fd) })
                 .collect(),
             board: fd,
             boards: vec![(role, fd); 3],

@@ -81,10 +81,7 @@ pub(crate) struct BellFds {
 impl Manifest {
     /// Hexadecimal of the postcard encoding.
     pub(crate) fn to_text(&self) -> String {
-        encode(self)
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
+        encode(self).iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     pub(crate) fn from_text(text: &str) -> Result<Manifest, InheritError> {
@@ -92,13 +89,10 @@ impl Manifest {
         if !text.len().is_multiple_of(2) || !text.is_ascii() {
             return Err(malformed("no pairs of hexadecimal digits"));
         }
-        let bytes: Option<Vec<u8>> = (0..text.len())
-            .step_by(2)
-            .map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok())
-            .collect();
+        let bytes: Option<Vec<u8>> =
+            (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect();
         let bytes = bytes.ok_or_else(|| malformed("no pairs of hexadecimal digits"))?;
-        let manifest: Manifest =
-            decode(&bytes).map_err(|error| InheritError::Malformed(error.to_string()))?;
+        let manifest: Manifest = decode(&bytes).map_err(|error| InheritError::Malformed(error.to_string()))?;
         manifest.check()?;
         Ok(manifest)
     }
@@ -123,9 +117,7 @@ impl Manifest {
         }
         let given = self.bells.iter().map(|bell| bell.waiter).collect();
         let waiting = |bell: &BellFds| bell.wait.is_some() == (bell.waiter.role() == self.role);
-        if !is_exactly(given, self.topology.waiters().into_iter().collect())
-            || !self.bells.iter().all(waiting)
-        {
+        if !is_exactly(given, self.topology.waiters().into_iter().collect()) || !self.bells.iter().all(waiting) {
             return malformed("the doorbells are not those of this role and topology".into());
         }
         let given = self.boards.iter().map(|(owner, _)| *owner).collect();
@@ -135,9 +127,7 @@ impl Manifest {
         if !is_exactly(given, others) {
             return malformed("the boards are not those of the other processes".into());
         }
-        if self.rest.is_some() != self.grpc.is_some()
-            || (self.rest.is_some() && self.role != Role::Gateway)
-        {
+        if self.rest.is_some() != self.grpc.is_some() || (self.rest.is_some() && self.role != Role::Gateway) {
             return malformed("listening sockets are the gateway's, both or none".into());
         }
         if self.samples.is_some() != (self.role == Role::Gateway) {
@@ -157,17 +147,9 @@ impl Manifest {
     pub(crate) fn fds(&self) -> Vec<RawFd> {
         let mut fds = vec![self.config, self.board];
         fds.extend(self.rings.iter().map(|ring| ring.fd));
-        fds.extend(
-            self.bells
-                .iter()
-                .flat_map(|bell| [Some(bell.ring), bell.wait].into_iter().flatten()),
-        );
+        fds.extend(self.bells.iter().flat_map(|bell| [Some(bell.ring), bell.wait].into_iter().flatten()));
         fds.extend(self.boards.iter().map(|(_, fd)| *fd));
-        fds.extend(
-            [self.samples, self.rest, self.grpc, self.lock]
-                .into_iter()
-                .flatten(),
-        );
+        fds.extend([self.samples, self.rest, self.grpc, self.lock].into_iter().flatten());
         fds
     }
 }
@@ -246,29 +228,24 @@ impl Inheritance {
         mut take_fd: impl FnMut(RawFd) -> OwnedFd,
     ) -> Result<Inheritance, InheritError> {
         let board = take_fd(manifest.board);
-        let board = Mapping::new(board.as_fd(), BOARD_BYTES, true)
-            .map_err(descriptor_error("own board".into()))?;
+        let board = Mapping::new(board.as_fd(), BOARD_BYTES, true).map_err(descriptor_error("own board".into()))?;
         let board = BoardWriter::new(board);
         let (bells, ringers) = take_bells(manifest, &mut take_fd);
-        let (senders, receivers) =
-            take_rings(manifest, &ringers, &mut take_fd).inspect_err(|error| {
-                if let InheritError::Ring(error) = error {
-                    report_corrupt_link(&board, error);
-                }
-            })?;
+        let (senders, receivers) = take_rings(manifest, &ringers, &mut take_fd).inspect_err(|error| {
+            if let InheritError::Ring(error) = error {
+                report_corrupt_link(&board, error);
+            }
+        })?;
         let mut boards = BTreeMap::new();
         for (owner, fd) in &manifest.boards {
             let fd = take_fd(*fd);
-            let map = Mapping::new(fd.as_fd(), BOARD_BYTES, false)
-                .map_err(descriptor_error(format!("board of {owner}")))?;
+            let map =
+                Mapping::new(fd.as_fd(), BOARD_BYTES, false).map_err(descriptor_error(format!("board of {owner}")))?;
             boards.insert(*owner, BoardReader::new(map));
         }
         let config = read_config(take_fd(manifest.config), manifest.config_bytes)?;
         let listeners = match (manifest.rest, manifest.grpc) {
-            (Some(rest), Some(grpc)) => Some(Listeners {
-                rest: take_fd(rest),
-                grpc: take_fd(grpc),
-            }),
+            (Some(rest), Some(grpc)) => Some(Listeners { rest: take_fd(rest), grpc: take_fd(grpc) }),
             _ => None,
         };
         let samples = manifest.samples.map(|fd| SampleStore::new(take_fd(fd)));
@@ -311,9 +288,7 @@ impl Inheritance {
     /// # Panics
     /// There is no such ring, or it was taken.
     pub fn sender(&mut self, to: Role, lane: Lane) -> Sender {
-        self.senders
-            .remove(&(to, lane))
-            .unwrap_or_else(|| panic!("no sender to {to} on {lane} left"))
+        self.senders.remove(&(to, lane)).unwrap_or_else(|| panic!("no sender to {to} on {lane} left"))
     }
 
     /// Takes the consuming end of a ring.
@@ -321,9 +296,7 @@ impl Inheritance {
     /// # Panics
     /// There is no such ring, or it was taken.
     pub fn receiver(&mut self, from: Role, lane: Lane) -> Receiver {
-        self.receivers
-            .remove(&(from, lane))
-            .unwrap_or_else(|| panic!("no receiver from {from} on {lane} left"))
+        self.receivers.remove(&(from, lane)).unwrap_or_else(|| panic!("no receiver from {from} on {lane} left"))
     }
 
     /// Takes the waiting end of one of this daemon's doorbells.
@@ -331,9 +304,7 @@ impl Inheritance {
     /// # Panics
     /// It is not this daemon's, or was taken.
     pub fn bell(&mut self, waiter: Waiter) -> Bell {
-        self.bells
-            .remove(&waiter)
-            .unwrap_or_else(|| panic!("no doorbell of {waiter:?} left"))
+        self.bells.remove(&waiter).unwrap_or_else(|| panic!("no doorbell of {waiter:?} left"))
     }
 
     /// The ringing end of a doorbell, for threads of this daemon that wake each other.
@@ -341,10 +312,7 @@ impl Inheritance {
     /// # Panics
     /// There is no such waiter.
     pub fn ringer(&self, waiter: Waiter) -> Arc<Bell> {
-        self.ringers
-            .get(&waiter)
-            .unwrap_or_else(|| panic!("no doorbell of {waiter:?}"))
-            .clone()
+        self.ringers.get(&waiter).unwrap_or_else(|| panic!("no doorbell of {waiter:?}")).clone()
     }
 
     /// Rings all doorbells once: the previous run may have died between publishing and ringing (RING-6).
@@ -364,10 +332,7 @@ impl Inheritance {
     /// # Panics
     /// `role` is this daemon itself.
     pub fn peer_board(&self, role: Role) -> BoardReader {
-        self.boards
-            .get(&role)
-            .unwrap_or_else(|| panic!("{role} reads its own board"))
-            .clone()
+        self.boards.get(&role).unwrap_or_else(|| panic!("{role} reads its own board")).clone()
     }
 
     /// Takes the memory for samples; `None`: this is not gatewayd, or it was taken.
@@ -420,11 +385,8 @@ fn take_rings(
         let link = given.link;
         let fd = take_fd(given.fd);
         let capacity = manifest.topology.capacity(link.lane);
-        let len = usize::try_from(capacity)
-            .unwrap_or(usize::MAX)
-            .saturating_add(HEADER_BYTES);
-        let map = Mapping::new(fd.as_fd(), len, true)
-            .map_err(descriptor_error(format!("ring {link}")))?;
+        let len = usize::try_from(capacity).unwrap_or(usize::MAX).saturating_add(HEADER_BYTES);
+        let map = Mapping::new(fd.as_fd(), len, true).map_err(descriptor_error(format!("ring {link}")))?;
         map.exclude_from_core_dumps();
         let ring = Ring::open(map, link, capacity, given.generation)?;
         let sends = link.from == role;
@@ -446,11 +408,8 @@ fn take_rings(
 fn read_config(fd: OwnedFd, bytes: u64) -> Result<String, InheritError> {
     let len = usize::try_from(bytes).expect("bounded by `check`");
     let mut text = vec![0; len];
-    File::from(fd)
-        .read_exact_at(&mut text, 0)
-        .map_err(descriptor_error("configuration".into()))?;
-    String::from_utf8(text)
-        .map_err(|_| InheritError::Malformed("the configuration is no UTF-8".into()))
+    File::from(fd).read_exact_at(&mut text, 0).map_err(descriptor_error("configuration".into()))?;
+    String::from_utf8(text).map_err(|_| InheritError::Malformed("the configuration is no UTF-8".into()))
 }
 
 #[cfg(test)]
@@ -471,16 +430,11 @@ mod tests {
         let board = node.attach(Role::Consensus).board();
         board.set(Gauge::Ready, 1);
         board.leave_exit_reason("of the previous run");
-        let link = LinkId {
-            from: Role::Storage,
-            to: Role::Consensus,
-            lane: Lane::Log(0),
-        };
+        let link = LinkId { from: Role::Storage, to: Role::Consensus, lane: Lane::Log(0) };
         let magic = node.memory().rings[&link].map.word(AT_MAGIC);
         magic.store(3, Ordering::Release);
         let before = reader.beats();
-        let Err(InheritError::Ring(error)) = node.try_attach(Role::Consensus, &Extras::default())
-        else {
+        let Err(InheritError::Ring(error)) = node.try_attach(Role::Consensus, &Extras::default()) else {
             panic!("it attached");
         };
         assert!(reader.beats() > before);

@@ -27,9 +27,7 @@ impl Interface {
             IpAddr::V6(v6) => v6.to_bits(),
         };
         self.address.is_ipv4() == other.is_ipv4()
-            && self
-                .netmask
-                .is_some_and(|mask| bits(mask) & bits(self.address) == bits(mask) & bits(other))
+            && self.netmask.is_some_and(|mask| bits(mask) & bits(self.address) == bits(mask) & bits(other))
     }
 }
 

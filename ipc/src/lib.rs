@@ -44,7 +44,6 @@ pub use ring::RingError;
 pub use samples::{SAMPLE_BYTES_MAX, SampleStore, Series};
 pub use sender::Sender;
 pub use status::{
-    CorruptLink, DaemonState, DaemonStatus, GroupDigest, LastExit, LinkUsage, LogEnd, NodeStatus,
-    SandboxStatus,
+    CorruptLink, DaemonState, DaemonStatus, GroupDigest, LastExit, LinkUsage, LogEnd, NodeStatus, SandboxStatus,
 };
 pub use topology::{Lane, LinkId, RING_BYTES, RingSizes, Role, Topology, Waiter};

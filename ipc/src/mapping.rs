@@ -25,9 +25,8 @@ pub(crate) fn sealed_memfd(name: &std::ffi::CStr, bytes: u64) -> io::Result<Owne
     let file = File::from(fd);
     file.set_len(bytes)?;
     let fd = OwnedFd::from(file);
-    let seals = nix::fcntl::SealFlag::F_SEAL_SHRINK
-        | nix::fcntl::SealFlag::F_SEAL_GROW
-        | nix::fcntl::SealFlag::F_SEAL_SEAL;
+    let seals =
+        nix::fcntl::SealFlag::F_SEAL_SHRINK | nix::fcntl::SealFlag::F_SEAL_GROW | nix::fcntl::SealFlag::F_SEAL_SEAL;
     nix::fcntl::fcntl(&fd, nix::fcntl::FcntlArg::F_ADD_SEALS(seals))?;
     Ok(fd)
 }
@@ -35,15 +34,9 @@ pub(crate) fn sealed_memfd(name: &std::ffi::CStr, bytes: u64) -> io::Result<Owne
 /// Makes a read-only memfd with this content.
 pub(crate) fn frozen_memfd(name: &std::ffi::CStr, content: &[u8]) -> io::Result<OwnedFd> {
     use nix::fcntl::SealFlag;
-    let mut file = File::from(memfd_create(
-        name,
-        MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING,
-    )?);
+    let mut file = File::from(memfd_create(name, MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);
     file.write_all(content)?;
-    let seals = SealFlag::F_SEAL_WRITE
-        | SealFlag::F_SEAL_SHRINK
-        | SealFlag::F_SEAL_GROW
-        | SealFlag::F_SEAL_SEAL;
+    let seals = SealFlag::F_SEAL_WRITE | SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW | SealFlag::F_SEAL_SEAL;
     nix::fcntl::fcntl(&file, nix::fcntl::FcntlArg::F_ADD_SEALS(seals))?;
     Ok(file.into())
 }
@@ -87,36 +80,16 @@ impl Mapping {
         // Without the seal, another process could shrink the file and turn our reads into SIGBUS.
         let seals = nix::fcntl::fcntl(&file, nix::fcntl::FcntlArg::F_GET_SEALS)?;
         if seals & nix::fcntl::SealFlag::F_SEAL_SHRINK.bits() == 0 {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "shared memory is not sealed",
-            ));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "shared memory is not sealed"));
         }
-        let prot = if writable {
-            libc::PROT_READ | libc::PROT_WRITE
-        } else {
-            libc::PROT_READ
-        };
+        let prot = if writable { libc::PROT_READ | libc::PROT_WRITE } else { libc::PROT_READ };
         // SAFETY: a fresh shared mapping at an address of the kernel's choice overlaps nothing; the result is checked.
-        let base = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                len,
-                prot,
-                libc::MAP_SHARED,
-                file.as_raw_fd(),
-                0,
-            )
-        };
+        let base = unsafe { libc::mmap(std::ptr::null_mut(), len, prot, libc::MAP_SHARED, file.as_raw_fd(), 0) };
         if base == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
         let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mmap gave null"))?;
-        Ok(Mapping {
-            base,
-            len,
-            writable,
-        })
+        Ok(Mapping { base, len, writable })
     }
 
     /// Leaves the mapping out of core dumps. A dump would touch every page, and so take all the memory that rings may grow to, on
@@ -180,11 +153,7 @@ impl Mapping {
         // SAFETY: in bounds and writable (checked above); `bytes` is ours and cannot overlap a foreign mapping. Readers that come
         // too early are the tolerated race.
         unsafe {
-            std::ptr::copy_nonoverlapping(
-                bytes.as_ptr(),
-                self.base.as_ptr().add(offset),
-                bytes.len(),
-            );
+            std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.base.as_ptr().add(offset), bytes.len());
         }
     }
 
@@ -204,13 +173,7 @@ impl Mapping {
         }
         // SAFETY: in bounds and writable (checked above), whole pages of the mapping, which begins with one. To everybody it
         // is as if zeros were written there; see `write`.
-        unsafe {
-            libc::madvise(
-                self.base.as_ptr().add(from).cast(),
-                to - from,
-                libc::MADV_REMOVE,
-            )
-        };
+        unsafe { libc::madvise(self.base.as_ptr().add(from).cast(), to - from, libc::MADV_REMOVE) };
     }
 
     /// Copies bytes out. They may be torn when another process writes them meanwhile: callers check what they got.
@@ -223,11 +186,7 @@ impl Mapping {
         // SAFETY: in bounds (checked above); `bytes` is ours and cannot overlap a foreign mapping. A writer meanwhile is the
         // tolerated race.
         unsafe {
-            std::ptr::copy_nonoverlapping(
-                self.base.as_ptr().add(offset),
-                bytes.as_mut_ptr(),
-                bytes.len(),
-            );
+            std::ptr::copy_nonoverlapping(self.base.as_ptr().add(offset), bytes.as_mut_ptr(), bytes.len());
         }
         // What the caller checks and what it uses must be this copy: the compiler may not read the source again later.
         compiler_fence(Ordering::SeqCst);
@@ -245,11 +204,7 @@ impl Mapping {
         // overlap a foreign mapping, and are initialized before the length says that they are there. A writer meanwhile is the
         // tolerated race.
         unsafe {
-            std::ptr::copy_nonoverlapping(
-                self.base.as_ptr().add(offset),
-                bytes.as_mut_ptr().add(end),
-                len,
-            );
+            std::ptr::copy_nonoverlapping(self.base.as_ptr().add(offset), bytes.as_mut_ptr().add(end), len);
             bytes.set_len(end + len);
         }
         // As in `read`.

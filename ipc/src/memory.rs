@@ -66,11 +66,7 @@ impl NodeMemory {
     ///
     /// # Errors
     /// The topology is impossible, or the kernel gives no memory or descriptors.
-    pub fn create(
-        topology: Topology,
-        config_json: &str,
-        start: RandomId,
-    ) -> io::Result<NodeMemory> {
+    pub fn create(topology: Topology, config_json: &str, start: RandomId) -> io::Result<NodeMemory> {
         if let Some(problem) = topology.problem() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
         }
@@ -88,11 +84,7 @@ impl NodeMemory {
             let read_only = read_only(&fd)?;
             boards.insert(role, SharedBoard { fd, read_only });
         }
-        let board = BoardWriter::new(Mapping::new(
-            &boards[&Role::Supervisor].fd,
-            BOARD_BYTES,
-            true,
-        )?);
+        let board = BoardWriter::new(Mapping::new(&boards[&Role::Supervisor].fd, BOARD_BYTES, true)?);
         if config_json.len() as u64 > CONFIG_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
@@ -162,11 +154,7 @@ impl NodeMemory {
                 // The head first: read the other way round, a moving head could seem to be beyond the tail.
                 let head = ring.map.word(AT_HEAD).load(Ordering::Acquire);
                 let tail = ring.map.word(AT_TAIL).load(Ordering::Acquire);
-                LinkUsage {
-                    link: *link,
-                    capacity,
-                    used: tail.checked_sub(head).unwrap_or(capacity).min(capacity),
-                }
+                LinkUsage { link: *link, capacity, used: tail.checked_sub(head).unwrap_or(capacity).min(capacity) }
             })
             .collect()
     }
@@ -174,10 +162,7 @@ impl NodeMemory {
     /// What to pass to a daemon of this role.
     pub fn plan(&self, role: Role, extras: &Extras) -> InheritPlan {
         let manifest = self.manifest(role, extras);
-        InheritPlan {
-            fds: manifest.fds(),
-            env: (crate::inherit::ENV.to_owned(), manifest.to_text()),
-        }
+        InheritPlan { fds: manifest.fds(), env: (crate::inherit::ENV.to_owned(), manifest.to_text()) }
     }
 
     pub(crate) fn manifest(&self, role: Role, extras: &Extras) -> Manifest {
@@ -185,11 +170,7 @@ impl NodeMemory {
             .rings
             .iter()
             .filter(|(link, _)| link.from == role || link.to == role)
-            .map(|(link, ring)| RingFd {
-                link: *link,
-                generation: ring.generation,
-                fd: ring.fd.as_raw_fd(),
-            })
+            .map(|(link, ring)| RingFd { link: *link, generation: ring.generation, fd: ring.fd.as_raw_fd() })
             .collect();
         let bells = self
             .bells
@@ -234,11 +215,7 @@ impl SharedRing {
         // RING-4: for this piece of memory, and for no other.
         let generation = RandomId::draw();
         Ring::format(&map, generation);
-        Ok(SharedRing {
-            fd,
-            generation,
-            map,
-        })
+        Ok(SharedRing { fd, generation, map })
     }
 }
 
@@ -252,8 +229,7 @@ pub(crate) fn bell_kind(waiter: Waiter) -> BellKind {
 fn create_bell(waiter: Waiter) -> io::Result<(OwnedFd, OwnedFd)> {
     match bell_kind(waiter) {
         BellKind::Event => {
-            let event =
-                EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
+            let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
             let wait: OwnedFd = event.into();
             let ring = wait.try_clone()?;
             Ok((wait, ring))

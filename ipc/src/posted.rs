@@ -41,15 +41,9 @@ pub type AuditProblem = Option<String>;
 
 /// The descriptor that the supervisor has named in a variable; `None`: it has not.
 pub fn inherited(variable: &str) -> Option<OwnedFd> {
-    let fd = std::env::var(variable)
-        .ok()?
-        .parse()
-        .ok()
-        .filter(|fd| *fd > 2)?;
+    let fd = std::env::var(variable).ok()?.parse().ok().filter(|fd| *fd > 2)?;
     // SAFETY: the supervisor leaves it open for the life of this process, and it is only duplicated. A number that names nothing is an error of fcntl.
-    unsafe { BorrowedFd::borrow_raw(fd) }
-        .try_clone_to_owned()
-        .ok()
+    unsafe { BorrowedFd::borrow_raw(fd) }.try_clone_to_owned().ok()
 }
 
 /// A value in a memfd, behind its length and checksum. One process writes it, and another one looks from time to time.
@@ -81,8 +75,7 @@ impl<T: Serialize + DeserializeOwned> Posted<T> {
         let body = encode(value);
         let len = u32::try_from(body.len()).map_err(io::Error::other)?;
         let head = [len, crc32c::crc32c(&body)].map(u32::to_le_bytes);
-        self.0
-            .write_all_at(&[head.as_flattened(), &body].concat(), 0)
+        self.0.write_all_at(&[head.as_flattened(), &body].concat(), 0)
     }
 
     /// `None`: it is being written.

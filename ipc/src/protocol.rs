@@ -81,10 +81,7 @@ pub(crate) fn announce<A: Atomics>(position: &A::Position, flag: &A::Flag, value
 ///
 /// # Errors
 /// What `moved` says; the flag is then left up, which costs at most one needless ring.
-pub(crate) fn arm<A: Atomics, E>(
-    flag: &A::Flag,
-    moved: impl FnOnce() -> Result<bool, E>,
-) -> Result<bool, E> {
+pub(crate) fn arm<A: Atomics, E>(flag: &A::Flag, moved: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
     A::raise(flag);
     A::fence();
     if moved()? {

@@ -3,8 +3,8 @@
 use crate::bell::Bell;
 use crate::protocol::{Real, announce, arm};
 use crate::ring::{
-    AT_HEAD, AT_RECEIVER_ATTACHMENT, AT_SLEEPING, AT_WAITING, POSITION_MAX, RECORD_HEADER_BYTES,
-    Ring, RingError, checksum, record_bytes,
+    AT_HEAD, AT_RECEIVER_ATTACHMENT, AT_SLEEPING, AT_WAITING, POSITION_MAX, RECORD_HEADER_BYTES, Ring, RingError,
+    checksum, record_bytes,
 };
 use crate::wire::{RandomId, decode_record};
 use bytes::Bytes;
@@ -28,24 +28,11 @@ pub struct Receiver {
 impl Receiver {
     pub(crate) fn attach(ring: Ring, bell: Arc<Bell>) -> Result<Receiver, RingError> {
         // RING-7.
-        let attachment = ring
-            .map
-            .word(AT_RECEIVER_ATTACHMENT)
-            .fetch_add(1, Ordering::AcqRel)
-            .wrapping_add(1);
+        let attachment = ring.map.word(AT_RECEIVER_ATTACHMENT).fetch_add(1, Ordering::AcqRel).wrapping_add(1);
         let head = ring.head();
-        let mut receiver = Receiver {
-            bell,
-            attachment,
-            head,
-            cursor: head,
-            tail: head,
-            ring,
-        };
+        let mut receiver = Receiver { bell, attachment, head, cursor: head, tail: head, ring };
         if !head.is_multiple_of(8) || head > POSITION_MAX {
-            return Err(receiver
-                .ring
-                .corrupt(receiver.ring.link.to, format!("head {head} is no position")));
+            return Err(receiver.ring.corrupt(receiver.ring.link.to, format!("head {head} is no position")));
         }
         receiver.tail()?;
         Ok(receiver)
@@ -86,10 +73,7 @@ impl Receiver {
         let Some((bytes, end)) = self.try_recv_encoded()? else {
             return Ok(None);
         };
-        let message = decode_record(&bytes).map_err(|source| RingError::Decode {
-            link: self.ring.link,
-            source,
-        })?;
+        let message = decode_record(&bytes).map_err(|source| RingError::Decode { link: self.ring.link, source })?;
         Ok(Some((message, end)))
     }
 

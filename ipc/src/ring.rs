@@ -23,10 +23,7 @@ pub(crate) const PAGE_BYTES: u64 = 4096;
 /// The largest valid position. None gets there in the life of a machine, so a larger one is corruption. Keeps sums of positions
 /// and lengths far from overflow.
 pub(crate) const POSITION_MAX: u64 = 1 << 62;
-const _: () = assert!(
-    AT_HEAD.abs_diff(AT_TAIL) >= 128,
-    "each word has its own cache lines"
-);
+const _: () = assert!(AT_HEAD.abs_diff(AT_TAIL) >= 128, "each word has its own cache lines");
 
 /// position u64, length u32, crc u32.
 pub(crate) const RECORD_HEADER_BYTES: usize = 16;
@@ -74,28 +71,15 @@ pub(crate) struct Ring {
 impl Ring {
     /// `capacity` and `generation` come from the supervisor, never from the memory that a peer can write: the memory must
     /// agree with them (RING-4).
-    pub(crate) fn open(
-        map: Mapping,
-        link: LinkId,
-        capacity: u64,
-        generation: RandomId,
-    ) -> Result<Ring, RingError> {
-        let ring = Ring {
-            generation,
-            map,
-            link,
-            capacity,
-        };
+    pub(crate) fn open(map: Mapping, link: LinkId, capacity: u64, generation: RandomId) -> Result<Ring, RingError> {
+        let ring = Ring { generation, map, link, capacity };
         let magic = ring.load(AT_MAGIC);
         if magic != MAGIC {
             return Err(ring.corrupt(crate::Role::Supervisor, format!("magic {magic:#x}")));
         }
         let found = read_generation(&ring.map);
         if found != generation {
-            return Err(ring.corrupt(
-                crate::Role::Supervisor,
-                format!("generation {found}, {generation} expected"),
-            ));
+            return Err(ring.corrupt(crate::Role::Supervisor, format!("generation {found}, {generation} expected")));
         }
         Ok(ring)
     }
@@ -103,8 +87,7 @@ impl Ring {
     /// Writes the header of fresh memory. Done once, by the supervisor, before anybody else maps it.
     pub(crate) fn format(map: &Mapping, generation: RandomId) {
         map.write(AT_GENERATION, &generation.0.to_le_bytes());
-        map.word(AT_MAGIC)
-            .store(MAGIC, std::sync::atomic::Ordering::Release);
+        map.word(AT_MAGIC).store(MAGIC, std::sync::atomic::Ordering::Release);
     }
 
     fn load(&self, at: usize) -> u64 {
@@ -114,39 +97,22 @@ impl Ring {
     /// The consumer's head, RING-3: aligned, not behind `seen`, not beyond `published`, at most a ring behind it.
     pub(crate) fn head_after(&self, seen: u64, published: u64) -> Result<u64, RingError> {
         let head = self.head();
-        let valid = head >= seen
-            && head <= published
-            && head.is_multiple_of(8)
-            && published - head <= self.capacity;
+        let valid = head >= seen && head <= published && head.is_multiple_of(8) && published - head <= self.capacity;
         if valid {
             return Ok(head);
         }
-        Err(self.corrupt(
-            self.link.to,
-            format!(
-                "head {head} after {seen}, tail {published}, capacity {}",
-                self.capacity
-            ),
-        ))
+        Err(self
+            .corrupt(self.link.to, format!("head {head} after {seen}, tail {published}, capacity {}", self.capacity)))
     }
 
     /// The producer's tail, RING-3: aligned, not behind `seen`, at most a ring beyond `head` (which is not beyond `seen`).
     pub(crate) fn tail_after(&self, seen: u64, head: u64) -> Result<u64, RingError> {
         let tail = self.tail();
-        let valid = tail >= seen
-            && tail.is_multiple_of(8)
-            && tail <= POSITION_MAX
-            && tail - head <= self.capacity;
+        let valid = tail >= seen && tail.is_multiple_of(8) && tail <= POSITION_MAX && tail - head <= self.capacity;
         if valid {
             return Ok(tail);
         }
-        Err(self.corrupt(
-            self.link.from,
-            format!(
-                "tail {tail} after {seen}, head {head}, capacity {}",
-                self.capacity
-            ),
-        ))
+        Err(self.corrupt(self.link.from, format!("tail {tail} after {seen}, head {head}, capacity {}", self.capacity)))
     }
 
     pub(crate) fn tail(&self) -> u64 {
@@ -157,11 +123,7 @@ impl Ring {
     }
 
     pub(crate) fn corrupt(&self, blame: crate::Role, what: String) -> RingError {
-        RingError::Corrupt {
-            link: self.link,
-            blame,
-            what,
-        }
+        RingError::Corrupt { link: self.link, blame, what }
     }
 
     pub(crate) fn max_message(&self) -> usize {
@@ -223,8 +185,7 @@ impl Ring {
     pub(crate) fn read(&self, position: u64, len: usize) -> Vec<u8> {
         let (at, room) = self.locate(position);
         let mut bytes = Vec::with_capacity(len);
-        self.map
-            .append_to(&mut bytes, HEADER_BYTES + at, len.min(room));
+        self.map.append_to(&mut bytes, HEADER_BYTES + at, len.min(room));
         if len > room {
             self.map.append_to(&mut bytes, HEADER_BYTES, len - room);
         }

@@ -67,9 +67,7 @@ pub struct SampleStore {
 
 impl SampleStore {
     pub(crate) fn new(memory: OwnedFd) -> SampleStore {
-        SampleStore {
-            memory: memory.into(),
-        }
+        SampleStore { memory: memory.into() }
     }
 
     /// Keeps the sample of a span, by the span's number since 1970, in place of the oldest one.
@@ -94,9 +92,7 @@ impl SampleStore {
         let from = spans.start.max(spans.end.saturating_sub(series.slots()));
         let mut slot = [0; SLOT_BYTES];
         let read = |span: u64| {
-            self.memory
-                .read_exact_at(&mut slot, slot_at(series, span))
-                .ok()?;
+            self.memory.read_exact_at(&mut slot, slot_at(series, span)).ok()?;
             let (head, sample) = slot.split_at(HEADER_BYTES);
             let word = |at: usize| head[at..at + 4].try_into().map(u32::from_le_bytes).ok();
             let len = usize::try_from(word(8)?).ok()?;
@@ -130,9 +126,7 @@ mod tests {
         let store = store();
         let slots = Series::Seconds.slots();
         for span in 1_000..1_000 + slots + 5 {
-            store
-                .put(Series::Seconds, span, &span.to_le_bytes())
-                .unwrap();
+            store.put(Series::Seconds, span, &span.to_le_bytes()).unwrap();
         }
         let spans: Vec<u64> = store
             .read(Series::Seconds, 0..1_000 + slots + 9)
@@ -159,10 +153,6 @@ mod tests {
         let longest = [1; SAMPLE_BYTES_MAX];
         store.put(Series::Seconds, 1, &longest).unwrap();
         assert_eq!(store.read(Series::Seconds, 1..2), [(1, longest.to_vec())]);
-        assert!(
-            store
-                .put(Series::Seconds, 2, &[1; SAMPLE_BYTES_MAX + 1])
-                .is_err()
-        );
+        assert!(store.put(Series::Seconds, 2, &[1; SAMPLE_BYTES_MAX + 1]).is_err());
     }
 }

@@ -3,8 +3,8 @@
 use crate::bell::Bell;
 use crate::protocol::{Real, announce, arm};
 use crate::ring::{
-    AT_SENDER_ATTACHMENT, AT_SLEEPING, AT_TAIL, AT_WAITING, PAGE_BYTES, POSITION_MAX,
-    RECORD_HEADER_BYTES, Ring, RingError, first_sum, record_bytes,
+    AT_SENDER_ATTACHMENT, AT_SLEEPING, AT_TAIL, AT_WAITING, PAGE_BYTES, POSITION_MAX, RECORD_HEADER_BYTES, Ring,
+    RingError, first_sum, record_bytes,
 };
 use crate::wire::{Encoded, RandomId, encode_into};
 use crate::world::now;
@@ -47,11 +47,7 @@ pub struct Sender {
 impl Sender {
     pub(crate) fn attach(ring: Ring, bell: Arc<Bell>, may_keep: bool) -> Result<Sender, RingError> {
         // RING-7.
-        let attachment = ring
-            .map
-            .word(AT_SENDER_ATTACHMENT)
-            .fetch_add(1, Ordering::AcqRel)
-            .wrapping_add(1);
+        let attachment = ring.map.word(AT_SENDER_ATTACHMENT).fetch_add(1, Ordering::AcqRel).wrapping_add(1);
         let published = ring.tail();
         let mut sender = Sender {
             head: 0,
@@ -69,10 +65,7 @@ impl Sender {
             ring,
         };
         if !published.is_multiple_of(8) || published > POSITION_MAX {
-            return Err(sender.ring.corrupt(
-                sender.ring.link.from,
-                format!("tail {published} is no position"),
-            ));
+            return Err(sender.ring.corrupt(sender.ring.link.from, format!("tail {published} is no position")));
         }
         sender.head()?;
         Ok(sender)
@@ -145,11 +138,7 @@ impl Sender {
         parts: impl Iterator<Item = &'a [u8]> + Clone,
     ) -> Result<Option<u64>, RingError> {
         if bytes > self.max_message() {
-            return Err(RingError::TooLarge {
-                link: self.ring.link,
-                bytes,
-                max: self.max_message(),
-            });
+            return Err(RingError::TooLarge { link: self.ring.link, bytes, max: self.max_message() });
         }
         let need = record_bytes(bytes);
         if self.written - self.head + need > self.ring.capacity {
@@ -162,18 +151,14 @@ impl Sender {
             let now = now();
             self.keeps = self.may_keep && now.saturating_duration_since(self.reached) < FAST;
             self.reached = now;
-            self.give_back_at = self
-                .written
-                .saturating_add(GIVE_BACK_BYTES.min(self.ring.capacity / 4));
+            self.give_back_at = self.written.saturating_add(GIVE_BACK_BYTES.min(self.ring.capacity / 4));
             if !self.keeps {
                 self.give_back()?;
             }
         }
         let mut header = [0; RECORD_HEADER_BYTES];
         let len = u32::try_from(bytes).expect("bounded by max_message");
-        let sum = parts
-            .clone()
-            .fold(first_sum(self.written, bytes), crc32c::crc32c_append);
+        let sum = parts.clone().fold(first_sum(self.written, bytes), crc32c::crc32c_append);
         header[..8].copy_from_slice(&self.written.to_le_bytes());
         header[8..12].copy_from_slice(&len.to_le_bytes());
         header[12..].copy_from_slice(&sum.to_le_bytes());
@@ -191,9 +176,7 @@ impl Sender {
     fn give_back(&mut self) -> Result<(), RingError> {
         let head = self.head()?;
         // What is older than a lap has been overwritten.
-        let from = self
-            .given_back
-            .max(self.written.saturating_sub(self.ring.capacity));
+        let from = self.given_back.max(self.written.saturating_sub(self.ring.capacity));
         self.ring.free_pages(from, head);
         // A page that is released in part is left for the next time.
         self.given_back = head & !(PAGE_BYTES - 1);
@@ -299,11 +282,7 @@ mod tests {
             Mapping::new(&self.0, HEADER_BYTES + CAPACITY_LEN, true).unwrap()
         }
         fn ring(&self) -> Ring {
-            let link = LinkId {
-                from: Role::Consensus,
-                to: Role::Storage,
-                lane: Lane::Log(0),
-            };
+            let link = LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
             Ring::open(self.map(), link, CAPACITY, RandomId(1)).unwrap()
         }
         fn bytes(&self) -> u64 {
@@ -331,12 +310,7 @@ mod tests {
     #[test]
     fn a_slow_ring_costs_what_is_in_it_and_loses_nothing() {
         // One that may not keep anything is as good as slow.
-        for (backlog, may_keep) in [
-            (0, true),
-            (CAPACITY / 2, true),
-            (CAPACITY, true),
-            (0, false),
-        ] {
+        for (backlog, may_keep) in [(0, true), (CAPACITY / 2, true), (CAPACITY, true), (0, false)] {
             let memory = Memory::new();
             let mut sender = Sender::attach(memory.ring(), bell(), may_keep).unwrap();
             let mut receiver = Receiver::attach(memory.ring(), bell()).unwrap();
@@ -364,10 +338,7 @@ mod tests {
                 }
             }
             let most = backlog + 3 * GIVE_BACK_BYTES;
-            assert!(
-                largest <= most,
-                "{largest} bytes with a backlog of {backlog}"
-            );
+            assert!(largest <= most, "{largest} bytes with a backlog of {backlog}");
         }
     }
 

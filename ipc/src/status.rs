@@ -89,17 +89,13 @@ impl SandboxStatus {
     /// What they do not close, for people; `None`: nothing that matters.
     pub fn gap(self) -> Option<&'static str> {
         Some(match self {
-            SandboxStatus { is_on: false, .. } => {
-                "the daemons run without sandboxes: server.sandbox is off"
+            SandboxStatus { is_on: false, .. } => "the daemons run without sandboxes: server.sandbox is off",
+            SandboxStatus { has_seccomp: false, landlock: 0, .. } => {
+                "the daemons run without sandboxes: there is no Landlock and no seccomp here"
             }
-            SandboxStatus {
-                has_seccomp: false,
-                landlock: 0,
-                ..
-            } => "the daemons run without sandboxes: there is no Landlock and no seccomp here",
-            SandboxStatus {
-                has_seccomp: false, ..
-            } => "each daemon can make any system call: there is no seccomp here",
+            SandboxStatus { has_seccomp: false, .. } => {
+                "each daemon can make any system call: there is no seccomp here"
+            }
             SandboxStatus { landlock: 0, .. } => {
                 "each daemon can open all files of the node's user: there is no Landlock here"
             }

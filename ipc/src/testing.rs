@@ -31,21 +31,13 @@ impl NodeInProcess {
     /// The kernel gives none, or the topology is impossible.
     pub fn new(topology: Topology, config_json: &str) -> NodeInProcess {
         NodeInProcess {
-            memory: NodeMemory::create(topology, config_json, RandomId::draw())
-                .expect("shared memory for a test"),
+            memory: NodeMemory::create(topology, config_json, RandomId::draw()).expect("shared memory for a test"),
         }
     }
 
     /// One shard, one reader, small rings.
     pub fn small(config_json: &str) -> NodeInProcess {
-        NodeInProcess::new(
-            Topology {
-                shards: 1,
-                readers: 1,
-                sizes: RingSizes::each(1 << 20),
-            },
-            config_json,
-        )
+        NodeInProcess::new(Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 20) }, config_json)
     }
 
     /// Attaches as a daemon. Drop what an earlier attach of the same role gave before.
@@ -53,8 +45,7 @@ impl NodeInProcess {
     /// # Panics
     /// A ring is corrupt; see [`NodeInProcess::try_attach`].
     pub fn attach(&self, role: Role) -> Inheritance {
-        self.try_attach(role, &Extras::default())
-            .unwrap_or_else(|error| panic!("{error}"))
+        self.try_attach(role, &Extras::default()).unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Attaches as a daemon, with listening sockets or a lock; they are duplicated.
@@ -66,9 +57,7 @@ impl NodeInProcess {
         let own = |fd: RawFd| {
             // SAFETY: the numbers come from `self.memory` and the caller's extras, which are open during this call.
             let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
-            borrowed
-                .try_clone_to_owned()
-                .expect("descriptors for a test")
+            borrowed.try_clone_to_owned().expect("descriptors for a test")
         };
         Inheritance::assemble(&manifest, own)
     }
@@ -118,11 +107,7 @@ pub fn receive_from_image(tail: u64, head: u64, data: &[u8]) -> Result<Vec<Bytes
     image.write(HEADER_BYTES, &data[..data.len().min(CAPACITY)]);
     image.word(AT_TAIL).store(tail, Ordering::Release);
     image.word(AT_HEAD).store(head, Ordering::Release);
-    let link = LinkId {
-        from: Role::Consensus,
-        to: Role::Storage,
-        lane: Lane::Log(0),
-    };
+    let link = LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
     let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)
         .expect("an eventfd for a test");
     let bell = Arc::new(Bell::new(event.into(), BellKind::Event));

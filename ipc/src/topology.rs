@@ -129,14 +129,7 @@ pub struct RingSizes {
 impl RingSizes {
     /// Rings of the same size on all lanes.
     pub const fn each(bytes: u64) -> RingSizes {
-        RingSizes {
-            log: bytes,
-            client: bytes,
-            peer: bytes,
-            bulk: bytes,
-            read: bytes,
-            may_keep: true,
-        }
+        RingSizes { log: bytes, client: bytes, peer: bytes, bulk: bytes, read: bytes, may_keep: true }
     }
 }
 
@@ -163,16 +156,8 @@ impl Topology {
     pub fn links(&self) -> Vec<LinkId> {
         let mut links = Vec::new();
         let mut both = |a: Role, b: Role, lane: Lane| {
-            links.push(LinkId {
-                from: a,
-                to: b,
-                lane,
-            });
-            links.push(LinkId {
-                from: b,
-                to: a,
-                lane,
-            });
+            links.push(LinkId { from: a, to: b, lane });
+            links.push(LinkId { from: b, to: a, lane });
         };
         for shard in 0..self.shards {
             both(Role::Consensus, Role::Storage, Lane::Log(shard));
@@ -218,9 +203,8 @@ impl Topology {
         }
         self.links().into_iter().find_map(|link| {
             let bytes = self.capacity(link.lane);
-            (!bytes.is_power_of_two() || !RING_BYTES.contains(&bytes)).then(|| {
-                format!("ring {link}: {bytes} bytes is no power of two from 4 KiB to 4 GiB")
-            })
+            (!bytes.is_power_of_two() || !RING_BYTES.contains(&bytes))
+                .then(|| format!("ring {link}: {bytes} bytes is no power of two from 4 KiB to 4 GiB"))
         })
     }
 }

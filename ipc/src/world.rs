@@ -8,8 +8,7 @@
 mod simulated;
 #[cfg(feature = "simulation")]
 pub use simulated::{
-    Timer, World, WorldGuard, clock, current, draw, enter, failpoint, is_simulated, now, up_us,
-    wall_ms,
+    Timer, World, WorldGuard, clock, current, draw, enter, failpoint, is_simulated, now, up_us, wall_ms,
 };
 
 #[cfg(not(feature = "simulation"))]
@@ -190,10 +189,7 @@ impl Failpoint {
 }
 
 mod machine {
-    #![cfg_attr(
-        feature = "simulation",
-        allow(dead_code, reason = "the simulation switches")
-    )]
+    #![cfg_attr(feature = "simulation", allow(dead_code, reason = "the simulation switches"))]
     use super::Failpoint;
     use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -207,9 +203,7 @@ mod machine {
     pub fn wall_ms() -> u64 {
         SystemTime::now()
             .duration_since(UNIX_EPOCH)
-            .map_or(0, |since| {
-                u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-            })
+            .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
     /// Microseconds since the machine was started (`CLOCK_BOOTTIME`). Nobody sets this clock, it goes on while the machine is
@@ -218,8 +212,7 @@ mod machine {
     /// # Panics
     /// There is no `CLOCK_BOOTTIME`, which Linux has since 2.6.39.
     pub fn up_us() -> u64 {
-        let up = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME)
-            .expect("CLOCK_BOOTTIME is always there");
+        let up = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).expect("CLOCK_BOOTTIME is always there");
         u64::try_from(std::time::Duration::from(up).as_micros()).unwrap_or(u64::MAX)
     }
 

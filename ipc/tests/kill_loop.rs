@@ -11,10 +11,7 @@
 //! - a killed board writer leaves a whole record (BOARD-2).
 
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::{
-    BoardReader, Cell, Extras, Gauge, Inheritance, Lane, NodeMemory, RingSizes, Role, Topology,
-    Waiter,
-};
+use mareedb_ipc::{BoardReader, Cell, Extras, Gauge, Inheritance, Lane, NodeMemory, RingSizes, Role, Topology, Waiter};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::collections::BTreeMap;
@@ -105,10 +102,7 @@ fn number(bytes: &[u8]) -> u64 {
 
 /// How far the producer promised to have published.
 fn promised(directory: &Path) -> u64 {
-    std::fs::read(directory.join("published"))
-        .ok()
-        .filter(|bytes| bytes.len() == 8)
-        .map_or(0, |bytes| number(&bytes))
+    std::fs::read(directory.join("published")).ok().filter(|bytes| bytes.len() == 8).map_or(0, |bytes| number(&bytes))
 }
 
 fn produce(mut inheritance: Inheritance, directory: &Path) {
@@ -118,12 +112,7 @@ fn produce(mut inheritance: Inheritance, directory: &Path) {
     if tx.tail() < promised(directory) {
         fail("RING-1: a published record is gone");
     }
-    let note = File::options()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(directory.join("published"))
-        .unwrap();
+    let note = File::options().create(true).truncate(false).write(true).open(directory.join("published")).unwrap();
     let stop = directory.join("stop");
     let attachment = tx.attachment();
     while !stop.exists() {
@@ -162,10 +151,7 @@ fn handled(directory: &Path) -> Vec<[u64; 3]> {
     if let Ok(mut file) = File::open(directory.join("handled")) {
         file.read_to_end(&mut bytes).unwrap();
     }
-    bytes
-        .chunks_exact(ENTRY)
-        .map(|entry| [0, 8, 16].map(|at| number(&entry[at..])))
-        .collect()
+    bytes.chunks_exact(ENTRY).map(|entry| [0, 8, 16].map(|at| number(&entry[at..]))).collect()
 }
 
 fn consume(mut inheritance: Inheritance, directory: &Path) {
@@ -175,25 +161,15 @@ fn consume(mut inheritance: Inheritance, directory: &Path) {
     inheritance.ring_all_bells();
     let entries = handled(directory);
     let mut done = entries.last().map_or(0, |entry| entry[1]);
-    let known: BTreeMap<u64, u64> = entries
-        .iter()
-        .map(|[start, _, crc]| (*start, *crc))
-        .collect();
+    let known: BTreeMap<u64, u64> = entries.iter().map(|[start, _, crc]| (*start, *crc)).collect();
     if rx.head() > done {
         fail("RING-2: released, but never handled");
     }
-    let mut file = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(directory.join("handled"))
-        .unwrap();
+    let mut file = OpenOptions::new().create(true).append(true).open(directory.join("handled")).unwrap();
     // A kill may have cut the last entry; what it was about comes again.
     file.set_len((entries.len() * ENTRY) as u64).unwrap();
     loop {
-        while let Some((bytes, end)) = rx
-            .try_recv_encoded()
-            .unwrap_or_else(|error| fail(&error.to_string()))
-        {
+        while let Some((bytes, end)) = rx.try_recv_encoded().unwrap_or_else(|error| fail(&error.to_string())) {
             let start = number(&bytes);
             let attachment = number(&bytes[8..]);
             if bytes[..] != message(start, attachment)[..] {
@@ -211,10 +187,7 @@ fn consume(mut inheritance: Inheritance, directory: &Path) {
             } else if start != done {
                 fail("a record is lost");
             } else {
-                let entry: Vec<u8> = [start, end, crc]
-                    .into_iter()
-                    .flat_map(u64::to_le_bytes)
-                    .collect();
+                let entry: Vec<u8> = [start, end, crc].into_iter().flat_map(u64::to_le_bytes).collect();
                 file.write_all(&entry).unwrap();
                 done = end;
             }
@@ -237,10 +210,7 @@ fn write_board(inheritance: &Inheritance) {
     for count in 0u64.. {
         let letter = char::from(b'a' + u8::try_from(count % 26).unwrap());
         let len = usize::try_from(500 + mix(count) % 3000).unwrap();
-        board.put(
-            Cell::Digests,
-            &(round << 32 | count, letter.to_string().repeat(len)),
-        );
+        board.put(Cell::Digests, &(round << 32 | count, letter.to_string().repeat(len)));
         if count.is_multiple_of(50) {
             std::thread::sleep(Duration::from_micros(20));
         }
@@ -266,9 +236,7 @@ fn unheard_bells(role: Role, fds: &[RawFd]) -> Vec<(RawFd, OwnedFd)> {
                     drop(other);
                     end.into()
                 }
-                _ => EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
-                    .unwrap()
-                    .into(),
+                _ => EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK).unwrap().into(),
             };
             (*fd, end)
         })
@@ -281,16 +249,9 @@ impl Process {
     fn start(memory: &NodeMemory, role: Role, directory: &Path, round: u64, mute: bool) -> Process {
         let plan = memory.plan(role, &Extras::default());
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command
-            .env(plan.env.0, plan.env.1)
-            .env(DIRECTORY, directory)
-            .env(ROUND, round.to_string());
+        command.env(plan.env.0, plan.env.1).env(DIRECTORY, directory).env(ROUND, round.to_string());
         let fds = plan.fds;
-        let ended = if mute {
-            unheard_bells(role, &fds)
-        } else {
-            Vec::new()
-        };
+        let ended = if mute { unheard_bells(role, &fds) } else { Vec::new() };
         // SAFETY: only plain system calls between fork and exec, no allocation; the descriptors are open in the child.
         unsafe {
             command.pre_exec(move || {
@@ -313,11 +274,7 @@ impl Process {
     fn kill(mut self) {
         self.0.kill().unwrap();
         let status = self.0.wait().unwrap();
-        assert_eq!(
-            status.signal(),
-            Some(9),
-            "a child ended by itself: {status}"
-        );
+        assert_eq!(status.signal(), Some(9), "a child ended by itself: {status}");
     }
 }
 impl Drop for Process {
@@ -328,11 +285,7 @@ impl Drop for Process {
 }
 
 fn topology() -> Topology {
-    Topology {
-        shards: 1,
-        readers: 1,
-        sizes: RingSizes::each(RING_BYTES),
-    }
+    Topology { shards: 1, readers: 1, sizes: RingSizes::each(RING_BYTES) }
 }
 
 /// Waits until the consumer has got beyond `position`.
@@ -348,10 +301,7 @@ fn progress(board: &BoardReader, children: &mut [&mut Process], position: u64, s
                 panic!("seed {seed}: a child ended by itself: {status}");
             }
         }
-        assert!(
-            begin.elapsed() < STALL,
-            "seed {seed}: a lost wake-up at {position}"
-        );
+        assert!(begin.elapsed() < STALL, "seed {seed}: a lost wake-up at {position}");
         std::thread::sleep(Duration::from_micros(200));
     }
 }
@@ -365,19 +315,14 @@ fn check_board(board: &BoardReader, last: &mut u64) -> bool {
     *last = count;
     let letter = b'a' + u8::try_from((count & 0xffff_ffff) % 26).unwrap();
     let len = usize::try_from(500 + mix(count & 0xffff_ffff) % 3000).unwrap();
-    assert!(
-        text.len() == len && text.bytes().all(|byte| byte == letter),
-        "BOARD-2: torn"
-    );
+    assert!(text.len() == len && text.bytes().all(|byte| byte == letter), "BOARD-2: torn");
     true
 }
 
 fn parent() {
     let begin = Instant::now();
-    let seed = std::env::var("KILL_LOOP_SEED").map_or_else(
-        |_| u64::from(std::process::id()),
-        |seed| seed.parse().unwrap(),
-    );
+    let seed =
+        std::env::var("KILL_LOOP_SEED").map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
     let kills = std::env::var("KILL_LOOP_KILLS").map_or(KILLS, |kills| kills.parse().unwrap());
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
@@ -424,10 +369,7 @@ fn parent() {
         seen |= check_board(&gateway, &mut board_count);
         if which == 0 {
             board_writer.kill();
-            assert!(
-                check_board(&gateway, &mut board_count) || !seen,
-                "BOARD-2: nothing left"
-            );
+            assert!(check_board(&gateway, &mut board_count) || !seen, "BOARD-2: nothing left");
             board_writer = start(Role::Gateway, round, false);
             killed[2] += 1;
         }
@@ -463,10 +405,7 @@ fn parent() {
     }
     assert!(position >= end, "seed {seed}: {position} handled of {end}");
     let again = storage.get(Gauge::Flushes);
-    assert!(
-        again > 0,
-        "seed {seed}: no record ever came twice, so the kills hit nothing"
-    );
+    assert!(again > 0, "seed {seed}: no record ever came twice, so the kills hit nothing");
     assert!(seen && memory.usage().iter().all(|usage| usage.used == 0));
     eprintln!(
         "kill_loop seed {seed}: killed {} consumers, {} producers, {} board writers in {:.1?}; {} records, {again} came again: ok",

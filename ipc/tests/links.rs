@@ -2,32 +2,22 @@
 
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::{
-    Cell, ExitCode, Gauge, InheritError, Lane, Receiver, RingError, RingSizes, Role, Sender,
-    Topology, Waiter,
+    Cell, ExitCode, Gauge, InheritError, Lane, Receiver, RingError, RingSizes, Role, Sender, Topology, Waiter,
 };
 use proptest::prelude::*;
 use std::collections::VecDeque;
 use std::time::Duration;
 
 fn tiny() -> NodeInProcess {
-    NodeInProcess::new(
-        Topology {
-            shards: 1,
-            readers: 1,
-            sizes: RingSizes::each(4096),
-        },
-        "{}",
-    )
+    NodeInProcess::new(Topology { shards: 1, readers: 1, sizes: RingSizes::each(4096) }, "{}")
 }
 
 fn sender(node: &NodeInProcess) -> Sender {
-    node.attach(Role::Consensus)
-        .sender(Role::Storage, Lane::Log(0))
+    node.attach(Role::Consensus).sender(Role::Storage, Lane::Log(0))
 }
 
 fn receiver(node: &NodeInProcess) -> Receiver {
-    node.attach(Role::Storage)
-        .receiver(Role::Consensus, Lane::Log(0))
+    node.attach(Role::Storage).receiver(Role::Consensus, Lane::Log(0))
 }
 
 #[derive(Clone, Debug)]
@@ -133,10 +123,7 @@ fn a_message_beyond_a_quarter_of_the_ring_is_refused() {
     let mut tx = sender(&node);
     let max = tx.max_message();
     assert!(tx.try_send_encoded(&vec![0; max]).unwrap().is_some());
-    assert!(matches!(
-        tx.try_send_encoded(&vec![0; max + 1]),
-        Err(RingError::TooLarge { .. })
-    ));
+    assert!(matches!(tx.try_send_encoded(&vec![0; max + 1]), Err(RingError::TooLarge { .. })));
 }
 
 #[test]
@@ -157,10 +144,7 @@ fn a_sleeping_consumer_is_rung_and_a_waiting_producer_too() {
     assert!(!rx.arm().unwrap(), "something is there");
     tx.try_send_encoded(b"y").unwrap();
     tx.publish();
-    assert!(
-        !shard.wait(Some(Duration::ZERO)),
-        "an awake consumer is not rung"
-    );
+    assert!(!shard.wait(Some(Duration::ZERO)), "an awake consumer is not rung");
 
     let (_, end) = rx.try_recv_encoded().unwrap().unwrap();
     let seen = tx.head().unwrap();
@@ -190,18 +174,12 @@ fn a_renewed_link_is_empty_and_has_a_new_generation() {
     tx.try_send_encoded(b"x").unwrap();
     tx.publish();
     let generation = tx.generation();
-    let client = node
-        .attach(Role::Consensus)
-        .sender(Role::Gateway, Lane::Client)
-        .generation();
+    let client = node.attach(Role::Consensus).sender(Role::Gateway, Lane::Client).generation();
     node.renew_links(Role::Consensus, Role::Storage).unwrap();
     let mut rx = receiver(&node);
     assert_ne!(rx.generation(), generation, "RING-4");
     assert!(rx.try_recv_encoded().unwrap().is_none());
-    let same = node
-        .attach(Role::Consensus)
-        .sender(Role::Gateway, Lane::Client)
-        .generation();
+    let same = node.attach(Role::Consensus).sender(Role::Gateway, Lane::Client).generation();
     assert_eq!(client, same, "other links stay");
 }
 
@@ -217,23 +195,13 @@ fn boards_outlive_their_writers() {
     board.put(Cell::ExitReason, &"first".to_owned());
     board.put(Cell::ExitReason, &"second".to_owned());
     drop(board);
-    assert_eq!(
-        seen.read::<String>(Cell::ExitReason).as_deref(),
-        Some("second")
-    );
+    assert_eq!(seen.read::<String>(Cell::ExitReason).as_deref(), Some("second"));
     assert_eq!((seen.beats(), seen.get(Gauge::DataBytes)), (1, 7));
     let successor = node.attach(Role::Storage).board();
     successor.put(Cell::ExitReason, &"third".to_owned());
-    assert_eq!(
-        seen.read::<String>(Cell::ExitReason).as_deref(),
-        Some("third")
-    );
+    assert_eq!(seen.read::<String>(Cell::ExitReason).as_deref(), Some("third"));
     successor.put(Cell::ExitReason, &"x".repeat(10_000));
-    assert_eq!(
-        seen.read::<String>(Cell::ExitReason).as_deref(),
-        Some("third"),
-        "too large a record is not shown"
-    );
+    assert_eq!(seen.read::<String>(Cell::ExitReason).as_deref(), Some("third"), "too large a record is not shown");
 }
 
 #[test]
@@ -247,8 +215,5 @@ fn exit_codes_come_back_from_their_numbers() {
 
 #[test]
 fn a_process_without_a_supervisor_gets_an_error() {
-    assert!(matches!(
-        mareedb_ipc::Inheritance::from_env(),
-        Err(InheritError::Missing)
-    ));
+    assert!(matches!(mareedb_ipc::Inheritance::from_env(), Err(InheritError::Missing)));
 }

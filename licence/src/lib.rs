@@ -56,9 +56,9 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Problem::Malformed(why) => write!(f, "this is no licence: {why}"),
-            Problem::Changed => f.write_str(
-                "the licence was changed after it was issued, if only by a letter: use the file as it came",
-            ),
+            Problem::Changed => {
+                f.write_str("the licence was changed after it was issued, if only by a letter: use the file as it came")
+            }
             Problem::UnknownKey(key) => write!(
                 f,
                 "the licence was signed with the key {key}, which this release does not know: it needs another release, or somebody else has made it"
@@ -122,9 +122,7 @@ impl Licence {
         let lines = text::lines(bytes).map_err(Problem::Malformed)?;
         let malformed = |what: &str| Problem::Malformed(what.to_owned());
         if lines.first().map(String::as_str) != Some(TITLE) {
-            return Err(Problem::Malformed(format!(
-                "its first line is not '{TITLE}'"
-            )));
+            return Err(Problem::Malformed(format!("its first line is not '{TITLE}'")));
         }
         let at = lines.iter().position(|line| line.starts_with("signature:"));
         let at = at.ok_or_else(|| malformed("it has no signature, so that its end is missing"))?;
@@ -137,33 +135,27 @@ impl Licence {
         // A mail program may have broken the line, and added a footer.
         let signature = rest.concat().replace(' ', "");
         let signature = signature.trim_start_matches("signature:").chars();
-        let signature =
-            BASE64_STANDARD.decode(signature.take(SIGNATURE_LETTERS).collect::<String>());
-        let signature = signature
-            .ok()
-            .and_then(|it| Signature::from_slice(&it).ok());
+        let signature = BASE64_STANDARD.decode(signature.take(SIGNATURE_LETTERS).collect::<String>());
+        let signature = signature.ok().and_then(|it| Signature::from_slice(&it).ok());
         let signature = signature.ok_or_else(|| malformed("its signature is not whole"))?;
         let id = value("key")?;
         let key = public_keys(keys).find(|key| key_id(key) == id);
         let key = key.ok_or_else(|| Problem::UnknownKey(id.to_owned()))?;
-        key.verify_strict(&signed(said), &signature)
-            .map_err(|_| Problem::Changed)?;
+        key.verify_strict(&signed(said), &signature).map_err(|_| Problem::Changed)?;
         let unless = |word: &str, text: &str| (text != word).then(|| text.to_owned());
         let nodes = unless(UNLIMITED, value("nodes")?).map(|nodes| nodes.parse());
         let licence = Licence {
             id: value("id")?.to_owned(),
             holder: value("holder")?.to_owned(),
-            nodes: nodes
-                .transpose()
-                .map_err(|_| malformed("its number of nodes is none"))?,
+            nodes: nodes.transpose().map_err(|_| malformed("its number of nodes is none"))?,
             features: value("features")?.split(", ").map(str::to_owned).collect(),
             issued: value("issued")?.to_owned(),
             expires: unless(NEVER, value("expires")?),
         };
         match &licence.expires {
-            Some(day) if end_of(day).is_none() => Err(Problem::Malformed(format!(
-                "it expires on '{day}', which is no day"
-            ))),
+            Some(day) if end_of(day).is_none() => {
+                Err(Problem::Malformed(format!("it expires on '{day}', which is no day")))
+            }
             _ => Ok(licence),
         }
     }
@@ -200,9 +192,7 @@ impl Licence {
         let text = lines.join("\n") + "\n";
         match Licence::read_with(text.as_bytes(), &public_line(key)) {
             Ok(read) if read == *self => Ok(text),
-            Ok(_) | Err(Problem::Changed) => {
-                Err("a value is empty, or has a line break or needless spaces".to_owned())
-            }
+            Ok(_) | Err(Problem::Changed) => Err("a value is empty, or has a line break or needless spaces".to_owned()),
             Err(problem) => Err(problem.to_string()),
         }
     }

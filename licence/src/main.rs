@@ -62,9 +62,7 @@ fn keygen(file: &Path) -> Result<String, String> {
     let mut new = File::options();
     let new = new.write(true).create_new(true).mode(0o600).open(file);
     let mut new = new.map_err(failed)?;
-    new.write_all(text.as_bytes())
-        .and_then(|()| new.sync_all())
-        .map_err(failed)?;
+    new.write_all(text.as_bytes()).and_then(|()| new.sync_all()).map_err(failed)?;
     Ok(public_line(&SigningKey::from_bytes(&seed)) + "\n")
 }
 
@@ -83,15 +81,7 @@ fn read_key(file: &Path) -> Result<SigningKey, String> {
 fn run(command: Command) -> Result<String, String> {
     match command {
         Command::Keygen { file } => keygen(&file),
-        Command::Issue {
-            key,
-            holder,
-            id,
-            nodes,
-            feature,
-            issued,
-            expires,
-        } => {
+        Command::Issue { key, holder, id, nodes, feature, issued, expires } => {
             let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
             let licence = Licence {
                 id,

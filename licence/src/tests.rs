@@ -65,11 +65,7 @@ fn it_is_valid_however_people_save_it() {
 #[test]
 fn a_changed_letter_is_named_as_such() {
     let text = licence().issue(&key()).unwrap();
-    for (from, to) in [
-        ("nodes: 5", "nodes: 9"),
-        ("2027", "2037"),
-        ("Müller", "Muller"),
-    ] {
+    for (from, to) in [("nodes: 5", "nodes: 9"), ("2027", "2037"), ("Müller", "Muller")] {
         let changed = text.replace(from, to);
         let read = Licence::read_with(changed.as_bytes(), &keys());
         assert_eq!(read, Err(Problem::Changed), "{to}");

@@ -56,11 +56,7 @@ fn exit_without_memory(bytes: usize) -> ! {
         &digits[begin..],
         b" bytes: this process ends. Give the node more (MemoryMax, ulimit -d), or lower storage.cache_bytes\n",
     ];
-    let mut stderr = libc::pollfd {
-        fd: libc::STDERR_FILENO,
-        events: libc::POLLOUT,
-        revents: 0,
-    };
+    let mut stderr = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
     // SAFETY: the kernel writes to the one record that there is.
     let ready = unsafe { libc::poll(&raw mut stderr, 1, 0) };
     // A full pipe that nobody reads must not delay the exit.
@@ -99,9 +95,6 @@ mod tests {
             .unwrap();
         assert_eq!(ended.status.code(), Some(ExitCode::Failed.code().into()));
         let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
-        assert!(
-            stderr.contains("no memory for 1125899906842624 bytes"),
-            "{stderr}"
-        );
+        assert!(stderr.contains("no memory for 1125899906842624 bytes"), "{stderr}");
     }
 }

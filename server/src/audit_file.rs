@@ -35,21 +35,12 @@ pub fn path(config: &Config) -> Option<PathBuf> {
         let dirs = std::env::var_os("LOGS_DIRECTORY")?;
         Some(std::env::split_paths(&dirs).next()?.join("audit.jsonl"))
     };
-    config
-        .audit
-        .file
-        .as_ref()
-        .map(PathBuf::from)
-        .or_else(of_unit)
+    config.audit.file.as_ref().map(PathBuf::from).or_else(of_unit)
 }
 
 /// Takes from `lines` what it has written. The file is opened each time, so that it may be moved.
 fn append(path: &Path, lines: &mut Vec<u8>) -> io::Result<()> {
-    let mut file = File::options()
-        .append(true)
-        .create(true)
-        .mode(0o600)
-        .open(path)?;
+    let mut file = File::options().append(true).create(true).mode(0o600).open(path)?;
     while !lines.is_empty() {
         match file.write(lines)? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
@@ -68,9 +59,7 @@ fn copy(mut pipe: PipeReader, path: &Path, posted: &Posted<AuditProblem>) {
     let mut buffer = vec![0; AUDIT_PIPE_BYTES as usize];
     let (mut lines, mut problem) = (Vec::new(), None);
     loop {
-        let failed = append(path, &mut lines)
-            .err()
-            .map(|error| format!("{}: {error}", path.display()));
+        let failed = append(path, &mut lines).err().map(|error| format!("{}: {error}", path.display()));
         if failed != problem {
             match &failed {
                 Some(why) => tracing::error!("the audit log cannot be written: {why}"),
@@ -94,10 +83,7 @@ fn copy(mut pipe: PipeReader, path: &Path, posted: &Posted<AuditProblem>) {
 }
 
 /// Starts the writer, and adds what gatewayd inherits.
-pub fn start(
-    path: PathBuf,
-    for_gateway: &mut Vec<(&'static str, OwnedFd)>,
-) -> io::Result<AuditFile> {
+pub fn start(path: PathBuf, for_gateway: &mut Vec<(&'static str, OwnedFd)>) -> io::Result<AuditFile> {
     let (reader, writer) = io::pipe()?;
     fcntl(&writer, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     // A smaller one is full sooner.

@@ -23,23 +23,17 @@ pub struct Problem {
 }
 
 fn problem(setting: &str, path: &str, why: &Unfit) -> Problem {
-    let code = if *why == Unfit::NoAuthority {
-        ExitCode::Config
-    } else {
-        ExitCode::Unavailable
-    };
-    Problem {
-        text: format!("{setting}: {path} {why}"),
-        code,
-    }
+    let code = if *why == Unfit::NoAuthority { ExitCode::Config } else { ExitCode::Unavailable };
+    Problem { text: format!("{setting}: {path} {why}"), code }
 }
 
 fn read_file(setting: &str, path: &str) -> Result<Vec<u8>, Problem> {
     let mut bytes = Vec::new();
-    let read = std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
+    let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     read.map(|_| bytes).map_err(|error| {
-        let why = format!("cannot be read: {error}. maree-db-cli cert install FILE puts one there that the node's user may read");
+        let why = format!(
+            "cannot be read: {error}. maree-db-cli cert install FILE puts one there that the node's user may read"
+        );
         problem(setting, path, &Unfit::Other(why))
     })
 }
@@ -51,35 +45,20 @@ fn read(config: &Config, node: String) -> Result<Certificates, Problem> {
         node,
         checked_unix_s: wall_ms() / 1_000,
         own: read_file("tls.file", &config.tls.file)?,
-        public: public
-            .map(|path| read_file("tls.public_file", path))
-            .transpose()?,
+        public: public.map(|path| read_file("tls.public_file", path)).transpose()?,
         problem: None,
     })
 }
 
 /// Returns when they expire.
 fn check(config: &Config, files: &Certificates) -> Result<u64, Problem> {
-    let public = files
-        .public
-        .as_ref()
-        .zip(config.tls.public_file.as_ref())
-        .map(|(bytes, path)| {
-            let public = Bundle::parse(bytes)
-                .and_then(|public| public.certificate().map(drop).map(|()| public));
-            public.map_err(|why| problem("tls.public_file", path, &why))
-        });
+    let public = files.public.as_ref().zip(config.tls.public_file.as_ref()).map(|(bytes, path)| {
+        let public = Bundle::parse(bytes).and_then(|public| public.certificate().map(drop).map(|()| public));
+        public.map_err(|why| problem("tls.public_file", path, &why))
+    });
     let public = public.transpose()?;
     Bundle::parse(&files.own)
-        .and_then(|own| {
-            NodeTls::new(
-                &own,
-                public.as_ref(),
-                &config.cluster.name,
-                &files.node,
-                files.checked_unix_s,
-            )
-        })
+        .and_then(|own| NodeTls::new(&own, public.as_ref(), &config.cluster.name, &files.node, files.checked_unix_s))
         .map(|tls| tls.expires_unix_s)
         .map_err(|why| problem("tls.file", &config.tls.file, &why))
 }
@@ -89,22 +68,14 @@ pub fn load(config: &Config) -> Result<Option<(Certificates, u64)>, Problem> {
     if config.tls.mode == TlsMode::Off {
         return Ok(None);
     }
-    let host = || {
-        nix::unistd::gethostname()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned()
-    };
+    let host = || nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
     let files = read(config, config.cluster.node_id.clone().unwrap_or_else(host))?;
     let expires = check(config, &files)?;
     Ok(Some((files, expires)))
 }
 
 /// The files that follow those in use; `None`: they are the same.
-fn next(
-    config: &Config,
-    (used, expires): &(Certificates, u64),
-) -> Result<Option<(Certificates, u64)>, String> {
+fn next(config: &Config, (used, expires): &(Certificates, u64)) -> Result<Option<(Certificates, u64)>, String> {
     let files = read(config, used.node.clone()).map_err(|problem| problem.text)?;
     if (&files.own, &files.public) == (&used.own, &used.public) {
         return Ok(None);

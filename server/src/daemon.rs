@@ -7,9 +7,7 @@ use super::logging::{self, Level};
 use super::output::Output;
 use super::threads;
 use mareedb_config::Config;
-use mareedb_ipc::{
-    BoardWriter, Cell, DaemonError, ExitCode, Gauge, InheritError, Inheritance, NodeStatus, Role,
-};
+use mareedb_ipc::{BoardWriter, Cell, DaemonError, ExitCode, Gauge, InheritError, Inheritance, NodeStatus, Role};
 use mareedb_supervisor::level::SharedLevel;
 use mareedb_supervisor::sandbox;
 use nix::sys::prctl;
@@ -27,10 +25,7 @@ pub fn run() -> ExitCode {
     let mut hangup = SigSet::empty();
     hangup.add(Signal::SIGHUP);
     if let Err(errno) = hangup.thread_block().and_then(|()| set_up_signals()) {
-        return print_error(
-            ExitCode::Internal,
-            &format!("cannot set up signals: {errno}"),
-        );
+        return print_error(ExitCode::Internal, &format!("cannot set up signals: {errno}"));
     }
     let inheritance = match Inheritance::from_env() {
         Ok(inheritance) => inheritance,
@@ -40,10 +35,7 @@ pub fn run() -> ExitCode {
         Err(error) => return print_error(ExitCode::Internal, &error.to_string()),
     };
     if is_orphan(&inheritance) {
-        return print_error(
-            ExitCode::Failed,
-            "the supervisor ended while this daemon was starting",
-        );
+        return print_error(ExitCode::Failed, "the supervisor ended while this daemon was starting");
     }
     let role = inheritance.role();
     let board = inheritance.board();
@@ -78,9 +70,8 @@ fn prepare(role: Role, inheritance: &Inheritance) -> Result<Config, String> {
         forbid_cores();
     }
     if config.server.sandbox {
-        sandbox::filter_calls(role).map_err(|error| {
-            format!("cannot enter the sandbox: {error}. server.sandbox = false runs without it")
-        })?;
+        sandbox::filter_calls(role)
+            .map_err(|error| format!("cannot enter the sandbox: {error}. server.sandbox = false runs without it"))?;
     }
     start_log(role, &config)?;
     Ok(config)
@@ -99,10 +90,7 @@ fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
         Role::Gateway => block_on(&board, mareedb_gatewayd::run(inheritance, config)),
         // Has threads of its own.
         Role::Storage => mareedb_storaged::run(inheritance, &config),
-        Role::Supervisor => print_error(
-            ExitCode::Internal,
-            "an inheritance that makes this process a supervisor",
-        ),
+        Role::Supervisor => print_error(ExitCode::Internal, "an inheritance that makes this process a supervisor"),
     }
 }
 
@@ -111,10 +99,7 @@ fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
 const TASKS_IN_A_ROW: u32 = 16;
 
 /// Runs a daemon that is one thread.
-fn block_on(
-    board: &BoardWriter,
-    daemon: impl Future<Output = Result<(), DaemonError>>,
-) -> ExitCode {
+fn block_on(board: &BoardWriter, daemon: impl Future<Output = Result<(), DaemonError>>) -> ExitCode {
     let ended = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .event_interval(TASKS_IN_A_ROW)
@@ -152,14 +137,10 @@ fn name_process(role: Role) -> Result<(), String> {
 
 fn start_log(role: Role, config: &Config) -> Result<(), String> {
     let shared = SharedLevel::from_env();
-    let text = shared
-        .as_ref()
-        .and_then(|shared| shared.get().ok())
-        .unwrap_or_else(|| config.log.level.clone());
+    let text = shared.as_ref().and_then(|shared| shared.get().ok()).unwrap_or_else(|| config.log.level.clone());
     let level = logging::install(role.name(), &config.log, &text)?;
     if let Some(shared) = shared {
-        threads::spawn("log-level", move || follow_log_level(&shared, &level))
-            .map_err(|error| error.to_string())?;
+        threads::spawn("log-level", move || follow_log_level(&shared, &level)).map_err(|error| error.to_string())?;
     }
     Ok(())
 }
@@ -169,10 +150,7 @@ fn follow_log_level(shared: &SharedLevel, level: &Level) {
     let mut hangup = SigSet::empty();
     hangup.add(Signal::SIGHUP);
     while hangup.wait().is_ok() {
-        let outcome = shared
-            .get()
-            .map_err(|error| error.to_string())
-            .and_then(|text| level.set(&text).map(|()| text));
+        let outcome = shared.get().map_err(|error| error.to_string()).and_then(|text| level.set(&text).map(|()| text));
         match outcome {
             Ok(text) => tracing::info!("log.level is {text:?}"),
             Err(error) => tracing::error!("the log level stays: {error}"),
@@ -182,10 +160,7 @@ fn follow_log_level(shared: &SharedLevel, level: &Level) {
 
 /// A hook that ends the process. It never blocks: the standard hook would write to stderr, which may be full, and a thread that
 /// broke an invariant must take the process with it.
-fn panic_hook(
-    board: BoardWriter,
-    output: Option<Output>,
-) -> impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static {
+fn panic_hook(board: BoardWriter, output: Option<Output>) -> impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static {
     move |info| {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("unnamed");
@@ -233,11 +208,7 @@ mod tests {
     const CHILD: &str = "MAREEDB_TEST_PANIC";
 
     fn memory() -> NodeMemory {
-        let topology = Topology {
-            shards: 1,
-            readers: 1,
-            sizes: RingSizes::each(1 << 16),
-        };
+        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 16) };
         NodeMemory::create(topology, "{}", RandomId::draw()).unwrap()
     }
 

@@ -25,9 +25,7 @@ impl Level {
     /// Replaces the filter.
     pub fn set(&self, text: &str) -> Result<(), String> {
         let filter = filter(text)?;
-        self.handle
-            .reload(filter)
-            .map_err(|error| error.to_string())
+        self.handle.reload(filter).map_err(|error| error.to_string())
     }
 }
 
@@ -45,42 +43,27 @@ const PROCESSES: [&str; 4] = ["supervisor", "consensusd", "storaged", "gatewayd"
 /// others.
 pub fn filter(text: &str) -> Result<EnvFilter, String> {
     let is_level = |part: &str| !part.contains(['=', '[']);
-    let mut full = if text.split(',').any(is_level) {
-        String::new()
-    } else {
-        "info,".to_owned()
-    };
+    let mut full = if text.split(',').any(is_level) { String::new() } else { "info,".to_owned() };
     let parts = text.split(',').map(|part| {
         // Released executables have no `trace` lines, and the library would print advice to rebuild them.
         let part = match part.strip_suffix("trace") {
-            Some(rest)
-                if STATIC_MAX_LEVEL < LevelFilter::TRACE
-                    && (rest.is_empty() || rest.ends_with('=')) =>
-            {
+            Some(rest) if STATIC_MAX_LEVEL < LevelFilter::TRACE && (rest.is_empty() || rest.ends_with('=')) => {
                 format!("{rest}debug")
             }
             _ => part.to_owned(),
         };
         let end = part.find(['=', '[', ':']).unwrap_or(part.len());
-        if PROCESSES.contains(&&part[..end]) {
-            format!("mareedb_{part}")
-        } else {
-            part
-        }
+        if PROCESSES.contains(&&part[..end]) { format!("mareedb_{part}") } else { part }
     });
     full.push_str(&parts.collect::<Vec<_>>().join(","));
-    for (target, level) in [
-        (QUIET_TARGET, "error"),
-        (VOTES_TARGET, "off"),
-        (SILENT_TARGET, "off"),
-    ] {
+    for (target, level) in [(QUIET_TARGET, "error"), (VOTES_TARGET, "off"), (SILENT_TARGET, "off")] {
         if !text.contains(target) {
             full = format!("{full},{target}={level}");
         }
     }
-    EnvFilter::builder().parse(full).map_err(|error| {
-        format!("{text:?} is no filter such as info or info,consensusd=debug: {error}")
-    })
+    EnvFilter::builder()
+        .parse(full)
+        .map_err(|error| format!("{text:?} is no filter such as info or info,consensusd=debug: {error}"))
 }
 
 /// Installs the log output of this process; `text` is the filter.
@@ -93,32 +76,17 @@ pub fn install(name: &'static str, settings: &Log, text: &str) -> Result<Level, 
         .with_writer(Output::stderr().map_err(|error| error.to_string())?)
         .with_ansi(!json && std::io::stderr().is_terminal());
     let output: Box<dyn Layer<_> + Send + Sync> = if json {
-        Box::new(
-            output
-                .json()
-                .flatten_event(true)
-                .map_event_format(|inner| WithProcess {
-                    inner,
-                    name,
-                    pid,
-                    json,
-                    journal,
-                }),
-        )
-    } else {
-        Box::new(output.map_event_format(|inner| WithProcess {
+        Box::new(output.json().flatten_event(true).map_event_format(|inner| WithProcess {
             inner,
             name,
             pid,
             json,
             journal,
         }))
+    } else {
+        Box::new(output.map_event_format(|inner| WithProcess { inner, name, pid, json, journal }))
     };
-    registry()
-        .with(filter)
-        .with(output)
-        .try_init()
-        .map_err(|error| error.to_string())?;
+    registry().with(filter).with(output).try_init().map_err(|error| error.to_string())?;
     Ok(Level { handle })
 }
 
@@ -166,12 +134,7 @@ where
     N: for<'a> FormatFields<'a> + 'static,
     F: FormatEvent<S, N>,
 {
-    fn format_event(
-        &self,
-        context: &FmtContext<'_, S, N>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
+    fn format_event(&self, context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         if self.journal {
             write!(writer, "<{}>", priority(*event.metadata().level()))?;
         }
@@ -180,14 +143,9 @@ where
             return self.inner.format_event(context, writer, event);
         }
         let mut object = String::new();
-        self.inner
-            .format_event(context, Writer::new(&mut object), event)?;
+        self.inner.format_event(context, Writer::new(&mut object), event)?;
         let fields = object.strip_prefix('{').unwrap_or(&object);
-        write!(
-            writer,
-            r#"{{"daemon":"{}","pid":{},{fields}"#,
-            self.name, self.pid
-        )
+        write!(writer, r#"{{"daemon":"{}","pid":{},{fields}"#, self.name, self.pid)
     }
 }
 
@@ -199,18 +157,12 @@ mod tests {
     fn a_filter_for_one_daemon_does_not_silence_the_others() {
         for (text, parts) in [
             ("storaged=debug", ["mareedb_storaged=debug", "info"]),
-            (
-                "warn,gatewayd::peer=trace",
-                ["mareedb_gatewayd::peer=trace", "warn"],
-            ),
+            ("warn,gatewayd::peer=trace", ["mareedb_gatewayd::peer=trace", "warn"]),
             ("mareedb_storaged=debug", ["mareedb_storaged=debug", "info"]),
         ] {
             let shown = filter(text).unwrap().to_string();
             let shown: Vec<&str> = shown.split(',').collect();
-            assert!(
-                parts.iter().all(|part| shown.contains(part)),
-                "{text}: {shown:?}"
-            );
+            assert!(parts.iter().all(|part| shown.contains(part)), "{text}: {shown:?}");
         }
         let off = filter("off").unwrap().to_string();
         assert!(!off.contains("info"), "{off}");

@@ -40,16 +40,10 @@ const _: () = assert!(
 pub fn main() -> std::process::ExitCode {
     // The feature applies to every executable of the package, also to this one.
     if cfg!(feature = "faults") && !env!("CARGO_BIN_NAME").ends_with("-faults") {
-        eprintln!(
-            "error: this executable was built with faults for tests; build it without --features faults"
-        );
+        eprintln!("error: this executable was built with faults for tests; build it without --features faults");
         return mareedb_ipc::ExitCode::Usage.into();
     }
-    if Inheritance::present() {
-        daemon::run().into()
-    } else {
-        node::run().into()
-    }
+    if Inheritance::present() { daemon::run().into() } else { node::run().into() }
 }
 
 #[cfg(test)]
@@ -71,15 +65,8 @@ mod tests {
         let mut value = T::default();
         let mut len = size_of::<T>();
         // SAFETY: the name ends with a zero, and the allocator writes at most `len` bytes, and only if it has exactly so many.
-        let failed = unsafe {
-            _rjem_mallctl(
-                name.as_ptr(),
-                (&raw mut value).cast(),
-                &raw mut len,
-                std::ptr::null_mut(),
-                0,
-            )
-        };
+        let failed =
+            unsafe { _rjem_mallctl(name.as_ptr(), (&raw mut value).cast(), &raw mut len, std::ptr::null_mut(), 0) };
         assert_eq!(failed, 0, "{name:?}");
         value
     }

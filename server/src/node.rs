@@ -56,11 +56,7 @@ pub fn run() -> ExitCode {
             let asked = !error.use_stderr();
             // Help and version go to stdout; a failed write does not matter.
             let _ = error.print();
-            return if asked {
-                ExitCode::Done
-            } else {
-                ExitCode::Usage
-            };
+            return if asked { ExitCode::Done } else { ExitCode::Usage };
         }
     };
     let config = match settings::load(&arguments.config) {
@@ -80,11 +76,7 @@ pub fn run() -> ExitCode {
         Ok(certificates) => certificates,
         Err(problem) => {
             logging::print_errors(&problem.text);
-            return if arguments.check {
-                ExitCode::Config
-            } else {
-                problem.code
-            };
+            return if arguments.check { ExitCode::Config } else { problem.code };
         }
     };
     if arguments.check {
@@ -102,10 +94,7 @@ pub fn run() -> ExitCode {
     let mut for_gateway = Vec::new();
     let files = (|| {
         if let Some(first) = certificates {
-            for_gateway.push((
-                CERTIFICATES_FD,
-                certificates::follow(config.clone(), first)?,
-            ));
+            for_gateway.push((CERTIFICATES_FD, certificates::follow(config.clone(), first)?));
         }
         let audit = audit_file::path(&config).map(|path| audit_file::start(path, &mut for_gateway));
         audit.transpose()
@@ -157,9 +146,7 @@ fn changed_beyond_level(old: &Config, new: &Config) -> Vec<String> {
     };
     let (old, new) = (settings(old), settings(new));
     let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
-    let changed = names
-        .into_iter()
-        .filter(|name| *name != "log.level" && old.get(*name) != new.get(*name));
+    let changed = names.into_iter().filter(|name| *name != "log.level" && old.get(*name) != new.get(*name));
     changed.cloned().collect()
 }
 
@@ -175,9 +162,6 @@ mod tests {
         assert!(changed_beyond_level(&old, &new).is_empty());
         new.server.rest_port = 1;
         new.cluster.node_id = Some("a".to_owned());
-        assert_eq!(
-            changed_beyond_level(&old, &new),
-            ["cluster.node_id", "server.rest_port"]
-        );
+        assert_eq!(changed_beyond_level(&old, &new), ["cluster.node_id", "server.rest_port"]);
     }
 }

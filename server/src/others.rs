@@ -54,10 +54,7 @@ pub fn who_serves(addrs: &BTreeSet<String>, cluster: &str) -> Option<String> {
     loop {
         // At once, since lost machines do not even refuse.
         let answers: Vec<Quorum> = std::thread::scope(|scope| {
-            let asked: Vec<_> = addrs
-                .iter()
-                .map(|addr| scope.spawn(move || quorum(addr, cluster)))
-                .collect();
+            let asked: Vec<_> = addrs.iter().map(|addr| scope.spawn(move || quorum(addr, cluster))).collect();
             let answers = asked.into_iter().filter_map(|asked| asked.join().ok()?);
             answers.collect()
         });

@@ -34,17 +34,13 @@ impl Output {
     /// Writes to this descriptor.
     pub fn over(fd: OwnedFd) -> Output {
         let dropped = AtomicU64::new(0);
-        Output {
-            shared: Arc::new(Shared { fd, dropped }),
-        }
+        Output { shared: Arc::new(Shared { fd, dropped }) }
     }
 
     fn has_room(&self) -> bool {
         let mut fds = [PollFd::new(self.shared.fd.as_fd(), PollFlags::POLLOUT)];
         let ready = poll(&mut fds, PollTimeout::ZERO);
-        let writable = fds[0]
-            .revents()
-            .is_some_and(|events| events.contains(PollFlags::POLLOUT));
+        let writable = fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLOUT));
         ready == Ok(1) && writable
     }
 
@@ -66,13 +62,9 @@ impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let dropped = self.shared.dropped.swap(0, Ordering::Relaxed);
         let reported = dropped == 0
-            || self.write_if_room(
-                format!("[{dropped} lines of log were dropped: stderr was full]\n").as_bytes(),
-            );
+            || self.write_if_room(format!("[{dropped} lines of log were dropped: stderr was full]\n").as_bytes());
         if !reported {
-            self.shared
-                .dropped
-                .fetch_add(dropped + 1, Ordering::Relaxed);
+            self.shared.dropped.fetch_add(dropped + 1, Ordering::Relaxed);
         } else if !self.write_if_room(bytes) {
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
         }

@@ -66,10 +66,7 @@ struct Survivor {
 impl Survivor {
     /// The end of the keys' log, by which nodes are compared: as in an election, the later term wins, then the longer log.
     fn end(&self) -> (u64, u64) {
-        let data = self
-            .groups
-            .iter()
-            .find(|group| group.group == FIRST_DATA_GROUP.0);
+        let data = self.groups.iter().find(|group| group.group == FIRST_DATA_GROUP.0);
         data.map_or((0, 0), |group| (group.last_term, group.last_index))
     }
 }
@@ -83,9 +80,7 @@ fn survivor(config: &Config) -> Result<(Survivor, BTreeSet<String>), String> {
     let identity = survey.records.iter().find(|record| record.name == IDENTITY);
     let identity = identity.ok_or("the data directory has no identity")?;
     let (identity, _) = decode_identity(&identity.value).map_err(|error| error.to_string())?;
-    let formed = identity
-        .formed
-        .ok_or("the node belongs to no cluster: there is nothing to recover")?;
+    let formed = identity.formed.ok_or("the node belongs to no cluster: there is nothing to recover")?;
     let index = |at: Option<LogPosition>| at.map_or(0, |at| at.index);
     let groups = survey.groups.iter().map(|end| GroupEnd {
         group: end.group.0,
@@ -95,24 +90,15 @@ fn survivor(config: &Config) -> Result<(Survivor, BTreeSet<String>), String> {
     });
     // Members may have come and gone since the cluster formed.
     let members = survey.records.iter().find(|record| record.name == MEMBERS);
-    let members: Vec<String> = members
-        .and_then(|record| decode(&record.value).ok())
-        .unwrap_or_default();
+    let members: Vec<String> = members.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
     let first = formed.members.iter();
     let first = first.map(|member| member.facts.rest_addr.clone());
     let port = config.server.rest_port;
     let configured = config.cluster.peers.iter();
     let configured = configured.filter_map(|peer| peer.rsplit_once(':'));
     let configured = configured.map(|(host, _)| format!("{host}:{port}"));
-    let mine = Survivor {
-        node: identity.name,
-        cluster: formed.cluster.to_string(),
-        groups: groups.collect(),
-    };
-    Ok((
-        mine,
-        members.into_iter().chain(first).chain(configured).collect(),
-    ))
+    let mine = Survivor { node: identity.name, cluster: formed.cluster.to_string(), groups: groups.collect() };
+    Ok((mine, members.into_iter().chain(first).chain(configured).collect()))
 }
 
 /// An error if the others have a quorum: then nothing is lost, and a recovery would take the cluster away from them.
@@ -138,10 +124,7 @@ fn table(survivor: &Survivor) -> String {
 
 /// Which node to go on with, and what may be lost.
 fn advice(all: &[Survivor], program: &str) -> Result<String, String> {
-    let best = all
-        .iter()
-        .max_by_key(|one| (one.end(), std::cmp::Reverse(&one.node)))
-        .ok_or("no node")?;
+    let best = all.iter().max_by_key(|one| (one.end(), std::cmp::Reverse(&one.node))).ok_or("no node")?;
     if let Some(other) = all.iter().find(|one| one.cluster != best.cluster) {
         return Err(format!(
             "{} belongs to cluster {}, and {} to {}",
@@ -190,23 +173,16 @@ fn plan(config: &Config, plan: &Plan, program: &str) -> Result<String, String> {
 fn apply(config: &Config, cluster: &str) -> Result<String, String> {
     let (mine, others) = survivor(config)?;
     if mine.cluster != cluster {
-        return Err(format!(
-            "{} belongs to cluster {}, not to {cluster}: nothing was done",
-            mine.node, mine.cluster
-        ));
+        return Err(format!("{} belongs to cluster {}, not to {cluster}: nothing was done", mine.node, mine.cluster));
     }
     if mine.end() == (0, 0) {
         return Err(format!("{} has no data: nothing was done", mine.node));
     }
     check_need(&mine, &others)?;
     let before = RandomId::parse(cluster).ok_or("a cluster's id has 32 hexadecimal digits")?;
-    let request = Request {
-        before,
-        cluster: RandomId::draw(),
-    };
+    let request = Request { before, cluster: RandomId::draw() };
     let dir = Path::new(&config.server.data_dir);
-    survey::leave_request(dir, &encode(&request))
-        .map_err(|error| format!("{}: {error}", dir.display()))?;
+    survey::leave_request(dir, &encode(&request)).map_err(|error| format!("{}: {error}", dir.display()))?;
     Ok(format!(
         "{} begins cluster {} with what it has when it is started next.\n\
          Keep the other nodes of the old cluster off: they would serve clients. Keep copies of their data directories, empty them, start them, and add\n\
@@ -218,8 +194,7 @@ fn apply(config: &Config, cluster: &str) -> Result<String, String> {
 /// Withdraws a recovery that was asked for and has not begun, if the others serve by now: most members were only down.
 pub fn withdraw_needless(config: &Config) {
     let dir = Path::new(&config.server.data_dir);
-    let Some(request) = survey::read_request(dir).and_then(|value| decode::<Request>(&value).ok())
-    else {
+    let Some(request) = survey::read_request(dir).and_then(|value| decode::<Request>(&value).ok()) else {
         return;
     };
     let Ok((mine, others)) = survivor(config) else {
@@ -291,17 +266,10 @@ mod tests {
 
     #[test]
     fn the_node_that_would_win_an_election_has_most() {
-        let all = [
-            survivor("node1", "a", 3, 900),
-            survivor("node2", "a", 4, 20),
-            survivor("node3", "a", 4, 19),
-        ];
+        let all = [survivor("node1", "a", 3, 900), survivor("node2", "a", 4, 20), survivor("node3", "a", 4, 19)];
         let advice = advice(&all, "maree-db-server --config x").unwrap();
         assert!(advice.starts_with("node2 has most"), "{advice}");
-        assert!(
-            advice.contains("--config x recover apply --cluster a"),
-            "{advice}"
-        );
+        assert!(advice.contains("--config x recover apply --cluster a"), "{advice}");
     }
 
     /// Each node has its own file first: all have to name the same one.
@@ -311,10 +279,7 @@ mod tests {
         let one = advice(&[a.clone(), b.clone()], "").unwrap();
         assert_eq!(one, advice(&[b, a], "").unwrap());
         let empty = advice(&[survivor("node1", "a", 0, 0)], "").unwrap();
-        assert!(
-            empty.contains("no keys") && !empty.contains("apply"),
-            "{empty}"
-        );
+        assert!(empty.contains("no keys") && !empty.contains("apply"), "{empty}");
     }
 
     #[test]

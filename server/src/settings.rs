@@ -11,9 +11,7 @@ pub fn load(path: &Path) -> Result<Config, String> {
         let filter = logging::filter(&config.log.level).err();
         let filter = filter.map(|message| ("log.level".to_owned(), message));
         // A member knows the others, whatever its file says.
-        let has_data = Path::new(&config.server.data_dir)
-            .join("log/shard-0")
-            .is_dir();
+        let has_data = Path::new(&config.server.data_dir).join("log/shard-0").is_dir();
         let never_found = why_never_found(&config.cluster).filter(|_| !has_data);
         filter.into_iter().chain(never_found).collect()
     })
@@ -37,24 +35,15 @@ mod tests {
         let lines: Vec<&str> = report.lines().collect();
         assert_eq!(lines.len(), 2, "{report}");
         assert!(lines[0].starts_with("x:2: server.rest_prt: "), "{report}");
-        assert!(
-            lines[1].starts_with("x:4: log.level: \"loud=very\" is no filter"),
-            "{report}"
-        );
+        assert!(lines[1].starts_with("x:4: log.level: \"loud=very\" is no filter"), "{report}");
         let report = loaded("[log]\nlevel = \"warning\"\n").unwrap_err();
-        assert!(
-            report.starts_with("x:2: log.level: 'warning' is"),
-            "{report}"
-        );
+        assert!(report.starts_with("x:2: log.level: 'warning' is"), "{report}");
     }
 
     #[test]
     fn only_a_new_node_has_to_be_told_of_others() {
         let data = tempfile::tempdir().unwrap();
-        let text = format!(
-            "[server]\ndata_dir = \"{}\"\n[cluster]\nenabled = true\n",
-            data.path().display()
-        );
+        let text = format!("[server]\ndata_dir = \"{}\"\n[cluster]\nenabled = true\n", data.path().display());
         let report = loaded(&text).unwrap_err();
         assert!(report.starts_with("x: cluster.peers: is empty"), "{report}");
         std::fs::create_dir_all(data.path().join("log/shard-0")).unwrap();

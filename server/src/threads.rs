@@ -8,10 +8,7 @@ use std::io;
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     // A thread has its creator's mask from its first instruction on.
     let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
-    let thread = std::thread::Builder::new()
-        .name(name.to_owned())
-        .stack_size(512 << 10)
-        .spawn(work);
+    let thread = std::thread::Builder::new().name(name.to_owned()).stack_size(512 << 10).spawn(work);
     mask.thread_set_mask()?;
     thread.map(drop)
 }

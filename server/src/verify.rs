@@ -24,10 +24,7 @@ fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
             ErrorKind::PermissionDenied => ExitCode::NoPermission,
             _ => ExitCode::Io,
         };
-        (
-            exit,
-            format!("{}: {error}; {}", path.display(), exit.remedy()),
-        )
+        (exit, format!("{}: {error}; {}", path.display(), exit.remedy()))
     };
     let mut entries = data_dir.read_dir().map_err(|it| failed(data_dir, it))?;
     if entries.next().is_none() {
@@ -50,17 +47,10 @@ fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
 }
 
 fn line(verified: &Verified) -> String {
-    let Verified {
-        group,
-        applied,
-        entries,
-        ..
-    } = verified;
+    let Verified { group, applied, entries, .. } = verified;
     let chain = verified.head.map_or("no chain yet".into(), |head| {
         let (size, root) = (head.size, STANDARD.encode(head.root));
-        format!(
-            "chain of {size} leaves, root {root}; {entries} entries of the log fit their leaves"
-        )
+        format!("chain of {size} leaves, root {root}; {entries} entries of the log fit their leaves")
     });
     format!("{group}: state up to entry {applied}; {chain}\n")
 }
@@ -68,11 +58,7 @@ fn line(verified: &Verified) -> String {
 fn table(report: &Report) -> String {
     let verified = report.verified.iter().map(line);
     let findings = report.findings.iter().map(|it| format!("{}\n", it.text));
-    let end = if report.findings.is_empty() {
-        SOUND
-    } else {
-        WAY_OUT
-    };
+    let end = if report.findings.is_empty() { SOUND } else { WAY_OUT };
     verified.chain(findings).collect::<String>() + end
 }
 

@@ -5,10 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 fn server(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_maree-db-server"))
-        .args(arguments)
-        .output()
-        .expect("it starts")
+    Command::new(env!("CARGO_BIN_EXE_maree-db-server")).args(arguments).output().expect("it starts")
 }
 
 fn check(text: &str) -> (Output, tempfile::TempDir) {
@@ -28,10 +25,7 @@ fn version_and_help_go_to_stdout() {
     let version = server(&["--version"]);
     assert_eq!(version.status.code(), code(ExitCode::Done));
     let text = String::from_utf8_lossy(&version.stdout).into_owned();
-    assert_eq!(
-        text.trim(),
-        format!("maree-db-server {}", env!("CARGO_PKG_VERSION"))
-    );
+    assert_eq!(text.trim(), format!("maree-db-server {}", env!("CARGO_PKG_VERSION")));
     let help = server(&["--help"]);
     assert_eq!(help.status.code(), code(ExitCode::Done));
     assert!(String::from_utf8_lossy(&help.stdout).contains("/etc/mareedb/maree-db.toml"));
@@ -87,8 +81,7 @@ fn a_refused_start_explains_itself() {
     std::fs::write(&file, b"in the way").unwrap();
     for log in ["format = \"text\"", "format = \"json\"", "level = \"off\""] {
         let path = dir.path().join("maree-db.toml");
-        let text =
-            format!("[server]\ndata_dir = {file:?}\nlisten_addr = \"127.0.0.1\"\n[log]\n{log}\n");
+        let text = format!("[server]\ndata_dir = {file:?}\nlisten_addr = \"127.0.0.1\"\n[log]\n{log}\n");
         std::fs::write(&path, text).unwrap();
         let output = server(&["--config", path.to_str().unwrap()]);
         assert_eq!(output.status.code(), code(ExitCode::CannotCreate));
@@ -108,9 +101,6 @@ fn a_refused_start_explains_itself() {
 /// An inheritance that is not from a supervisor does not make a daemon.
 #[test]
 fn a_forged_inheritance_is_refused() {
-    let output = Command::new(env!("CARGO_BIN_EXE_maree-db-server"))
-        .env(mareedb_ipc::ENV, "00ff")
-        .output()
-        .unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_maree-db-server")).env(mareedb_ipc::ENV, "00ff").output().unwrap();
     assert_eq!(output.status.code(), code(ExitCode::Internal));
 }

@@ -6,11 +6,7 @@ use std::path::Path;
 
 const PAGE: &str = "docs/invariants.md";
 /// Pages with a row for each id of the page's ranges.
-const LISTS: [&str; 3] = [
-    "docs/formats/ring.md",
-    "docs/formats/log.md",
-    "docs/formats/state.md",
-];
+const LISTS: [&str; 3] = ["docs/formats/ring.md", "docs/formats/log.md", "docs/formats/state.md"];
 /// Folders that hold nothing but tests of the others.
 const TEST_FOLDERS: [&str; 5] = ["bench", "fuzz", "history", "sim", "tests"];
 /// Names of files and folders of tests.
@@ -50,11 +46,7 @@ fn rows(page: &str) -> Vec<Row> {
     page.lines()
         .filter_map(|line| {
             let mut cells = line.strip_prefix("| ")?.split(" | ");
-            Some(Row {
-                ids: ids_in_cell(cells.next()?)?,
-                enforced_by: cells.nth(1)?.to_owned(),
-                line: line.to_owned(),
-            })
+            Some(Row { ids: ids_in_cell(cells.next()?)?, enforced_by: cells.nth(1)?.to_owned(), line: line.to_owned() })
         })
         .collect()
 }
@@ -73,11 +65,7 @@ impl Source {
     /// The text outside of its tests, and that of its tests.
     fn parts(&self) -> (&str, &str) {
         let text = self.text.as_str();
-        let names: Vec<&str> = self
-            .path
-            .split('/')
-            .map(|name| name.trim_end_matches(".rs"))
-            .collect();
+        let names: Vec<&str> = self.path.split('/').map(|name| name.trim_end_matches(".rs")).collect();
         let any = |of: &[&str]| names.iter().any(|name| of.contains(name));
         if TEST_FOLDERS.contains(&names[0]) || any(&TEST_NAMES) {
             return ("", text);
@@ -109,8 +97,7 @@ fn sources(dir: &Path, root: &Path, found: &mut Vec<Source>) {
 fn ids<'a>(text: &'a str, families: &BTreeSet<&str>) -> BTreeSet<&'a str> {
     text.split(|c: char| !c.is_ascii_uppercase() && !c.is_ascii_digit() && c != '-')
         .filter(|word| {
-            word.split_once('-')
-                .is_some_and(|(family, number)| families.contains(family) && !number.is_empty())
+            word.split_once('-').is_some_and(|(family, number)| families.contains(family) && !number.is_empty())
         })
         .collect()
 }
@@ -121,14 +108,9 @@ fn each_id_stands_at_its_rule_and_in_a_test() {
     let table = |page: &str| rows(&std::fs::read_to_string(root.join(page)).unwrap());
     let page = table(PAGE);
     let lists: Vec<Row> = LISTS.into_iter().flat_map(table).collect();
-    let all = |rows: &[Row]| -> BTreeSet<String> {
-        rows.iter().flat_map(|row| row.ids.clone()).collect()
-    };
+    let all = |rows: &[Row]| -> BTreeSet<String> { rows.iter().flat_map(|row| row.ids.clone()).collect() };
     let (on_page, listed) = (all(&page), all(&lists));
-    let families: BTreeSet<&str> = on_page
-        .iter()
-        .filter_map(|id| id.split('-').next())
-        .collect();
+    let families: BTreeSet<&str> = on_page.iter().filter_map(|id| id.split('-').next()).collect();
     let mut files = Vec::new();
     sources(&root, &root, &mut files);
     let mut errors = Vec::new();
@@ -167,10 +149,7 @@ fn each_id_stands_at_its_rule_and_in_a_test() {
         }
         for name in row.line.split('`').filter(|word| word.ends_with(".rs")) {
             let of: Vec<&Source> = files.iter().filter(|file| file.is(name)).collect();
-            let stands = |id: &str| {
-                of.iter()
-                    .any(|file| ids(&file.text, &families).contains(id))
-            };
+            let stands = |id: &str| of.iter().any(|file| ids(&file.text, &families).contains(id));
             for id in &row.ids {
                 if of.is_empty() || (row.enforced_by.contains(name) && !stands(id)) {
                     errors.push(format!("{id} does not stand in {name}, or there is none"));
@@ -188,16 +167,9 @@ fn each_test_of_the_threat_model_exists() {
     let mut files = Vec::new();
     sources(&root, &root, &mut files);
     let cells = page.lines().filter_map(|line| line.split('|').nth(3));
-    let names: Vec<&str> = cells
-        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
-        .collect();
+    let names: Vec<&str> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
     assert!(names.len() > 15);
     for name in names {
-        assert!(
-            files
-                .iter()
-                .any(|file| file.text.contains(&format!("fn {name}("))),
-            "{name}"
-        );
+        assert!(files.iter().any(|file| file.text.contains(&format!("fn {name}("))), "{name}");
     }
 }

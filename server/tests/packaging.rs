@@ -33,19 +33,13 @@ fn the_unit_has_the_settings_that_the_supervisor_relies_on() {
         ("KillMode", "mixed"),
         ("Restart", "on-failure"),
         ("LimitMEMLOCK", "64M"),
-        (
-            "ExecStart",
-            "maree-db-server --config /etc/mareedb/maree-db.toml",
-        ),
+        ("ExecStart", "maree-db-server --config /etc/mareedb/maree-db.toml"),
     ] {
         assert_eq!(unit.get(key).map(String::as_str), Some(value), "{key}");
     }
     let seconds = |key: &str| -> u64 { unit[key].trim_end_matches('s').parse().unwrap() };
     let stop_limit_ms = Config::default().server.stop_limit_ms;
-    assert!(
-        seconds("TimeoutStopSec") * 1000 > stop_limit_ms,
-        "systemd must not cut a graceful stop short"
-    );
+    assert!(seconds("TimeoutStopSec") * 1000 > stop_limit_ms, "systemd must not cut a graceful stop short");
     assert!(seconds("WatchdogSec") >= 5);
     let files: u64 = unit["LimitNOFILE"].parse().unwrap();
     assert!(files >= Config::default().limits.connections_max * 2 + 1024);
@@ -54,26 +48,17 @@ fn the_unit_has_the_settings_that_the_supervisor_relies_on() {
 /// The unit and the page list the same exit codes as the supervisor.
 #[test]
 fn systemd_does_not_restart_what_needs_an_operator() {
-    let final_exits: Vec<ExitCode> = ExitCode::ALL
-        .into_iter()
-        .filter(|exit| exit.needs_operator())
-        .collect();
-    let numbers: Vec<String> = final_exits
-        .iter()
-        .map(|exit| exit.code().to_string())
-        .collect();
+    let final_exits: Vec<ExitCode> = ExitCode::ALL.into_iter().filter(|exit| exit.needs_operator()).collect();
+    let numbers: Vec<String> = final_exits.iter().map(|exit| exit.code().to_string()).collect();
     assert_eq!(unit()["RestartPreventExitStatus"], numbers.join(" "));
     let page = read("docs/exit-codes.md");
     let (last, others) = numbers.split_last().unwrap();
     let listed = format!("{} and {last}", others.join(", "));
     assert!(page.contains(&listed), "the page does not list {listed}");
     // A disk's fault has a row of its own.
-    let others = final_exits
-        .iter()
-        .filter(|exit| **exit != ExitCode::DiskFault);
-    let (names, numbers): (Vec<String>, Vec<String>) = others
-        .map(|exit| (format!("{exit:?}"), exit.code().to_string()))
-        .unzip();
+    let others = final_exits.iter().filter(|exit| **exit != ExitCode::DiskFault);
+    let (names, numbers): (Vec<String>, Vec<String>) =
+        others.map(|exit| (format!("{exit:?}"), exit.code().to_string())).unzip();
     let row = format!("| {} ({}) |", names.join(", "), numbers.join(", "));
     assert!(page.contains(&row), "the page does not list {row}");
 }
@@ -89,27 +74,18 @@ fn systemd_never_gives_up_by_counting_starts() {
         assert!(!exit.needs_operator(), "{exit:?}");
     }
     let pause_s: u64 = unit["RestartSec"].trim_end_matches('s').parse().unwrap();
-    assert!(
-        (1..=5).contains(&pause_s),
-        "neither a busy loop nor a long way down"
-    );
+    assert!((1..=5).contains(&pause_s), "neither a busy loop nor a long way down");
 }
 
 #[test]
 fn systemd_accepts_the_unit() {
     let dir = tempfile::tempdir().unwrap();
     // systemd-analyze wants the executable to exist, which it does only once installed.
-    let here = read("packaging/mareedb.service").replace(
-        "=maree-db-server ",
-        concat!("=", env!("CARGO_BIN_EXE_maree-db-server"), " "),
-    );
+    let here = read("packaging/mareedb.service")
+        .replace("=maree-db-server ", concat!("=", env!("CARGO_BIN_EXE_maree-db-server"), " "));
     let path = dir.path().join("mareedb.service");
     std::fs::write(&path, here).unwrap();
-    let output = match Command::new("systemd-analyze")
-        .arg("verify")
-        .arg(&path)
-        .output()
-    {
+    let output = match Command::new("systemd-analyze").arg("verify").arg(&path).output() {
         Ok(output) => output,
         Err(error) => {
             eprintln!("SKIPPED systemd_accepts_the_unit: systemd-analyze: {error}");
@@ -126,10 +102,7 @@ fn the_files_of_the_debian_package_are_there() {
     let manifest = read("server/Cargo.toml");
     let (_, metadata) = manifest.split_once("[package.metadata.deb]").unwrap();
     let (metadata, _) = metadata.split_once("\n[").unwrap();
-    let sources: Vec<&str> = metadata
-        .split('"')
-        .filter(|text| text.starts_with("../"))
-        .collect();
+    let sources: Vec<&str> = metadata.split('"').filter(|text| text.starts_with("../")).collect();
     assert!(sources.len() >= 4, "{sources:?}");
     for source in sources {
         assert!(root().join("server").join(source).exists(), "{source}");
@@ -157,21 +130,11 @@ fn the_exit_codes_are_documented() {
     let page = read("docs/exit-codes.md");
     let rows: Vec<&str> = page
         .lines()
-        .filter(|line| {
-            line.strip_prefix("| ")
-                .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
-        })
+        .filter(|line| line.strip_prefix("| ").is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit())))
         .collect();
     let expected: Vec<String> = ExitCode::ALL
         .into_iter()
-        .map(|exit| {
-            format!(
-                "| {} | {exit:?} | {} | {} |",
-                exit.code(),
-                exit.meaning(),
-                exit.remedy()
-            )
-        })
+        .map(|exit| format!("| {} | {exit:?} | {} | {} |", exit.code(), exit.meaning(), exit.remedy()))
         .collect();
     assert_eq!(rows, expected);
 }

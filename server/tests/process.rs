@@ -42,11 +42,7 @@ impl Node {
                 }
             }
         });
-        Node {
-            dir,
-            supervisor,
-            lines,
-        }
+        Node { dir, supervisor, lines }
     }
 
     /// The next log line that contains all of `parts`.
@@ -121,10 +117,7 @@ fn daemons_are_named_children_that_come_back_follow_a_reload_and_stop() {
     write_config(&node.dir, "debug");
     node.signal(Signal::SIGHUP);
     node.line(&["supervisor[", "reloaded", "debug"]);
-    let mut lines: Vec<String> = DAEMONS
-        .iter()
-        .map(|_| node.line(&["log.level is \"debug\""]))
-        .collect();
+    let mut lines: Vec<String> = DAEMONS.iter().map(|_| node.line(&["log.level is \"debug\""])).collect();
     lines.sort();
     for (line, name) in lines.iter().zip(DAEMONS) {
         assert!(line.starts_with(name), "{lines:?}");
@@ -143,11 +136,7 @@ fn daemons_are_named_children_that_come_back_follow_a_reload_and_stop() {
 /// SUP-2: exec forgets the death signal when the executable has capabilities, and the supervisor may end before it is asked for again.
 #[test]
 fn sup_2_a_daemon_whose_supervisor_is_gone_ends_at_its_start() {
-    let topology = Topology {
-        shards: 1,
-        readers: 1,
-        sizes: RingSizes::each(1 << 16),
-    };
+    let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 16) };
     let start = RandomId::draw();
     let memory = NodeMemory::create(topology, "{}", start).unwrap();
     let ended_with = |supervisor| {

@@ -8,16 +8,11 @@ const ONLY_IN: [(&str, &[&str]); 4] = [
     ("malachite", &["consensusd/src/bft/core/"]),
     ("openraft", &["consensusd/src/raft/"]),
     ("glommio", &["storaged/src/shard/"]),
-    (
-        "lsm_tree",
-        &["storaged/src/state/", "storaged/tests/crash/"],
-    ),
+    ("lsm_tree", &["storaged/src/state/", "storaged/tests/crash/"]),
 ];
 
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
-        .expect("the workspace")
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace")
 }
 
 /// Folders of what is built or installed.
@@ -87,15 +82,7 @@ fn the_licence_is_only_shown() {
         "ipc/src/wire/lasting/members.rs",
         "ipc/src/wire/view.rs",
     ];
-    let of_a_node = [
-        "config/",
-        "ipc/",
-        "supervisor/",
-        "consensusd/",
-        "storaged/",
-        "gatewayd/",
-        "server/src/",
-    ];
+    let of_a_node = ["config/", "ipc/", "supervisor/", "consensusd/", "storaged/", "gatewayd/", "server/src/"];
     let mut readers = Vec::new();
     let mut named = BTreeSet::new();
     for path in files(".rs") {
@@ -158,11 +145,7 @@ fn links_between_pages_lead_somewhere() {
                 continue;
             }
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() {
-                path.clone()
-            } else {
-                path.parent().expect("a folder").join(file)
-            };
+            let target = if file.is_empty() { path.clone() } else { path.parent().expect("a folder").join(file) };
             let is_there = if anchor.is_empty() {
                 target.exists()
             } else {

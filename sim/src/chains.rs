@@ -146,9 +146,7 @@ impl Chains {
         }
         // A crash may lose an odd outcome, and leave its seal.
         match status.standing.seal {
-            Some(seal) if !tampered.odd.contains(&tree) && !known.seals.add(seal) => {
-                differs("seal", seal)
-            }
+            Some(seal) if !tampered.odd.contains(&tree) && !known.seals.add(seal) => differs("seal", seal),
             _ => Ok(()),
         }
     }
@@ -170,12 +168,7 @@ fn is_explained(cause: &QuarantineCause, tampered: &Tampered, tree: (GroupId, u6
 
 /// Whether a replica answers a read, or gives a snapshot.
 fn serves(store: &Store, group: GroupId) -> bool {
-    let read = ReadRequest {
-        group,
-        epoch: 0,
-        min_index: 0,
-        query: Query::Elections,
-    };
+    let read = ReadRequest { group, epoch: 0, min_index: 0, query: Query::Elections };
     store.read(&read).is_ok() || store.open_snapshot(group).is_ok()
 }
 
@@ -187,10 +180,7 @@ mod tests {
 
     #[test]
     fn a_size_has_one_root() {
-        let head = |size, byte| Head {
-            size,
-            root: [byte; 32],
-        };
+        let head = |size, byte| Head { size, root: [byte; 32] };
         let mut roots = Roots::default();
         assert!(roots.add(head(5, 1)) && roots.add(head(9, 2)) && roots.add(head(5, 1)));
         assert!(!roots.add(head(5, 2)));
@@ -200,16 +190,8 @@ mod tests {
     #[test]
     fn a_fault_explains_only_its_own_kind_of_quarantine_of_its_own_tree() {
         let (edited, odd) = ((FIRST_DATA_GROUP, 1), (FIRST_DATA_GROUP, 2));
-        let tampered = Tampered {
-            edited: [(edited, "table".into())].into(),
-            odd: [odd].into(),
-            has_order: false,
-        };
-        let outvoted = QuarantineCause::Outvoted(Difference::Chain {
-            leaf: 0,
-            index: 0,
-            revision: None,
-        });
+        let tampered = Tampered { edited: [(edited, "table".into())].into(), odd: [odd].into(), has_order: false };
+        let outvoted = QuarantineCause::Outvoted(Difference::Chain { leaf: 0, index: 0, revision: None });
         let explained = |cause| [edited, odd].map(|tree| is_explained(&cause, &tampered, tree));
         let damaged = QuarantineCause::Damaged("table".into());
         assert_eq!(explained(damaged), [true, false]);

@@ -70,13 +70,7 @@ impl Checks {
     }
 
     /// Checks a leader of a term, whose log ends at `last`. `true`: it has just been elected.
-    pub fn check_leader(
-        &mut self,
-        id: GroupId,
-        term: u64,
-        replica: ReplicaId,
-        last: Option<LogPosition>,
-    ) -> bool {
+    pub fn check_leader(&mut self, id: GroupId, term: u64, replica: ReplicaId, last: Option<LogPosition>) -> bool {
         let group = self.groups.entry(id).or_default();
         match group.leaders.get(&term) {
             Some(known) if *known == replica => return false,
@@ -94,9 +88,8 @@ impl Checks {
             && *of < term
             && last.is_none_or(|last| last.index < *index)
         {
-            let what = format!(
-                "{id}: {replica} leads term {term} with a log up to {last:?}, entry {index} was committed"
-            );
+            let what =
+                format!("{id}: {replica} leads term {term} with a log up to {last:?}, entry {index} was committed");
             self.violated("RAFT-7", what);
         }
         true
@@ -108,19 +101,14 @@ impl Checks {
             let checked = self.checked.entry((node, *id)).or_default();
             let ends = |terms: &BTreeMap<u64, u64>| {
                 let (index, term) = terms.last_key_value()?;
-                Some(LogPosition {
-                    term: *term,
-                    index: *index,
-                })
+                Some(LogPosition { term: *term, index: *index })
             };
             if ends(&checked.terms) == state.last {
                 continue;
             }
             let first = state.purged.map_or(0, |purged| purged.index + 1);
             checked.terms = checked.terms.split_off(&first);
-            checked
-                .terms
-                .split_off(&state.last.map_or(0, |last| last.index + 1));
+            checked.terms.split_off(&state.last.map_or(0, |last| last.index + 1));
             if let Some(purged) = state.purged {
                 checked.terms.insert(purged.index, purged.term);
             }
@@ -138,32 +126,21 @@ impl Checks {
                     Some(body) => body,
                     None => {
                         let plan = log.plan(*id, position.index, position.index + 1, usize::MAX);
-                        match plan
-                            .fetch(disk)
-                            .ok()
-                            .and_then(|entries| entries.first().map(hash))
-                        {
+                        match plan.fetch(disk).ok().and_then(|entries| entries.first().map(hash)) {
                             Some(body) => body,
                             // The disk does not return it, which is another fault.
                             None => continue,
                         }
                     }
                 };
-                let before = position
-                    .index
-                    .checked_sub(1)
-                    .and_then(|before| checked.terms.get(&before).copied());
+                let before = position.index.checked_sub(1).and_then(|before| checked.terms.get(&before).copied());
                 checked.terms.insert(position.index, position.term);
                 let entry = Entry { body, before };
-                let known = group
-                    .entries
-                    .entry((position.index, position.term))
-                    .or_insert(entry);
+                let known = group.entries.entry((position.index, position.term)).or_insert(entry);
                 known.before = known.before.or(before);
                 let same = known.body == body && (before.is_none() || known.before == before);
                 if !same {
-                    let what =
-                        format!("{id}: two entries at {position}, or two histories before it");
+                    let what = format!("{id}: two entries at {position}, or two histories before it");
                     self.violations.push(Violation { id: "RAFT-2", what });
                 }
             }
@@ -177,11 +154,7 @@ impl Checks {
                 continue;
             };
             let checked = self.checked.entry((node, id)).or_default();
-            if checked.applied == Some(index)
-                || store
-                    .applied(id)
-                    .is_none_or(|meta| meta.last_applied.is_none())
-            {
+            if checked.applied == Some(index) || store.applied(id).is_none_or(|meta| meta.last_applied.is_none()) {
                 continue;
             }
             let from = checked.applied.map_or(0, |applied| applied + 1);
@@ -189,10 +162,7 @@ impl Checks {
             let group = self.groups.entry(id).or_default();
             let known = group.digests.entry(index);
             if is_honest(store, id) && *known.or_insert_with(|| digest.clone()) != digest {
-                let what = format!(
-                    "{id}: node{} and another differ after entry {index}",
-                    node + 1
-                );
+                let what = format!("{id}: node{} and another differ after entry {index}", node + 1);
                 self.violations.push(Violation { id: "DET-1", what });
             }
             let Some(state) = log.index.groups.get(&id) else {

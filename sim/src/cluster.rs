@@ -74,14 +74,7 @@ impl Cluster {
     /// A cluster that does not run yet, with its trees in `dir`.
     pub fn new(seed: u64, plan: Plan, world: Rc<Executor>, dir: &Path) -> Rc<Cluster> {
         let nodes = (0..plan.machines())
-            .map(|number| {
-                Node::new(
-                    number,
-                    seed,
-                    &plan,
-                    &dir.join(format!("node{}", number + 1)),
-                )
-            })
+            .map(|number| Node::new(number, seed, &plan, &dir.join(format!("node{}", number + 1))))
             .collect();
         for (node, ppm) in plan.drift_ppm.iter().enumerate() {
             world.set_drift(node, *ppm);
@@ -135,8 +128,7 @@ impl Cluster {
 
     /// Number of the node with this id; `None`: it is not there any more, or has not said so since its start.
     pub fn node_of(&self, id: NodeId) -> Option<usize> {
-        let has_id =
-            |node: &Node| node.copy_of.get().is_none() && node.gateway.borrow().id() == Some(id);
+        let has_id = |node: &Node| node.copy_of.get().is_none() && node.gateway.borrow().id() == Some(id);
         self.nodes.iter().position(has_id)
     }
 
@@ -145,11 +137,7 @@ impl Cluster {
         let leader = nemesis::leader(self);
         let gateway = leader.map(|leader| self.nodes[leader].gateway.borrow());
         let view = gateway.as_ref().and_then(|gateway| gateway.view.as_ref());
-        let ids: Vec<NodeId> = view
-            .iter()
-            .flat_map(|view| &view.members)
-            .map(|member| member.id)
-            .collect();
+        let ids: Vec<NodeId> = view.iter().flat_map(|view| &view.members).map(|member| member.id).collect();
         drop(gateway);
         ids.into_iter().filter_map(|id| self.node_of(id)).collect()
     }
@@ -197,10 +185,7 @@ impl Cluster {
     /// Whether a node joins or leaves, as the leader shows it.
     pub fn is_changing(&self) -> bool {
         let leader = nemesis::leader(self);
-        let spare = self
-            .nodes
-            .last()
-            .filter(|_| self.plan.bft.is_some() && self.plan.spares > 0);
+        let spare = self.nodes.last().filter(|_| self.plan.bft.is_some() && self.plan.spares > 0);
         spare.is_some_and(|spare| !self.is_shown(spare.number))
             || leader.is_none_or(|leader| {
                 let gateway = self.nodes[leader].gateway.borrow();
@@ -219,10 +204,7 @@ impl Cluster {
         let (of, to) = (&self.nodes[member], &self.nodes[number]);
         to.disk.copy_from(&of.disk);
         to.tampered.replace(of.tampered.borrow().clone());
-        let (of, to_dir) = (
-            &of.first_config.server.data_dir,
-            &to.first_config.server.data_dir,
-        );
+        let (of, to_dir) = (&of.first_config.server.data_dir, &to.first_config.server.data_dir);
         let _ = std::fs::remove_dir_all(to_dir);
         copy_dir(Path::new(of), Path::new(to_dir));
         to.copy_of.set(Some(member));
@@ -248,11 +230,7 @@ impl Cluster {
     pub fn change_address(self: &Rc<Self>, number: usize) {
         self.kill_node(number, false);
         let is_moved = self.nodes[number].place.get() != number;
-        let place = if is_moved {
-            number
-        } else {
-            self.second_place(number)
-        };
+        let place = if is_moved { number } else { self.second_place(number) };
         self.move_to(number, place);
         self.nodes[number].has_moved.set(true);
         self.power_on(number);
@@ -375,8 +353,7 @@ impl Cluster {
         for key in connections(false) {
             let (connection, ns) = {
                 let network = &mut *self.network.borrow_mut();
-                let is_reset =
-                    self.nodes[number].machine.get() && network.passes_both(key.from, key.to);
+                let is_reset = self.nodes[number].machine.get() && network.passes_both(key.from, key.to);
                 let delay = network.delay(key.to, key.from);
                 let connection = network.connection(key).map(|open| open.number);
                 (connection, if is_reset { delay } else { 1_500_000_000 })
@@ -390,11 +367,7 @@ impl Cluster {
         let Some(connection) = connection else { return };
         let cluster = self.clone();
         self.world.after(ns, move || {
-            let is_same = cluster
-                .network
-                .borrow_mut()
-                .connection(key)
-                .is_some_and(|open| open.number == connection);
+            let is_same = cluster.network.borrow_mut().connection(key).is_some_and(|open| open.number == connection);
             if is_same {
                 connection_broke(&cluster, key);
             }
@@ -449,9 +422,7 @@ impl Cluster {
             self.kill(number, role);
         }
         if let Some(memory) = self.nodes[number].memory.borrow_mut().as_mut() {
-            memory
-                .renew_links(Role::Consensus, Role::Storage)
-                .expect("memory for links");
+            memory.renew_links(Role::Consensus, Role::Storage).expect("memory for links");
         }
         for role in [Role::Consensus, Role::Storage] {
             self.restart_later(number, role);
@@ -485,15 +456,9 @@ impl Cluster {
         } else {
             // As in the supervisor: no pause at first, then 50 ms that double up to 2 s, until a run has lasted for a second.
             let lasted = self.world.now_ns() - node.storage_since.get();
-            let brief_runs = if lasted < 1_000_000_000 {
-                node.brief_runs.get() + 1
-            } else {
-                0
-            };
+            let brief_runs = if lasted < 1_000_000_000 { node.brief_runs.get() + 1 } else { 0 };
             node.brief_runs.set(brief_runs);
-            let pause_ms = brief_runs
-                .checked_sub(2)
-                .map_or(0, |n| (50u64 << n.min(6)).min(2_000));
+            let pause_ms = brief_runs.checked_sub(2).map_or(0, |n| (50u64 << n.min(6)).min(2_000));
             self.kill(number, Role::Storage);
             self.restart_after(number, Role::Storage, pause_ms * 1_000_000);
         }
@@ -506,10 +471,7 @@ impl Cluster {
             let cluster = self.clone();
             self.world.after(patience, move || {
                 let network = &cluster.network;
-                let is_same = network
-                    .borrow_mut()
-                    .connection(key)
-                    .is_some_and(|open| open.number == connection);
+                let is_same = network.borrow_mut().connection(key).is_some_and(|open| open.number == connection);
                 if is_same && !network.borrow().passes_both(key.from, key.to) {
                     connection_broke(&cluster, key);
                 }
@@ -519,8 +481,7 @@ impl Cluster {
 
     /// Breaks all connections to a node, and lets no new ones be made. It can still dial others.
     pub fn block_connections_to(self: &Rc<Self>, node: usize) {
-        self.world
-            .note(|| format!("nobody connects to node{}", node + 1));
+        self.world.note(|| format!("nobody connects to node{}", node + 1));
         self.network.borrow_mut().close_to(node, self.nodes.len());
         let connections = self.network.borrow().connections(|key| key.to == node);
         for key in connections {
@@ -539,10 +500,7 @@ impl Cluster {
     pub fn observe_host(self: &Rc<Self>, number: usize, host: &mut Host) {
         if let Some(validator) = host.validator_mut() {
             validator.set_lie(self.plan.lie(number).filter(|_| self.are_lying.get()));
-            let checked =
-                self.watch
-                    .borrow_mut()
-                    .check_validator(number, validator, self.world.now_ms());
+            let checked = self.watch.borrow_mut().check_validator(number, validator, self.world.now_ms());
             self.report(checked);
         }
         for replica in host.replicas() {
@@ -550,13 +508,9 @@ impl Cluster {
                 continue;
             };
             let (group, last) = (replica.group(), replica.log().last());
-            let is_new = self
-                .checks
-                .borrow_mut()
-                .check_leader(group, term, replica.id(), last);
+            let is_new = self.checks.borrow_mut().check_leader(group, term, replica.id(), last);
             if is_new {
-                self.world
-                    .note(|| format!("node{} leads {group} in term {term}", number + 1));
+                self.world.note(|| format!("node{} leads {group} in term {term}", number + 1));
                 if self.kill_after_election.take() {
                     nemesis::kill_most(self, &mut self.rng.borrow_mut());
                 }

@@ -45,11 +45,7 @@ impl LogDisk {
             let segment = *rng.pick(&segments);
             let bytes = disk.bytes(segment).unwrap_or(0);
             // Most of a segment is empty; its beginning is not.
-            let bytes = if rng.chance(700) {
-                bytes.min(16 << 10)
-            } else {
-                bytes
-            };
+            let bytes = if rng.chance(700) { bytes.min(16 << 10) } else { bytes };
             let bit = usize::try_from(rng.below(bytes * 8)).expect("a small segment");
             disk.flip(segment, bit);
             true

@@ -36,9 +36,7 @@ impl EarlyLoss {
     /// Kills the nodes, or cuts them off.
     pub fn strike(&self, cluster: &Rc<Cluster>) {
         let (nodes, cut) = (&self.nodes, self.cut);
-        cluster
-            .world
-            .note(|| format!("lost while the cluster forms: {nodes:?}, cut off: {cut}"));
+        cluster.world.note(|| format!("lost while the cluster forms: {nodes:?}, cut off: {cut}"));
         if !cut {
             for node in nodes {
                 cluster.kill_node(*node, false);
@@ -46,9 +44,7 @@ impl EarlyLoss {
             return;
         }
         let all = 0..cluster.nodes.len();
-        let directions = all
-            .clone()
-            .flat_map(|from| all.clone().map(move |to| (from, to)));
+        let directions = all.clone().flat_map(|from| all.clone().map(move |to| (from, to)));
         let directions = directions.filter(|(from, to)| nodes.contains(from) || nodes.contains(to));
         cluster.cut(directions.collect());
     }

@@ -95,8 +95,7 @@ impl Clocks {
     fn local(self, ns: u64) -> u64 {
         // Some hours times some percent: far from what 64 bits hold.
         let drift = ns.cast_signed() * self.drift_ppm / 1_000_000;
-        ns.checked_add_signed(drift)
-            .expect("a clock within its range")
+        ns.checked_add_signed(drift).expect("a clock within its range")
     }
 
     /// The first true time at which the monotonic clock shows `local`.
@@ -232,15 +231,9 @@ impl Executor {
         self.stopped.borrow_mut().remove(&process);
         let dead: Vec<Task> = {
             let mut tasks = self.tasks.borrow_mut();
-            let numbers: Vec<u64> = tasks
-                .iter()
-                .filter(|(_, task)| task.process == Some(process))
-                .map(|(number, _)| *number)
-                .collect();
-            numbers
-                .iter()
-                .filter_map(|number| tasks.remove(number))
-                .collect()
+            let numbers: Vec<u64> =
+                tasks.iter().filter(|(_, task)| task.process == Some(process)).map(|(number, _)| *number).collect();
+            numbers.iter().filter_map(|number| tasks.remove(number)).collect()
         };
         let before = self.running.replace(Some(process));
         drop(dead);
@@ -262,9 +255,7 @@ impl Executor {
     /// Lets a stopped process go on.
     pub fn resume(&self, process: Process) {
         if self.stopped.borrow_mut().remove(&process) {
-            self.woken
-                .lock()
-                .extend(std::mem::take(&mut *self.held.borrow_mut()));
+            self.woken.lock().extend(std::mem::take(&mut *self.held.borrow_mut()));
         }
     }
 
@@ -280,15 +271,8 @@ impl Executor {
         }
         let number = self.next_task.get();
         self.next_task.set(number + 1);
-        let waker = Waker::from(Arc::new(TaskWaker {
-            number,
-            woken: self.woken.clone(),
-        }));
-        let task = Task {
-            process,
-            body: Some(body),
-            waker,
-        };
+        let waker = Waker::from(Arc::new(TaskWaker { number, woken: self.woken.clone() }));
+        let task = Task { process, body: Some(body), waker };
         self.tasks.borrow_mut().insert(number, task);
         self.woken.lock().push(number);
     }
@@ -340,10 +324,7 @@ impl Executor {
         let cancelled = self.cancelled.get();
         loop {
             if cancelled.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
-                return Err(Panicked {
-                    process: None,
-                    message: "cancelled".to_owned(),
-                });
+                return Err(Panicked { process: None, message: "cancelled".to_owned() });
             }
             self.take_woken();
             if let Some(number) = self.draw_ready() {
@@ -386,11 +367,7 @@ impl Executor {
                 if ready.is_empty() {
                     return None;
                 }
-                let at = if ready.len() == 1 {
-                    0
-                } else {
-                    self.order.borrow_mut().index(ready.len())
-                };
+                let at = if ready.len() == 1 { 0 } else { self.order.borrow_mut().index(ready.len()) };
                 ready.remove(at)
             };
             let process = match self.tasks.borrow().get(&number) {
@@ -477,9 +454,7 @@ impl Executor {
     }
 
     fn clocks_of(&self, process: Option<Process>) -> Clocks {
-        process.map_or_else(Clocks::default, |process| {
-            self.clocks.borrow()[process.node]
-        })
+        process.map_or_else(Clocks::default, |process| self.clocks.borrow()[process.node])
     }
 }
 

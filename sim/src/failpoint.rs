@@ -12,10 +12,9 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
         Failpoint::RestoreAlways | Failpoint::AppendNotAwaited => &["RAFT-2", "RAFT-7"],
         Failpoint::TruncationIgnored => &["RAFT-2"],
         // A stale read may also show in the revisions.
-        Failpoint::LeaseReads
-        | Failpoint::RestoredReads
-        | Failpoint::ReadsUnapplied
-        | Failpoint::OldAnswersConfirm => &["LIN-1", "LIN-3"],
+        Failpoint::LeaseReads | Failpoint::RestoredReads | Failpoint::ReadsUnapplied | Failpoint::OldAnswersConfirm => {
+            &["LIN-1", "LIN-3"]
+        }
         // Two leaders of one term write two entries to one position.
         Failpoint::VoteNotAwaited => &["RAFT-1", "RAFT-2"],
         Failpoint::HeadBeforeDurable => &["RAFT-2", "RAFT-7", "was acknowledged"],
@@ -77,9 +76,7 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
 /// The liar that makes use of a failpoint.
 fn exploited_by(fault: Failpoint) -> Option<Lie> {
     Some(match fault {
-        Failpoint::SnapshotBelieved
-        | Failpoint::CertificateBelieved
-        | Failpoint::BundlesUnsigned => Lie::Forge,
+        Failpoint::SnapshotBelieved | Failpoint::CertificateBelieved | Failpoint::BundlesUnsigned => Lie::Forge,
         Failpoint::TimeBelieved => Lie::Future,
         Failpoint::CommandsUnread => Lie::Garbage,
         Failpoint::SessionsShared => Lie::Hijack,
@@ -93,11 +90,7 @@ fn exploited_by(fault: Failpoint) -> Option<Lie> {
 
 /// Whether a failpoint is in the code of BFT mode.
 pub fn is_of_bft(fault: Failpoint) -> bool {
-    let of_disks = [
-        Failpoint::JournalForgotten,
-        Failpoint::SentBeforeDurable,
-        Failpoint::NotAsked,
-    ];
+    let of_disks = [Failpoint::JournalForgotten, Failpoint::SentBeforeDurable, Failpoint::NotAsked];
     of_disks.contains(&fault) || exploited_by(fault).is_some()
 }
 
@@ -114,8 +107,7 @@ pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
         // The height has to be open still when the node is back.
         Failpoint::SentBeforeDurable => plan.kinds.contains(&Kind::Nodes) && plan.write_us > 10_000,
         Failpoint::ReadsAskFew => plan.kinds.contains(&Kind::Eclipse),
-        _ => exploited_by(fault)
-            .is_none_or(|lie| plan.bft.as_ref().is_some_and(|it| it.has_lie(lie))),
+        _ => exploited_by(fault).is_none_or(|lie| plan.bft.as_ref().is_some_and(|it| it.has_lie(lie))),
     }
 }
 
@@ -154,10 +146,7 @@ mod tests {
     use super::*;
 
     fn violation(id: &'static str, what: &str) -> Violation {
-        Violation {
-            id,
-            what: what.to_owned(),
-        }
+        Violation { id, what: what.to_owned() }
     }
 
     #[test]
@@ -181,11 +170,7 @@ mod tests {
             ("DET-1", "g1: node1 and another differ", false),
             ("PANIC", "consensusd of node1: index out of bounds", false),
             ("PANIC", "consensusd of node1: RAFT-2: g1 has a hole", true),
-            (
-                "ENDS",
-                "storaged of node1: RAFT-2: g1: entry 18 where 20 is due",
-                true,
-            ),
+            ("ENDS", "storaged of node1: RAFT-2: g1: entry 18 where 20 is due", true),
             ("ENDS", "storaged of node1: the log is damaged", false),
         ] {
             assert_eq!(shows(fault, &violation(id, what)), sign, "{id}: {what}");

@@ -76,11 +76,7 @@ impl Gateway {
     }
 
     fn queue(&mut self, bulk: bool, message: PeerIn) {
-        let queue = if bulk {
-            &mut self.to_bulk
-        } else {
-            &mut self.to_peer
-        };
+        let queue = if bulk { &mut self.to_bulk } else { &mut self.to_peer };
         queue.push_back(message);
     }
 }
@@ -110,24 +106,13 @@ fn flush<T: Serialize>(sender: &mut Sender, queue: &mut VecDeque<T>) -> Result<b
 /// One run of gatewayd, which lasts until it is killed.
 pub async fn run(cluster: Rc<Cluster>, number: usize) {
     let mut inheritance = cluster.attach(number, Role::Gateway);
-    let mut lane = |lane| {
-        (
-            inheritance.sender(Role::Consensus, lane),
-            inheritance.receiver(Role::Consensus, lane),
-        )
-    };
-    let mut rings = Rings {
-        client: lane(Lane::Client),
-        peer: lane(Lane::Peer),
-        bulk: lane(Lane::Bulk),
-    };
+    let mut lane = |lane| (inheritance.sender(Role::Consensus, lane), inheritance.receiver(Role::Consensus, lane));
+    let mut rings = Rings { client: lane(Lane::Client), peer: lane(Lane::Peer), bulk: lane(Lane::Bulk) };
     {
         let mut gateway = cluster.nodes[number].gateway.borrow_mut();
         gateway.start = Some(inheritance.start());
         let attachment = rings.client.0.attachment();
-        gateway
-            .to_client
-            .push_back(ToConsensus::Hello { attachment });
+        gateway.to_client.push_back(ToConsensus::Hello { attachment });
     }
     inheritance.ring_all_bells();
     loop {
@@ -151,11 +136,7 @@ fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool,
         take(cluster, number, message);
     }
     for bulk in [false, true] {
-        let lane = if bulk {
-            &mut rings.bulk
-        } else {
-            &mut rings.peer
-        };
+        let lane = if bulk { &mut rings.bulk } else { &mut rings.peer };
         while let Some((message, end)) = lane.1.try_recv::<PeerOut>()? {
             lane.1.release(end);
             let PeerOut::Frame { addr, frame } = message;
@@ -166,10 +147,7 @@ fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool,
     if cluster.plan.joins_ns.is_some()
         && let Some(addrs) = gateway.found.listen(cluster, number)
     {
-        gateway.to_client.push_back(ToConsensus::Found {
-            addrs,
-            elsewhere: Vec::new(),
-        });
+        gateway.to_client.push_back(ToConsensus::Found { addrs, elsewhere: Vec::new() });
     }
     let mut quiet = flush(&mut rings.client.0, &mut gateway.to_client)?;
     quiet &= flush(&mut rings.peer.0, &mut gateway.to_peer)?;
@@ -245,11 +223,7 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
                     continue;
                 };
                 for bulk in [false, true] {
-                    let key = ConnectionKey {
-                        from: number,
-                        to,
-                        bulk,
-                    };
+                    let key = ConnectionKey { from: number, to, bulk };
                     let cluster = cluster.clone();
                     cluster.world.clone().after(1, move || {
                         dial(&cluster, key, dialling, BACKOFF_NS.0);
@@ -303,10 +277,7 @@ fn dial(cluster: &Rc<Cluster>, key: ConnectionKey, dialling: u64, backoff: u64) 
     let can_connect = cluster.network.borrow().can_connect(key.from, key.to);
     let again = |after: u64, backoff: u64| {
         let cluster = cluster.clone();
-        cluster
-            .world
-            .clone()
-            .after(after, move || dial(&cluster, key, dialling, backoff));
+        cluster.world.clone().after(after, move || dial(&cluster, key, dialling, backoff));
     };
     let grown = (backoff * 2).min(BACKOFF_NS.1);
     match down_reason(target.is_up(), target.machine.get(), can_connect) {
@@ -328,9 +299,7 @@ fn dial(cluster: &Rc<Cluster>, key: ConnectionKey, dialling: u64, backoff: u64) 
             });
         }
         None => {
-            let answers = target
-                .daemon(Role::Gateway)
-                .filter(|gateway| !cluster.world.is_stopped(*gateway));
+            let answers = target.daemon(Role::Gateway).filter(|gateway| !cluster.world.is_stopped(*gateway));
             let there = answers.and_then(|_| hello(cluster, key.to, key.from));
             let here = hello(cluster, key.from, key.to);
             match (here, there) {
@@ -395,9 +364,7 @@ pub fn connection_broke(cluster: &Rc<Cluster>, key: ConnectionKey) {
 
 /// Sends a frame of consensusd, or reports to it that the frame is not sent.
 fn send_or_report(cluster: &Rc<Cluster>, from: usize, addr: String, bulk: bool, frame: Bytes) {
-    let key = cluster
-        .node_at(&addr)
-        .map(|to| ConnectionKey { from, to, bulk });
+    let key = cluster.node_at(&addr).map(|to| ConnectionKey { from, to, bulk });
     let sent = key.is_some_and(|key| send_frame(cluster, key, frame));
     if !sent {
         let gateway = &mut *cluster.nodes[from].gateway.borrow_mut();
@@ -442,11 +409,7 @@ pub fn deliver(cluster: &Cluster, key: ConnectionKey, from: Box<PeerHello>, fram
             cluster.world.trace.mix_bytes(&frame);
         }
         if cluster.plan.bft.is_some() {
-            let checked =
-                cluster
-                    .watch
-                    .borrow_mut()
-                    .check_frame(&cluster.plan, (key.from, key.to), &frame);
+            let checked = cluster.watch.borrow_mut().check_frame(&cluster.plan, (key.from, key.to), &frame);
             cluster.report(checked);
         }
         let gateway = &mut *target.gateway.borrow_mut();

@@ -20,10 +20,7 @@ pub fn judge(cluster: &Cluster) -> Vec<String> {
             return Vec::new();
         }
     };
-    let options = Options {
-        positions_max: POSITIONS_MAX,
-        ..Options::default()
-    };
+    let options = Options { positions_max: POSITIONS_MAX, ..Options::default() };
     let mut undecided = Vec::new();
     for report in all(&history, &options) {
         for open in &report.undecided {

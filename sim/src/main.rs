@@ -89,10 +89,7 @@ struct Arguments {
 struct Planted(Vec<Failpoint>);
 
 fn seeds(text: &str) -> Result<Range<u64>, String> {
-    let number = |text: &str| {
-        text.parse::<u64>()
-            .map_err(|error| format!("{text}: {error}"))
-    };
+    let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text}: {error}"));
     match text.split_once("..") {
         Some((from, "")) => Ok(number(from)?..u64::MAX),
         Some((from, to)) => Ok(number(from)?..number(to)?),
@@ -115,10 +112,7 @@ fn faults(text: &str) -> Result<Planted, String> {
             .find(|fault| format!("{fault:?}") == name)
             .ok_or_else(|| format!("'{name}' is none of {:?}, all, or common", Failpoint::ALL))
     };
-    text.split(',')
-        .map(named)
-        .collect::<Result<_, _>>()
-        .map(Planted)
+    text.split(',').map(named).collect::<Result<_, _>>().map(Planted)
 }
 
 fn main() -> ExitCode {
@@ -198,11 +192,7 @@ fn simulate(arguments: &Arguments) -> ExitCode {
         if arguments.digest {
             println!("seed {}: digest {:016x}", report.seed, report.digest);
         }
-        if let Some(why) = unsuccessful(
-            report,
-            arguments.tail,
-            if arguments.bft { " --bft" } else { "" },
-        ) {
+        if let Some(why) = unsuccessful(report, arguments.tail, if arguments.bft { " --bft" } else { "" }) {
             failed.store(true, Ordering::Relaxed);
             println!("{why}");
             return arguments.keep_going;
@@ -213,11 +203,7 @@ fn simulate(arguments: &Arguments) -> ExitCode {
         true
     });
     println!("{summary}");
-    if failed.load(Ordering::Relaxed) {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    }
+    if failed.load(Ordering::Relaxed) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 /// Why a run has failed: an invariant was violated, or an object is undecided. `None`: it has not.
@@ -227,9 +213,7 @@ fn unsuccessful(report: &Report, tail: usize, options: &str) -> Option<String> {
     }
     let seed = report.seed;
     let open = report.undecided.join("\n  ");
-    let text = format!(
-        "seed {seed} is undecided:\n  {open}\n  again: cargo sim --seeds {seed}{options}\n"
-    );
+    let text = format!("seed {seed} is undecided:\n  {open}\n  again: cargo sim --seeds {seed}{options}\n");
     (!report.undecided.is_empty()).then_some(text)
 }
 
@@ -237,12 +221,8 @@ fn unsuccessful(report: &Report, tail: usize, options: &str) -> Option<String> {
 fn failure(report: &Report, tail: usize, options: &str) -> String {
     let lines: Vec<&str> = report.tail.lines().collect();
     let shown = &lines[lines.len().saturating_sub(tail)..];
-    let what = report
-        .violation
-        .as_ref()
-        .map_or_else(String::new, |violation| {
-            format!("{}: {}", violation.id, violation.what)
-        });
+    let what =
+        report.violation.as_ref().map_or_else(String::new, |violation| format!("{}: {}", violation.id, violation.what));
     format!(
         "seed {} fails: {what}\n  digest {:016x}; the last events, by seconds of virtual time:\n{}\n  again: cargo sim --seeds \
          {}{options} --verbose\n",
@@ -294,11 +274,7 @@ fn find(arguments: &Arguments, faults: &[Failpoint]) -> ExitCode {
             search.add(*fault, report, summary.seeds)
         });
         let Search { found, others } = search.into_inner().expect("no poison");
-        let others = if others.is_empty() {
-            String::new()
-        } else {
-            format!("; other violations: {others:?}")
-        };
+        let others = if others.is_empty() { String::new() } else { format!("; other violations: {others:?}") };
         match found {
             Some((seeds, text)) => {
                 println!("{fault:?}: found within {seeds} seeds; {text}{others}");
@@ -310,11 +286,7 @@ fn find(arguments: &Arguments, faults: &[Failpoint]) -> ExitCode {
             }
         }
     }
-    if missed {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    }
+    if missed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 #[cfg(test)]
@@ -324,17 +296,10 @@ mod tests {
 
     #[test]
     fn a_failpoint_is_found_by_its_signs_only() {
-        let report = |seed, id| Report {
-            seed,
-            violation: Some(Violation {
-                id,
-                what: String::new(),
-            }),
-            ..Report::default()
-        };
+        let report =
+            |seed, id| Report { seed, violation: Some(Violation { id, what: String::new() }), ..Report::default() };
         let mut search = Search::default();
-        let mut goes_on =
-            |report: &Report, seeds| search.add(Failpoint::ClockInApply, report, seeds);
+        let mut goes_on = |report: &Report, seeds| search.add(Failpoint::ClockInApply, report, seeds);
         assert!(goes_on(&Report::default(), 1));
         assert!(goes_on(&report(1, "PANIC"), 2));
         assert!(goes_on(&report(2, "LIVE"), 3));
@@ -349,11 +314,7 @@ mod tests {
     fn an_undecided_object_is_a_failure() {
         let clean = Report::default();
         assert_eq!(unsuccessful(&clean, 10, ""), None);
-        let open = Report {
-            seed: 7,
-            undecided: vec!["register k1: no order was found".into()],
-            ..clean
-        };
+        let open = Report { seed: 7, undecided: vec!["register k1: no order was found".into()], ..clean };
         let text = unsuccessful(&open, 10, "").expect("a failure");
         assert!(text.contains("seed 7 is undecided") && text.contains("register k1"));
     }

@@ -19,11 +19,7 @@ const MS: u64 = 1_000_000;
 
 /// Makes faults for the time that the plan gives.
 pub async fn run(cluster: Rc<Cluster>, clients: Rc<client::Clients>, seed: u64) {
-    let mut nemesis = Nemesis {
-        rng: Rng::new(seed, 5),
-        cluster,
-        clients,
-    };
+    let mut nemesis = Nemesis { rng: Rng::new(seed, 5), cluster, clients };
     if nemesis.cluster.plan.calm {
         return;
     }
@@ -55,10 +51,7 @@ struct FaultCount {
 
 impl FaultCount {
     fn new(cluster: &Rc<Cluster>) -> FaultCount {
-        FaultCount {
-            cluster: cluster.clone(),
-            counted: Rc::default(),
-        }
+        FaultCount { cluster: cluster.clone(), counted: Rc::default() }
     }
 
     fn part(&self, took_place: bool) {
@@ -86,11 +79,7 @@ impl Nemesis {
 
     /// The node of the next fault: in half of the cases the leader.
     fn victim(&mut self) -> usize {
-        if self.rng.chance(500) {
-            self.leader()
-        } else {
-            self.any()
-        }
+        if self.rng.chance(500) { self.leader() } else { self.any() }
     }
 
     fn role(&mut self) -> Role {
@@ -105,17 +94,12 @@ impl Nemesis {
 
     /// Makes a fault, which is counted once, if a part of it takes place.
     fn strike(&mut self, kind: Kind) {
-        let is_lasting = matches!(
-            kind,
-            Kind::Clock | Kind::DiskFailure | Kind::BitRot | Kind::OldDisk
-        );
+        let is_lasting = matches!(kind, Kind::Clock | Kind::DiskFailure | Kind::BitRot | Kind::OldDisk);
         let node = match &self.cluster.plan.bft {
             Some(faulty) if is_lasting => faulty.any(&mut self.rng),
             _ => self.victim(),
         };
-        self.cluster
-            .world
-            .note(|| format!("fault: {kind:?} at node{}", node + 1));
+        self.cluster.world.note(|| format!("fault: {kind:?} at node{}", node + 1));
         let count = FaultCount::new(&self.cluster);
         match kind {
             Kind::Daemon => {
@@ -137,12 +121,7 @@ impl Nemesis {
                 self.cluster.renew_links(node);
             }
             Kind::Pause => self.stop(node, &count),
-            Kind::Partition
-            | Kind::OneWay
-            | Kind::LeaderCutOff
-            | Kind::Flapping
-            | Kind::Slow
-            | Kind::Reset => {
+            Kind::Partition | Kind::OneWay | Kind::LeaderCutOff | Kind::Flapping | Kind::Slow | Kind::Reset => {
                 self.network_fault(kind, node, &count);
             }
             Kind::LateResponses => count.part(self.delay_responses()),
@@ -174,12 +153,7 @@ impl Nemesis {
                 count.part(!self.cluster.nodes[node].lost.get());
             }
             Kind::Transfer => self.transfer(node, count),
-            Kind::Eclipse => count.part(bft::eclipse(
-                &self.cluster,
-                &self.clients,
-                node,
-                self.rng.draw(),
-            )),
+            Kind::Eclipse => count.part(bft::eclipse(&self.cluster, &self.clients, node, self.rng.draw())),
             Kind::OldDisk => count.part(bft::put_disk_back(&self.cluster, node, &mut self.rng)),
             Kind::DiskStall | Kind::DiskFailure | Kind::BitRot | Kind::DiskFull => {
                 count.part(self.disk_fault(kind, node));
@@ -218,11 +192,7 @@ impl Nemesis {
                 });
             }
             Kind::Reset => {
-                let connections = self
-                    .cluster
-                    .network
-                    .borrow()
-                    .connections(|key| key.from == node || key.to == node);
+                let connections = self.cluster.network.borrow().connections(|key| key.from == node || key.to == node);
                 for key in connections {
                     gateway::connection_broke(&self.cluster, key);
                     count.part(true);
@@ -270,19 +240,14 @@ impl Nemesis {
         if let Some(reply) = call {
             self.cluster.world.spawn(None, async move {
                 let reply = reply.await;
-                count.part(matches!(
-                    reply,
-                    Ok(FromConsensus::Admin { result: Ok(_), .. })
-                ));
+                count.part(matches!(reply, Ok(FromConsensus::Admin { result: Ok(_), .. })));
             });
         }
     }
 
     /// Kills a daemon, which its supervisor restarts. `false`: it did not run.
     fn kill(&mut self, node: usize, role: Role) -> bool {
-        self.cluster
-            .world
-            .note(|| format!("{role} of node{} is killed", node + 1));
+        self.cluster.world.note(|| format!("{role} of node{} is killed", node + 1));
         self.cluster.kill_and_restart(node, role)
     }
 
@@ -376,11 +341,7 @@ impl Nemesis {
         let body = client::read_at(cluster.clone(), clients, seed, leader, end_ns);
         cluster.world.spawn(None, body);
         for from in others {
-            let key = ConnectionKey {
-                from,
-                to: leader,
-                bulk: false,
-            };
+            let key = ConnectionKey { from, to: leader, bulk: false };
             for _ in 0..self.rng.within(1..8) {
                 let cluster = cluster.clone();
                 cluster.world.clone().after(at_ns, move || {
@@ -414,10 +375,8 @@ impl Nemesis {
         count.part(true);
         let nodes = self.cluster.nodes.len();
         for turn in 0..6 {
-            let directions: Vec<(usize, usize)> = (0..nodes)
-                .filter(|other| *other != node)
-                .flat_map(|other| [(node, other), (other, node)])
-                .collect();
+            let directions: Vec<(usize, usize)> =
+                (0..nodes).filter(|other| *other != node).flat_map(|other| [(node, other), (other, node)]).collect();
             let (cut, healed) = (directions.clone(), directions);
             let at = turn * 700 * MS;
             let cluster = self.cluster.clone();
@@ -433,14 +392,8 @@ impl Nemesis {
 
     /// Whether the cluster would survive the loss of this node's disk.
     fn may_lose(&self, node: usize) -> bool {
-        let doubtful =
-            |node: &crate::node::Node| node.lost.get() || node.broken.get() || node.rotten.get();
-        let lost = self
-            .cluster
-            .nodes
-            .iter()
-            .filter(|node| doubtful(node))
-            .count();
+        let doubtful = |node: &crate::node::Node| node.lost.get() || node.broken.get() || node.rotten.get();
+        let lost = self.cluster.nodes.iter().filter(|node| doubtful(node)).count();
         let bears = (self.cluster.nodes.len() - 1) / 2;
         let is_needed = self.cluster.plan.honest == Some(node);
         !is_needed && (doubtful(&self.cluster.nodes[node]) || lost < bears)
@@ -450,17 +403,9 @@ impl Nemesis {
 /// The node that most views name as leader of the data group. In BFT mode: an honest one that serves.
 pub fn leader(cluster: &Cluster) -> Option<usize> {
     if cluster.plan.bft.is_some() {
-        let is_ready = |number: &usize| {
-            cluster.nodes[*number]
-                .gateway
-                .borrow()
-                .view
-                .as_ref()
-                .is_some_and(|view| view.ready)
-        };
-        return (0..cluster.plan.nodes)
-            .filter(|number| cluster.plan.lie(*number).is_none())
-            .find(is_ready);
+        let is_ready =
+            |number: &usize| cluster.nodes[*number].gateway.borrow().view.as_ref().is_some_and(|view| view.ready);
+        return (0..cluster.plan.nodes).filter(|number| cluster.plan.lie(*number).is_none()).find(is_ready);
     }
     let mut named = vec![0; cluster.nodes.len()];
     for node in &cluster.nodes {
@@ -479,18 +424,14 @@ pub fn leader(cluster: &Cluster) -> Option<usize> {
 
 /// Kills most nodes right after an election, before much of it is durable.
 pub fn kill_most(cluster: &Rc<Cluster>, rng: &mut Rng) {
-    cluster
-        .world
-        .note(|| "most nodes are killed after an election".into());
+    cluster.world.note(|| "most nodes are killed after an election".into());
     let count = FaultCount::new(cluster);
     for number in 0..cluster.nodes.len() {
         if rng.chance(800) {
             let die = rng.below(10 * MS);
             let back = die + rng.around(300 * MS) + MS;
             let (killer, healer, count) = (cluster.clone(), cluster.clone(), count.clone());
-            cluster
-                .world
-                .after(die, move || count.part(killer.kill_node(number, false)));
+            cluster.world.after(die, move || count.part(killer.kill_node(number, false)));
             cluster.world.after(back, move || healer.power_on(number));
         }
     }
@@ -524,10 +465,7 @@ pub fn heal(cluster: &Rc<Cluster>) {
     }
     for node in 0..cluster.nodes.len() {
         let cluster = cluster.clone();
-        cluster
-            .world
-            .clone()
-            .spawn(None, async move { undrain(&cluster, node).await });
+        cluster.world.clone().spawn(None, async move { undrain(&cluster, node).await });
     }
 }
 
@@ -560,11 +498,8 @@ mod tests {
         let world = Executor::new(1, plan.nodes, None);
         let _entered = world::enter(world.clone());
         let dir = tempfile::tempdir().expect("a directory");
-        let mut nemesis = Nemesis {
-            cluster: Cluster::new(1, plan, world, dir.path()),
-            clients: Rc::default(),
-            rng: Rng::new(1, 5),
-        };
+        let mut nemesis =
+            Nemesis { cluster: Cluster::new(1, plan, world, dir.path()), clients: Rc::default(), rng: Rng::new(1, 5) };
         for kind in kinds {
             nemesis.strike(*kind);
         }

@@ -118,10 +118,7 @@ impl Network {
     }
 
     /// Cuts these directions. Returns the connections that need one, their numbers, and after how many nanoseconds they are given up.
-    pub fn cut(
-        &mut self,
-        directions: impl IntoIterator<Item = (usize, usize)>,
-    ) -> Vec<(ConnectionKey, u64, u64)> {
+    pub fn cut(&mut self, directions: impl IntoIterator<Item = (usize, usize)>) -> Vec<(ConnectionKey, u64, u64)> {
         let directions: BTreeSet<(usize, usize)> = directions.into_iter().collect();
         self.cut.extend(&directions);
         let needs = |key: &ConnectionKey| {
@@ -139,10 +136,7 @@ impl Network {
     }
 
     /// Ends the cuts of these directions. Returns the frames that were held back.
-    pub fn heal(
-        &mut self,
-        directions: impl IntoIterator<Item = (usize, usize)>,
-    ) -> Vec<(ConnectionKey, Bytes)> {
+    pub fn heal(&mut self, directions: impl IntoIterator<Item = (usize, usize)>) -> Vec<(ConnectionKey, Bytes)> {
         for direction in directions {
             self.cut.remove(&direction);
         }
@@ -226,14 +220,8 @@ impl Network {
     /// Makes a connection. `hello`: that of the node that dials.
     pub fn connect(&mut self, key: ConnectionKey, hello: Box<PeerHello>) {
         self.numbers += 1;
-        let connection = Connection {
-            number: self.numbers,
-            left_ns: 0,
-            last_ns: 0,
-            sent: 0,
-            held: BTreeMap::new(),
-            hello,
-        };
+        let connection =
+            Connection { number: self.numbers, left_ns: 0, last_ns: 0, sent: 0, held: BTreeMap::new(), hello };
         self.connections.insert(key, connection);
     }
 
@@ -249,11 +237,7 @@ impl Network {
 
     /// The connections that are up and for which `which` holds.
     pub fn connections(&self, which: impl Fn(&ConnectionKey) -> bool) -> Vec<ConnectionKey> {
-        self.connections
-            .keys()
-            .filter(|key| which(key))
-            .copied()
-            .collect()
+        self.connections.keys().filter(|key| which(key)).copied().collect()
     }
 }
 

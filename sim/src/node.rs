@@ -104,11 +104,7 @@ impl Node {
         config.server.advertise_addr = Some(host(self.place.get()));
         config.cluster.node_id = Some(self.name());
         config.cluster.auto_discover = self.plan.joins_ns.is_some();
-        config.cluster.peers = if config.cluster.auto_discover {
-            Vec::new()
-        } else {
-            peers
-        };
+        config.cluster.peers = if config.cluster.auto_discover { Vec::new() } else { peers };
         config
     }
 
@@ -135,11 +131,7 @@ impl Node {
         let mut runs = self.runs.borrow_mut();
         let run = runs.entry(role).or_default();
         *run += 1;
-        let process = Process {
-            node: self.number,
-            role,
-            run: *run,
-        };
+        let process = Process { node: self.number, role, run: *run };
         self.daemons.borrow_mut().insert(role, process);
         process
     }

@@ -10,9 +10,7 @@ use crate::node::Node;
 use crate::rng::Rng;
 use mareedb_ipc::Role;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus};
-use mareedb_ipc::wire::lasting::members::{
-    MembersAction, MembersReply, MembersRequest, RefusalKind,
-};
+use mareedb_ipc::wire::lasting::members::{MembersAction, MembersReply, MembersRequest, RefusalKind};
 use mareedb_ipc::world::Timer;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -35,11 +33,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
         return;
     }
     let end = cluster.world.now_ns() + cluster.plan.faulty_s * 1_000_000_000;
-    let mut operator = Operator {
-        rng: Rng::new(seed, 13),
-        cluster,
-        maybe_added: BTreeSet::new(),
-    };
+    let mut operator = Operator { rng: Rng::new(seed, 13), cluster, maybe_added: BTreeSet::new() };
     operator.upgrade().await;
     loop {
         operator.pause(GAP_MS).await;
@@ -120,10 +114,7 @@ impl Operator {
                 self.note(format!("{name} is removed"));
                 self.ask(MembersAction::Remove { name, force }).await;
             }
-            7 if may_go
-                && self.cluster.wiped.get().is_none()
-                && self.cluster.voters() >= MEMBERS_MIN =>
-            {
+            7 if may_go && self.cluster.wiped.get().is_none() && self.cluster.voters() >= MEMBERS_MIN => {
                 if let Some(id) = self.cluster.member_at(member) {
                     self.note(format!("the disk of {} is lost", name(member)));
                     self.cluster.wiped.set(Some((member, id)));
@@ -142,11 +133,7 @@ impl Operator {
                 let is_unused = |node: &&usize| !is_known(**node) && !self.cluster.is_shown(**node);
                 let unused = others.iter().find(is_unused);
                 if let Some(node) = unused {
-                    self.note(format!(
-                        "node{} runs on a copy of {}",
-                        node + 1,
-                        name(member)
-                    ));
+                    self.note(format!("node{} runs on a copy of {}", node + 1, name(member)));
                     self.cluster.start_copy(member, *node);
                     // The others hear the copy alone for a while.
                     if self.rng.chance(500) {
@@ -159,19 +146,14 @@ impl Operator {
             _ => {
                 let drains = self.rng.chance(500);
                 let request = AdminRequest::Drain { drains };
-                let _ = gateway::call(&self.cluster, member, |call| ToConsensus::Admin {
-                    call,
-                    request,
-                });
+                let _ = gateway::call(&self.cluster, member, |call| ToConsensus::Admin { call, request });
             }
         }
     }
 
     fn cut_off(&mut self, member: usize) {
         let others = (0..self.cluster.nodes.len()).filter(|other| *other != member);
-        let directions: Vec<(usize, usize)> = others
-            .flat_map(|other| [(member, other), (other, member)])
-            .collect();
+        let directions: Vec<(usize, usize)> = others.flat_map(|other| [(member, other), (other, member)]).collect();
         self.cluster.cut(directions.clone());
         let ns = self.rng.around(CUT_MS * 1_000_000) + 1;
         let cluster = self.cluster.clone();
@@ -203,15 +185,8 @@ impl Operator {
         let end = world.now_ns() + PATIENCE_MS * 1_000_000;
         while world.now_ns() < end {
             let node = self.rng.index(self.cluster.nodes.len());
-            let request = MembersRequest {
-                by: "operator".into(),
-                wait_ms: 2_000,
-                action: action.clone(),
-            };
-            let reply = gateway::call(&self.cluster, node, |call| ToConsensus::Members {
-                call,
-                request,
-            });
+            let request = MembersRequest { by: "operator".into(), wait_ms: 2_000, action: action.clone() };
+            let reply = gateway::call(&self.cluster, node, |call| ToConsensus::Members { call, request });
             if let Some(reply) = reply {
                 let late = Timer::after(Duration::from_secs(3));
                 if let futures::future::Either::Left((Ok(reply), _)) =

@@ -25,9 +25,7 @@ fn keep(info: &PanicHookInfo<'_>) -> bool {
         let Some(kept) = last.as_mut() else {
             return false;
         };
-        let place = info.location().map_or_else(String::new, |place| {
-            format!("{}:{}", place.file(), place.line())
-        });
+        let place = info.location().map_or_else(String::new, |place| format!("{}:{}", place.file(), place.line()));
         *kept = place;
         if std::env::var_os("RUST_BACKTRACE").is_some() {
             let trace = std::backtrace::Backtrace::force_capture();

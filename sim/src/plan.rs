@@ -200,10 +200,7 @@ impl Plan {
         let mut kinds = Vec::new();
         for (kind, weight) in KINDS {
             if rng.chance(share) {
-                kinds.extend(std::iter::repeat_n(
-                    kind,
-                    usize::try_from(weight).expect("a small number"),
-                ));
+                kinds.extend(std::iter::repeat_n(kind, usize::try_from(weight).expect("a small number")));
             }
         }
         if kinds.is_empty() {
@@ -257,9 +254,7 @@ impl Plan {
                 (0..nodes).map(|_| mixed && rng.chance(500)).collect()
             },
             write_us: *rng.pick(&[50, 300, 2_000, 15_000]),
-            drift_ppm: (0..nodes)
-                .map(|_| rng.below(2 * drift + 1).cast_signed() - drift.cast_signed())
-                .collect(),
+            drift_ppm: (0..nodes).map(|_| rng.below(2 * drift + 1).cast_signed() - drift.cast_signed()).collect(),
             ring_bytes: line.narrow_or(256 << 10, *rng.pick(&[32 << 10, 64 << 10, 256 << 10])),
             log_bytes: *rng.pick(&[512 << 10, 1 << 20]),
             bulk_bytes: *rng.pick(&[512 << 10, 1 << 20]),
@@ -331,11 +326,8 @@ impl Plan {
         config.cluster.bft_mode = self.bft.is_some();
         config.cluster.node_id = Some(format!("node{}", node + 1));
         config.cluster.peers = (0..self.nodes).map(addr).collect();
-        (
-            config.cluster.heartbeat_ms,
-            config.cluster.election_timeout_min_ms,
-            config.cluster.election_timeout_max_ms,
-        ) = self.timing_ms;
+        (config.cluster.heartbeat_ms, config.cluster.election_timeout_min_ms, config.cluster.election_timeout_max_ms) =
+            self.timing_ms;
         config.storage.segment_bytes = self.segment_bytes;
         config.storage.log_retain_bytes = self.retain_bytes;
         config.storage.log_cache_bytes = self.cache_bytes;

@@ -81,12 +81,10 @@ fn needed_rebuild(cluster: &Cluster, node: &Node, view: &ChainView) -> Option<Re
     let may_stay_away = cluster.wiped.get().is_some() || !cluster.nodes.iter().all(is_there);
     let is_due = match (&own.standing.quarantine, &own.healing) {
         (Some(_), Some(Healing::NeedsOperator(_))) => true,
-        (Some(quarantine), Some(Healing::Waiting(_))) => {
-            match quarantine.order.and_then(|order| order.from) {
-                Some(named) => !running(cluster, named).is_some_and(is_intact),
-                None => is_anybody_away && may_stay_away,
-            }
-        }
+        (Some(quarantine), Some(Healing::Waiting(_))) => match quarantine.order.and_then(|order| order.from) {
+            Some(named) => !running(cluster, named).is_some_and(is_intact),
+            None => is_anybody_away && may_stay_away,
+        },
         (Some(_), _) => false,
         (None, _) => {
             view.mismatch.as_ref().is_some_and(|it| !it.has_majority)
@@ -102,10 +100,7 @@ fn needed_rebuild(cluster: &Cluster, node: &Node, view: &ChainView) -> Option<Re
 fn source<'a>(cluster: &'a Cluster, view: &ChainView) -> Option<(NodeId, &'a Node)> {
     let ids = view.replicas.iter().map(|replica| replica.node);
     let nodes = ids.filter_map(|id| Some((id, running(cluster, id)?)));
-    let serves = |node: &Node| {
-        node.store()
-            .is_some_and(|it| !it.is_quarantined(view.group))
-    };
+    let serves = |node: &Node| node.store().is_some_and(|it| !it.is_quarantined(view.group));
     let serving = nodes.filter(|(_, node)| serves(node));
     let is_kept = |node: &Node| cluster.plan.honest == Some(node.number);
     let best = serving.max_by_key(|(_, node)| (odd_since(node) == Some(None), is_kept(node)))?;
@@ -120,9 +115,7 @@ fn order(cluster: &Cluster, node: &Node, group: GroupId, Rebuild { id, from }: R
     let note = || format!("{group}: {name} is to be rebuilt from {from}");
     cluster.world.note(note);
     node.tampered.borrow_mut().has_order = true;
-    let order = Order::Rebuild(RebuildOrder {
-        from: cluster.plan.bft.is_none().then_some(from),
-    });
+    let order = Order::Rebuild(RebuildOrder { from: cluster.plan.bft.is_none().then_some(from) });
     let _ = gateway::call(cluster, node.number, |call| ToConsensus::Chain {
         call,
         group,
@@ -152,10 +145,7 @@ fn hand_leadership_to(cluster: &Cluster, source: NodeId) {
 fn seal_if_needed(cluster: &Cluster) -> Option<()> {
     let leader = nemesis::leader(cluster).filter(|_| cluster.needs_seal.get())?;
     let members = cluster.members().into_iter().map(|it| &cluster.nodes[it]);
-    let states: Vec<_> = members
-        .filter(|it| is_intact(it))
-        .filter_map(odd_since)
-        .collect();
+    let states: Vec<_> = members.filter(|it| is_intact(it)).filter_map(odd_since).collect();
     let mut views = cluster.nodes[leader].gateway.borrow().chains.clone();
     views.retain(|view| view.mismatch.is_some());
     if states.iter().all(|state| *state == states[0]) || !views.is_empty() {

@@ -2,9 +2,7 @@
 
 use crate::executor::Executor;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{
-    Command, Op, Rules, SessionRef, Stamp, Txn, encode_command,
-};
+use mareedb_ipc::wire::lasting::command::{Command, Op, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_ipc::world::{self, Failpoint};
@@ -20,11 +18,7 @@ fn open(dir: &Path) -> Store {
         first_rules: Rules::default(),
     });
     let store = store.expect("a store");
-    let range = KeyRange {
-        start: Bytes::new(),
-        end: Bytes::new(),
-        epoch: 1,
-    };
+    let range = KeyRange { start: Bytes::new(), end: Bytes::new(), epoch: 1 };
     let created = store.create_replica(FIRST_DATA_GROUP, ReplicaId(1), range);
     created.expect("a replica");
     store
@@ -32,10 +26,7 @@ fn open(dir: &Path) -> Store {
 
 fn entry(index: u64, command: &Command) -> LogEntry {
     let stamp = Stamp::at(Revision(index + 1));
-    LogEntry {
-        position: LogPosition { term: 1, index },
-        body: EntryBody::Normal(stamp.on(&encode_command(command))),
-    }
+    LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(stamp.on(&encode_command(command))) }
 }
 
 /// Copies a store with a session, an outcome and a key by a snapshot. Returns the copy's recount, and whether both have the same digest.
@@ -45,30 +36,14 @@ fn copied(planted: Option<Failpoint>) -> (Result<(), String>, bool) {
     let first = open(&dir.path().join("first"));
     let session = RandomId(7);
     let entries = [
-        entry(
-            0,
-            &Command::OpenSession {
-                session,
-                node: NodeId(1),
-            },
-        ),
+        entry(0, &Command::OpenSession { session, node: NodeId(1) }),
         entry(
             1,
             &Command::Write {
-                origin: SessionRef {
-                    session,
-                    sequence: 1,
-                    low_water: 1,
-                },
+                origin: SessionRef { session, sequence: 1, low_water: 1 },
                 epoch: 1,
                 idempotency: None,
-                txn: Txn {
-                    success: vec![Op::Put {
-                        key: "k".into(),
-                        value: "v".into(),
-                    }],
-                    ..Txn::default()
-                },
+                txn: Txn { success: vec![Op::Put { key: "k".into(), value: "v".into() }], ..Txn::default() },
             },
         ),
     ];

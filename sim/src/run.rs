@@ -55,11 +55,7 @@ pub struct Options {
 impl Options {
     /// The plan of a seed.
     pub fn plan(&self, seed: u64) -> Plan {
-        if self.bft {
-            bft::plan(seed)
-        } else {
-            Plan::of(seed)
-        }
+        if self.bft { bft::plan(seed) } else { Plan::of(seed) }
     }
 }
 
@@ -99,11 +95,7 @@ pub struct Report {
 fn scratch(options: &Options) -> PathBuf {
     options.dir.clone().unwrap_or_else(|| {
         let memory = PathBuf::from("/dev/shm");
-        if memory.is_dir() {
-            memory
-        } else {
-            std::env::temp_dir()
-        }
+        if memory.is_dir() { memory } else { std::env::temp_dir() }
     })
 }
 
@@ -114,10 +106,7 @@ fn scratch(options: &Options) -> PathBuf {
 pub fn run(seed: u64, options: &Options) -> Report {
     panics::watch();
     let plan = options.plan(seed);
-    let dir = tempfile::Builder::new()
-        .prefix(DIR_PREFIX)
-        .tempdir_in(scratch(options))
-        .expect("room for the trees");
+    let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir_in(scratch(options)).expect("room for the trees");
     let executor = Executor::new(seed, plan.machines(), options.planted);
     executor.cancel_by(options.cancelled.clone());
     if options.verbose {
@@ -127,24 +116,13 @@ pub fn run(seed: u64, options: &Options) -> Report {
     let entered = world::enter(executor.clone());
     let cluster = Cluster::new(seed, plan, executor.clone(), dir.path());
     let clients = Rc::new(Clients::default());
-    let run = Run {
-        seed,
-        cluster: cluster.clone(),
-        clients,
-    };
+    let run = Run { seed, cluster: cluster.clone(), clients };
     let mut healed_ns = None;
     if let Err(panicked) = run.run(&mut healed_ns) {
-        let who = panicked.process.map_or_else(
-            || "the simulation".to_owned(),
-            |process| process.to_string(),
-        );
+        let who = panicked.process.map_or_else(|| "the simulation".to_owned(), |process| process.to_string());
         cluster.violated("PANIC", format!("{who}: {}", panicked.message));
     }
-    let undecided = if cluster.violation().is_none() {
-        crate::judge::judge(&cluster)
-    } else {
-        Vec::new()
-    };
+    let undecided = if cluster.violation().is_none() { crate::judge::judge(&cluster) } else { Vec::new() };
     let report = {
         let history = cluster.history.borrow();
         let checks = cluster.checks.borrow();
@@ -261,10 +239,7 @@ impl Run {
         }
         let busy = self.clients.busy.get();
         if busy > 0 {
-            let what = format!(
-                "{busy} clients wait {} s after the faults",
-                equal_ns / SECOND
-            );
+            let what = format!("{busy} clients wait {} s after the faults", equal_ns / SECOND);
             cluster.violated("LIVE", what);
             return Ok(());
         }
@@ -319,10 +294,7 @@ impl Run {
     /// LIVE-5: checks that another node comes to lead when no node can connect to the leader any more.
     fn check_unreachable_leader(&self) -> Result<(), Panicked> {
         let cluster = &self.cluster;
-        if cluster.plan.bft.is_some()
-            || cluster.plan.spares > 0
-            || self.usable_nodes().count() < cluster.nodes.len()
-        {
+        if cluster.plan.bft.is_some() || cluster.plan.spares > 0 || self.usable_nodes().count() < cluster.nodes.len() {
             return Ok(());
         }
         let Some(leader) = nemesis::leader(cluster) else {
@@ -395,11 +367,7 @@ impl Run {
     fn usable_nodes(&self) -> impl Iterator<Item = &Node> {
         let cluster = &self.cluster;
         let changes = cluster.plan.spares > 0;
-        let members = if changes {
-            cluster.members()
-        } else {
-            Vec::new()
-        };
+        let members = if changes { cluster.members() } else { Vec::new() };
         let nodes = cluster.nodes.iter();
         nodes.filter(move |node| {
             let is_member = !changes || members.contains(&node.number);
@@ -437,10 +405,7 @@ impl Run {
 
     fn are_replicas_equal(&self) -> bool {
         let states = self.states();
-        !states.is_empty()
-            && states
-                .iter()
-                .all(|state| !state.is_empty() && *state == states[0])
+        !states.is_empty() && states.iter().all(|state| !state.is_empty() && *state == states[0])
     }
 }
 
@@ -460,11 +425,7 @@ mod tests {
             let second = std::thread::spawn(move || run(seed, &Options::default()));
             let second = second.join().expect("a panic is a report, too");
             let violation = first.violation.as_ref().map(|violation| &violation.what);
-            assert!(
-                violation.is_none(),
-                "seed {seed}: {violation:?}\n{}",
-                first.tail
-            );
+            assert!(violation.is_none(), "seed {seed}: {violation:?}\n{}", first.tail);
             let open = &first.undecided;
             assert!(open.is_empty(), "seed {seed}: {open:?}");
             assert_eq!(
@@ -472,19 +433,13 @@ mod tests {
                 (second.digest, second.steps, second.virtual_ns),
                 "seed {seed}: two different runs"
             );
-            assert!(
-                first.committed > 20,
-                "seed {seed}: hardly anything happened"
-            );
+            assert!(first.committed > 20, "seed {seed}: hardly anything happened");
         }
     }
 
     #[test]
     fn other_seeds_are_other_runs() {
-        let digests: Vec<u64> = [1, 4]
-            .into_iter()
-            .map(|seed| run(seed, &Options::default()).digest)
-            .collect();
+        let digests: Vec<u64> = [1, 4].into_iter().map(|seed| run(seed, &Options::default()).digest).collect();
         assert_ne!(digests[0], digests[1]);
     }
 }

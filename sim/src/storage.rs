@@ -40,11 +40,7 @@ pub async fn run(cluster: Rc<Cluster>, process: Process) {
     let node = &cluster.nodes[process.node];
     let mut inheritance = cluster.attach(process.node, Role::Storage);
     let disk = node.disk.clone();
-    let opened = SimShard::open(
-        &mut inheritance,
-        &node.first_config,
-        Arc::new(move || Box::new(disk.clone())),
-    );
+    let opened = SimShard::open(&mut inheritance, &node.first_config, Arc::new(move || Box::new(disk.clone())));
     let shard = match opened {
         Ok(shard) => Rc::new(RefCell::new(shard)),
         Err(ended) => {
@@ -55,13 +51,7 @@ pub async fn run(cluster: Rc<Cluster>, process: Process) {
     *node.shard.borrow_mut() = Some(shard.clone());
     let board = inheritance.board();
     board.set(Gauge::Ready, 1);
-    let storaged = Rc::new(Storaged {
-        cluster: cluster.clone(),
-        process,
-        shard,
-        board,
-        busy: RefCell::default(),
-    });
+    let storaged = Rc::new(Storaged { cluster: cluster.clone(), process, shard, board, busy: RefCell::default() });
     let flusher = flush_and_merge(storaged.clone());
     cluster.world.spawn(Some(process), flusher);
     if let Err(ended) = storaged.main_loop().await {
@@ -81,8 +71,7 @@ impl Storaged {
             for write in writes {
                 self.write(write);
             }
-            self.cluster
-                .observe_storage(self.process.node, &self.shard.borrow());
+            self.cluster.observe_storage(self.process.node, &self.shard.borrow());
             self.wake_threads();
             if !quiet {
                 yield_now().await;
@@ -98,13 +87,8 @@ impl Storaged {
     fn write(self: &Rc<Self>, write: Write) {
         let cluster = &self.cluster;
         let node = &cluster.nodes[self.process.node];
-        let flight = node
-            .disk
-            .with(|disk| disk.start(write.location.segment, write.location.offset, &write.bytes));
-        let stall = node
-            .stalled_until
-            .get()
-            .saturating_sub(cluster.world.now_ns());
+        let flight = node.disk.with(|disk| disk.start(write.location.segment, write.location.offset, &write.bytes));
+        let stall = node.stalled_until.get().saturating_sub(cluster.world.now_ns());
         let takes = stall + cluster.write_ns();
         let (storaged, lsn) = (Rc::downgrade(self), write.lsn);
         cluster.world.after(takes, move || {
@@ -120,10 +104,7 @@ impl Storaged {
             return;
         }
         let node = &cluster.nodes[self.process.node];
-        let stall = node
-            .stalled_until
-            .get()
-            .saturating_sub(cluster.world.now_ns());
+        let stall = node.stalled_until.get().saturating_sub(cluster.world.now_ns());
         if stall > 0 {
             // The disk has stalled since the write began.
             let storaged = Rc::downgrade(self);
@@ -216,11 +197,5 @@ async fn flush_and_merge(storaged: Rc<Storaged>) {
 
 /// Whether the supervisor does not restart the node after this error.
 pub fn is_final(ended: &Ended) -> bool {
-    matches!(
-        ended,
-        Ended::Failed(
-            ExitCode::DiskFault | ExitCode::LogDamaged | ExitCode::StateDamaged,
-            _
-        )
-    )
+    matches!(ended, Ended::Failed(ExitCode::DiskFault | ExitCode::LogDamaged | ExitCode::StateDamaged, _))
 }

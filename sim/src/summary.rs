@@ -71,9 +71,7 @@ impl fmt::Display for Summary {
         healed.sort_unstable();
         let at = |share: usize| {
             let last = healed.len().saturating_sub(1);
-            healed
-                .get(last * share / 100)
-                .map_or(0, |ns| ns / 1_000_000)
+            healed.get(last * share / 100).map_or(0, |ns| ns / 1_000_000)
         };
         let seconds = self.virtual_ns / 1_000_000_000;
         write!(

@@ -77,11 +77,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
         return;
     };
     let end = cluster.world.now_ns() + cluster.plan.faulty_s * 1_000 * MS;
-    let mut tamperer = Tamperer {
-        cluster,
-        honest,
-        rng: Rng::new(seed, 16),
-    };
+    let mut tamperer = Tamperer { cluster, honest, rng: Rng::new(seed, 16) };
     loop {
         let gap = tamperer.rng.around(GAP_MS * MS);
         Timer::after(Duration::from_nanos(gap)).await;
@@ -105,9 +101,8 @@ impl Tamperer {
     fn strike(&mut self) -> Option<()> {
         let cluster = self.cluster.clone();
         let members = cluster.members();
-        let (mut sound, unsound): (Vec<usize>, Vec<usize>) = members
-            .iter()
-            .partition(|it| is_sound(&cluster.nodes[**it]));
+        let (mut sound, unsound): (Vec<usize>, Vec<usize>) =
+            members.iter().partition(|it| is_sound(&cluster.nodes[**it]));
         if !sound.contains(&self.honest) || unsound.len() >= UNSOUND_MAX {
             return None;
         }

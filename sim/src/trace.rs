@@ -16,11 +16,7 @@ pub struct Trace {
 impl Trace {
     /// An empty trace.
     pub fn new() -> Trace {
-        Trace {
-            digest: Cell::new(0xCBF2_9CE4_8422_2325),
-            tail: RefCell::default(),
-            is_printed: Cell::new(false),
-        }
+        Trace { digest: Cell::new(0xCBF2_9CE4_8422_2325), tail: RefCell::default(), is_printed: Cell::new(false) }
     }
 
     /// Prints events as they come, from now on.
@@ -63,10 +59,7 @@ impl Trace {
     pub fn tail(&self, count: usize) -> String {
         let tail = self.tail.borrow();
         let skip = tail.len().saturating_sub(count);
-        tail.iter()
-            .skip(skip)
-            .map(|(ns, what)| line(*ns, what) + "\n")
-            .collect()
+        tail.iter().skip(skip).map(|(ns, what)| line(*ns, what) + "\n").collect()
     }
 }
 
@@ -79,26 +72,15 @@ pub fn print_logs() {
     );
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(quiet));
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_timer(VirtualTime)
-        .with_ansi(false)
-        .init();
+    tracing_subscriber::fmt().with_env_filter(filter).with_timer(VirtualTime).with_ansi(false).init();
 }
 
 /// Stamps log lines with the daemon's own wall clock.
 struct VirtualTime;
 
 impl tracing_subscriber::fmt::time::FormatTime for VirtualTime {
-    fn format_time(
-        &self,
-        writer: &mut tracing_subscriber::fmt::format::Writer<'_>,
-    ) -> std::fmt::Result {
-        write!(
-            writer,
-            "{:>5}.......",
-            mareedb_ipc::world::wall_ms() / 1000 % 100_000
-        )
+    fn format_time(&self, writer: &mut tracing_subscriber::fmt::format::Writer<'_>) -> std::fmt::Result {
+        write!(writer, "{:>5}.......", mareedb_ipc::world::wall_ms() / 1000 % 100_000)
     }
 }
 

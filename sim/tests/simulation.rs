@@ -9,10 +9,8 @@ static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 fn simulate(arguments: &[&str]) {
     let _one = ONE_AT_A_TIME.lock();
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
-    let status = Command::new(env!("CARGO_BIN_EXE_mareedb-sim"))
-        .args(arguments)
-        .args(["--jobs", &jobs.to_string()])
-        .status();
+    let status =
+        Command::new(env!("CARGO_BIN_EXE_mareedb-sim")).args(arguments).args(["--jobs", &jobs.to_string()]).status();
     assert!(status.expect("it runs").success());
 }
 

@@ -3,9 +3,7 @@
 //! Puts of 256 bytes by sessions with some requests open, as gateways send them, applied in batches of several sizes; `-- 64` takes only that one.
 
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{
-    Command, LEVEL, Op, Rules, SessionRef, Stamp, Txn, encode_command,
-};
+use mareedb_ipc::wire::lasting::command::{Command, LEVEL, Op, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_storaged::state::{Store, StoreOptions};
@@ -28,10 +26,7 @@ fn entry(index: u64, command: &Command) -> LogEntry {
 
 fn log() -> Vec<LogEntry> {
     let session = |number: u64| RandomId(u128::from(number + 1) << 70);
-    let open = (0..SESSIONS).map(|number| Command::OpenSession {
-        session: session(number),
-        node: NodeId(number),
-    });
+    let open = (0..SESSIONS).map(|number| Command::OpenSession { session: session(number), node: NodeId(number) });
     let writes = (0..ENTRIES).map(|number| {
         let sequence = number / SESSIONS + 1;
         let key = number.wrapping_mul(0x9E37_79B9_7F4A_7C15) % KEYS;
@@ -55,17 +50,12 @@ fn log() -> Vec<LogEntry> {
     });
     let raise = Command::Raise { level: LEVEL };
     let commands = std::iter::once(raise).chain(open).chain(writes);
-    commands
-        .zip(0..)
-        .map(|(command, index)| entry(index, &command))
-        .collect()
+    commands.zip(0..).map(|(command, index)| entry(index, &command)).collect()
 }
 
 fn main() {
     let log = log();
-    let wanted: Vec<usize> = std::env::args()
-        .filter_map(|arg| arg.parse().ok())
-        .collect();
+    let wanted: Vec<usize> = std::env::args().filter_map(|arg| arg.parse().ok()).collect();
     for batch in [1, 8, 64, 512] {
         if !wanted.is_empty() && !wanted.contains(&batch) {
             continue;
@@ -79,15 +69,11 @@ fn main() {
             first_rules: Rules::default(),
         })
         .expect("a store");
-        store
-            .create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole())
-            .expect("a replica");
+        store.create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole()).expect("a replica");
         let began = Instant::now();
         let mut flushing = 0;
         for entries in log.chunks(batch) {
-            store
-                .apply(FIRST_DATA_GROUP, entries, 0)
-                .expect("entries apply");
+            store.apply(FIRST_DATA_GROUP, entries, 0).expect("entries apply");
             if store.unflushed_bytes() > 1 << 20 {
                 let now = Instant::now();
                 store.flush(FIRST_DATA_GROUP).expect("a flush");
@@ -100,8 +86,6 @@ fn main() {
             took as f64 / log.len() as f64,
             flushing as f64 / log.len() as f64,
         );
-        std::io::stdout()
-            .write_all(figures.as_bytes())
-            .expect("standard output");
+        std::io::stdout().write_all(figures.as_bytes()).expect("standard output");
     }
 }

@@ -13,12 +13,7 @@ const BATCHES: u64 = 8_000;
 const SEGMENT_BYTES: u64 = 16 << 20;
 
 fn options() -> LogOptions {
-    LogOptions {
-        segment_bytes: SEGMENT_BYTES,
-        cache_bytes_max: 8 << 20,
-        writer: 1,
-        acknowledged: 0,
-    }
+    LogOptions { segment_bytes: SEGMENT_BYTES, cache_bytes_max: 8 << 20, writer: 1, acknowledged: 0 }
 }
 
 fn main() {
@@ -32,23 +27,13 @@ fn main() {
     let group = FIRST_DATA_GROUP;
     for number in 0..=BATCHES {
         let change = if number == 0 {
-            Change::Create {
-                group,
-                replica: ReplicaId(1),
-                range: KeyRange::whole(),
-            }
+            Change::Create { group, replica: ReplicaId(1), range: KeyRange::whole() }
         } else {
             let entry = LogEntry {
-                position: LogPosition {
-                    term: 1,
-                    index: number - 1,
-                },
+                position: LogPosition { term: 1, index: number - 1 },
                 body: EntryBody::Normal(Bytes::from(vec![b'v'; 300])),
             };
-            Change::Append {
-                group,
-                entries: vec![entry],
-            }
+            Change::Append { group, entries: vec![entry] }
         };
         if !log.fits(1024) {
             if let Some(work) = log.prepare() {
@@ -56,19 +41,12 @@ fn main() {
                 log.prepared();
             }
             let begin = log.begin_segment().expect("a file is ready");
-            disk.write(begin.location.segment, begin.location.offset, &begin.bytes)
-                .expect("the disk");
+            disk.write(begin.location.segment, begin.location.offset, &begin.bytes).expect("the disk");
             log.written(begin.lsn);
         }
-        let id = OperationId {
-            generation: RandomId(1),
-            position: number,
-        };
-        let write = log
-            .take(vec![Record::Operation { id, change }])
-            .expect("it follows");
-        disk.write(write.location.segment, write.location.offset, &write.bytes)
-            .expect("the disk");
+        let id = OperationId { generation: RandomId(1), position: number };
+        let write = log.take(vec![Record::Operation { id, change }]).expect("it follows");
+        disk.write(write.location.segment, write.location.offset, &write.bytes).expect("the disk");
         log.written(write.lsn);
     }
     drop(log);
@@ -79,23 +57,16 @@ fn measure(disk: &mut StdDisk) {
     let key = disk.key().expect("a key");
     for _ in 0..10 {
         let began = Instant::now();
-        let recovered = mareedb_storaged::log::recover::recover(disk, key, 8 << 20, 0, &|| ())
-            .expect("it is read back");
+        let recovered =
+            mareedb_storaged::log::recover::recover(disk, key, 8 << 20, 0, &|| ()).expect("it is read back");
         let took = began.elapsed().as_micros();
         let text = format!(
             "up to batch {} in {} segments, {} entries: {:.1} ms\n",
             recovered.next_lsn - 1,
             recovered.segments.len(),
-            recovered
-                .index
-                .groups
-                .values()
-                .map(|group| group.entries.len())
-                .sum::<usize>(),
+            recovered.index.groups.values().map(|group| group.entries.len()).sum::<usize>(),
             took as f64 / 1000.0
         );
-        std::io::stdout()
-            .write_all(text.as_bytes())
-            .expect("standard output");
+        std::io::stdout().write_all(text.as_bytes()).expect("standard output");
     }
 }

@@ -31,11 +31,7 @@ impl BoardStatus {
     /// Whether the state machines have answered in the last half minute, in turns of the main thread: the whole machine may have paused.
     pub fn is_recent(&mut self) -> bool {
         let updates = self.updates.load(Ordering::Relaxed);
-        self.silent_turns = if updates == self.last_updates {
-            self.silent_turns + 1
-        } else {
-            0
-        };
+        self.silent_turns = if updates == self.last_updates { self.silent_turns + 1 } else { 0 };
         self.last_updates = updates;
         self.silent_turns < SILENT_TURNS_MAX
     }
@@ -48,29 +44,22 @@ impl BoardStatus {
 pub fn start(board: BoardWriter, store: Store, data_dir: PathBuf) -> std::io::Result<BoardStatus> {
     let (end, ended) = bounded::<()>(0);
     let updates = Arc::new(AtomicU64::new(0));
-    let status = BoardStatus {
-        _end: end,
-        updates: updates.clone(),
-        last_updates: 0,
-        silent_turns: 0,
-    };
-    std::thread::Builder::new()
-        .name("show".to_owned())
-        .spawn(move || {
-            let mut was_gone = false;
-            loop {
-                let is_gone = update(&board, &store, &data_dir);
-                // Once it may be missing for a moment, while somebody moves it.
-                if was_gone && is_gone {
-                    disk_error::record_deletion(&data_dir);
-                }
-                was_gone = is_gone;
-                updates.fetch_add(1, Ordering::Relaxed);
-                if ended.recv_timeout(UPDATE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
-                    return;
-                }
+    let status = BoardStatus { _end: end, updates: updates.clone(), last_updates: 0, silent_turns: 0 };
+    std::thread::Builder::new().name("show".to_owned()).spawn(move || {
+        let mut was_gone = false;
+        loop {
+            let is_gone = update(&board, &store, &data_dir);
+            // Once it may be missing for a moment, while somebody moves it.
+            if was_gone && is_gone {
+                disk_error::record_deletion(&data_dir);
             }
-        })?;
+            was_gone = is_gone;
+            updates.fetch_add(1, Ordering::Relaxed);
+            if ended.recv_timeout(UPDATE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+    })?;
     Ok(status)
 }
 
@@ -91,11 +80,7 @@ fn update(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
     let digests: Vec<GroupDigest> = replicas
         .filter_map(|(group, ..)| {
             let (applied_index, digest) = store.digest(group)?;
-            Some(GroupDigest {
-                group,
-                applied_index,
-                digest,
-            })
+            Some(GroupDigest { group, applied_index, digest })
         })
         .collect();
     board.put(Cell::Digests, &digests);
@@ -110,12 +95,7 @@ mod tests {
     #[test]
     fn state_machines_that_do_not_answer_are_noticed_after_half_a_minute() {
         let updates = Arc::new(AtomicU64::new(0));
-        let mut status = BoardStatus {
-            _end: bounded(0).0,
-            updates: updates.clone(),
-            last_updates: 0,
-            silent_turns: 0,
-        };
+        let mut status = BoardStatus { _end: bounded(0).0, updates: updates.clone(), last_updates: 0, silent_turns: 0 };
         for _ in 1..SILENT_TURNS_MAX {
             assert!(status.is_recent());
         }

@@ -34,9 +34,7 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), Ended> {
             && persisted.is_none_or(|at| at.index < purged.index)
         {
             let has = persisted.map_or("nothing".to_owned(), |at| format!("entries up to {at}"));
-            let what = format!(
-                "state is missing: it has {has} of {group}, and the log begins after {purged}"
-            );
+            let what = format!("state is missing: it has {has} of {group}, and the log begins after {purged}");
             return Err(incomplete(ExitCode::StateDamaged, store.dir(), &what));
         }
         // LOG-10: in an installation that was interrupted the state machine alone has the snapshot.
@@ -45,9 +43,7 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), Ended> {
             && !store.is_received_snapshot(*group)?
             && !failpoint(Failpoint::Ahead)
         {
-            let last = state
-                .last
-                .map_or("nothing".to_owned(), |last| last.to_string());
+            let last = state.last.map_or("nothing".to_owned(), |last| last.to_string());
             let what = format!(
                 "the end of the log is missing: {group} is applied up to {applied}, which was acknowledged, and the log ends with {last}"
             );
@@ -76,9 +72,5 @@ pub fn check_orphans<'a>(
         return Ok(());
     };
     let what = format!("{group} is applied up to {applied}, and no log knows of it");
-    Err(incomplete(
-        ExitCode::LogDamaged,
-        &data_dir.join("log"),
-        &what,
-    ))
+    Err(incomplete(ExitCode::LogDamaged, &data_dir.join("log"), &what))
 }

@@ -49,10 +49,7 @@ pub fn errno(error: &io::Error) -> Option<i32> {
 
 /// Whether disk or quota is full.
 pub fn is_full(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-    )
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 static FIRST_FAULT: OnceLock<String> = OnceLock::new();
@@ -74,10 +71,7 @@ pub fn record_fault(error: &io::Error) {
 
 /// Records that the data directory is not there any more. Files that are open could still be written, and nobody would ever read them.
 pub fn record_deletion(data_dir: &Path) {
-    record(format!(
-        "{} was deleted while the node ran",
-        data_dir.display()
-    ));
+    record(format!("{} was deleted while the node ran", data_dir.display()));
 }
 
 fn record(what: String) {

@@ -95,11 +95,7 @@ impl Ended {
 
 /// The exit code of a process that this error ends.
 pub(crate) fn exit_code_of(error: &io::Error) -> ExitCode {
-    if is_fault(error) {
-        ExitCode::DiskFault
-    } else {
-        ExitCode::Io
-    }
+    if is_fault(error) { ExitCode::DiskFault } else { ExitCode::Io }
 }
 
 #[cfg(test)]
@@ -115,12 +111,7 @@ mod tests {
         disk.key().unwrap();
         disk.create(1, 4096).unwrap();
         std::fs::write(dir.path().join("key"), b"no key").unwrap();
-        let options = LogOptions {
-            segment_bytes: 1 << 20,
-            cache_bytes_max: 1 << 20,
-            writer: 1,
-            acknowledged: 0,
-        };
+        let options = LogOptions { segment_bytes: 1 << 20, cache_bytes_max: 1 << 20, writer: 1, acknowledged: 0 };
         let error = Log::open(&mut disk, options, &|| ()).err().unwrap();
         let Ended::Failed(exit, why) = Ended::from(error) else {
             panic!("no failure");
@@ -130,13 +121,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_and_a_missing_file_are_no_fault() {
-        for code in [
-            libc::ENOSPC,
-            libc::ENOENT,
-            libc::EACCES,
-            libc::EDQUOT,
-            libc::EMFILE,
-        ] {
+        for code in [libc::ENOSPC, libc::ENOENT, libc::EACCES, libc::EDQUOT, libc::EMFILE] {
             let error = io::Error::from_raw_os_error(code);
             assert_eq!(exit_code_of(&error), ExitCode::Io, "{error}");
         }
@@ -149,13 +134,8 @@ mod tests {
     /// STO-FAULT
     #[test]
     fn whatever_follows_a_fault_ends_with_its_code() {
-        let reasons = || {
-            [
-                Ended::Stopped,
-                Ended::broken("a test"),
-                Ended::Failed(ExitCode::DiskFault, "EIO".to_owned()),
-            ]
-        };
+        let reasons =
+            || [Ended::Stopped, Ended::broken("a test"), Ended::Failed(ExitCode::DiskFault, "EIO".to_owned())];
         for ended in reasons() {
             let Ended::Failed(ExitCode::DiskFault, why) = ended.after_fault(Some("EIO")) else {
                 panic!("another code");

@@ -31,9 +31,7 @@ fn refuse_if_marked(data_dir: &Path, read: io::Result<Vec<u8>>) -> Result<(), En
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let (dir, mark) = (data_dir.display(), mark.display());
-            let why = format!(
-                "cannot look for {mark}: {error}. Give {dir} to the node's user: chown -R USER {dir}"
-            );
+            let why = format!("cannot look for {mark}: {error}. Give {dir} to the node's user: chown -R USER {dir}");
             return Err(Ended::Failed(ExitCode::NoPermission, why));
         }
         Err(error) => error.to_string().into_bytes(),
@@ -89,13 +87,9 @@ mod tests {
 
     #[test]
     fn a_directory_that_somebody_else_owns_is_no_failed_disk() {
-        let refused =
-            |code| refuse_if_marked(Path::new("/d"), Err(io::Error::from_raw_os_error(code)));
+        let refused = |code| refuse_if_marked(Path::new("/d"), Err(io::Error::from_raw_os_error(code)));
         assert!(refused(libc::ENOENT).is_ok());
-        for (code, exit) in [
-            (libc::EACCES, ExitCode::NoPermission),
-            (libc::EIO, ExitCode::DiskFault),
-        ] {
+        for (code, exit) in [(libc::EACCES, ExitCode::NoPermission), (libc::EIO, ExitCode::DiskFault)] {
             assert!(matches!(refused(code), Err(Ended::Failed(ended, _)) if ended == exit));
         }
     }

@@ -95,17 +95,12 @@ struct Running {
     signals: SignalFd,
 }
 
-fn start(
-    inheritance: &mut Inheritance,
-    config: &Config,
-    checked_dir: &mut Option<PathBuf>,
-) -> Result<Running, Ended> {
+fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Option<PathBuf>) -> Result<Running, Ended> {
     let board = inheritance.board();
     // Before any thread is made, so that all of them leave the signal to the main one.
     let mut mask = SigSet::empty();
     mask.add(Signal::SIGTERM);
-    mask.thread_block()
-        .map_err(|error| failed(ExitCode::Failed, &error))?;
+    mask.thread_block().map_err(|error| failed(ExitCode::Failed, &error))?;
     let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
         .map_err(|error| failed(ExitCode::Failed, &error))?;
     let data_dir = PathBuf::from(&config.server.data_dir);
@@ -146,11 +141,7 @@ fn start(
         opened.push((parts, bell));
     }
     // Before a shard answers consensusd what there is.
-    consistency::check_orphans(
-        &store,
-        opened.iter().map(|(parts, _)| &parts.log),
-        &data_dir,
-    )?;
+    consistency::check_orphans(&store, opened.iter().map(|(parts, _)| &parts.log), &data_dir)?;
     let mut shards = Vec::new();
     for (parts, bell) in opened {
         let turns = parts.turns.clone();
@@ -175,14 +166,7 @@ fn start(
     }
     let status = board_status::start(board.clone(), store, data_dir);
     inheritance.ring_all_bells();
-    Ok(Running {
-        board,
-        status: status.map_err(|error| Ended::no_thread(&error))?,
-        shards,
-        readers,
-        stop,
-        signals,
-    })
+    Ok(Running { board, status: status.map_err(|error| Ended::no_thread(&error))?, shards, readers, stop, signals })
 }
 
 impl Running {
@@ -191,11 +175,7 @@ impl Running {
         let mut last_turns: Vec<u64> = vec![0; self.shards.len()];
         let mut ready = false;
         loop {
-            let turns: Vec<u64> = self
-                .shards
-                .iter()
-                .map(|(_, turns)| turns.load(Ordering::Relaxed))
-                .collect();
+            let turns: Vec<u64> = self.shards.iter().map(|(_, turns)| turns.load(Ordering::Relaxed)).collect();
             let all_turn = turns.iter().zip(&last_turns).all(|(now, last)| now > last);
             if self.status.is_recent() && all_turn {
                 self.board.beat();
@@ -232,9 +212,7 @@ impl Running {
     fn join_ended(self) -> Ended {
         for (shard, _) in self.shards {
             if shard.is_finished() {
-                return shard
-                    .join()
-                    .unwrap_or_else(|payload| Ended::panicked("a shard", &*payload));
+                return shard.join().unwrap_or_else(|payload| Ended::panicked("a shard", &*payload));
             }
         }
         for reader in self.readers {
@@ -273,10 +251,7 @@ mod tests {
         });
         let began = Instant::now();
         while board.reader().get(Gauge::DiskFault) == 0 {
-            assert!(
-                began.elapsed() < Duration::from_secs(60),
-                "the board does not show it"
-            );
+            assert!(began.elapsed() < Duration::from_secs(60), "the board does not show it");
             std::thread::yield_now();
         }
         assert!(!ending.is_finished());

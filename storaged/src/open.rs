@@ -48,8 +48,7 @@ pub(crate) fn open_shard_log(
     board: &BoardWriter,
     signals: &SignalFd,
 ) -> Result<Log, Ended> {
-    let mut disk =
-        StdDisk::open(log_dir).map_err(|error| ended_by(log_dir, LogError::Io(error)))?;
+    let mut disk = StdDisk::open(log_dir).map_err(|error| ended_by(log_dir, LogError::Io(error)))?;
     let beat = || board.beat();
     beat();
     let (full, stopped) = (RefCell::new(FullDisk::default()), Cell::new(false));
@@ -65,22 +64,15 @@ pub(crate) fn open_shard_log(
     let began = Instant::now();
     let log = open_log(&mut disk, options, store, log_dir, &beat, &await_room);
     let log = log.map_err(|ended| if stopped.get() { Ended::Stopped } else { ended })?;
-    full.borrow_mut()
-        .report(false, format_args!("{}", log_dir.display()));
-    tracing::info!(
-        took_ms = began.elapsed().as_millis(),
-        batches = log.durable(),
-        "the log is read back"
-    );
+    full.borrow_mut().report(false, format_args!("{}", log_dir.display()));
+    tracing::info!(took_ms = began.elapsed().as_millis(), batches = log.durable(), "the log is read back");
     Ok(log)
 }
 
 /// Names the directory of the log in the reason why storaged ends.
 fn ended_by(log_dir: &Path, error: LogError) -> Ended {
     match Ended::from(error) {
-        Ended::Failed(ExitCode::LogDamaged, why) => {
-            consistency::incomplete(ExitCode::LogDamaged, log_dir, &why)
-        }
+        Ended::Failed(ExitCode::LogDamaged, why) => consistency::incomplete(ExitCode::LogDamaged, log_dir, &why),
         Ended::Failed(exit, why) => Ended::Failed(exit, format!("{}: {why}", log_dir.display())),
         other => other,
     }

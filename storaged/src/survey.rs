@@ -44,12 +44,8 @@ pub fn survey(config: &Config) -> Result<Survey, String> {
         return Err(failed(&"there is no log: the node has no data"));
     }
     let mut disk = StdDisk::open(&dir).map_err(|error| failed(&error))?;
-    let options = LogOptions {
-        segment_bytes: config.storage.segment_bytes,
-        cache_bytes_max: 0,
-        writer: 0,
-        acknowledged: 0,
-    };
+    let options =
+        LogOptions { segment_bytes: config.storage.segment_bytes, cache_bytes_max: 0, writer: 0, acknowledged: 0 };
     let unsealed = Unsealed::read(&mut disk, options, &|| {}).map_err(|error| failed(&error))?;
     let index = unsealed.index();
     let groups = index.groups.iter().map(|(group, state)| GroupEnd {
@@ -57,10 +53,7 @@ pub fn survey(config: &Config) -> Result<Survey, String> {
         last: state.last,
         committed: state.committed,
     });
-    Ok(Survey {
-        groups: groups.collect(),
-        records: index.records.values().cloned().collect(),
-    })
+    Ok(Survey { groups: groups.collect(), records: index.records.values().cloned().collect() })
 }
 
 fn path(data_dir: &Path) -> PathBuf {
@@ -101,10 +94,7 @@ pub fn withdraw_request(data_dir: &Path) -> io::Result<()> {
 /// It cannot be read.
 pub(crate) fn request(data_dir: &Path) -> io::Result<Option<NodeRecord>> {
     match fs::read(path(data_dir)) {
-        Ok(value) => Ok(Some(NodeRecord {
-            name: REQUEST.into(),
-            value: Bytes::from(value),
-        })),
+        Ok(value) => Ok(Some(NodeRecord { name: REQUEST.into(), value: Bytes::from(value) })),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }

@@ -83,26 +83,20 @@ pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
                 report.add(error);
             }
         }
-        let fits = consistency::check(&store, log.index(), &log_dir).and_then(|()| {
-            consistency::check_orphans(&store, std::iter::once(log.log()), data_dir)
-        });
+        let fits = consistency::check(&store, log.index(), &log_dir)
+            .and_then(|()| consistency::check_orphans(&store, std::iter::once(log.log()), data_dir));
         if let Err(Ended::Failed(exit, text)) = fits {
             let mut text = links.resolved(&text);
             if exit == ExitCode::LogDamaged {
                 let (segment, offset) = log.end();
                 let path = StdDisk::unlocked(&log_dir).path(segment);
-                text = format!(
-                    "{}: the log ends at offset {offset}; {text}",
-                    path.display()
-                );
+                text = format!("{}: the log ends at offset {offset}; {text}", path.display());
             }
             report.findings.push(Finding { exit, text });
         }
     }
     for (group, ..) in store.replicas() {
-        let damaged = store
-            .verify_values(group)
-            .unwrap_or_else(|error| vec![error]);
+        let damaged = store.verify_values(group).unwrap_or_else(|error| vec![error]);
         let mut failures: Vec<Ended> = damaged.into_iter().map(Ended::from).collect();
         if failures.is_empty() {
             match verify_replica(&store, group, log.as_ref().ok(), &log_dir) {
@@ -127,12 +121,8 @@ fn read_log(config: &Config, dir: &Path) -> Result<Unsealed, Ended> {
         let what = format!("log damaged: {} is missing", key.display());
         return Err(Ended::Failed(ExitCode::LogDamaged, what));
     }
-    let options = LogOptions {
-        segment_bytes: config.storage.segment_bytes,
-        cache_bytes_max: 0,
-        writer: 0,
-        acknowledged: 0,
-    };
+    let options =
+        LogOptions { segment_bytes: config.storage.segment_bytes, cache_bytes_max: 0, writer: 0, acknowledged: 0 };
     let mut disk = StdDisk::unlocked(dir);
     let read = Unsealed::read(&mut disk, options, &|| {});
     read.map_err(|error| log_failure(&disk, dir, error))
@@ -150,12 +140,7 @@ fn log_failure(disk: &StdDisk, dir: &Path, error: LogError) -> Ended {
     }
 }
 
-fn verify_replica(
-    store: &Store,
-    group: GroupId,
-    log: Option<&Unsealed>,
-    log_dir: &Path,
-) -> Result<Verified, Ended> {
+fn verify_replica(store: &Store, group: GroupId, log: Option<&Unsealed>, log_dir: &Path) -> Result<Verified, Ended> {
     let status = store.chain_status(group, None)?;
     let quarantine = status.standing.quarantine.map(|quarantine| {
         let what = format!("{group} is in quarantine: {}", quarantine.cause);
@@ -180,11 +165,6 @@ fn verify_replica(
             next += read.len() as u64;
         }
     }
-    let verified = Verified {
-        group,
-        applied,
-        head: status.chain.map(|chain| chain.head),
-        entries,
-    };
+    let verified = Verified { group, applied, head: status.chain.map(|chain| chain.head), entries };
     quarantine.map_or(Ok(verified), |why| Err(why.into()))
 }

@@ -38,10 +38,7 @@ fn last_file(config: &Config) -> PathBuf {
 
 /// Remembers the address of a node for its next start.
 pub(crate) fn remember(config: &Config, address: &str) {
-    let machine = Machine {
-        resolved: Addresses::new(),
-        last: None,
-    };
+    let machine = Machine { resolved: Addresses::new(), last: None };
     // Without a default route the right interface may only be late.
     let is_sure = default_source(&machine).is_some_and(|source| source.to_string() == address);
     let file = last_file(config);
@@ -93,11 +90,7 @@ impl Network for Machine {
 }
 
 /// Finds the address, trying for up to `limit`: names and interfaces may come up a moment after the node.
-pub(crate) fn find(
-    config: &Config,
-    limit: Duration,
-    signals: &Signals,
-) -> Result<String, StartError> {
+pub(crate) fn find(config: &Config, limit: Duration, signals: &Signals) -> Result<String, StartError> {
     let began = Instant::now();
     let hosts: Vec<&str> = if configured_host(config).is_none_or(is_loopback) {
         peers(config).map(|(host, _)| host).collect()
@@ -124,9 +117,7 @@ fn configured_host(config: &Config) -> Option<&str> {
         return Some(without_brackets(address));
     }
     let listen = without_brackets(&config.server.listen_addr);
-    let any = listen
-        .parse::<IpAddr>()
-        .is_ok_and(|address| address.is_unspecified());
+    let any = listen.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified());
     (!any).then_some(listen)
 }
 
@@ -144,9 +135,7 @@ type Peer<'a> = (&'a str, u16, Vec<IpAddr>);
 /// Applies the rules of this module, once.
 pub fn choose_address(config: &Config, network: &impl Network) -> Result<String, StartFailure> {
     let cluster = &config.cluster;
-    let peers: Vec<Peer<'_>> = peers(config)
-        .map(|(host, port)| (host, port, network.resolve(host)))
-        .collect();
+    let peers: Vec<Peer<'_>> = peers(config).map(|(host, port)| (host, port, network.resolve(host))).collect();
     if let Some(host) = configured_host(config) {
         return check_reachable(host, &peers);
     }
@@ -161,10 +150,7 @@ pub fn choose_address(config: &Config, network: &impl Network) -> Result<String,
         return check_reachable(host, &peers);
     }
     if own.len() > 1 {
-        let why = format!(
-            "several entries of cluster.peers are addresses of this machine: {}",
-            own.join(", ")
-        );
+        let why = format!("several entries of cluster.peers are addresses of this machine: {}", own.join(", "));
         return Err(undetermined(why));
     }
     let is_alone = cluster.replication_factor < 2 && !cluster.auto_discover;
@@ -175,10 +161,7 @@ pub fn choose_address(config: &Config, network: &impl Network) -> Result<String,
         // The others know it there; and the address of the default route may be the same on all machines, as behind a virtual router.
         let last = network.last_address();
         let last = last.filter(|last| !last.is_loopback() && network.is_local(*last));
-        return match (
-            last,
-            address_to_discover(&config.server.listen_addr, network),
-        ) {
+        return match (last, address_to_discover(&config.server.listen_addr, network)) {
             (Some(last), _) => Ok(last.to_string()),
             // A member that knows the others.
             (None, Err(_)) if !cluster.auto_discover => Ok(address_without_peers(network)),
@@ -193,20 +176,14 @@ pub fn choose_address(config: &Config, network: &impl Network) -> Result<String,
     sources.sort();
     sources.dedup();
     match sources[..] {
-        [] => Err(undetermined(
-            "there is no route to any of cluster.peers, or no peer's name can be resolved".into(),
-        )),
+        [] => Err(undetermined("there is no route to any of cluster.peers, or no peer's name can be resolved".into())),
         [source] if source.is_loopback() => Err(undetermined(format!(
             "toward cluster.peers this machine is {source}, which other machines cannot dial"
         ))),
         [source] => Ok(source.to_string()),
         _ => Err(undetermined(format!(
             "this machine has different addresses toward different peers: {}",
-            sources
-                .iter()
-                .map(IpAddr::to_string)
-                .collect::<Vec<_>>()
-                .join(", ")
+            sources.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ")
         ))),
     }
 }
@@ -216,10 +193,7 @@ pub fn choose_address(config: &Config, network: &impl Network) -> Result<String,
 fn check_reachable(host: &str, peers: &[Peer<'_>]) -> Result<String, StartFailure> {
     // A name may resolve to loopback on its own machine and to another address on all others: that is fine.
     let is_elsewhere = |(peer, _, addresses): &&Peer<'_>| {
-        let here = !addresses.is_empty()
-            && addresses
-                .iter()
-                .all(|address| address.to_canonical().is_loopback());
+        let here = !addresses.is_empty() && addresses.iter().all(|address| address.to_canonical().is_loopback());
         !here && !is_loopback(peer)
     };
     match peers.iter().find(is_elsewhere) {
@@ -228,9 +202,10 @@ fn check_reachable(host: &str, peers: &[Peer<'_>]) -> Result<String, StartFailur
             code: ExitCode::Unavailable,
             what: format!("other nodes cannot reach this one at {host}"),
             why: format!("that is each machine itself, and {other} of cluster.peers is another one"),
-            remedy: "set server.advertise_addr to the address of this machine that the others dial, and list this node in \
+            remedy:
+                "set server.advertise_addr to the address of this machine that the others dial, and list this node in \
                      cluster.peers by that address or not at all"
-                .to_owned(),
+                    .to_owned(),
         }),
         _ => Ok(host.to_owned()),
     }
@@ -245,9 +220,7 @@ fn default_source(network: &impl Network) -> Option<IpAddr> {
 /// The address of a node without peers: that of the default route, which later members would use, else loopback.
 fn address_without_peers(network: &impl Network) -> String {
     let source = default_source(network);
-    source
-        .unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
-        .to_string()
+    source.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)).to_string()
 }
 
 /// The address at which others are to discover this node: that of the default route, or the only one in a network with multicast.
@@ -267,11 +240,7 @@ fn address_to_discover(listens: &str, network: &impl Network) -> Result<String, 
     }
     let v4 = usable.iter().filter(|one| one.address.is_ipv4());
     let v4: Vec<&Interface> = v4.collect();
-    let choice = if v4.is_empty() {
-        usable.iter().collect()
-    } else {
-        v4
-    };
+    let choice = if v4.is_empty() { usable.iter().collect() } else { v4 };
     match choice[..] {
         [] => Err(StartFailure {
             remedy: "connect it to the network of the others, or list them in cluster.peers"
@@ -380,16 +349,11 @@ mod tests {
 
     #[test]
     fn loopback_is_for_clusters_of_one_machine() {
-        let advertise = |address: &'static str| {
-            move |c: &mut Config| c.server.advertise_addr = Some(address.into())
-        };
+        let advertise = |address: &'static str| move |c: &mut Config| c.server.advertise_addr = Some(address.into());
         let listen = |c: &mut Config| c.server.listen_addr = "127.0.0.3".into();
         let all_here = ["127.0.0.1:7001", "127.0.0.2:7001", "here.example:7001"];
         assert_eq!(find(&all_here, listen).unwrap(), "127.0.0.3");
-        assert_eq!(
-            find(&all_here, advertise("127.0.0.1")).unwrap(),
-            "127.0.0.1"
-        );
+        assert_eq!(find(&all_here, advertise("127.0.0.1")).unwrap(), "127.0.0.1");
         assert_eq!(find(&[], advertise("::1")).unwrap(), "::1");
         // Other ports of this machine.
         let ports = ["localhost:7001", "localhost:7002", "127.0.0.1:7003"];
@@ -413,14 +377,8 @@ mod tests {
 
     #[test]
     fn the_own_entry_of_peers_is_found_by_address_and_port() {
-        assert_eq!(
-            find(&["10.0.0.1:7001", "10.0.0.2:7001"], |_| ()).unwrap(),
-            "10.0.0.1"
-        );
-        assert_eq!(
-            find(&["self.example:7001", "10.0.0.2:7001"], |_| ()).unwrap(),
-            "self.example"
-        );
+        assert_eq!(find(&["10.0.0.1:7001", "10.0.0.2:7001"], |_| ()).unwrap(), "10.0.0.1");
+        assert_eq!(find(&["self.example:7001", "10.0.0.2:7001"], |_| ()).unwrap(), "self.example");
         let why = find(&["127.0.0.1:7001", "127.0.0.2:7001"], |_| ()).unwrap_err();
         assert!(why.contains("several entries"), "{why}");
     }
@@ -462,11 +420,7 @@ mod tests {
             ),
             (&["127.0.0.1"], "0.0.0.0", Err("list them in cluster.peers")),
             (&["fe80::1", "fd00::1"], "::", Ok("fd00::1")),
-            (
-                &["fe80::1", "fd00::1"],
-                "0.0.0.0",
-                Err("needs an interface with multicast"),
-            ),
+            (&["fe80::1", "fd00::1"], "0.0.0.0", Err("needs an interface with multicast")),
         ];
         for (machine, listens, expected) in cases {
             match (find(machine, listens), expected) {
@@ -484,10 +438,7 @@ mod tests {
 
     #[test]
     fn the_real_machine_knows_itself() {
-        let machine = Machine {
-            resolved: Addresses::new(),
-            last: None,
-        };
+        let machine = Machine { resolved: Addresses::new(), last: None };
         let local: IpAddr = "127.0.0.1".parse().unwrap();
         assert!(machine.is_local(local));
         assert!(machine.is_local("127.8.9.10".parse().unwrap()));
@@ -514,13 +465,7 @@ mod tests {
             }
             let resolved = Addresses::new();
             std::net::TcpListener::bind((STRANGER, 0)).expect("what the setting is for");
-            assert!(
-                !Machine {
-                    resolved,
-                    last: None
-                }
-                .is_local(STRANGER)
-            );
+            assert!(!Machine { resolved, last: None }.is_local(STRANGER));
         })
         .join()
         .unwrap();

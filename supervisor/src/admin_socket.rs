@@ -30,10 +30,7 @@ impl AdminSocket {
         let mask = nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
         let listener = UnixListener::bind(&path);
         nix::sys::stat::umask(mask);
-        let socket = AdminSocket {
-            listener: listener?,
-            dir,
-        };
+        let socket = AdminSocket { listener: listener?, dir };
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
         Ok(socket)
     }

@@ -20,19 +20,12 @@ pub(crate) type Addresses = HashMap<String, Vec<IpAddr>>;
 ///
 /// # Errors
 /// A stop was asked for.
-pub(crate) fn look_up(
-    hosts: &[&str],
-    limit: Duration,
-    signals: &Signals,
-) -> Result<Addresses, StartError> {
+pub(crate) fn look_up(hosts: &[&str], limit: Duration, signals: &Signals) -> Result<Addresses, StartError> {
     look_up_by(resolve, hosts, limit, signals)
 }
 
 fn resolve(host: &str) -> Vec<IpAddr> {
-    (host, 0)
-        .to_socket_addrs()
-        .map(|addresses| addresses.map(|address| address.ip()).collect())
-        .unwrap_or_default()
+    (host, 0).to_socket_addrs().map(|addresses| addresses.map(|address| address.ip()).collect()).unwrap_or_default()
 }
 
 fn look_up_by(
@@ -51,13 +44,11 @@ fn look_up_by(
         }
         let (sender, host) = (sender.clone(), (*host).to_owned());
         // Without a thread the name counts as not resolved; the caller tries again.
-        let _ = std::thread::Builder::new()
-            .name("names".to_owned())
-            .spawn(move || {
-                let resolved = resolve(&host);
-                // Fails once the start has given the name up.
-                let _ = sender.send((host, resolved));
-            });
+        let _ = std::thread::Builder::new().name("names".to_owned()).spawn(move || {
+            let resolved = resolve(&host);
+            // Fails once the start has given the name up.
+            let _ = sender.send((host, resolved));
+        });
     }
     drop(sender);
     loop {

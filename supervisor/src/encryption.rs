@@ -8,11 +8,7 @@ use std::path::Path;
 /// Whether all of its file system is on dm-crypt. `false` also where that cannot be seen: fscrypt, ZFS, btrfs, a provider's disks.
 pub(crate) fn is_encrypted(dir: &Path) -> bool {
     fs::metadata(dir).is_ok_and(|dir| {
-        let device = format!(
-            "/sys/dev/block/{}:{}",
-            libc::major(dir.dev()),
-            libc::minor(dir.dev())
-        );
+        let device = format!("/sys/dev/block/{}:{}", libc::major(dir.dev()), libc::minor(dir.dev()));
         is_crypt(Path::new(&device))
     })
 }
@@ -20,15 +16,10 @@ pub(crate) fn is_encrypted(dir: &Path) -> bool {
 /// Of a device itself, or of all that it is made from.
 fn is_crypt(device: &Path) -> bool {
     let uuid = fs::read_to_string(device.join("dm/uuid")).unwrap_or_default();
-    let below = fs::read_dir(device.join("slaves"))
-        .into_iter()
-        .flatten()
-        .flatten();
+    let below = fs::read_dir(device.join("slaves")).into_iter().flatten().flatten();
     let below: Vec<bool> = below.map(|below| is_crypt(&below.path())).collect();
     // Verity and integrity devices have the prefix, too.
-    let is_own = ["CRYPT-LUKS", "CRYPT-PLAIN"]
-        .iter()
-        .any(|kind| uuid.starts_with(kind));
+    let is_own = ["CRYPT-LUKS", "CRYPT-PLAIN"].iter().any(|kind| uuid.starts_with(kind));
     is_own || (!below.is_empty() && !below.contains(&false))
 }
 

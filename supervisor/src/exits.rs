@@ -19,10 +19,7 @@ pub(crate) fn classify(
     board: &BoardReader,
 ) -> (ExitCause, LastExit) {
     // If it never attached, this is the exit reason of the previous run.
-    let exit_reason: String = board
-        .read(Cell::ExitReason)
-        .filter(|_| attached)
-        .unwrap_or_default();
+    let exit_reason: String = board.read(Cell::ExitReason).filter(|_| attached).unwrap_or_default();
     let cause = match ended {
         _ if has_disk_fault(board) => ExitCause::NeedsOperator(ExitCode::DiskFault),
         ExitStatus::Code(code) => cause_of(role, code, attached, board),
@@ -39,12 +36,7 @@ pub(crate) fn classify(
         ExitStatus::Signal(signal) => (Some(signal), None),
         ExitStatus::Code(code) => (None, Some(code)),
     };
-    let exit = LastExit {
-        at_unix_ms: wall_ms(),
-        signal,
-        code,
-        reason,
-    };
+    let exit = LastExit { at_unix_ms: wall_ms(), signal, code, reason };
     (cause, exit)
 }
 
@@ -56,24 +48,17 @@ fn has_disk_fault(board: &BoardReader) -> bool {
 
 /// The node's exit code: the one that was decided on, unless a disk failed. A daemon that not even SIGKILL has ended yet has no
 /// exit to classify, but has reported the fault on its board (STO-FAULT).
-pub(crate) fn final_code<'a>(
-    decided: ExitCode,
-    mut boards: impl Iterator<Item = &'a BoardReader>,
-) -> ExitCode {
-    if boards.any(has_disk_fault) {
-        ExitCode::DiskFault
-    } else {
-        decided
-    }
+pub(crate) fn final_code<'a>(decided: ExitCode, mut boards: impl Iterator<Item = &'a BoardReader>) -> ExitCode {
+    if boards.any(has_disk_fault) { ExitCode::DiskFault } else { decided }
 }
 
 fn cause_of(role: Role, code: i32, attached: bool, board: &BoardReader) -> ExitCause {
     match ExitCode::from_code(code) {
         // Without a heartbeat the cell may be of the previous run.
         Some(ExitCode::LinkCorrupt) if !attached => ExitCause::CorruptAttach,
-        Some(ExitCode::LinkCorrupt) => board
-            .read::<CorruptLink>(Cell::CorruptLink)
-            .map_or(ExitCause::CorruptAttach, |report| blame(role, &report)),
+        Some(ExitCode::LinkCorrupt) => {
+            board.read::<CorruptLink>(Cell::CorruptLink).map_or(ExitCause::CorruptAttach, |report| blame(role, &report))
+        }
         Some(code) if code.needs_operator() => ExitCause::NeedsOperator(code),
         _ => ExitCause::Crash,
     }
@@ -129,11 +114,7 @@ mod tests {
 
     #[test]
     fn a_failed_disk_decides_the_nodes_exit_code() {
-        let topology = Topology {
-            shards: 1,
-            readers: 1,
-            sizes: RingSizes::each(1 << 16),
-        };
+        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 16) };
         let memory = NodeMemory::create(topology, "{}", RandomId::draw()).unwrap();
         let boards = [Role::Gateway, Role::Supervisor].map(|role| memory.read_board(role));
         let ends_with = |decided| final_code(decided, boards.iter());
@@ -150,11 +131,7 @@ mod tests {
     fn the_writer_is_blamed_unless_the_header_is_corrupt() {
         let (from, to) = (Role::Consensus, Role::Storage);
         let blamed = |role, blame| {
-            let link = LinkId {
-                from,
-                to,
-                lane: Lane::Log(0),
-            };
+            let link = LinkId { from, to, lane: Lane::Log(0) };
             let what = String::new();
             super::blame(role, &CorruptLink { link, blame, what })
         };
@@ -163,11 +140,9 @@ mod tests {
         assert_eq!(blamed(to, to), cause(to, from));
         assert_eq!(blamed(from, to), cause(to, from));
         assert_eq!(blamed(to, Role::Supervisor), ExitCause::CorruptAttach);
-        for nonsense in [
-            blamed(Role::Gateway, from),
-            blamed(Role::Gateway, Role::Supervisor),
-            blamed(to, Role::Gateway),
-        ] {
+        for nonsense in
+            [blamed(Role::Gateway, from), blamed(Role::Gateway, Role::Supervisor), blamed(to, Role::Gateway)]
+        {
             assert_eq!(nonsense, ExitCause::Crash);
         }
     }

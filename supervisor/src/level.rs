@@ -39,10 +39,7 @@ impl SharedLevel {
     /// configuration has such a one.
     pub fn set(&self, text: &str) -> io::Result<()> {
         if text.len() > LEVEL_BYTES_MAX || text.contains('\0') {
-            let why = format!(
-                "log.level has {} bytes: at most {LEVEL_BYTES_MAX}, without zeros",
-                text.len()
-            );
+            let why = format!("log.level has {} bytes: at most {LEVEL_BYTES_MAX}, without zeros", text.len());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
         let mut bytes = [0u8; LEVEL_BYTES_MAX];
@@ -55,8 +52,7 @@ impl SharedLevel {
         let mut bytes = [0u8; LEVEL_BYTES_MAX];
         self.file.read_exact_at(&mut bytes, 0)?;
         let length = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
-        String::from_utf8(bytes[..length].to_vec())
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+        String::from_utf8(bytes[..length].to_vec()).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
     /// The descriptor that daemons inherit.

@@ -107,8 +107,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         why: error.to_string(),
         remedy: "free memory and descriptors; if there are enough, report this".to_owned(),
     };
-    let signals =
-        signals::Signals::take().map_err(|error| internal("cannot take over signals", &error))?;
+    let signals = signals::Signals::take().map_err(|error| internal("cannot take over signals", &error))?;
     let mut notifier = notify::Notifier::from_env();
     notifier.status("starting: checks, lock, ports");
     let mut topology = topology_of(config);
@@ -153,12 +152,12 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
             "the node may have {mib} MiB of memory: caches that were not set are smaller than usual (docs/containers.md)"
         );
     }
-    let json = serde_json::to_string(&inherited)
-        .map_err(|error| internal("cannot hand the configuration down", &error))?;
+    let json =
+        serde_json::to_string(&inherited).map_err(|error| internal("cannot hand the configuration down", &error))?;
     let memory = NodeMemory::create(topology, &json, start)
         .map_err(|error| internal("cannot create the shared memory of the node", &error))?;
-    let level = level::SharedLevel::new(&config.log.level)
-        .map_err(|error| internal("cannot create shared memory", &error))?;
+    let level =
+        level::SharedLevel::new(&config.log.level).map_err(|error| internal("cannot create shared memory", &error))?;
     tracing::info!(
         %start,
         data_dir = %config.server.data_dir,
@@ -178,9 +177,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     options.policy.stop_limit_ms = config.server.stop_limit_ms;
     options.policy.drain_ms = config.server.drain_ms;
     let admin_socket = admin_socket::AdminSocket::bind(data_dir).inspect_err(|error| {
-        tracing::warn!(
-            "there is no {ADMIN_SOCKET} in the data directory, which the first admin needs: {error}"
-        );
+        tracing::warn!("there is no {ADMIN_SOCKET} in the data directory, which the first admin needs: {error}");
     });
     let resources = Resources {
         admin_socket: admin_socket.ok(),

@@ -34,17 +34,12 @@ impl DirLock {
         let mut file = open(&path)?;
         retry(signals, limit, || match file.try_lock() {
             Ok(()) => Attempt::Done(()),
-            Err(TryLockError::WouldBlock) => {
-                Attempt::Retry(already_locked(&path, limit, &mut file))
-            }
+            Err(TryLockError::WouldBlock) => Attempt::Retry(already_locked(&path, limit, &mut file)),
             Err(TryLockError::Error(error)) => Attempt::Failed(file_failure(&path, "lock", &error)),
         })?;
         // The holder's pid goes into the file, for the error message of the next node that wants the lock. Failing to write it
         // does not matter.
-        let _ = file
-            .set_len(0)
-            .and_then(|()| file.rewind())
-            .and_then(|()| writeln!(file, "{}", std::process::id()));
+        let _ = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "{}", std::process::id()));
         Ok(DirLock { file })
     }
 
@@ -128,26 +123,19 @@ pub fn check_access(dir: &Path) -> Result<(), StartFailure> {
             if top && !NODE_DIRS.iter().any(|name| entry.file_name() == *name) {
                 continue;
             }
-            let (path, is_dir) = (
-                entry.path(),
-                entry.file_type().is_ok_and(|kind| kind.is_dir()),
-            );
+            let (path, is_dir) = (entry.path(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
             let mut wanted = AccessFlags::R_OK | AccessFlags::W_OK;
             if is_dir {
                 wanted |= AccessFlags::X_OK;
             }
             if eaccess(&path, wanted) == Err(Errno::EACCES) {
                 let owner = entry.metadata().map(|file| Uid::from_raw(file.uid()));
-                let owner = owner
-                    .ok()
-                    .and_then(|owner| User::from_uid(owner).ok().flatten());
+                let owner = owner.ok().and_then(|owner| User::from_uid(owner).ok().flatten());
                 let owner = owner.map_or_else(|| "another user".to_owned(), |owner| owner.name);
                 return Err(StartFailure {
                     code: ExitCode::NoPermission,
                     what: format!("cannot read and write {}", path.display()),
-                    why: format!(
-                        "it belongs to {owner}, who has started the node once, as it seems"
-                    ),
+                    why: format!("it belongs to {owner}, who has started the node once, as it seems"),
                     remedy: chown_command(dir),
                 });
             }
@@ -166,9 +154,7 @@ fn already_locked(path: &Path, limit: Duration, file: &mut File) -> StartFailure
         .and_then(|()| file.take(32).read_to_string(&mut holder))
         .ok()
         .and_then(|_| holder.trim().parse::<u32>().ok())
-        .map_or_else(String::new, |pid| {
-            format!(" (the last owner was pid {pid})")
-        });
+        .map_or_else(String::new, |pid| format!(" (the last owner was pid {pid})"));
     StartFailure {
         code: ExitCode::Locked,
         what: format!("cannot lock {}", path.display()),
@@ -184,11 +170,7 @@ fn already_locked(path: &Path, limit: Duration, file: &mut File) -> StartFailure
 }
 
 fn code_of(error: &io::Error, otherwise: ExitCode) -> ExitCode {
-    if error.kind() == ErrorKind::PermissionDenied {
-        ExitCode::NoPermission
-    } else {
-        otherwise
-    }
+    if error.kind() == ErrorKind::PermissionDenied { ExitCode::NoPermission } else { otherwise }
 }
 
 #[cfg(test)]
@@ -209,21 +191,13 @@ mod tests {
         let data = dir.path().join("a/b");
         let first = DirLock::take(&data, Duration::ZERO, &signals()).unwrap();
         assert!(first.fd() > 2);
-        let Err(StartError::Failed(failure)) =
-            DirLock::take(&data, Duration::from_millis(50), &signals())
-        else {
+        let Err(StartError::Failed(failure)) = DirLock::take(&data, Duration::from_millis(50), &signals()) else {
             panic!("locked twice")
         };
         assert_eq!(failure.code, ExitCode::Locked);
         let text = failure.to_string();
-        assert!(
-            text.contains(&data.join(LOCK_FILE).display().to_string()),
-            "{text}"
-        );
-        assert!(
-            text.contains(&format!("pid {}", std::process::id())),
-            "{text}"
-        );
+        assert!(text.contains(&data.join(LOCK_FILE).display().to_string()), "{text}");
+        assert!(text.contains(&format!("pid {}", std::process::id())), "{text}");
         assert!(text.contains("server.data_dir"), "{text}");
         drop(first);
         DirLock::take(&data, FREED, &signals()).expect("free again");
@@ -234,18 +208,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let lock = DirLock::take(dir.path(), FREED, &signals()).unwrap();
         // As storaged does: the same open file description, in a process that outlives its supervisor.
-        let mut inheritor = Command::new("sleep")
-            .arg("600")
-            .stdin(Stdio::from(lock.file.try_clone().unwrap()))
-            .spawn()
-            .unwrap();
+        let mut inheritor =
+            Command::new("sleep").arg("600").stdin(Stdio::from(lock.file.try_clone().unwrap())).spawn().unwrap();
         drop(lock);
         let taken = DirLock::take(dir.path(), Duration::from_millis(50), &signals());
         inheritor.kill().unwrap();
         inheritor.wait().unwrap();
-        let Err(StartError::Failed(failure)) = taken else {
-            panic!("taken from a living process")
-        };
+        let Err(StartError::Failed(failure)) = taken else { panic!("taken from a living process") };
         assert_eq!(failure.code, ExitCode::Locked);
         DirLock::take(dir.path(), FREED, &signals()).expect("free with its end");
     }
@@ -255,9 +224,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = DirLock::take(dir.path(), Duration::ZERO, &signals()).unwrap();
         let path = dir.path().to_owned();
-        let waiter = std::thread::spawn(move || {
-            DirLock::take(&path, Duration::from_secs(20), &signals()).is_ok()
-        });
+        let waiter = std::thread::spawn(move || DirLock::take(&path, Duration::from_secs(20), &signals()).is_ok());
         drop(first);
         assert!(waiter.join().unwrap());
     }
@@ -267,8 +234,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("data");
         std::fs::write(&file, b"x").unwrap();
-        let Err(StartError::Failed(failure)) = DirLock::take(&file, Duration::ZERO, &signals())
-        else {
+        let Err(StartError::Failed(failure)) = DirLock::take(&file, Duration::ZERO, &signals()) else {
             panic!("a file is no directory")
         };
         assert_eq!(failure.code, ExitCode::CannotCreate);

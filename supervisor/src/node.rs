@@ -19,9 +19,7 @@ use crate::{Options, Reload};
 use mareedb_ipc::posted::ADMIN_FD;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{
-    BoardWriter, Cell, ExitCode, Extras, Gauge, NodeMemory, NodeStatus, Role, SandboxStatus,
-};
+use mareedb_ipc::{BoardWriter, Cell, ExitCode, Extras, Gauge, NodeMemory, NodeStatus, Role, SandboxStatus};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::signal::Signal;
 use nix::sys::time::TimeSpec;
@@ -84,16 +82,10 @@ pub(crate) struct Node {
 impl Node {
     pub fn new(resources: Resources, hang_limit_ms: Millis, options: Options) -> io::Result<Node> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        let tick = TimerFd::new(
-            ClockId::CLOCK_MONOTONIC,
-            TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK,
-        )?;
+        let tick = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK)?;
         let every = TimeSpec::from_duration(Duration::from_millis(options.tick_ms));
         tick.set(Expiration::Interval(every), TimerSetTimeFlags::empty())?;
-        epoll.add(
-            &resources.signals,
-            EpollEvent::new(EpollFlags::EPOLLIN, TOKEN_SIGNALS),
-        )?;
+        epoll.add(&resources.signals, EpollEvent::new(EpollFlags::EPOLLIN, TOKEN_SIGNALS))?;
         epoll.add(&tick, EpollEvent::new(EpollFlags::EPOLLIN, TOKEN_TICK))?;
         let board = resources.memory.board();
         board.put(
@@ -299,13 +291,7 @@ impl Node {
         let index = index_of(role);
         self.slots[index].starting();
 
-        let process = spawn(
-            &self.resources.executable,
-            role,
-            plan,
-            &named,
-            self.resources.sandboxes.as_ref(),
-        )?;
+        let process = spawn(&self.resources.executable, role, plan, &named, self.resources.sandboxes.as_ref())?;
         let ended = EpollEvent::new(EpollFlags::EPOLLIN, index as u64);
         if let Err(errno) = self.epoll.add(&process, ended) {
             process.kill_and_reap();
@@ -328,10 +314,7 @@ impl Node {
         let attached = slot.heartbeats.has_beaten(slot.board.beats());
         let (cause, exit) = classify(role, ended, slot.killed, attached, &slot.board);
         // SIGTERM may come before a daemon handles it.
-        let stopped = [
-            ExitStatus::Code(0),
-            ExitStatus::Signal(Signal::SIGTERM as i32),
-        ];
+        let stopped = [ExitStatus::Code(0), ExitStatus::Signal(Signal::SIGTERM as i32)];
         let expected = self.state.is_shutting_down() && stopped.contains(&ended);
         if expected {
             tracing::info!(child = %role, child_pid = pid, "{role} stopped");
@@ -383,10 +366,7 @@ impl Node {
             None => Err("this node was started without a configuration file".to_owned()),
         };
         match outcome.and_then(|level| {
-            self.resources
-                .level
-                .set(&level)
-                .map_err(|error| error.to_string())?;
+            self.resources.level.set(&level).map_err(|error| error.to_string())?;
             Ok(level)
         }) {
             Ok(level) => {
@@ -394,9 +374,7 @@ impl Node {
                 for slot in &mut self.slots {
                     match &slot.process {
                         // Before its first heartbeat SIGHUP might still kill it.
-                        Some(process) if slot.heartbeats.is_alive() => {
-                            process.signal(Signal::SIGHUP)
-                        }
+                        Some(process) if slot.heartbeats.is_alive() => process.signal(Signal::SIGHUP),
                         _ => slot.missed_reload = true,
                     }
                 }
@@ -482,11 +460,7 @@ impl Node {
             self.serves = false;
         } else if !self.serves && self.unready_reason().is_empty() {
             self.serves = true;
-            let again = if std::mem::replace(&mut self.has_served, true) {
-                " again"
-            } else {
-                ""
-            };
+            let again = if std::mem::replace(&mut self.has_served, true) { " again" } else { "" };
             tracing::info!("the node serves{again}");
         }
     }
@@ -507,12 +481,8 @@ impl Node {
                 .join(", ")
         };
         if self.state.is_shutting_down() {
-            let left: Vec<_> = self
-                .slots
-                .iter()
-                .filter(|slot| slot.process.is_some())
-                .map(|slot| slot.role.to_string())
-                .collect();
+            let left: Vec<_> =
+                self.slots.iter().filter(|slot| slot.process.is_some()).map(|slot| slot.role.to_string()).collect();
             return match left.as_slice() {
                 [] => "stopped".to_owned(),
                 _ => format!("stopping: waiting for {}", left.join(", ")),
@@ -529,11 +499,7 @@ impl Node {
             // All daemons serve; gatewayd knows whether clients are served.
             (true, true) => {
                 let unready = self.unready_reason();
-                if unready.is_empty() {
-                    "serving".to_owned()
-                } else {
-                    format!("not ready: {unready}")
-                }
+                if unready.is_empty() { "serving".to_owned() } else { format!("not ready: {unready}") }
             }
             (true, false) => format!("waiting for {starting} to serve"),
             (false, _) => match start_error {

@@ -82,9 +82,8 @@ impl Notifier {
 
     /// Reports that a reload begins.
     pub fn reloading(&self) {
-        let now_usec = clock_gettime(ClockId::CLOCK_MONOTONIC)
-            .map(|now| Duration::from(now).as_micros())
-            .unwrap_or_default();
+        let now_usec =
+            clock_gettime(ClockId::CLOCK_MONOTONIC).map(|now| Duration::from(now).as_micros()).unwrap_or_default();
         self.send(&format!("RELOADING=1\nMONOTONIC_USEC={now_usec}"));
     }
 
@@ -131,10 +130,7 @@ mod tests {
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
         let mut notifier = Notifier::new(Some(path.into_os_string()), Some("3000000"));
-        assert_eq!(
-            notifier.watchdog_interval(),
-            Some(Duration::from_millis(1500))
-        );
+        assert_eq!(notifier.watchdog_interval(), Some(Duration::from_millis(1500)));
         notifier.status("starting\nnow");
         notifier.status("starting\nnow");
         notifier.reloaded();
@@ -162,10 +158,6 @@ mod tests {
         let mut silent = Notifier::new(None, Some("3000000"));
         silent.ready();
         assert_eq!(silent.watchdog_interval(), None);
-        assert!(
-            Notifier::new(Some("vsock:1:2".into()), None)
-                .socket
-                .is_none()
-        );
+        assert!(Notifier::new(Some("vsock:1:2".into()), None).socket.is_none());
     }
 }

@@ -34,10 +34,7 @@ pub struct LogIo {
 pub fn choose_log_io(config: &Config, shards: u16) -> Result<LogIo, StartFailure> {
     let wanted = config.storage.io;
     if wanted == StorageIo::Threads {
-        return Ok(LogIo {
-            io: wanted,
-            io_uring_unusable: None,
-        });
+        return Ok(LogIo { io: wanted, io_uring_unusable: None });
     }
     let usable = check_memlock(shards)
         .and_then(|()| check_io_uring())
@@ -49,21 +46,13 @@ pub fn choose_log_io(config: &Config, shards: u16) -> Result<LogIo, StartFailure
 /// instead: it may be gone at the next start.
 fn fall_back(wanted: StorageIo, usable: Result<(), Unusable>) -> Result<LogIo, StartFailure> {
     match usable {
-        Ok(()) => Ok(LogIo {
-            io: wanted,
-            io_uring_unusable: None,
-        }),
-        Err(Unusable {
-            failure,
-            is_permanent,
-        }) if wanted == StorageIo::Auto && is_permanent => Ok(LogIo {
+        Ok(()) => Ok(LogIo { io: wanted, io_uring_unusable: None }),
+        Err(Unusable { failure, is_permanent }) if wanted == StorageIo::Auto && is_permanent => Ok(LogIo {
             io: StorageIo::Threads,
             io_uring_unusable: Some(format!("{}. To use it: {}", failure.why, failure.remedy)),
         }),
         Err(Unusable { mut failure, .. }) => {
-            failure
-                .remedy
-                .push_str("; or set storage.io = \"threads\", which works without io_uring");
+            failure.remedy.push_str("; or set storage.io = \"threads\", which works without io_uring");
             Err(failure)
         }
     }
@@ -80,10 +69,7 @@ struct Unusable {
 impl From<StartFailure> for Unusable {
     fn from(failure: StartFailure) -> Unusable {
         let is_permanent = failure.code == ExitCode::OsUnfit;
-        Unusable {
-            failure,
-            is_permanent,
-        }
+        Unusable { failure, is_permanent }
     }
 }
 
@@ -154,20 +140,12 @@ fn check_io_uring() -> Result<(), Unusable> {
     let ring = unsafe { OwnedFd::from_raw_fd(fd) };
     let none = std::ptr::null::<libc::c_void>();
     // SAFETY: nothing is submitted, nothing awaited, and no mask of signals given.
-    let entered =
-        unsafe { libc::syscall(libc::SYS_io_uring_enter, ring.as_raw_fd(), 0, 0, 0, none, 0) };
+    let entered = unsafe { libc::syscall(libc::SYS_io_uring_enter, ring.as_raw_fd(), 0, 0, 0, none, 0) };
     check_call("io_uring_enter", entered)?;
     const UNREGISTER_BUFFERS: libc::c_uint = 1;
     // SAFETY: the call has no argument. It fails, as there are no buffers; what matters is how.
-    let registered = unsafe {
-        libc::syscall(
-            libc::SYS_io_uring_register,
-            ring.as_raw_fd(),
-            UNREGISTER_BUFFERS,
-            none,
-            0,
-        )
-    };
+    let registered =
+        unsafe { libc::syscall(libc::SYS_io_uring_register, ring.as_raw_fd(), UNREGISTER_BUFFERS, none, 0) };
     check_call("io_uring_register", registered)
 }
 
@@ -181,16 +159,10 @@ fn check_call(call: &str, returned: libc::c_long) -> Result<(), Unusable> {
     let failure = StartFailure {
         code: ExitCode::OsUnfit,
         what: WHAT.to_owned(),
-        why: format!(
-            "a seccomp profile allows io_uring_setup and refuses {call} ({})",
-            errno.desc()
-        ),
+        why: format!("a seccomp profile allows io_uring_setup and refuses {call} ({})", errno.desc()),
         remedy: "allow io_uring_setup, io_uring_enter and io_uring_register in the profile, or none of them".to_owned(),
     };
-    Err(Unusable {
-        failure,
-        is_permanent: false,
-    })
+    Err(Unusable { failure, is_permanent: false })
 }
 
 /// Properties of a disk that the executor reads; it panics where one is missing.
@@ -207,16 +179,15 @@ const DISK_PROPERTIES: [&str; 7] = [
 /// Checks that the executor can read the properties of the data directory's disk. It takes minor number 0 for the whole disk of a
 /// partition; where devices of one kind are numbered through, as NVMe disks are, that may be a partition, which has none of them.
 fn check_disk(data_dir: &Path) -> Result<(), Unusable> {
-    let device = data_dir
-        .ancestors()
-        .find_map(|dir| fs::metadata(dir).ok())
-        .map_or(0, |dir| dir.dev());
+    let device = data_dir.ancestors().find_map(|dir| fs::metadata(dir).ok()).map_or(0, |dir| dir.dev());
     let whole = format!("/sys/dev/block/{}:0", libc::major(device));
     check_disk_properties(Path::new(&whole)).map_err(|error| {
         StartFailure {
             code: ExitCode::OsUnfit,
             what: WHAT.to_owned(),
-            why: format!("the executor would look for the properties of the disk in {whole}, and they are not there ({error})"),
+            why: format!(
+                "the executor would look for the properties of the disk in {whole}, and they are not there ({error})"
+            ),
             remedy: "put server.data_dir on another disk".to_owned(),
         }
         .into()
@@ -299,12 +270,7 @@ fn io_uring_failure(errno: Errno, disabled: Option<u32>, seccomp: Option<u32>) -
         Errno::ENOMEM | Errno::EMFILE | Errno::ENFILE | Errno::EAGAIN => ExitCode::Failed,
         _ => ExitCode::OsUnfit,
     };
-    StartFailure {
-        code,
-        what: WHAT.to_owned(),
-        why,
-        remedy,
-    }
+    StartFailure { code, what: WHAT.to_owned(), why, remedy }
 }
 
 #[cfg(test)]
@@ -322,27 +288,9 @@ mod tests {
             (Errno::EACCES, Some(0), Some(0), "strace", unfit),
             (Errno::ENOSYS, Some(0), Some(2), "seccomp", unfit),
             (Errno::ENOSYS, None, Some(0), "Linux 5.15", unfit),
-            (
-                Errno::ENOMEM,
-                Some(0),
-                Some(2),
-                "LimitMEMLOCK",
-                ExitCode::Failed,
-            ),
-            (
-                Errno::EMFILE,
-                Some(0),
-                Some(2),
-                "LimitNOFILE",
-                ExitCode::Failed,
-            ),
-            (
-                Errno::ENFILE,
-                Some(0),
-                Some(2),
-                "file-max",
-                ExitCode::Failed,
-            ),
+            (Errno::ENOMEM, Some(0), Some(2), "LimitMEMLOCK", ExitCode::Failed),
+            (Errno::EMFILE, Some(0), Some(2), "LimitNOFILE", ExitCode::Failed),
+            (Errno::ENFILE, Some(0), Some(2), "file-max", ExitCode::Failed),
         ];
         for (errno, disabled, seccomp, word, code) in cases {
             let failure = io_uring_failure(errno, disabled, seccomp);
@@ -358,10 +306,9 @@ mod tests {
         assert_eq!(by_threads.io, StorageIo::Threads);
         assert!(by_threads.io_uring_unusable.unwrap().contains("seccomp"));
         // An error where io_uring is required, and where descriptors are only short at this moment.
-        for (wanted, errno, code) in [
-            (StorageIo::IoUring, Errno::EPERM, ExitCode::OsUnfit),
-            (StorageIo::Auto, Errno::EMFILE, ExitCode::Failed),
-        ] {
+        for (wanted, errno, code) in
+            [(StorageIo::IoUring, Errno::EPERM, ExitCode::OsUnfit), (StorageIo::Auto, Errno::EMFILE, ExitCode::Failed)]
+        {
             let error = fall_back(wanted, Err(failure(errno).into())).unwrap_err();
             assert_eq!(error.code, code);
             assert!(error.remedy.contains("storage.io = \"threads\""), "{error}");

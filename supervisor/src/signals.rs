@@ -43,11 +43,7 @@ impl Signals {
     pub fn next(&self) -> Option<Request> {
         let info = self.fd.read_signal().ok()??;
         let number = i32::try_from(info.ssi_signo).unwrap_or(0);
-        if number == Signal::SIGHUP as i32 {
-            Some(Request::Reload)
-        } else {
-            Some(Request::Stop)
-        }
+        if number == Signal::SIGHUP as i32 { Some(Request::Reload) } else { Some(Request::Stop) }
     }
 
     /// Sleeps for `duration`. Returns early, with `true`, if a stop is requested. A reload request is dropped: nothing runs yet

@@ -87,9 +87,7 @@ impl Slot {
     /// Before the first heartbeat, Ready on the board is that of the previous run: a daemon clears it before it beats. So the
     /// heartbeats are read first: whoever saw one sees that, too.
     pub fn poll(&mut self, limits: &Limits) -> (bool, bool) {
-        let silent = self
-            .heartbeats
-            .tick(self.board.beats(), self.serving, limits);
+        let silent = self.heartbeats.tick(self.board.beats(), self.serving, limits);
         let ready = self.board.get(Gauge::Ready) == 1;
         (silent, ready && self.heartbeats.is_alive())
     }
@@ -148,11 +146,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "RING-8")]
     fn none_is_started_before_the_previous_process_was_reaped() {
-        let topology = Topology {
-            shards: 1,
-            readers: 1,
-            sizes: RingSizes::each(1 << 16),
-        };
+        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 16) };
         let memory = NodeMemory::create(topology, "{}", RandomId::draw()).unwrap();
         let mut slot = Slot::new(Role::Storage, memory.read_board(Role::Storage));
         slot.starting();
@@ -164,18 +158,10 @@ mod tests {
     #[test]
     fn ready_of_the_previous_run_is_ignored() {
         const STARTS: u64 = 20_000;
-        let topology = Topology {
-            shards: 1,
-            readers: 1,
-            sizes: RingSizes::each(1 << 16),
-        };
+        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 16) };
         let memory = NodeMemory::create(topology, "{}", RandomId::draw()).unwrap();
         let board = memory.board();
-        let limits = Limits {
-            tick_ms: 1,
-            serving_ms: 1 << 40,
-            starting_ms: 1 << 40,
-        };
+        let limits = Limits { tick_ms: 1, serving_ms: 1 << 40, starting_ms: 1 << 40 };
         let start = AtomicU64::new(0);
         let mut believed = 0;
         std::thread::scope(|scope| {

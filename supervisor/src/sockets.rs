@@ -6,8 +6,7 @@ use crate::start_error::{StartError, StartFailure, error_text};
 use mareedb_ipc::ExitCode;
 use nix::errno::Errno;
 use nix::sys::socket::{
-    AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, getsockname, listen,
-    setsockopt, socket, sockopt,
+    AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, getsockname, listen, setsockopt, socket, sockopt,
 };
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -40,24 +39,13 @@ impl Sockets {
                 code: ExitCode::Config,
                 what: format!("cannot listen on {host}:{rest_port}"),
                 why: "server.rest_port and cluster.consensus_port are the same".to_owned(),
-                remedy: "give them different ports; without a setting they are 8080 and 7001"
-                    .to_owned(),
+                remedy: "give them different ports; without a setting they are 8080 and 7001".to_owned(),
             }
             .into());
         }
         let (rest, rest_address) = listen_on(host, rest_port, "server.rest_port", limit, signals)?;
-        let (grpc, grpc_address) = listen_on(
-            host,
-            consensus_port,
-            "cluster.consensus_port",
-            limit,
-            signals,
-        )?;
-        Ok(Sockets {
-            rest,
-            grpc,
-            addresses: [rest_address, grpc_address],
-        })
+        let (grpc, grpc_address) = listen_on(host, consensus_port, "cluster.consensus_port", limit, signals)?;
+        Ok(Sockets { rest, grpc, addresses: [rest_address, grpc_address] })
     }
 
     /// The listener of the REST port, for gatewayd alone.
@@ -94,15 +82,12 @@ fn listen_on(
 
 /// Parses the address. Names are not accepted: a resolver may hold up a start.
 fn address_of(host: &str, port: u16) -> Result<SocketAddr, StartFailure> {
-    host.parse::<IpAddr>()
-        .map(|address| SocketAddr::new(address, port))
-        .map_err(|error| StartFailure {
-            code: ExitCode::Config,
-            what: format!("cannot listen on server.listen_addr = \"{host}\""),
-            why: error.to_string(),
-            remedy: "set it to an address of this machine, or to 0.0.0.0 for all of them"
-                .to_owned(),
-        })
+    host.parse::<IpAddr>().map(|address| SocketAddr::new(address, port)).map_err(|error| StartFailure {
+        code: ExitCode::Config,
+        what: format!("cannot listen on server.listen_addr = \"{host}\""),
+        why: error.to_string(),
+        remedy: "set it to an address of this machine, or to 0.0.0.0 for all of them".to_owned(),
+    })
 }
 
 fn bind_and_listen(address: SocketAddr) -> Result<(OwnedFd, SocketAddr), Errno> {
@@ -138,15 +123,12 @@ fn bind_failure(address: SocketAddr, setting: &str, errno: Errno, limit: Duratio
         Errno::EADDRNOTAVAIL => (
             ExitCode::Unavailable,
             format!("no interface of this machine has the address, nor got it within {waited} ms"),
-            "correct server.listen_addr, or use 0.0.0.0; `ip address` shows what there is"
-                .to_owned(),
+            "correct server.listen_addr, or use 0.0.0.0; `ip address` shows what there is".to_owned(),
         ),
         Errno::EACCES | Errno::EPERM => (
             ExitCode::NoPermission,
             errno.desc().to_owned(),
-            format!(
-                "ports below 1024 need CAP_NET_BIND_SERVICE: change {setting}, or grant it in the unit"
-            ),
+            format!("ports below 1024 need CAP_NET_BIND_SERVICE: change {setting}, or grant it in the unit"),
         ),
         other => (
             ExitCode::Unavailable,
@@ -154,12 +136,7 @@ fn bind_failure(address: SocketAddr, setting: &str, errno: Errno, limit: Duratio
             format!("check server.listen_addr and {setting}"),
         ),
     };
-    StartFailure {
-        code,
-        what: format!("cannot listen on {address}"),
-        why,
-        remedy,
-    }
+    StartFailure { code, what: format!("cannot listen on {address}"), why, remedy }
 }
 
 #[cfg(test)]
@@ -190,13 +167,7 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap();
         let limit = Duration::from_millis(50);
-        let failure = failure(Sockets::bind(
-            "127.0.0.1",
-            address.port(),
-            0,
-            limit,
-            &signals,
-        ));
+        let failure = failure(Sockets::bind("127.0.0.1", address.port(), 0, limit, &signals));
         assert_eq!(failure.code, ExitCode::Unavailable);
         let text = failure.to_string();
         assert!(text.contains(&address.to_string()), "{text}");

@@ -64,10 +64,7 @@ impl Process {
     /// This process, as if it had been spawned, for tests that do nothing with it.
     #[cfg(test)]
     pub(crate) fn current() -> io::Result<Process> {
-        Ok(Process {
-            pid: std::process::id(),
-            pidfd: std::fs::File::open("/proc/self/stat")?.into(),
-        })
+        Ok(Process { pid: std::process::id(), pidfd: std::fs::File::open("/proc/self/stat")?.into() })
     }
 
     /// The process id.
@@ -140,15 +137,9 @@ pub fn spawn(
     extra: &[(&str, RawFd)],
     sandboxes: Option<&Sandboxes>,
 ) -> io::Result<Process> {
-    assert_eq!(
-        gettid(),
-        getpid(),
-        "SUP-2: daemons are started by the main thread"
-    );
+    assert_eq!(gettid(), getpid(), "SUP-2: daemons are started by the main thread");
     let supervisor = getpid();
-    let sandbox = sandboxes
-        .map(|all| all.prepare(role, executable.fd.as_fd()))
-        .transpose()?;
+    let sandbox = sandboxes.map(|all| all.prepare(role, executable.fd.as_fd())).transpose()?;
     let mut fds = inherit.fds;
     fds.extend(extra.iter().map(|(_, fd)| *fd));
     let mut command = Command::new(format!("/proc/self/fd/{}", executable.fd.as_raw_fd()));

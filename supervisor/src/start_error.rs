@@ -19,11 +19,7 @@ pub struct StartFailure {
 
 impl fmt::Display for StartFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}: {}. What to do: {}",
-            self.what, self.why, self.remedy
-        )
+        write!(f, "{}: {}. What to do: {}", self.what, self.why, self.remedy)
     }
 }
 

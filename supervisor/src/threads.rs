@@ -18,10 +18,7 @@ impl Threads {
     /// does not tell.
     pub(crate) fn busiest(&mut self, pid: u32) -> u32 {
         if self.pid != pid {
-            *self = Threads {
-                pid,
-                ..Threads::default()
-            };
+            *self = Threads { pid, ..Threads::default() };
         }
         let now = Instant::now();
         let used = processor_times(pid);
@@ -64,9 +61,7 @@ mod tests {
         assert_eq!(threads.busiest(pid), 0, "the first look has no time");
         // Beside other tests this thread may get little of a processor, but it gets some.
         let began = Instant::now();
-        while processor_times(pid).values().sum::<u64>() < 50_000_000
-            || began.elapsed() < Duration::from_millis(20)
-        {
+        while processor_times(pid).values().sum::<u64>() < 50_000_000 || began.elapsed() < Duration::from_millis(20) {
             std::hint::black_box(began.elapsed());
         }
         assert!(threads.busiest(pid) > 0);

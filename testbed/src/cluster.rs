@@ -54,12 +54,7 @@ pub struct Placement {
 impl Placement {
     /// On an address of this machine, for clients and nodes alike.
     pub fn on(host: Ipv4Addr) -> Placement {
-        Placement {
-            host,
-            advertised: host,
-            listen: host,
-            launcher: Vec::new(),
-        }
+        Placement { host, advertised: host, listen: host, launcher: Vec::new() }
     }
 }
 
@@ -79,16 +74,10 @@ impl Addresses {
         for _ in 0..1_000 {
             let (claim, [_, a, b, _]) = claim_subnet().expect("free addresses");
             let hosts: Vec<_> = (1..=count).map(|n| Ipv4Addr::new(127, a, b, n)).collect();
-            let free = |host: &Ipv4Addr| {
-                [REST_PORT, GRPC_PORT]
-                    .iter()
-                    .all(|port| TcpListener::bind((*host, *port)).is_ok())
-            };
+            let free =
+                |host: &Ipv4Addr| [REST_PORT, GRPC_PORT].iter().all(|port| TcpListener::bind((*host, *port)).is_ok());
             if hosts.iter().all(free) {
-                return Addresses {
-                    hosts,
-                    _claim: claim,
-                };
+                return Addresses { hosts, _claim: claim };
             }
         }
         panic!("no free loopback addresses among 1,000 tried");
@@ -111,10 +100,7 @@ pub fn claim_subnet() -> io::Result<(TcpListener, [u8; 4])> {
             return Ok((claim, octets));
         }
     }
-    Err(io::Error::new(
-        io::ErrorKind::AddrInUse,
-        "no free loopback address among 10,000 tried",
-    ))
+    Err(io::Error::new(io::ErrorKind::AddrInUse, "no free loopback address among 10,000 tried"))
 }
 
 /// Nodes that know each other as peers.
@@ -197,12 +183,9 @@ impl Cluster {
     /// # Errors
     /// The configurations cannot be written.
     pub fn allow_faults(&self) -> io::Result<()> {
-        self.nodes.iter().try_for_each(|node| {
-            node.add_setting(
-                "server",
-                &format!("sandbox_reads = [\"{}\"]", node.data.display()),
-            )
-        })
+        self.nodes
+            .iter()
+            .try_for_each(|node| node.add_setting("server", &format!("sandbox_reads = [\"{}\"]", node.data.display())))
     }
 
     /// Sets `cluster.bft_mode` on all nodes.
@@ -210,9 +193,7 @@ impl Cluster {
     /// # Errors
     /// The configurations cannot be written.
     pub fn set_bft_mode(&self) -> io::Result<()> {
-        self.nodes
-            .iter()
-            .try_for_each(|node| node.add_setting("cluster", "bft_mode = true"))
+        self.nodes.iter().try_for_each(|node| node.add_setting("cluster", "bft_mode = true"))
     }
 
     /// Starts every node that does not run.
@@ -231,21 +212,15 @@ impl Cluster {
     /// They do not within `limit`: a node's last status, and the ends of all logs.
     pub async fn await_healthy(&self, limit: Duration) -> Result<(), String> {
         let members = self.nodes.len();
-        self.await_status(limit, move |status| {
-            status["verdict"] == "healthy" && status["members_online"] == members
-        })
-        .await
+        self.await_status(limit, move |status| status["verdict"] == "healthy" && status["members_online"] == members)
+            .await
     }
 
     /// Waits until `accept` holds for `GET /v1/cluster` of every running node.
     ///
     /// # Errors
     /// It does not within `limit`: a node's last status, and the ends of all logs.
-    pub async fn await_status(
-        &self,
-        limit: Duration,
-        accept: impl Fn(&Value) -> bool,
-    ) -> Result<(), String> {
+    pub async fn await_status(&self, limit: Duration, accept: impl Fn(&Value) -> bool) -> Result<(), String> {
         let end = Instant::now() + limit;
         loop {
             let mut problem = None;
@@ -260,10 +235,7 @@ impl Cluster {
                 None => return Ok(()),
                 Some(problem) if Instant::now() >= end => {
                     let logs: Vec<String> = self.nodes.iter().map(Node::log_tail).collect();
-                    return Err(format!(
-                        "not reached within {limit:?}: {problem}\n{}",
-                        logs.join("\n")
-                    ));
+                    return Err(format!("not reached within {limit:?}: {problem}\n{}", logs.join("\n")));
                 }
                 // Polled, as an operator would: a node sends no event to wait for.
                 Some(_) => tokio::time::sleep(Duration::from_millis(50)).await,

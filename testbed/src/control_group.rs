@@ -97,8 +97,7 @@ impl Drop for ControlGroup {
                 let _ = fs::write(dir.join("../cgroup.procs"), pid);
             }
             // Processes that were killed are there until the kernel is done with them.
-            while fs::remove_dir(dir)
-                .is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
+            while fs::remove_dir(dir).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
                 && Instant::now() < end
             {
                 std::thread::sleep(Duration::from_millis(5));
@@ -117,10 +116,7 @@ struct Settings {
 fn settings(limits: &Limits) -> Vec<(&'static str, Settings)> {
     let cpu = limits.cores.map(|cores| {
         let quota = (cores * f64::from(PERIOD_US)).round();
-        let first = vec![
-            ("cpu.cfs_period_us", PERIOD_US.to_string()),
-            ("cpu.cfs_quota_us", quota.to_string()),
-        ];
+        let first = vec![("cpu.cfs_period_us", PERIOD_US.to_string()), ("cpu.cfs_quota_us", quota.to_string())];
         let second = vec![("cpu.max", format!("{quota} {PERIOD_US}"))];
         ("cpu", Settings { first, second })
     });
@@ -147,10 +143,7 @@ fn remove_stale(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let owner = name.to_str().and_then(|name| {
-            let (pid, _) = name
-                .strip_prefix(PREFIX)?
-                .strip_prefix('-')?
-                .split_once('-')?;
+            let (pid, _) = name.strip_prefix(PREFIX)?.strip_prefix('-')?.split_once('-')?;
             pid.parse::<u32>().ok()
         });
         if owner.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
@@ -172,21 +165,14 @@ mod tests {
 
     #[test]
     fn a_command_runs_in_the_group_and_outlives_it() {
-        let limits = Limits {
-            cores: Some(0.5),
-            memory_bytes: Some(64 << 20),
-        };
+        let limits = Limits { cores: Some(0.5), memory_bytes: Some(64 << 20) };
         let group = match ControlGroup::new(&limits) {
             Ok(group) => group,
             Err(why) => return eprintln!("SKIPPED: {why}"),
         };
         let line = group.launcher();
         let mut command = Command::new(&line[0]);
-        command
-            .args(&line[1..])
-            .args(["sh", "-c", "echo; exec sleep 600"])
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped());
+        command.args(&line[1..]).args(["sh", "-c", "echo; exec sleep 600"]).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = spawn_child(command).unwrap();
         let mut started = [0];
         let mut output = child.stdout.take().unwrap();

@@ -81,18 +81,13 @@ fn lock_within(dir: &Path, limit: Duration) -> Result<RunDirectory, String> {
         .map_err(|error| with_path(&path, &error))?;
     lock_file_within(&mut lock, &dir, limit)?;
     // The pid is only for another run's message.
-    let _ = lock
-        .set_len(0)
-        .and_then(|()| lock.rewind())
-        .and_then(|()| writeln!(lock, "{}", std::process::id()));
+    let _ = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| writeln!(lock, "{}", std::process::id()));
     Ok(RunDirectory { dir, _lock: lock })
 }
 
 /// Whether an earlier run has created it, or it is empty.
 fn is_of_runs(dir: &Path) -> io::Result<bool> {
-    let marked = [MARKER, OLD_MARKER]
-        .iter()
-        .any(|marker| dir.join(marker).is_file());
+    let marked = [MARKER, OLD_MARKER].iter().any(|marker| dir.join(marker).is_file());
     Ok(marked || fs::read_dir(dir)?.next().is_none())
 }
 
@@ -126,11 +121,7 @@ fn holder(lock: &mut File) -> String {
 
 fn remove(entry: &fs::DirEntry) -> io::Result<()> {
     // A link is removed, not the directory that it leads to.
-    if entry.file_type()?.is_dir() {
-        fs::remove_dir_all(entry.path())
-    } else {
-        fs::remove_file(entry.path())
-    }
+    if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path()) } else { fs::remove_file(entry.path()) }
 }
 
 fn with_path(path: &Path, error: &io::Error) -> String {
@@ -162,10 +153,7 @@ mod tests {
         fs::write(other.join("precious"), "x").unwrap();
         std::os::unix::fs::symlink(&other, own.join("link")).unwrap();
         let directory = lock_and_empty(&own).unwrap();
-        let left: Vec<_> = fs::read_dir(directory.path())
-            .unwrap()
-            .map(|entry| entry.unwrap().file_name())
-            .collect();
+        let left: Vec<_> = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(left, [MARKER]);
         assert!(other.join("precious").exists());
     }

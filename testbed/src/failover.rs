@@ -65,11 +65,7 @@ pub enum Failure {
 async fn await_steady_state(cluster: &Cluster, load: &Load, limit: Duration) -> Result<(), String> {
     let one_leader = |status: &serde_json::Value| {
         let groups = status["groups"].as_array();
-        groups.is_some_and(|groups| {
-            groups
-                .iter()
-                .all(|group| group["leader"] == status["leader"])
-        })
+        groups.is_some_and(|groups| groups.iter().all(|group| group["leader"] == status["leader"]))
     };
     cluster.await_status(limit, one_leader).await?;
     await_quick_writes(load, limit).await
@@ -81,11 +77,7 @@ async fn await_quick_writes(load: &Load, limit: Duration) -> Result<(), String> 
     loop {
         load.take_longest_delays();
         tokio::time::sleep(Duration::from_millis(300)).await;
-        if load
-            .take_longest_delays()
-            .into_iter()
-            .all(|delay| delay < caught_up)
-        {
+        if load.take_longest_delays().into_iter().all(|delay| delay < caught_up) {
             return Ok(());
         }
         if began.elapsed() > limit {
@@ -104,10 +96,7 @@ fn writes_per_client(plan: &Plan) -> u64 {
 /// Waits until each `counted` client has [`writes_per_client`] more writes acknowledged, so that none from the time of the failure still waits.
 /// Clients that ended with an error are skipped. `false`: it takes until `end`.
 async fn writes_resume(load: &Load, end: Instant, counted: impl Fn(usize) -> bool) -> bool {
-    let (before, more) = (
-        load.acknowledged_by_client(),
-        writes_per_client(load.plan()),
-    );
+    let (before, more) = (load.acknowledged_by_client(), writes_per_client(load.plan()));
     while !all_advanced(&before, &load.acknowledged_by_client(), more, &counted) {
         if Instant::now() > end {
             return false;
@@ -118,12 +107,7 @@ async fn writes_resume(load: &Load, end: Instant, counted: impl Fn(usize) -> boo
 }
 
 /// Whether each `counted` client has `more` writes acknowledged than `before`; `None`: it has ended.
-fn all_advanced(
-    before: &[Option<u64>],
-    now: &[Option<u64>],
-    more: u64,
-    counted: impl Fn(usize) -> bool,
-) -> bool {
+fn all_advanced(before: &[Option<u64>], now: &[Option<u64>], more: u64, counted: impl Fn(usize) -> bool) -> bool {
     let mut clients = before.iter().zip(now).enumerate();
     clients.all(|(client, both)| match both {
         (Some(before), Some(now)) if counted(client) => *now >= before + more,
@@ -145,9 +129,7 @@ async fn strike(
         Failure::Hang => Signal::SIGSTOP,
     };
     let failed_at = Instant::now();
-    let pid = node
-        .signal_daemon(daemon, signal)
-        .ok_or_else(|| format!("{}: {daemon} does not run", node.name))?;
+    let pid = node.signal_daemon(daemon, signal).ok_or_else(|| format!("{}: {daemon} does not run", node.name))?;
     node.await_restart(daemon, pid, limit).await?;
     let restart_ms = u64::try_from(failed_at.elapsed().as_millis()).unwrap_or(u64::MAX);
     // The round lasts at least 700 ms.
@@ -188,10 +170,7 @@ pub async fn fail_validator(
     failure: Failure,
 ) -> Result<BftRound, String> {
     let limit = Duration::from_secs(30);
-    let (node, watcher) = (
-        &cluster.nodes[at],
-        &cluster.nodes[(at + 1) % cluster.nodes.len()],
-    );
+    let (node, watcher) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % cluster.nodes.len()]);
     let rounds_failed = async || {
         cluster.await_healthy(limit).await?;
         await_quick_writes(load, limit).await?;
@@ -250,10 +229,7 @@ pub async fn fail_daemon(
         node: node.name.clone(),
         stalls_us,
         failed: load.failed() - failed_before,
-        term: (
-            json_u64(&before["term"]).unwrap_or(0),
-            json_u64(&after["term"]).unwrap_or(0),
-        ),
+        term: (json_u64(&before["term"]).unwrap_or(0), json_u64(&after["term"]).unwrap_or(0)),
         leader: (name(&before), name(&after)),
         restarts,
         restart_ms,
@@ -275,9 +251,7 @@ pub async fn kill_leader_node(cluster: &mut Cluster, load: &Load) -> Result<Roun
     let failed_before = load.failed();
     load.take_longest_delays();
     let failed_at = Instant::now();
-    cluster.nodes[at]
-        .kill9()
-        .map_err(|error| error.to_string())?;
+    cluster.nodes[at].kill9().map_err(|error| error.to_string())?;
     // Client `n` uses node `n % count`; those of the dead node cannot write.
     let counted = |client: usize| client % count != at;
     if !writes_resume(load, failed_at + limit, counted).await {
@@ -294,9 +268,7 @@ pub async fn kill_leader_node(cluster: &mut Cluster, load: &Load) -> Result<Roun
         .map(|(_, stall)| micros(stall))
         .collect();
     let after = cluster.nodes[watcher].get_json("/v1/cluster").await?;
-    cluster.nodes[at]
-        .start()
-        .map_err(|error| error.to_string())?;
+    cluster.nodes[at].start().map_err(|error| error.to_string())?;
     cluster.await_healthy(limit).await?;
     let restart_ms = u64::try_from(failed_at.elapsed().as_millis()).unwrap_or(u64::MAX);
     let name = |status: &serde_json::Value| status["leader"].as_str().unwrap_or("none").to_owned();
@@ -368,13 +340,7 @@ mod tests {
 
     #[test]
     fn a_slow_load_does_not_make_rounds_exceed_their_limit() {
-        let plan = |clients, rate| Plan {
-            targets: Vec::new(),
-            clients,
-            rate,
-            value_bytes: 1,
-            prefix: String::new(),
-        };
+        let plan = |clients, rate| Plan { targets: Vec::new(), clients, rate, value_bytes: 1, prefix: String::new() };
         assert_eq!(writes_per_client(&plan(12, 400)), 8);
         assert_eq!(writes_per_client(&plan(6, 3)), 5);
         assert_eq!(writes_per_client(&plan(6, 1)), 2);

@@ -58,11 +58,7 @@ impl std::error::Error for RequestError {}
 impl Client {
     /// A client of the node at `addr`; connects at the first request.
     pub fn new(addr: SocketAddr) -> Self {
-        Client {
-            addr,
-            connection: None,
-            authorization: None,
-        }
+        Client { addr, connection: None, authorization: None }
     }
 
     /// Opens a connection, unless one is open.
@@ -73,10 +69,7 @@ impl Client {
         };
         if !reusable {
             let security = crate::tls::security(self.addr);
-            let stream = security
-                .open(&self.addr.to_string(), b"http/1.1")
-                .await
-                .map_err(RequestError::Connect)?;
+            let stream = security.open(&self.addr.to_string(), b"http/1.1").await.map_err(RequestError::Connect)?;
             self.authorization = security.authorization().cloned();
             let (sender, connection) = handshake(TokioIo::new(stream))
                 .await
@@ -96,23 +89,15 @@ impl Client {
         body: Bytes,
         timeout: Duration,
     ) -> Result<Response, RequestError> {
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("host", self.addr.to_string());
+        let mut request = Request::builder().method(method).uri(path).header("host", self.addr.to_string());
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let mut request = request
-            .body(Full::new(body))
-            .map_err(|error| RequestError::ConnectionLost(error.to_string()))?;
+        let mut request =
+            request.body(Full::new(body)).map_err(|error| RequestError::ConnectionLost(error.to_string()))?;
         let exchange = async {
             self.connect().await?;
-            request.headers_mut().extend(
-                self.authorization
-                    .clone()
-                    .map(|value| (http::header::AUTHORIZATION, value)),
-            );
+            request.headers_mut().extend(self.authorization.clone().map(|value| (http::header::AUTHORIZATION, value)));
             let response = self
                 .connection
                 .as_mut()
@@ -121,20 +106,11 @@ impl Client {
                 .await
                 .map_err(|error| RequestError::ConnectionLost(error.to_string()))?;
             let (parts, body) = response.into_parts();
-            let body = body
-                .collect()
-                .await
-                .map_err(|error| RequestError::ConnectionLost(error.to_string()))?
-                .to_bytes();
-            Ok(Response {
-                status: parts.status,
-                headers: parts.headers,
-                body,
-            })
+            let body =
+                body.collect().await.map_err(|error| RequestError::ConnectionLost(error.to_string()))?.to_bytes();
+            Ok(Response { status: parts.status, headers: parts.headers, body })
         };
-        let result = tokio::time::timeout(timeout, exchange)
-            .await
-            .unwrap_or(Err(RequestError::TimedOut));
+        let result = tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(RequestError::TimedOut));
         if result.is_err() {
             self.connection = None;
         }
@@ -143,8 +119,7 @@ impl Client {
 
     /// `GET path` with a timeout of five seconds.
     pub async fn get(&mut self, path: &str) -> Result<Response, RequestError> {
-        self.request(Method::GET, path, &[], Bytes::new(), Duration::from_secs(5))
-            .await
+        self.request(Method::GET, path, &[], Bytes::new(), Duration::from_secs(5)).await
     }
 
     /// `POST /v1/cluster/finalize`: whether the cluster is at its highest level, from which on its members can change.
@@ -158,14 +133,8 @@ impl Client {
 
     /// `PUT /v1/kv/{key}` with a timeout of ten seconds. `key` is in its percent-encoded form.
     pub async fn put(&mut self, key: &str, value: &[u8]) -> Result<Response, RequestError> {
-        self.request(
-            Method::PUT,
-            &format!("/v1/kv/{key}"),
-            &[],
-            Bytes::copy_from_slice(value),
-            Duration::from_secs(10),
-        )
-        .await
+        self.request(Method::PUT, &format!("/v1/kv/{key}"), &[], Bytes::copy_from_slice(value), Duration::from_secs(10))
+            .await
     }
 }
 
@@ -178,9 +147,7 @@ pub fn json_u64(value: &serde_json::Value) -> Option<u64> {
 pub fn percent_encode(text: &str) -> String {
     text.bytes()
         .map(|byte| match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                char::from(byte).to_string()
-            }
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
             _ => format!("%{byte:02X}"),
         })
         .collect()
@@ -197,10 +164,7 @@ mod tests {
 
     #[test]
     fn json_numbers_are_read_from_numbers_and_strings() {
-        assert_eq!(
-            json_u64(&serde_json::json!("18446744073709551615")),
-            Some(u64::MAX)
-        );
+        assert_eq!(json_u64(&serde_json::json!("18446744073709551615")), Some(u64::MAX));
         assert_eq!(json_u64(&serde_json::json!(7)), Some(7));
         assert_eq!(json_u64(&serde_json::json!("x")), None);
     }

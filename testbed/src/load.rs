@@ -128,15 +128,9 @@ impl Load {
             latency_us: Mutex::new(histogram()),
         });
         let started = Instant::now();
-        let tasks = (0..plan.clients)
-            .map(|client| tokio::spawn(run(plan.clone(), client, started, shared.clone())))
-            .collect();
-        Load {
-            plan,
-            started,
-            shared,
-            tasks,
-        }
+        let tasks =
+            (0..plan.clients).map(|client| tokio::spawn(run(plan.clone(), client, started, shared.clone()))).collect();
+        Load { plan, started, shared, tasks }
     }
 
     /// Acknowledged writes so far.
@@ -159,9 +153,7 @@ impl Load {
     pub fn take_longest_delays(&self) -> Vec<Duration> {
         let now = self.started.elapsed();
         let clients = self.shared.clients.iter();
-        clients
-            .map(|client| client.take_longest_delay(now))
-            .collect()
+        clients.map(|client| client.take_longest_delay(now)).collect()
     }
 
     /// Stops the clients after their current writes.
@@ -225,11 +217,7 @@ async fn run(plan: Plan, client: usize, started: Instant, shared: Arc<Shared>) -
         let written = write(&plan, client, number, &mut connection, &shared).await;
         let delay = micros(due.elapsed());
         progress.record_delay(delay);
-        shared
-            .latency_us
-            .lock()
-            .expect("not poisoned")
-            .saturating_record(delay);
+        shared.latency_us.lock().expect("not poisoned").saturating_record(delay);
         match written {
             Ok(()) => {
                 shared.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -260,22 +248,12 @@ async fn write(
     let end = Instant::now() + Duration::from_secs(30);
     loop {
         let response = connection
-            .request(
-                Method::PUT,
-                &path,
-                &headers,
-                value(plan, client, number),
-                Duration::from_secs(25),
-            )
+            .request(Method::PUT, &path, &headers, value(plan, client, number), Duration::from_secs(25))
             .await;
         match response {
             Ok(response) if response.status == 200 => return Ok(()),
             Ok(response) => {
-                return Err(format!(
-                    "{key}: {} {}",
-                    response.status,
-                    String::from_utf8_lossy(&response.body)
-                ));
+                return Err(format!("{key}: {} {}", response.status, String::from_utf8_lossy(&response.body)));
             }
             Err(RequestError::TimedOut) => return Err(format!("{key}: no answer in time")),
             Err(error) if Instant::now() >= end => return Err(format!("{key}: {error}")),
@@ -305,17 +283,10 @@ pub async fn check(plan: &Plan, summary: &Summary, addr: SocketAddr) -> Result<V
     }
     let mut token = String::new();
     loop {
-        let path = format!(
-            "/v1/kv?prefix={}&limit=1000&encoding=utf8&page_token={token}",
-            plan.prefix
-        );
+        let path = format!("/v1/kv?prefix={}&limit=1000&encoding=utf8&page_token={token}", plan.prefix);
         let response = client.get(&path).await.map_err(|error| error.to_string())?;
         if response.status != 200 {
-            return Err(format!(
-                "{}: {}",
-                response.status,
-                String::from_utf8_lossy(&response.body)
-            ));
+            return Err(format!("{}: {}", response.status, String::from_utf8_lossy(&response.body)));
         }
         let page = response.json();
         for item in page["items"].as_array().into_iter().flatten() {
@@ -346,13 +317,7 @@ mod tests {
 
     #[test]
     fn no_two_clients_write_the_same_key() {
-        let plan = Plan {
-            targets: vec![],
-            clients: 2,
-            rate: 1,
-            value_bytes: 16,
-            prefix: "p/".into(),
-        };
+        let plan = Plan { targets: vec![], clients: 2, rate: 1, value_bytes: 16, prefix: "p/".into() };
         assert_ne!(key(&plan, 1, 11), key(&plan, 11, 1));
         assert_eq!(value(&plan, 0, 0).len(), 16);
     }
@@ -366,16 +331,8 @@ mod tests {
         assert_eq!(client.take_longest_delay(ms(110)), ms(100));
         client.record_delay(micros(ms(150)));
         client.set_due(ms(43));
-        assert_eq!(
-            client.take_longest_delay(ms(160)),
-            ms(150),
-            "longer than its successor"
-        );
-        assert_eq!(
-            client.take_longest_delay(ms(160)),
-            ms(117),
-            "which waits, too"
-        );
+        assert_eq!(client.take_longest_delay(ms(160)), ms(150), "longer than its successor");
+        assert_eq!(client.take_longest_delay(ms(160)), ms(117), "which waits, too");
         client.record_delay(micros(ms(120)));
         client.acknowledged.fetch_add(1, Ordering::Relaxed);
         client.set_due(ms(1000));
@@ -383,10 +340,6 @@ mod tests {
         client.end();
         assert_eq!(client.acknowledged(), None);
         assert_eq!(client.take_longest_delay(ms(5000)), ms(120));
-        assert_eq!(
-            client.take_longest_delay(ms(5000)),
-            ms(0),
-            "nothing waits any more"
-        );
+        assert_eq!(client.take_longest_delay(ms(5000)), ms(0), "nothing waits any more");
     }
 }

@@ -25,18 +25,12 @@ pub fn spawn_child(mut command: Command) -> io::Result<Child> {
         command.pre_exec(move || {
             set_pdeathsig(Signal::SIGKILL)?;
             // The parent may have ended before this call: then no signal would come.
-            if getppid() == parent {
-                Ok(())
-            } else {
-                Err(io::Error::from_raw_os_error(libc::ESRCH))
-            }
+            if getppid() == parent { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ESRCH)) }
         });
     }
     let (sender, receiver) = mpsc::channel();
     let gone = "the thread that starts processes has ended";
-    spawner()?
-        .send((command, sender))
-        .map_err(|_| io::Error::other(gone))?;
+    spawner()?.send((command, sender)).map_err(|_| io::Error::other(gone))?;
     receiver.recv().map_err(|_| io::Error::other(gone))?
 }
 
@@ -48,14 +42,12 @@ fn spawner() -> io::Result<&'static mpsc::Sender<SpawnRequest>> {
         return Ok(spawner);
     }
     let (requests, queue) = mpsc::channel::<SpawnRequest>();
-    std::thread::Builder::new()
-        .name("spawner".into())
-        .spawn(move || {
-            for (mut command, sender) in queue {
-                // The receiver waits in `spawn_child`.
-                let _ = sender.send(command.spawn());
-            }
-        })?;
+    std::thread::Builder::new().name("spawner".into()).spawn(move || {
+        for (mut command, sender) in queue {
+            // The receiver waits in `spawn_child`.
+            let _ = sender.send(command.spawn());
+        }
+    })?;
     // If two threads get here at once, the second spawner ends unused.
     Ok(SPAWNER.get_or_init(|| requests))
 }
@@ -87,14 +79,8 @@ pub fn build_executables() -> Result<(), String> {
     if !cfg!(debug_assertions) {
         command.arg("--release");
     }
-    let status = command
-        .status()
-        .map_err(|error| format!("cannot run cargo: {error}"))?;
-    if status.success() {
-        Ok(())
-    } else {
-        Err("the build failed".into())
-    }
+    let status = command.status().map_err(|error| format!("cannot run cargo: {error}"))?;
+    if status.success() { Ok(()) } else { Err("the build failed".into()) }
 }
 
 /// Path of an executable of this workspace, which cargo puts beside the running one.
@@ -111,10 +97,7 @@ pub fn sibling_executable(name: &str) -> io::Result<PathBuf> {
     if path.is_file() {
         Ok(path)
     } else {
-        Err(io::Error::new(
-            io::ErrorKind::NotFound,
-            format!("{} is not built: run `cargo build`", path.display()),
-        ))
+        Err(io::Error::new(io::ErrorKind::NotFound, format!("{} is not built: run `cargo build`", path.display())))
     }
 }
 
@@ -148,9 +131,7 @@ fn ignores_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     // The lowest bit is signal 1, which is SIGHUP.
-    ignored
-        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .is_some_and(|mask| mask & 1 == 1)
+    ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 
 #[cfg(test)]

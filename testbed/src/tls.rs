@@ -37,13 +37,8 @@ pub fn security(addr: SocketAddr) -> Security {
 pub(crate) fn prepare(node: &Node, server: &Path) -> io::Result<()> {
     let mut security = Security::default();
     // The executables of a release are elsewhere, and may know no TLS.
-    if IS_REQUIRED.load(Ordering::Relaxed)
-        && sibling_executable("maree-db-cli")?.parent() == server.parent()
-    {
-        let authority = Authority::new(
-            sibling_executable("maree-db-cli")?,
-            &node.config.with_file_name("../ca"),
-        )?;
+    if IS_REQUIRED.load(Ordering::Relaxed) && sibling_executable("maree-db-cli")?.parent() == server.parent() {
+        let authority = Authority::new(sibling_executable("maree-db-cli")?, &node.config.with_file_name("../ca"))?;
         authority.install(node, "required", &[])?;
         security = authority.security(Credentials::default())?;
     }
@@ -62,10 +57,7 @@ impl Authority {
     /// That of a directory. It is made if there is none.
     pub fn new(cli: PathBuf, dir: &Path) -> io::Result<Authority> {
         std::fs::create_dir_all(dir)?;
-        let authority = Authority {
-            cli,
-            dir: dir.canonicalize()?,
-        };
+        let authority = Authority { cli, dir: dir.canonicalize()? };
         if !authority.file("ca").exists() {
             authority.run(&["init"])?;
         }
@@ -74,11 +66,7 @@ impl Authority {
 
     /// Runs `maree-db-cli cert` in its directory, and returns the output.
     pub fn run(&self, arguments: &[&str]) -> io::Result<String> {
-        let output = Command::new(&self.cli)
-            .arg("cert")
-            .args(arguments)
-            .current_dir(&self.dir)
-            .output()?;
+        let output = Command::new(&self.cli).arg("cert").args(arguments).current_dir(&self.dir).output()?;
         if !output.status.success() {
             return Err(io::Error::other(String::from_utf8_lossy(&output.stderr)));
         }
@@ -94,33 +82,12 @@ impl Authority {
     pub fn install(&self, node: &Node, mode: &str, options: &[&str]) -> io::Result<()> {
         let (file, config) = (self.file(&node.name), std::path::absolute(&node.config)?);
         let _ = std::fs::remove_file(&file);
-        self.run(
-            &[
-                &[
-                    "issue",
-                    &format!("{}={},{}", node.name, node.host, node.advertised),
-                ],
-                options,
-            ]
-            .concat(),
-        )?;
-        self.run(&[
-            "install",
-            &file.to_string_lossy(),
-            "--mode",
-            mode,
-            "--config",
-            &config.to_string_lossy(),
-        ])
-        .map(drop)
+        self.run(&[&["issue", &format!("{}={},{}", node.name, node.host, node.advertised)], options].concat())?;
+        self.run(&["install", &file.to_string_lossy(), "--mode", mode, "--config", &config.to_string_lossy()]).map(drop)
     }
 
     /// TLS that trusts it, with these credentials.
     pub fn security(&self, credentials: Credentials) -> io::Result<Security> {
-        Security::new(&Credentials {
-            ca: Some(self.file("ca")),
-            ..credentials
-        })
-        .map_err(io::Error::other)
+        Security::new(&Credentials { ca: Some(self.file("ca")), ..credentials }).map_err(io::Error::other)
     }
 }

@@ -32,26 +32,17 @@ async fn cluster(nodes: u8, config: &str) -> (Bed, Client) {
 /// A client of all nodes that asks this one first.
 fn client_at(bed: &Bed, at: usize) -> Client {
     let nodes = &bed.cluster.nodes;
-    Client::from(
-        Connection::new(nodes.iter().map(Node::grpc).collect(), PATIENCE / 4)
-            .with_first(nodes[at].grpc()),
-    )
+    Client::from(Connection::new(nodes.iter().map(Node::grpc).collect(), PATIENCE / 4).with_first(nodes[at].grpc()))
 }
 
 async fn rest(node: &Node, method: Method, path: &str, body: &str) -> Response {
-    node.client()
-        .request(method, path, &[], body.to_owned().into(), PATIENCE)
-        .await
-        .unwrap()
+    node.client().request(method, path, &[], body.to_owned().into(), PATIENCE).await.unwrap()
 }
 
 /// Exit code and all output of the command line client.
 fn cli(node: &Node, arguments: &[&str]) -> (i32, String) {
     let output = support::cli(&node.grpc(), arguments);
-    (
-        output.status.code().unwrap(),
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into(),
-    )
+    (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
 }
 
 /// The output of a command that has to succeed.
@@ -64,14 +55,9 @@ fn done(node: &Node, arguments: &[&str]) -> String {
 /// Kills each daemon of a node, and then the node, which is started again. `between` is awaited after each kill.
 async fn kill_all_of(cluster: &mut Cluster, at: usize, mut between: impl AsyncFnMut()) {
     for daemon in DAEMONS {
-        let pid = cluster.nodes[at]
-            .signal_daemon(daemon, Signal::SIGKILL)
-            .unwrap();
+        let pid = cluster.nodes[at].signal_daemon(daemon, Signal::SIGKILL).unwrap();
         between().await;
-        cluster.nodes[at]
-            .await_restart(daemon, pid, PATIENCE)
-            .await
-            .unwrap();
+        cluster.nodes[at].await_restart(daemon, pid, PATIENCE).await.unwrap();
     }
     cluster.nodes[at].kill9().unwrap();
     between().await;
@@ -94,16 +80,8 @@ impl Running {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let (output, (sender, lines)) = (
-            BufReader::new(child.stdout.take().unwrap()),
-            mpsc::channel(),
-        );
-        std::thread::spawn(move || {
-            output
-                .lines()
-                .map_while(Result::ok)
-                .try_for_each(|line| sender.send(line))
-        });
+        let (output, (sender, lines)) = (BufReader::new(child.stdout.take().unwrap()), mpsc::channel());
+        std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
         Running { child, lines }
     }
 

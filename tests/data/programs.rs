@@ -13,11 +13,7 @@ fn start(program: &Path, arguments: &str, bed: &Bed) -> Running {
 
 /// Runs a program to its end, and returns its one line.
 fn run(program: &Path, arguments: &str, endpoints: &str) -> String {
-    let output = Command::new(program)
-        .args(arguments.split(' '))
-        .env("MAREEDB_ENDPOINT", endpoints)
-        .output()
-        .unwrap();
+    let output = Command::new(program).args(arguments.split(' ')).env("MAREEDB_ENDPOINT", endpoints).output().unwrap();
     assert!(output.status.success(), "{arguments}: {output:?}");
     String::from_utf8_lossy(&output.stdout).trim_end().into()
 }
@@ -46,11 +42,7 @@ fn each_job_is_done_once_and_that_of_a_dead_worker_comes_back() {
         };
         kill_all_of(&mut bed.cluster, leader, add).await;
         for _ in 0..count {
-            assert_eq!(
-                next(&mut watch).await[0].item.as_ref().unwrap().version,
-                1,
-                "a job is done twice"
-            );
+            assert_eq!(next(&mut watch).await[0].item.as_ref().unwrap().version, 1, "a job is done twice");
         }
         assert_eq!(db.count(prefix("jobs/")).await, Ok(count));
     });
@@ -62,33 +54,20 @@ fn services_see_each_change_of_their_settings_whole() {
     block_on(async {
         let (mut bed, _) = cluster(3, "").await;
         let all = endpoints(&bed);
-        let first: u64 = run(&settings, "set common/n=0 web/n=0", &all)
-            .parse()
-            .unwrap();
+        let first: u64 = run(&settings, "set common/n=0 web/n=0", &all).parse().unwrap();
         let web = start(&settings, "follow web", &bed);
         assert!(web.line().ends_with(" common/n=0 web/n=0"));
         let mut number = 0;
         let set = async || {
             number += 1;
-            let revision = run(
-                &settings,
-                &format!("set common/n={number} web/n={number} mail/n={number}"),
-                &all,
-            );
-            assert_eq!(
-                web.line(),
-                format!("{revision} common/n={number} web/n={number}")
-            );
+            let revision = run(&settings, &format!("set common/n={number} web/n={number} mail/n={number}"), &all);
+            assert_eq!(web.line(), format!("{revision} common/n={number} web/n={number}"));
         };
         // The node that the service asks first.
         kill_all_of(&mut bed.cluster, 0, set).await;
         assert!(
-            run(
-                &settings,
-                &format!("at {}", time::show(time::of_revision(first))),
-                &all
-            )
-            .ends_with(" common/n=0 web/n=0")
+            run(&settings, &format!("at {}", time::show(time::of_revision(first))), &all)
+                .ends_with(" common/n=0 web/n=0")
         );
     });
 }
@@ -103,19 +82,13 @@ fn no_seat_is_sold_twice_and_a_hold_ends() {
         assert_eq!(run(&seats, "hold carol 1 late", &all), "held");
         let book = async || {
             row += 1;
-            let wishes = [
-                ("ann", format!("{row}a {row}b")),
-                ("bob", format!("{row}b {row}c")),
-            ];
+            let wishes = [("ann", format!("{row}a {row}b")), ("bob", format!("{row}b {row}c"))];
             let buy = |(name, wanted): &(&str, String)| {
                 run(&seats, &format!("hold {name} 60 {wanted}"), &all);
                 run(&seats, &format!("pay {name} {wanted}"), &all)
             };
             let mut answers = std::thread::scope(|scope| {
-                wishes
-                    .each_ref()
-                    .map(|wish| scope.spawn(|| buy(wish)))
-                    .map(|it| it.join().unwrap())
+                wishes.each_ref().map(|wish| scope.spawn(|| buy(wish))).map(|it| it.join().unwrap())
             });
             answers.sort();
             assert_eq!(answers, ["sold", "too late"]);
@@ -123,22 +96,14 @@ fn no_seat_is_sold_twice_and_a_hold_ends() {
         kill_all_of(&mut bed.cluster, leader, book).await;
         while !next(&mut watch).await[0].expired {}
         assert_eq!(run(&seats, "pay carol late", &all), "too late");
-        assert_eq!(
-            run(&seats, "count", &all),
-            format!("{} held or sold", 2 * row)
-        );
+        assert_eq!(run(&seats, "count", &all), format!("{} held or sold", 2 * row));
     });
 }
 
 /// The program of docs/clients.md in a language; `None`: that is not installed.
 fn from_the_manual(language: &str, dir: &Path) -> Option<Command> {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/clients.md"))
-        .unwrap();
-    let code = page
-        .split(&format!("```{language}\n"))
-        .nth(1)
-        .and_then(|rest| rest.split("```").next())
-        .unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/clients.md")).unwrap();
+    let code = page.split(&format!("```{language}\n")).nth(1).and_then(|rest| rest.split("```").next()).unwrap();
     let source = dir.join(format!("main.{language}"));
     std::fs::write(&source, code).unwrap();
     if language == "python" {
@@ -147,11 +112,7 @@ fn from_the_manual(language: &str, dir: &Path) -> Option<Command> {
         command.arg(source);
         return Some(command);
     }
-    let built = Command::new("go")
-        .args(["build", "-o", "main", "main.go"])
-        .current_dir(dir)
-        .output()
-        .ok()?;
+    let built = Command::new("go").args(["build", "-o", "main", "main.go"]).current_dir(dir).output().ok()?;
     assert!(built.status.success(), "{built:?}");
     Some(Command::new(dir.join("main")))
 }
@@ -167,34 +128,17 @@ fn the_programs_of_the_manual_miss_no_change() {
                 continue;
             };
             let mut program = Running::start(
-                command.args(
-                    bed.cluster
-                        .nodes
-                        .iter()
-                        .map(|node| format!("http://{}", node.rest())),
-                ),
+                command.args(bed.cluster.nodes.iter().map(|node| format!("http://{}", node.rest()))),
                 &bed,
             );
-            assert_eq!(
-                [program.line(), program.line()],
-                ["listed 0".into(), format!("put demo/{language}")]
-            );
+            assert_eq!([program.line(), program.line()], ["listed 0".into(), format!("put demo/{language}")]);
             bed.cluster.nodes[0].kill9().unwrap();
             db.delete(format!("demo/{language}")).await.unwrap();
             db.put("demo/end", "").await.unwrap();
-            assert_eq!(
-                program.end(),
-                (
-                    vec![format!("delete demo/{language}"), "put demo/end".into()],
-                    Some(0)
-                )
-            );
+            assert_eq!(program.end(), (vec![format!("delete demo/{language}"), "put demo/end".into()], Some(0)));
             db.delete("demo/end").await.unwrap();
             bed.cluster.start_all().unwrap();
-            bed.cluster
-                .await_healthy(crate::support::PATIENCE)
-                .await
-                .unwrap();
+            bed.cluster.await_healthy(crate::support::PATIENCE).await.unwrap();
         }
     });
 }

@@ -24,31 +24,18 @@ use support::{Bed, PATIENCE};
 
 /// Exit code and all output of a program that gets this input.
 fn run(command: &mut Command, input: &str) -> (i32, String) {
-    let piped = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut child = piped
-        .spawn()
-        .unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = piped.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     // It need not read it.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
-    (
-        output.status.code().unwrap(),
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into(),
-    )
+    (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
 }
 
 /// The command line on a node's machine, without the credentials of who runs the tests.
 fn command(node: &Node, line: &str) -> Command {
     let mut command = Command::new(support::cli_path());
-    command
-        .env_clear()
-        .arg("--config")
-        .arg(&node.config)
-        .args(["--timeout", "30s"])
-        .args(line.split(' '));
+    command.env_clear().arg("--config").arg(&node.config).args(["--timeout", "30s"]).args(line.split(' '));
     command
 }
 
@@ -63,30 +50,17 @@ fn root(node: &Node, line: &str) -> String {
 #[track_caller]
 fn fails(command: &mut Command, why: &str) {
     let (code, text) = run(command, "");
-    assert!(
-        code != 0 && text.contains(why),
-        "{command:?}: {code}: {text}"
-    );
+    assert!(code != 0 && text.contains(why), "{command:?}: {code}: {text}");
 }
 
 /// Adds a user, and returns a token.
 fn user(node: &Node, name: &str, rights: &str) -> String {
-    root(
-        node,
-        format!("user add {name} --no-password {rights}").trim_end(),
-    );
-    root(node, &format!("user token {name}"))
-        .lines()
-        .next()
-        .unwrap()
-        .into()
+    root(node, format!("user add {name} --no-password {rights}").trim_end());
+    root(node, &format!("user token {name}")).lines().next().unwrap().into()
 }
 
 fn token(token: &str) -> Credentials {
-    Credentials {
-        token: Some(token.into()),
-        ..Credentials::default()
-    }
+    Credentials { token: Some(token.into()), ..Credentials::default() }
 }
 
 /// A client of one node.
@@ -95,11 +69,7 @@ fn client(node: &Node, security: Security) -> Client {
 }
 
 fn authority(bed: &Bed, name: &str) -> Authority {
-    Authority::new(
-        support::cli_path(),
-        &bed.cluster.nodes[0].config.with_file_name(name),
-    )
-    .unwrap()
+    Authority::new(support::cli_path(), &bed.cluster.nodes[0].config.with_file_name(name)).unwrap()
 }
 
 /// Lets nodes require TLS from their next start on.
@@ -115,13 +85,7 @@ fn secure(bed: &Bed) -> Authority {
 /// Closes a cluster. The clients of the testbed go on as a user who may do all.
 fn close(bed: &Bed, ca: &Authority) -> Security {
     let nodes = &bed.cluster.nodes;
-    let all = ca
-        .security(token(&user(
-            &nodes[0],
-            "all",
-            "--power admin,backup --write=",
-        )))
-        .unwrap();
+    let all = ca.security(token(&user(&nodes[0], "all", "--power admin,backup --write="))).unwrap();
     for node in nodes {
         reach_by(node, &all);
     }
@@ -135,10 +99,7 @@ fn stop(node: &mut Node) {
 }
 
 async fn await_healthy(bed: &Bed) {
-    bed.cluster
-        .await_healthy(PATIENCE)
-        .await
-        .unwrap_or_else(|why| panic!("{why}"));
+    bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
 }
 
 fn load(bed: &Bed) -> Load {
@@ -167,9 +128,7 @@ async fn until<T>(mut ask: impl AsyncFnMut() -> Result<T, String>) -> T {
 async fn until_says(node: &Node, line: &str, wanted: &str) {
     until(async || {
         let (_, text) = run(&mut command(node, line), "");
-        text.contains(wanted)
-            .then_some(())
-            .ok_or_else(|| format!("{line}: no '{wanted}' in {text}"))
+        text.contains(wanted).then_some(()).ok_or_else(|| format!("{line}: no '{wanted}' in {text}"))
     })
     .await;
 }

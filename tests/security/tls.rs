@@ -6,8 +6,7 @@ use std::path::Path;
 use support::{bed, block_on, healthy, plain_bed_of, settle};
 
 fn fingerprint(ca: &Authority, what: &str) -> String {
-    let shown: serde_json::Value =
-        serde_json::from_str(&ca.run(&["show", "-o", "json", what]).unwrap()).unwrap();
+    let shown: serde_json::Value = serde_json::from_str(&ca.run(&["show", "-o", "json", what]).unwrap()).unwrap();
     shown[0]["sha256"].as_str().unwrap().into()
 }
 
@@ -18,12 +17,7 @@ async fn renew(bed: &Bed, ca: &Authority) {
     }
     for node in &bed.cluster.nodes {
         let new = fingerprint(ca, &format!("{}.pem", node.name));
-        until(async || {
-            (fingerprint(ca, &node.grpc()) == new)
-                .then_some(())
-                .ok_or(node.log_tail())
-        })
-        .await;
+        until(async || (fingerprint(ca, &node.grpc()) == new).then_some(()).ok_or(node.log_tail())).await;
     }
 }
 
@@ -61,23 +55,15 @@ fn a_plain_cluster_moves_to_tls_and_to_another_ca_under_load() {
         }
         // ACCESS-3
         root(&bed.cluster.nodes[0], "cluster finalize");
-        fails(
-            &mut command(&bed.cluster.nodes[0], "auth on"),
-            "node3 has permissive",
-        );
+        fails(&mut command(&bed.cluster.nodes[0], "auth on"), "node3 has permissive");
         for at in 0..3 {
             ca.install(&bed.cluster.nodes[at], "required", &[]).unwrap();
             restart(&mut bed, at).await;
         }
 
         let next = authority(&bed, "next");
-        let refused = next
-            .install(&bed.cluster.nodes[0], "required", &[])
-            .unwrap_err();
-        assert!(
-            refused.to_string().contains("other nodes would refuse it"),
-            "{refused}"
-        );
+        let refused = next.install(&bed.cluster.nodes[0], "required", &[]).unwrap_err();
+        assert!(refused.to_string().contains("other nodes would refuse it"), "{refused}");
         let [old, new] = [&ca, &next].map(|it| fs::read_to_string(it.file("ca")).unwrap());
         for (signer, trusted) in [(&ca, old.clone() + &new), (&next, old + &new), (&next, new)] {
             fs::write(signer.file("ca"), trusted).unwrap();
@@ -99,32 +85,14 @@ fn curl_and_openssl_are_served_and_plain_clients_are_told_the_way() {
         let bed = healthy(bed).await;
         let (node, file) = (&bed.cluster.nodes[0], ca.file("ca"));
         let curl = |line: String| {
-            run(
-                Command::new("curl")
-                    .args(["-sS", "--noproxy", "*", "--cacert"])
-                    .arg(&file)
-                    .args(line.split(' ')),
-                "",
-            )
+            run(Command::new("curl").args(["-sS", "--noproxy", "*", "--cacert"]).arg(&file).args(line.split(' ')), "")
         };
         for version in ["--http1.1", "--http2", "--tls-max 1.2"] {
-            assert_eq!(
-                curl(format!(
-                    "{version} -f -X PUT -d v https://{}/v1/kv/k",
-                    node.rest()
-                ))
-                .0,
-                0,
-                "{version}"
-            );
+            assert_eq!(curl(format!("{version} -f -X PUT -d v https://{}/v1/kv/k", node.rest())).0, 0, "{version}");
         }
         let (_, told) = curl(format!("http://{}/v1/kv/k", node.rest()));
         assert!(told.contains("use https://"), "{told}");
-        assert!(
-            curl(format!("https://{}/metrics", node.rest()))
-                .1
-                .contains("\nmareedb_certificate_expiry_seconds 31")
-        );
+        assert!(curl(format!("https://{}/metrics", node.rest())).1.contains("\nmareedb_certificate_expiry_seconds 31"));
         for probe in ["healthz", "readyz"] {
             assert_eq!(curl(format!("-f http://{}/{probe}", node.rest())).0, 0);
         }
@@ -138,12 +106,7 @@ fn curl_and_openssl_are_served_and_plain_clients_are_told_the_way() {
             "-verify_ip",
             &node.host.to_string(),
         ]);
-        let (code, told) = run(
-            openssl
-                .args(["-connect", &node.grpc(), "-CAfile"])
-                .arg(&file),
-            "",
-        );
+        let (code, told) = run(openssl.args(["-connect", &node.grpc(), "-CAfile"]).arg(&file), "");
         assert!(
             code == 0
                 && told.contains("ALPN protocol: h2")
@@ -153,21 +116,12 @@ fn curl_and_openssl_are_served_and_plain_clients_are_told_the_way() {
         );
 
         assert_eq!(root(node, "get k").trim(), "v");
-        fails(
-            &mut command(node, &format!("--endpoint http://{} get k", node.grpc())),
-            "takes only TLS",
-        );
+        fails(&mut command(node, &format!("--endpoint http://{} get k", node.grpc())), "takes only TLS");
         let other = authority(&bed, "other");
-        fails(
-            command(node, "get k --ca").arg(other.file("ca")),
-            "CA that is not trusted",
-        );
+        fails(command(node, "get k --ca").arg(other.file("ca")), "CA that is not trusted");
         other.run(&["issue", "--user", "anna"]).unwrap();
         fails(
-            command(node, "get k --cert")
-                .arg(other.file("anna"))
-                .arg("--ca")
-                .arg(&file),
+            command(node, "get k --cert").arg(other.file("anna")).arg("--ca").arg(&file),
             "it does not trust the CA of the certificate that it was shown",
         );
     });
@@ -183,17 +137,12 @@ fn sec_5_half_a_file_starts_no_node_and_harms_none_that_runs() {
         let whole = fs::read_to_string(&file).unwrap();
         let without_ca = &whole[..whole.rfind("-----BEGIN").unwrap()];
         // What may pass by itself is tried again by systemd.
-        for (text, code, why) in [
-            (without_ca, 78, "has no CA"),
-            (&whole[..100], 69, "cut short"),
-        ] {
+        for (text, code, why) in [(without_ca, 78, "has no CA"), (&whole[..100], 69, "cut short")] {
             fs::write(&file, text).unwrap();
             node.start().unwrap();
             assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(code));
             fails(
-                Command::new(env!("CARGO_BIN_EXE_maree-db-server"))
-                    .args(["--check", "--config"])
-                    .arg(&node.config),
+                Command::new(env!("CARGO_BIN_EXE_maree-db-server")).args(["--check", "--config"]).arg(&node.config),
                 why,
             );
         }
@@ -214,8 +163,7 @@ fn sec_8_a_cluster_whose_certificates_have_ended_starts_says_so_and_takes_new_on
         let mut bed = bed(3, "");
         let ca = secure(&bed);
         for node in &bed.cluster.nodes {
-            ca.install(node, "required", &["--valid-for", "6s"])
-                .unwrap();
+            ca.install(node, "required", &["--valid-for", "6s"]).unwrap();
         }
         bed.cluster.start_all().unwrap();
         for node in &bed.cluster.nodes {
@@ -225,12 +173,7 @@ fn sec_8_a_cluster_whose_certificates_have_ended_starts_says_so_and_takes_new_on
         bed.cluster.start_all().unwrap();
         // It needs all three, and a quorum's write.
         until_says(&bed.cluster.nodes[0], "auth on", "Users are on").await;
-        until_says(
-            &bed.cluster.nodes[0],
-            "cluster status",
-            "the certificate of node3 has ended",
-        )
-        .await;
+        until_says(&bed.cluster.nodes[0], "cluster status", "the certificate of node3 has ended").await;
         renew(&bed, &ca).await;
         await_healthy(&bed).await;
     });
@@ -246,10 +189,7 @@ fn sec_6_silent_connections_lock_nobody_out_and_are_closed() {
         let bed = bed(3, "");
         secure(&bed);
         let bed = healthy(bed).await;
-        let (node, load) = (
-            &bed.cluster.nodes[bed.cluster.leader().await.unwrap()],
-            load(&bed),
-        );
+        let (node, load) = (&bed.cluster.nodes[bed.cluster.leader().await.unwrap()], load(&bed));
         let mut silent = Vec::new();
         for _ in 0..5_000.min(most / 2) {
             let mut stream = tokio::net::TcpStream::connect(node.grpc()).await.unwrap();

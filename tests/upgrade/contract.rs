@@ -16,22 +16,9 @@ fn released(name: &str) -> String {
 /// A part of a description of an API, with what it refers to in its place, and without what is for people. What a request must have may become
 /// less: that is left out, too.
 fn bare(document: &Value, part: &Value) -> Value {
-    const LEFT_OUT: [&str; 7] = [
-        "description",
-        "example",
-        "examples",
-        "pattern",
-        "required",
-        "summary",
-        "tags",
-    ];
-    let referred = part["$ref"]
-        .as_str()
-        .and_then(|path| path.strip_prefix('#'));
-    match referred
-        .and_then(|path| document.pointer(path))
-        .unwrap_or(part)
-    {
+    const LEFT_OUT: [&str; 7] = ["description", "example", "examples", "pattern", "required", "summary", "tags"];
+    let referred = part["$ref"].as_str().and_then(|path| path.strip_prefix('#'));
+    match referred.and_then(|path| document.pointer(path)).unwrap_or(part) {
         Value::Object(fields) => {
             let fields = fields.iter().filter(|(name, value)| {
                 // A property may have such a name.
@@ -57,8 +44,7 @@ fn compare(at: &str, old: &Value, new: &Value, lacks: &mut Vec<String>) {
         }
         (Value::Array(old), Value::Array(new)) => {
             for value in old {
-                let same =
-                    |other: &&Value| value["name"].is_string() && other["name"] == value["name"];
+                let same = |other: &&Value| value["name"].is_string() && other["name"] == value["name"];
                 match new.iter().find(same) {
                     Some(found) => compare(&format!("{at}/{}", value["name"]), value, found, lacks),
                     // An alternative may have gained fields.
@@ -81,9 +67,7 @@ fn compare(at: &str, old: &Value, new: &Value, lacks: &mut Vec<String>) {
 /// The name and the labels of each metric.
 fn metrics(page: &str) -> BTreeSet<&str> {
     let lines = page.lines().filter(|line| !line.starts_with('#'));
-    lines
-        .filter_map(|line| line.split(['{', ' ']).next())
-        .collect()
+    lines.filter_map(|line| line.split(['{', ' ']).next()).collect()
 }
 
 #[test]
@@ -91,10 +75,7 @@ fn the_released_api_and_metrics_are_all_there() {
     block_on(async {
         let bed = healthy(plain_bed_of(server(), 3, "")).await;
         let node = &bed.cluster.nodes[0];
-        let new = node
-            .get_json("/openapi.json")
-            .await
-            .expect("a description of the API");
+        let new = node.get_json("/openapi.json").await.expect("a description of the API");
         let old: Value = serde_json::from_str(&released("openapi.json")).expect("JSON");
         let mut lacks = Vec::new();
         for part in ["/paths", "/components/schemas"] {
@@ -142,10 +123,7 @@ fn the_released_settings_mean_what_they_did() {
     let (old, new) = (released("config.md"), mareedb_config::reference::page());
     let (old, new) = (settings(&old), settings(&new));
     assert!(old.len() > 40, "{old:?}");
-    let changed: Vec<&str> = old
-        .difference(&new)
-        .map(|(_, key, _)| key.as_str())
-        .collect();
+    let changed: Vec<&str> = old.difference(&new).map(|(_, key, _)| key.as_str()).collect();
     // Longer than 100 ms, so that answers from far away count: half of the shortest election timeout.
     assert_eq!(changed, ["heartbeat_ms`"]);
 }

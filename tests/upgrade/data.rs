@@ -43,9 +43,7 @@ fn hash(value: &str) -> String {
 
 async fn put(client: &mut Client, key: &str, value: Vec<u8>, headers: &[(&str, &str)]) -> Response {
     let path = format!("/v1/kv/{}", percent_encode(key));
-    let answer = client
-        .request(Method::PUT, &path, headers, value.into(), PATIENCE)
-        .await;
+    let answer = client.request(Method::PUT, &path, headers, value.into(), PATIENCE).await;
     let answer = answer.expect("an answer");
     assert_eq!(answer.status, 200, "{key}: {answer:?}");
     answer
@@ -60,50 +58,22 @@ pub async fn fill(bed: &Bed) -> Content {
         put(&mut client, &format!("many/{number:03}"), value.into(), &[]).await;
     }
     for round in 0..3 {
-        for key in [
-            "changed",
-            "a b",
-            "a/b",
-            "a%2Fb",
-            "schl\u{fc}ssel \u{9375}",
-            &"k".repeat(3_000),
-        ] {
+        for key in ["changed", "a b", "a/b", "a%2Fb", "schl\u{fc}ssel \u{9375}", &"k".repeat(3_000)] {
             put(&mut client, key, format!("round {round}").into(), &[]).await;
         }
     }
     put(&mut client, "large", vec![7; 300_000], &[]).await;
     put(&mut client, "deleted", b"soon".to_vec(), &[]).await;
-    let delete = client.request(
-        Method::DELETE,
-        "/v1/kv/deleted",
-        &[],
-        Bytes::new(),
-        PATIENCE,
-    );
+    let delete = client.request(Method::DELETE, "/v1/kv/deleted", &[], Bytes::new(), PATIENCE);
     assert_eq!(delete.await.expect("an answer").status, 200);
     let txn = json!({"success": [{"put": {"key": "txn/1", "value": "x"}}, {"put": {"key": "txn/2", "value": "y"}}]});
     let headers = [("content-type", "application/json")];
-    let txn = client.request(
-        Method::POST,
-        "/v1/txn?encoding=utf8",
-        &headers,
-        txn.to_string().into(),
-        PATIENCE,
-    );
+    let txn = client.request(Method::POST, "/v1/txn?encoding=utf8", &headers, txn.to_string().into(), PATIENCE);
     let txn = txn.await.expect("an answer");
     assert_eq!(txn.status, 200, "{txn:?}");
     let key = "once".to_owned();
-    let written = put(
-        &mut client,
-        &key,
-        b"once".to_vec(),
-        &[("idempotency-key", "the only one")],
-    )
-    .await;
-    let revision = written.json()["revision"]
-        .as_str()
-        .expect("a revision")
-        .to_owned();
+    let written = put(&mut client, &key, b"once".to_vec(), &[("idempotency-key", "the only one")]).await;
+    let revision = written.json()["revision"].as_str().expect("a revision").to_owned();
     let mut content = read(node).await;
     content.idempotent = Some(Idempotent { key, revision });
     content
@@ -114,12 +84,7 @@ pub async fn read(node: &Node) -> Content {
     let status = node.get_json("/v1/cluster").await.expect("a status");
     let cluster_id = status["cluster_id"].as_str().unwrap_or_default().to_owned();
     let [a, b, c, _] = node.host.octets();
-    let mut content = Content {
-        base: format!("{a}.{b}.{c}"),
-        cluster_id,
-        items: Items::new(),
-        idempotent: None,
-    };
+    let mut content = Content { base: format!("{a}.{b}.{c}"), cluster_id, items: Items::new(), idempotent: None };
     let mut token = String::new();
     loop {
         let path = format!("/v1/kv?page_token={}", percent_encode(&token));
@@ -142,18 +107,8 @@ pub async fn read(node: &Node) -> Content {
 pub async fn expect(bed: &Bed, expected: &Content) {
     if let Some(Idempotent { key, revision }) = &expected.idempotent {
         let mut client = bed.cluster.nodes[1].client();
-        let again = put(
-            &mut client,
-            key,
-            b"once".to_vec(),
-            &[("idempotency-key", "the only one")],
-        )
-        .await;
-        assert_eq!(
-            again.json()["revision"],
-            revision.as_str(),
-            "it was written again"
-        );
+        let again = put(&mut client, key, b"once".to_vec(), &[("idempotency-key", "the only one")]).await;
+        assert_eq!(again.json()["revision"], revision.as_str(), "it was written again");
     }
     for node in &bed.cluster.nodes {
         let found = read(node).await;
@@ -164,16 +119,7 @@ pub async fn expect(bed: &Bed, expected: &Content) {
             .filter(|(key, item)| found.items.get(*key) != Some(item))
             .map(|(key, _)| key)
             .collect();
-        assert!(
-            missing.is_empty(),
-            "{}: lost or changed: {missing:?}",
-            node.name
-        );
-        assert_eq!(
-            found.items.len(),
-            expected.items.len(),
-            "{}: more than was written",
-            node.name
-        );
+        assert!(missing.is_empty(), "{}: lost or changed: {missing:?}", node.name);
+        assert_eq!(found.items.len(), expected.items.len(), "{}: more than was written", node.name);
     }
 }

@@ -29,18 +29,12 @@ const RELEASED: &str = "MAREEDB_RELEASED";
 /// The directory with the first release; `None`, and a word about it: there is none.
 fn released() -> Option<PathBuf> {
     let Some(dir) = std::env::var_os(RELEASED) else {
-        eprintln!(
-            "not tried: {RELEASED} names no directory with the executables of commit 5eb6252"
-        );
+        eprintln!("not tried: {RELEASED} names no directory with the executables of commit 5eb6252");
         return None;
     };
     let dir = PathBuf::from(dir);
     let server = dir.join("maree-db-server");
-    assert!(
-        server.is_file(),
-        "{RELEASED}: there is no {}",
-        server.display()
-    );
+    assert!(server.is_file(), "{RELEASED}: there is no {}", server.display());
     Some(dir)
 }
 
@@ -131,9 +125,7 @@ fn members_change_once_the_upgrade_is_finished() {
         assert!(text.contains("maree-db-cli cluster finalize"), "{text}");
         let due = |status: &Value| {
             let notices = status["notices"].as_array().into_iter().flatten();
-            notices
-                .clone()
-                .any(|notice| notice["code"] == "UPGRADE_CAN_BE_FINISHED")
+            notices.clone().any(|notice| notice["code"] == "UPGRADE_CAN_BE_FINISHED")
         };
 
         let status = bed.cluster.await_status(PATIENCE, due).await;
@@ -143,38 +135,19 @@ fn members_change_once_the_upgrade_is_finished() {
         assert_eq!(chains["state"], "off");
 
         let (code, text) = screen(node, &["put", "ends", "v", "--ttl", "1s"]);
-        assert!(
-            code == Some(1) && text.contains("cluster finalize"),
-            "{text}"
-        );
+        assert!(code == Some(1) && text.contains("cluster finalize"), "{text}");
         let (code, text) = screen(node, &["cluster", "finalize"]);
         assert_eq!(code, Some(0), "{text}");
         // What the load writes is watched from the first revision of the new level on.
-        let db = mareedb_client::Client::connect([node.grpc()])
-            .await
-            .expect("a client");
+        let db = mareedb_client::Client::connect([node.grpc()]).await.expect("a client");
         let mut from = mareedb_client::v1::WatchRequest {
             ranges: vec![mareedb_client::prefix("")],
             from_revision: 1,
             ..Default::default()
         };
-        let refused = db
-            .watch_by(from.clone())
-            .await
-            .err()
-            .expect("that is before it")
-            .to_string();
-        from.from_revision = refused
-            .split([' ', ','])
-            .find_map(|word| word.parse().ok())
-            .expect(&refused);
-        let changes = db
-            .watch_by(from)
-            .await
-            .expect("a watch")
-            .changes()
-            .await
-            .expect("a change");
+        let refused = db.watch_by(from.clone()).await.err().expect("that is before it").to_string();
+        from.from_revision = refused.split([' ', ',']).find_map(|word| word.parse().ok()).expect(&refused);
+        let changes = db.watch_by(from).await.expect("a watch").changes().await.expect("a change");
         assert!(changes[0].key.starts_with(b"finished-"), "{changes:?}");
 
         let (code, text) = screen(node, &add);
@@ -218,21 +191,8 @@ fn store(bed: &Bed, content: &Content, archive: &Path) {
     }
     let stored = Command::new("tar")
         .args(["--directory", &dir.path().to_string_lossy()])
-        .args([
-            "--create",
-            "--gzip",
-            "--dereference",
-            "--owner=0",
-            "--group=0",
-        ])
-        .args([
-            "--file",
-            &archive.to_string_lossy(),
-            "expected.json",
-            "n1",
-            "n2",
-            "n3",
-        ])
+        .args(["--create", "--gzip", "--dereference", "--owner=0", "--group=0"])
+        .args(["--file", &archive.to_string_lossy(), "expected.json", "n1", "n2", "n3"])
         .status();
     assert!(stored.is_ok_and(|status| status.success()));
 }
@@ -268,19 +228,11 @@ fn opens_whole(archive: &Path) {
         .args(["--directory", &dir.path().to_string_lossy()])
         .args(["--extract", "--file", &archive.to_string_lossy()])
         .status();
-    assert!(
-        extracted.is_ok_and(|status| status.success()),
-        "{}",
-        archive.display()
-    );
+    assert!(extracted.is_ok_and(|status| status.success()), "{}", archive.display());
     let expected = fs::read(dir.path().join("expected.json")).expect("what is expected");
     let expected: Content = serde_json::from_slice(&expected).expect("what is expected");
     // The members' addresses are in the data.
-    let host = |last: u8| -> Ipv4Addr {
-        format!("{}.{last}", expected.base)
-            .parse()
-            .expect("an address")
-    };
+    let host = |last: u8| -> Ipv4Addr { format!("{}.{last}", expected.base).parse().expect("an address") };
     let end = Instant::now() + PATIENCE;
     let _claim = loop {
         match TcpListener::bind((host(254), GRPC_PORT)) {
@@ -406,10 +358,7 @@ fn the_released_command_line_finds_in_new_nodes_what_it_knows() {
     };
     block_on(async {
         let old = plain_bed_of(released.join("maree-db-server"), 3, "");
-        let (old, new) = (
-            healthy(old).await,
-            healthy(plain_bed_of(server(), 3, "")).await,
-        );
+        let (old, new) = (healthy(old).await, healthy(plain_bed_of(server(), 3, "")).await);
         for command in COMMANDS {
             // The leader tells the lags a moment after it leads.
             let end = Instant::now() + PATIENCE;
@@ -420,11 +369,7 @@ fn the_released_command_line_finds_in_new_nodes_what_it_knows() {
                 if missing.is_empty() {
                     break;
                 }
-                assert!(
-                    Instant::now() < end,
-                    "{command}: {missing:?} of {:?}",
-                    now.1
-                );
+                assert!(Instant::now() < end, "{command}: {missing:?} of {:?}", now.1);
             }
         }
     });

@@ -51,24 +51,16 @@ fn lines(bytes: &[u8]) -> Result<String, Unfit> {
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
         return Err(unfit("is saved as UTF-16: save it as UTF-8"));
     }
-    let text = String::from_utf8_lossy(bytes)
-        .replace('\u{feff}', "")
-        .replace("-----BEGIN", "\n-----BEGIN");
+    let text = String::from_utf8_lossy(bytes).replace('\u{feff}', "").replace("-----BEGIN", "\n-----BEGIN");
     if !text.contains("-----BEGIN") {
         return Err(unfit(
             "is no PEM file: it has no line that begins with -----BEGIN. openssl x509 and openssl pkcs12 convert others",
         ));
     }
     if text.contains("ENCRYPTED") {
-        return Err(unfit(
-            "has a key with a passphrase: openssl pkey -in FILE writes it without",
-        ));
+        return Err(unfit("has a key with a passphrase: openssl pkey -in FILE writes it without"));
     }
-    Ok(text
-        .split(['\n', '\r'])
-        .map(str::trim)
-        .collect::<Vec<_>>()
-        .join("\n"))
+    Ok(text.split(['\n', '\r']).map(str::trim).collect::<Vec<_>>().join("\n"))
 }
 
 impl Bundle {
@@ -80,48 +72,35 @@ impl Bundle {
         let text = lines(bytes)?;
         // The library's text may quote a line of the key.
         let broken = |_| unfit("is cut short, or has a line that is no base64");
-        let certificates: Result<Vec<_>, _> =
-            CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+        let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
         let keys: Result<Vec<_>, _> = PrivateKeyDer::pem_slice_iter(text.as_bytes()).collect();
         let (mut authorities, mut keys) = (certificates.map_err(broken)?, keys.map_err(broken)?);
         let Some(key) = keys.pop() else {
-            return Ok(Bundle {
-                own: None,
-                authorities,
-            });
+            return Ok(Bundle { own: None, authorities });
         };
         if !keys.is_empty() {
             return Err(unfit("has several keys: one is wanted"));
         }
         let key = provider().key_provider.load_private_key(key);
-        let key = key.map_err(|_| {
-            unfit("has a key that is not P-256, P-384, Ed25519, or RSA of 2,048 to 4,096 bits")
-        })?;
-        let fits = |der: &CertificateDer<'static>| {
-            CertifiedKey::new(vec![der.clone()], key.clone())
-                .keys_match()
-                .is_ok()
-        };
+        let key =
+            key.map_err(|_| unfit("has a key that is not P-256, P-384, Ed25519, or RSA of 2,048 to 4,096 bits"))?;
+        let fits =
+            |der: &CertificateDer<'static>| CertifiedKey::new(vec![der.clone()], key.clone()).keys_match().is_ok();
         let own: Vec<_> = authorities.extract_if(.., |der| fits(der)).collect();
         // A renewed certificate may stand beside the old one.
-        let own = own
-            .into_iter()
-            .filter_map(|der| Some((Certificate::read(&der)?, der)));
-        let (certificate, der) = own.max_by_key(|(it, _)| it.expires_unix_s).ok_or_else(|| {
-            unfit("has no certificate of its key: both go into one file. A file of CAs has no key")
-        })?;
+        let own = own.into_iter().filter_map(|der| Some((Certificate::read(&der)?, der)));
+        let (certificate, der) = own
+            .max_by_key(|(it, _)| it.expires_unix_s)
+            .ok_or_else(|| unfit("has no certificate of its key: both go into one file. A file of CAs has no key"))?;
         let between = authorities.iter().filter(|der| !is_root(der)).cloned();
         let chain = [der].into_iter().chain(between).collect();
-        Ok(Bundle {
-            own: Some((Arc::new(CertifiedKey::new(chain, key)), certificate)),
-            authorities,
-        })
+        Ok(Bundle { own: Some((Arc::new(CertifiedKey::new(chain, key)), certificate)), authorities })
     }
 
     pub(crate) fn own(&self) -> Result<&(Arc<CertifiedKey>, Certificate), Unfit> {
-        self.own.as_ref().ok_or_else(|| {
-            unfit("has no private key: key and certificate go into one file, for example by cat")
-        })
+        self.own
+            .as_ref()
+            .ok_or_else(|| unfit("has no private key: key and certificate go into one file, for example by cat"))
     }
 
     pub(crate) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, Unfit> {
@@ -141,28 +120,18 @@ impl Bundle {
     /// # Errors
     /// As [`Bundle::parse`], or it has none.
     pub fn key_of(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, Unfit> {
-        PrivateKeyDer::from_pem_slice(lines(bytes)?.as_bytes())
-            .map_err(|_| unfit("has no private key"))
+        PrivateKeyDer::from_pem_slice(lines(bytes)?.as_bytes()).map_err(|_| unfit("has no private key"))
     }
 
     /// All certificates, that of its key first.
     pub fn certificates(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
-        self.own
-            .iter()
-            .filter_map(|(own, _)| own.cert.first())
-            .chain(&self.authorities)
+        self.own.iter().filter_map(|(own, _)| own.cert.first()).chain(&self.authorities)
     }
 
     /// When its certificate ends, or the last of its CAs, in seconds since 1970.
     pub(crate) fn expires_unix_s(&self) -> Result<u64, Unfit> {
-        let authorities = self
-            .authorities
-            .iter()
-            .filter_map(|der| Certificate::read(der));
+        let authorities = self.authorities.iter().filter_map(|der| Certificate::read(der));
         let last = authorities.map(|it| it.expires_unix_s).max();
-        Ok(self
-            .certificate()?
-            .expires_unix_s
-            .min(last.unwrap_or(u64::MAX)))
+        Ok(self.certificate()?.expires_unix_s.min(last.unwrap_or(u64::MAX)))
     }
 }

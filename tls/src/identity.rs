@@ -34,13 +34,8 @@ impl Identity {
             ["mareedb", "user", cluster, name] => (Kind::User, cluster, name),
             _ => return None,
         };
-        let is_name =
-            |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
-        (is_name(cluster) && is_name(name)).then(|| Identity {
-            kind,
-            cluster: cluster.into(),
-            name: name.into(),
-        })
+        let is_name = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
+        (is_name(cluster) && is_name(name)).then(|| Identity { kind, cluster: cluster.into(), name: name.into() })
     }
 
     /// Its name, if it is of this kind and cluster.
@@ -88,11 +83,7 @@ impl Certificate {
         for byte in ring::digest::digest(&ring::digest::SHA256, der).as_ref() {
             write!(fingerprint, "{byte:02x}").ok()?;
         }
-        Some(Certificate {
-            identity,
-            fingerprint,
-            expires_unix_s: not_after.as_secs(),
-        })
+        Some(Certificate { identity, fingerprint, expires_unix_s: not_after.as_secs() })
     }
 
     /// Its name, if it is of this kind and cluster.

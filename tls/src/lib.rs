@@ -22,10 +22,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 /// The cryptography. It is named everywhere: with two providers in a program rustls has no default.
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange: docs/adr/0043"
-)]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange: docs/adr/0043")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
@@ -34,12 +31,8 @@ fn provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// None of the CAs can be read, or `own` has no key.
-pub fn client(
-    authorities: &[CertificateDer<'static>],
-    own: Option<&Bundle>,
-) -> Result<ClientConfig, Unfit> {
-    let builder =
-        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+pub fn client(authorities: &[CertificateDer<'static>], own: Option<&Bundle>) -> Result<ClientConfig, Unfit> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let builder = builder.with_root_certificates(roots(authorities)?);
     let mut config = match own {
         Some(own) => builder.with_client_cert_resolver(own.resolver()?),
@@ -53,27 +46,17 @@ pub fn client(
 ///
 /// # Errors
 /// It shows none.
-pub fn shown_by(
-    stream: &mut (impl Read + Write),
-    host: &str,
-) -> io::Result<Vec<CertificateDer<'static>>> {
+pub fn shown_by(stream: &mut (impl Read + Write), host: &str) -> io::Result<Vec<CertificateDer<'static>>> {
     let onlooker = Arc::new(verify::Onlooker::default());
-    let builder =
-        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let config = builder
         .map_err(io::Error::other)?
         .dangerous()
         .with_custom_certificate_verifier(onlooker.clone())
         .with_no_client_auth();
     let name = host.to_owned().try_into().map_err(io::Error::other)?;
-    let ended = ClientConnection::new(config.into(), name)
-        .map_err(io::Error::other)?
-        .complete_io(stream);
-    onlooker
-        .0
-        .get()
-        .cloned()
-        .ok_or_else(|| ended.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()))
+    let ended = ClientConnection::new(config.into(), name).map_err(io::Error::other)?.complete_io(stream);
+    onlooker.0.get().cloned().ok_or_else(|| ended.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()))
 }
 
 /// SEC-5: there is no TLS without a CA.
@@ -98,14 +81,14 @@ pub fn is_plain(error: &Error) -> bool {
 /// Why a handshake has failed, for people. "It" is the other end.
 pub fn explain(error: &Error) -> String {
     use AlertDescription::{
-        AccessDenied, BadCertificate, CertificateExpired, CertificateUnknown, DecryptError,
-        UnknownCA, UnsupportedCertificate,
+        AccessDenied, BadCertificate, CertificateExpired, CertificateUnknown, DecryptError, UnknownCA,
+        UnsupportedCertificate,
     };
     match error {
         _ if is_plain(error) => "it speaks no TLS".into(),
-        Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => "its certificate is of a CA that is not trusted here".into(),
+        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
+            "its certificate is of a CA that is not trusted here".into()
+        }
         Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
             "its certificate names no node of this cluster".into()
         }
@@ -117,9 +100,7 @@ pub fn explain(error: &Error) -> String {
         Error::AlertReceived(CertificateExpired) => {
             "by its clock the certificate that it was shown has expired, or is not valid yet".into()
         }
-        Error::AlertReceived(AccessDenied) => {
-            "the certificate that it was shown names no node of its cluster".into()
-        }
+        Error::AlertReceived(AccessDenied) => "the certificate that it was shown names no node of its cluster".into(),
         Error::AlertReceived(BadCertificate | CertificateUnknown | UnsupportedCertificate) => {
             "it refuses the certificate that it was shown".into()
         }

@@ -34,17 +34,24 @@ pub struct NodeTls {
 
 fn own_problem(error: Error) -> Unfit {
     use CertificateError::{
-        BadSignature, ExpiredContext, InvalidPurpose, InvalidPurposeContext, NotValidYetContext,
-        UnknownIssuer,
+        BadSignature, ExpiredContext, InvalidPurpose, InvalidPurposeContext, NotValidYetContext, UnknownIssuer,
     };
     let Error::InvalidCertificate(why) = error else {
         return error.into();
     };
     unfit(match why {
-        UnknownIssuer | BadSignature => "has a certificate that none of its CAs has issued: append its issuer, and all CAs above that".into(),
-        ExpiredContext { .. } => "has a certificate that expired more than 30 days ago: maree-db-cli cert renew makes a new one".into(),
-        NotValidYetContext { .. } => "has a certificate that is not valid yet: check the clocks here and where it was issued".into(),
-        InvalidPurpose | InvalidPurposeContext { .. } => "has a certificate that is not for both uses, serverAuth and clientAuth: nodes dial each other".into(),
+        UnknownIssuer | BadSignature => {
+            "has a certificate that none of its CAs has issued: append its issuer, and all CAs above that".into()
+        }
+        ExpiredContext { .. } => {
+            "has a certificate that expired more than 30 days ago: maree-db-cli cert renew makes a new one".into()
+        }
+        NotValidYetContext { .. } => {
+            "has a certificate that is not valid yet: check the clocks here and where it was issued".into()
+        }
+        InvalidPurpose | InvalidPurposeContext { .. } => {
+            "has a certificate that is not for both uses, serverAuth and clientAuth: nodes dial each other".into()
+        }
         why => format!("has a certificate that does not hold: {why}"),
     })
 }
@@ -64,10 +71,7 @@ impl NodeTls {
         let (key, certificate) = own.own()?;
         let verifier = Arc::new(NodeVerifier::new(roots(&own.authorities)?, cluster)?);
         if certificate.name_of(Kind::Node, cluster) != Some(name) {
-            let named = certificate
-                .identity
-                .as_ref()
-                .map_or("no node or several".into(), ToString::to_string);
+            let named = certificate.identity.as_ref().map_or("no node or several".into(), ToString::to_string);
             return Err(unfit(format!(
                 "has a certificate that names {named}, and this is mareedb:node:{cluster}:{name} (cluster.name, cluster.node_id)"
             )));
@@ -75,9 +79,7 @@ impl NodeTls {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now_unix_s));
         let (first, between) = key.cert.split_first().expect("a key has its certificate");
         verifier.server(first, between, now).map_err(own_problem)?;
-        verifier
-            .verify_client_cert(first, between, now)
-            .map_err(own_problem)?;
+        verifier.verify_client_cert(first, between, now).map_err(own_problem)?;
 
         let shown = public.unwrap_or(own);
         let mut clients = ServerConfig::builder_with_provider(provider())

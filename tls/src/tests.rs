@@ -3,8 +3,7 @@
 use super::*;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
-    KeyPair, SanType,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType,
 };
 use rustls::pki_types::UnixTime;
 use rustls::{ClientConnection, Connection, ServerConnection};
@@ -31,24 +30,12 @@ fn authority(name: &str) -> Authority {
 }
 
 /// Key, certificate and CA.
-fn parts(
-    by: &Authority,
-    uris: &[&str],
-    uses: &[ExtendedKeyUsagePurpose],
-    until: u64,
-) -> [String; 3] {
+fn parts(by: &Authority, uris: &[&str], uses: &[ExtendedKeyUsagePurpose], until: u64) -> [String; 3] {
     let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
-    params.subject_alt_names = uris
-        .iter()
-        .map(|uri| SanType::URI((*uri).try_into().unwrap()))
-        .collect();
+    params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
     params.extended_key_usages = uses.to_vec();
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(until);
-    [
-        key.serialize_pem(),
-        params.signed_by(&key, by).unwrap().pem(),
-        by.pem(),
-    ]
+    [key.serialize_pem(), params.signed_by(&key, by).unwrap().pem(), by.pem()]
 }
 
 fn file(by: &Authority, uri: &str, until: u64) -> String {
@@ -109,34 +96,15 @@ fn sec_5_half_a_file_is_refused_with_the_cause() {
     for (text, cause) in [
         (format!("{key}{own}"), "has no CA"),
         (format!("{own}{root}"), "no private key"),
-        (
-            format!("{other_key}{own}{root}"),
-            "no certificate of its key",
-        ),
-        (
-            format!("{key}{own}{}", authority("other").pem()),
-            "none of its CAs",
-        ),
+        (format!("{other_key}{own}{root}"), "no certificate of its key"),
+        (format!("{key}{own}{}", authority("other").pem()), "none of its CAs"),
         (format!("{key}{own}{}", &root[..200]), "cut short"),
         (String::new(), "no PEM"),
-        (
-            parts(&ca, &[NODE1], &[ServerAuth], until).concat(),
-            "both uses",
-        ),
-        (
-            parts(&ca, &[NODE1, "mareedb:user:prod:anna"], &[], until).concat(),
-            "no node or several",
-        ),
-        (
-            file(&ca, "mareedb:node:prod:node2", until),
-            "names mareedb:node:prod:node2",
-        ),
+        (parts(&ca, &[NODE1], &[ServerAuth], until).concat(), "both uses"),
+        (parts(&ca, &[NODE1, "mareedb:user:prod:anna"], &[], until).concat(), "no node or several"),
+        (file(&ca, "mareedb:node:prod:node2", until), "names mareedb:node:prod:node2"),
     ] {
-        assert!(
-            problem(&text).contains(cause),
-            "{cause}: {}",
-            problem(&text)
-        );
+        assert!(problem(&text).contains(cause), "{cause}: {}", problem(&text));
     }
 }
 
@@ -168,12 +136,7 @@ fn sec_8_between_nodes_a_certificate_holds_for_30_days_after_its_end() {
 #[test]
 fn a_ca_between_is_sent_along() {
     let (root, until) = (authority("root"), now() + DAY_S);
-    let between = CertifiedIssuer::signed_by(
-        authority_params("between"),
-        KeyPair::generate().unwrap(),
-        &root,
-    )
-    .unwrap();
+    let between = CertifiedIssuer::signed_by(authority_params("between"), KeyPair::generate().unwrap(), &root).unwrap();
     let server = node_at(&file(&root, NODE1, until), now()).unwrap();
     takes(&server, &(file(&between, NODE1, until) + &root.pem())).unwrap();
 }

@@ -7,10 +7,7 @@ use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
-    SignatureScheme,
-};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 use std::sync::Arc;
 
 #[derive(Debug)]
@@ -26,10 +23,7 @@ impl NodeVerifier {
     pub(crate) fn new(roots: Arc<RootCertStore>, cluster: &str) -> Result<NodeVerifier, Unfit> {
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
         Ok(NodeVerifier {
-            clients: clients
-                .allow_unauthenticated()
-                .build()
-                .map_err(|_| Unfit::NoAuthority)?,
+            clients: clients.allow_unauthenticated().build().map_err(|_| Unfit::NoAuthority)?,
             roots,
             algorithms: provider().signature_verification_algorithms,
             cluster: cluster.into(),
@@ -44,9 +38,9 @@ impl NodeVerifier {
     ) -> Result<T, Error> {
         let verified = match verify_at(now) {
             // SEC-8: all are issued on one day, and would end the cluster on one.
-            Err(Error::InvalidCertificate(CertificateError::ExpiredContext {
-                not_after, ..
-            })) if now.as_secs().saturating_sub(not_after.as_secs()) <= GRACE_S => {
+            Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }))
+                if now.as_secs().saturating_sub(not_after.as_secs()) <= GRACE_S =>
+            {
                 verify_at(not_after)
             }
             verified => verified,
@@ -67,13 +61,7 @@ impl NodeVerifier {
     ) -> Result<(), Error> {
         let parsed = ParsedCertificate::try_from(own)?;
         self.verify(own, now, |at| {
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                &self.roots,
-                between,
-                at,
-                self.algorithms.all,
-            )
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, between, at, self.algorithms.all)
         })
     }
 }
@@ -114,8 +102,7 @@ impl ServerCertVerifier for NodeVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.server(own, between, now)
-            .map(|()| ServerCertVerified::assertion())
+        self.server(own, between, now).map(|()| ServerCertVerified::assertion())
     }
 
     handshake_signatures!();
@@ -132,9 +119,7 @@ impl ClientCertVerifier for NodeVerifier {
         between: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(own, now, |at| {
-            self.clients.verify_client_cert(own, between, at)
-        })
+        self.verify(own, now, |at| self.clients.verify_client_cert(own, between, at))
     }
 
     handshake_signatures!();
@@ -153,13 +138,7 @@ impl ServerCertVerifier for Onlooker {
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.0.get_or_init(|| {
-            [own]
-                .into_iter()
-                .chain(between)
-                .map(|der| der.clone().into_owned())
-                .collect()
-        });
+        self.0.get_or_init(|| [own].into_iter().chain(between).map(|der| der.clone().into_owned()).collect());
         Err(CertificateError::UnknownIssuer.into())
     }
 
@@ -182,8 +161,6 @@ impl ServerCertVerifier for Onlooker {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider()
-            .signature_verification_algorithms
-            .supported_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
 }

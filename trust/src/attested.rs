@@ -61,10 +61,7 @@ impl AttestedText {
     ) -> Result<Vec<&'k VerifierKey>, (usize, usize)> {
         let mut signers = Vec::new();
         for key in validators.all() {
-            if signatures
-                .iter()
-                .any(|signature| self.is_signed_by(key.public_key(), signature))
-            {
+            if signatures.iter().any(|signature| self.is_signed_by(key.public_key(), signature)) {
                 add_distinct(&mut signers, key);
             }
         }
@@ -88,24 +85,15 @@ mod tests {
     /// BFT-21
     #[test]
     fn three_of_seven_attest_one_value_for_one_nonce() {
-        let secrets: Vec<SigningKey> = (1..=8)
-            .map(|seed| SigningKey::from_bytes(&[seed; 32]))
-            .collect();
+        let secrets: Vec<SigningKey> = (1..=8).map(|seed| SigningKey::from_bytes(&[seed; 32])).collect();
         let key = |secret: &SigningKey| VerifierKey::new("node", secret.verifying_key().to_bytes());
         let validators = Keys::new(secrets[..7].iter().map(key).collect(), 7);
-        let held = Held {
-            value: b"v",
-            create_revision: 1,
-            mod_revision: 2,
-            version: 2,
-        };
+        let held = Held { value: b"v", create_revision: 1, mod_revision: 2, version: 2 };
         let text = AttestedText::new("cluster", "nonce", b"k", Some(held));
         let verify = |against: &AttestedText, signers: &[usize]| {
             let signatures: Vec<_> = signers.iter().map(|at| text.sign(&secrets[*at])).collect();
             let signatures: Vec<&[u8]> = signatures.iter().map(|it| &it[..]).collect();
-            against
-                .verify(&validators, &signatures)
-                .map(|signers| signers.len())
+            against.verify(&validators, &signatures).map(|signers| signers.len())
         };
         assert_eq!(verify(&text, &[0, 3, 6]), Ok(3));
         assert_eq!(verify(&text, &[0, 3, 3, 7]), Err((2, 3)));
@@ -113,24 +101,8 @@ mod tests {
             AttestedText::new("other", "nonce", b"k", Some(held)),
             AttestedText::new("cluster", "later", b"k", Some(held)),
             AttestedText::new("cluster", "nonc", b"ek", Some(held)),
-            AttestedText::new(
-                "cluster",
-                "nonce",
-                b"k",
-                Some(Held {
-                    value: b"w",
-                    ..held
-                }),
-            ),
-            AttestedText::new(
-                "cluster",
-                "nonce",
-                b"k",
-                Some(Held {
-                    mod_revision: 1,
-                    ..held
-                }),
-            ),
+            AttestedText::new("cluster", "nonce", b"k", Some(Held { value: b"w", ..held })),
+            AttestedText::new("cluster", "nonce", b"k", Some(Held { mod_revision: 1, ..held })),
             AttestedText::new("cluster", "nonce", b"k", None),
         ] {
             assert_eq!(verify(&other, &[0, 3, 6]), Err((0, 3)));

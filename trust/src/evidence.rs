@@ -27,8 +27,11 @@ impl Prefix {
     /// The proof does not show it.
     pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), Broken> {
         let (from, to) = (self.size, checkpoint.size);
-        verify_consistency((from, &self.root), (to, &checkpoint.root), &self.path)
-            .map_err(|why| Broken::Inconsistent { from, to, why })
+        verify_consistency((from, &self.root), (to, &checkpoint.root), &self.path).map_err(|why| Broken::Inconsistent {
+            from,
+            to,
+            why,
+        })
     }
 
     /// Verifies that the checkpoint's tree begins with it, and that it has the root that the client has kept.

@@ -96,10 +96,8 @@ impl Evidence {
             return self.note.to_string();
         };
         let hashes = |path: &[Hash]| path.iter().copied().map(Base64).collect();
-        let write = |written: &Written| Write {
-            key: Base64(written.key.clone()),
-            value: written.value.clone().map(Base64),
-        };
+        let write =
+            |written: &Written| Write { key: Base64(written.key.clone()), value: written.value.clone().map(Base64) };
         let receipt = self.receipt.as_ref();
         let writes = receipt.and_then(|receipt| receipt.writes.as_ref());
         let document = Document {
@@ -136,10 +134,7 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
     let note = document.checkpoint.parse();
     let keys = Keys::parse(&document.keys, document.voters.into());
     let hashes = |path: Vec<Base64<Hash>>| path.into_iter().map(|hash| hash.0).collect();
-    let written = |write: Write| Written {
-        key: write.key.0,
-        value: write.value.map(|value| value.0),
-    };
+    let written = |write: Write| Written { key: write.key.0, value: write.value.map(|value| value.0) };
     let (revision, writes) = (document.revision, document.writes);
     let receipt = match (document.leaf, document.data, document.path) {
         (Some(leaf), Some(data), Some(path)) => {

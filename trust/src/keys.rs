@@ -87,11 +87,7 @@ impl Keys {
 
     /// `None`: the voters are the same, as far as `newer` knows their keys.
     pub fn change_to(&self, newer: &Keys) -> Option<KeyChange> {
-        let change = KeyChange {
-            added: newer.without(self),
-            removed: self.without(newer),
-            voters: newer.voters,
-        };
+        let change = KeyChange { added: newer.without(self), removed: self.without(newer), voters: newer.voters };
         (!change.added.is_empty() || newer.voters != self.voters).then_some(change)
     }
 

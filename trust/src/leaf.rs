@@ -108,10 +108,7 @@ pub fn writes_root<'a>(writes: impl IntoIterator<Item = Write<'a>>) -> Hash {
 }
 
 /// Visits the writes of an entry in the order that they have in their tree.
-pub fn in_key_order<'a>(
-    mut writes: impl Iterator<Item = Write<'a>>,
-    mut visit: impl FnMut(Write<'a>),
-) {
+pub fn in_key_order<'a>(mut writes: impl Iterator<Item = Write<'a>>, mut visit: impl FnMut(Write<'a>)) {
     match (writes.next(), writes.next()) {
         // Most entries, without an allocation.
         (Some(only), None) => visit(only),

@@ -54,11 +54,7 @@ impl Frontier {
     /// # Panics
     /// The size is no multiple of 2^`height`.
     pub fn push_subtree(&mut self, height: u32, root: Hash, mut completed: impl FnMut(u32, &Hash)) {
-        assert!(
-            self.size.trailing_zeros() >= height,
-            "a subtree of height {height} after {} leaves",
-            self.size
-        );
+        assert!(self.size.trailing_zeros() >= height, "a subtree of height {height} after {} leaves", self.size);
         let mut root = root;
         for above in 1..=(self.size >> height).trailing_ones() {
             let left = self.roots.pop().expect("a root for each bit of the size");
@@ -91,19 +87,11 @@ fn children(node: &Range<u64>) -> (Range<u64>, Range<u64>) {
 }
 
 /// Goes down from the root towards `leaf` until `is_there`. Returns that node, and the siblings on the way, the lowest first.
-fn descend(
-    size: u64,
-    leaf: u64,
-    is_there: impl Fn(&Range<u64>) -> bool,
-) -> (Range<u64>, Vec<Range<u64>>) {
+fn descend(size: u64, leaf: u64, is_there: impl Fn(&Range<u64>) -> bool) -> (Range<u64>, Vec<Range<u64>>) {
     let (mut node, mut siblings) = (0..size, Vec::new());
     while !is_there(&node) {
         let (left, right) = children(&node);
-        let (next, sibling) = if leaf < left.end {
-            (left, right)
-        } else {
-            (right, left)
-        };
+        let (next, sibling) = if leaf < left.end { (left, right) } else { (right, left) };
         siblings.push(sibling);
         node = next;
     }
@@ -143,11 +131,7 @@ pub fn consistency_ranges(from: u64, to: u64) -> Result<Vec<Range<u64>>, ProofEr
 
 fn check_length(ranges: &[Range<u64>], proof: &[Hash]) -> Result<(), ProofError> {
     let (expected, found) = (ranges.len(), proof.len());
-    if expected == found {
-        Ok(())
-    } else {
-        Err(ProofError::Length { expected, found })
-    }
+    if expected == found { Ok(()) } else { Err(ProofError::Length { expected, found }) }
 }
 
 fn check_roots(are_equal: bool) -> Result<(), ProofError> {
@@ -167,11 +151,7 @@ pub fn verify_inclusion(
     check_length(&ranges, proof)?;
     let mut found = *hash;
     for (range, sibling) in ranges.iter().zip(proof) {
-        found = if range.start < leaf {
-            node_hash(sibling, &found)
-        } else {
-            node_hash(&found, sibling)
-        };
+        found = if range.start < leaf { node_hash(sibling, &found) } else { node_hash(&found, sibling) };
     }
     check_roots(found == *root)
 }

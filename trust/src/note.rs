@@ -133,18 +133,12 @@ impl Note {
     /// A note without a signature.
     pub fn new(checkpoint: Checkpoint) -> Note {
         let signatures = Vec::new();
-        Note {
-            checkpoint,
-            signatures,
-        }
+        Note { checkpoint, signatures }
     }
 
     /// Adds what [`Checkpoint::sign`] gave for this key.
     pub fn add_signature(&mut self, key: &VerifierKey, signature: &[u8]) {
-        self.signatures.push(Signature {
-            name: key.name.clone(),
-            bytes: [&key.id()[..], signature].concat(),
-        });
+        self.signatures.push(Signature { name: key.name.clone(), bytes: [&key.id()[..], signature].concat() });
     }
 
     /// The signatures that claim to be by this key: they have its name and its id.
@@ -179,10 +173,7 @@ impl FromStr for Note {
             let why = || format!("signature {number} does not have the form '{DASH}NAME BASE64'");
             Signature::parse(line).ok_or_else(|| Malformed(why()))
         });
-        Ok(Note {
-            checkpoint,
-            signatures: signatures.collect::<Result<_, _>>()?,
-        })
+        Ok(Note { checkpoint, signatures: signatures.collect::<Result<_, _>>()? })
     }
 }
 

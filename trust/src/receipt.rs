@@ -18,10 +18,7 @@ pub struct Written {
 impl Written {
     /// It, borrowed.
     pub fn as_write(&self) -> Write<'_> {
-        Write {
-            key: &self.key,
-            value: self.value.as_deref(),
-        }
+        Write { key: &self.key, value: self.value.as_deref() }
     }
 }
 
@@ -58,9 +55,7 @@ impl Receipt {
             return Err(Broken::OtherRevision { expected, found });
         }
         match &self.writes {
-            Some(writes)
-                if writes_root(writes.iter().map(Written::as_write)) != self.data.writes =>
-            {
+            Some(writes) if writes_root(writes.iter().map(Written::as_write)) != self.data.writes => {
                 Err(Broken::OtherWrites { revision })
             }
             _ => Ok(()),

@@ -62,8 +62,7 @@ impl SignedText {
 
     /// Adds bytes after their length, so that no two writes have one text.
     fn field(&mut self, bytes: &[u8]) {
-        self.0
-            .extend_from_slice(&(bytes.len() as u64).to_be_bytes());
+        self.0.extend_from_slice(&(bytes.len() as u64).to_be_bytes());
         self.0.extend_from_slice(bytes);
     }
 
@@ -142,10 +141,7 @@ pub struct WriteSignature {
 
 impl fmt::Display for WriteSignature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (key, signature) = (
-            STANDARD.encode(self.public_key),
-            STANDARD.encode(self.signature),
-        );
+        let (key, signature) = (STANDARD.encode(self.public_key), STANDARD.encode(self.signature));
         write!(f, "{key} {} {signature}", self.expires_unix_ms)
     }
 }
@@ -155,23 +151,19 @@ impl FromStr for WriteSignature {
 
     fn from_str(text: &str) -> Result<WriteSignature, Malformed> {
         fn bytes<const N: usize>(text: &str, what: &str) -> Result<[u8; N], Malformed> {
-            let bytes = STANDARD
-                .decode(text)
-                .ok()
-                .and_then(|bytes| bytes.try_into().ok());
+            let bytes = STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
             bytes.ok_or_else(|| Malformed::new(format!("{what} is not {N} bytes in base64")))
         }
-        let [key, expires, signature] = text.split_ascii_whitespace().collect::<Vec<_>>()[..]
-        else {
+        let [key, expires, signature] = text.split_ascii_whitespace().collect::<Vec<_>>()[..] else {
             return Err(Malformed::new(
                 "three parts are wanted, with spaces between them: public key, expiry, signature",
             ));
         };
         Ok(WriteSignature {
             public_key: bytes(key, "the public key")?,
-            expires_unix_ms: expires.parse().map_err(|_| {
-                Malformed::new("the expiry is no number of milliseconds since 1970")
-            })?,
+            expires_unix_ms: expires
+                .parse()
+                .map_err(|_| Malformed::new("the expiry is no number of milliseconds since 1970"))?,
             signature: bytes(signature, "the signature")?,
         })
     }
@@ -179,8 +171,6 @@ impl FromStr for WriteSignature {
 
 /// Whether the bytes are a key and its signature of the text, by the strict rules of Ed25519.
 pub(crate) fn is_signature(public_key: &[u8], text: &[u8], signature: &[u8]) -> bool {
-    let both = VerifyingKey::try_from(public_key)
-        .ok()
-        .zip(Signature::from_slice(signature).ok());
+    let both = VerifyingKey::try_from(public_key).ok().zip(Signature::from_slice(signature).ok());
     both.is_some_and(|(key, signature)| key.verify_strict(text, &signature).is_ok())
 }

@@ -129,10 +129,7 @@ pub struct Replica {
 
 impl ClusterStatus {
     /// Converts the gRPC message; keys are written in `encoding`.
-    pub fn from_proto(
-        status: &v1::ClusterStatusResponse,
-        encoding: Encoding,
-    ) -> Result<Self, TextError> {
+    pub fn from_proto(status: &v1::ClusterStatusResponse, encoding: Encoding) -> Result<Self, TextError> {
         Ok(ClusterStatus {
             schema_version: status.schema_version,
             cluster_id: status.cluster_id.clone(),
@@ -147,11 +144,7 @@ impl ClusterStatus {
             replication_lag_ms_max: status.replication_lag_ms_max,
             bft_mode: status.bft_mode,
             members: status.members.iter().map(Member::from).collect(),
-            groups: status
-                .groups
-                .iter()
-                .map(|group| Group::from_proto(group, encoding))
-                .collect::<Result<_, _>>()?,
+            groups: status.groups.iter().map(|group| Group::from_proto(group, encoding)).collect::<Result<_, _>>()?,
             observed_by: status.observed_by.clone(),
             notices: status.notices.clone(),
             licence: status.licence.as_ref().map(Licence::from),
@@ -292,9 +285,7 @@ impl From<&v1::JobsResponse> for Jobs {
             done_bytes: job.done_bytes,
             total_bytes: job.total_bytes,
         });
-        Jobs {
-            jobs: jobs.collect(),
-        }
+        Jobs { jobs: jobs.collect() }
     }
 }
 
@@ -307,9 +298,7 @@ pub struct TransferAnswer {
 
 impl From<&v1::TransferLeadershipResponse> for TransferAnswer {
     fn from(answer: &v1::TransferLeadershipResponse) -> Self {
-        TransferAnswer {
-            leader: answer.leader.clone(),
-        }
+        TransferAnswer { leader: answer.leader.clone() }
     }
 }
 
@@ -357,11 +346,7 @@ mod tests {
                 leader: None,
                 term: 4,
                 commit_index: Some(9),
-                replicas: vec![v1::Replica {
-                    id: 5,
-                    node: "node1".into(),
-                    kind: "voter".into(),
-                }],
+                replicas: vec![v1::Replica { id: 5, node: "node1".into(), kind: "voter".into() }],
             }],
             observed_by: "node2".into(),
             notices: Vec::new(),
@@ -388,10 +373,7 @@ mod tests {
                     "kind": "voter"}]}],
                 "observed_by": "node2", "notices": []})
         );
-        assert_eq!(
-            serde_json::from_value::<ClusterStatus>(json).unwrap(),
-            document
-        );
+        assert_eq!(serde_json::from_value::<ClusterStatus>(json).unwrap(), document);
     }
 
     #[test]
@@ -400,12 +382,7 @@ mod tests {
         let mut json = serde_json::to_value(&document).unwrap();
         json["regions"] = json!(["north"]);
         json["verdict"] = json!("sleeping");
-        assert_eq!(
-            serde_json::from_value::<ClusterStatus>(json)
-                .unwrap()
-                .verdict,
-            "sleeping"
-        );
+        assert_eq!(serde_json::from_value::<ClusterStatus>(json).unwrap().verdict, "sleeping");
     }
 
     #[test]
@@ -429,9 +406,7 @@ mod tests {
 
     #[test]
     fn a_transfer() {
-        let answer = v1::TransferLeadershipResponse {
-            leader: "node2".into(),
-        };
+        let answer = v1::TransferLeadershipResponse { leader: "node2".into() };
         let json = serde_json::to_value(TransferAnswer::from(&answer)).unwrap();
         assert_eq!(json, json!({"leader": "node2"}));
     }

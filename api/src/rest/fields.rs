@@ -86,10 +86,7 @@ mod tests {
 
     #[test]
     fn revisions_keep_all_their_digits() {
-        let difference = Difference {
-            revision: Some(u64::MAX),
-            ..Difference::default()
-        };
+        let difference = Difference { revision: Some(u64::MAX), ..Difference::default() };
         let document = serde_json::to_value(&difference).unwrap();
         assert_eq!(document["revision"], "18446744073709551615");
         assert!(document["log_index"].is_null());

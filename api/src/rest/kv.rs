@@ -47,18 +47,12 @@ pub struct OnExpiry {
 impl OnExpiry {
     fn from_proto(put: &v1::OnExpiry, encoding: Encoding) -> Result<Self, TextError> {
         let value = put.value.as_ref().map(|value| encoding.write(value));
-        Ok(OnExpiry {
-            key: encoding.write(&put.key)?,
-            value: value.transpose()?,
-        })
+        Ok(OnExpiry { key: encoding.write(&put.key)?, value: value.transpose()? })
     }
 
     pub(super) fn to_proto(&self, encoding: Encoding) -> Result<v1::OnExpiry, TextError> {
         let value = self.value.as_ref().map(|value| encoding.read(value));
-        Ok(v1::OnExpiry {
-            key: encoding.read(&self.key)?,
-            value: value.transpose()?,
-        })
+        Ok(v1::OnExpiry { key: encoding.read(&self.key)?, value: value.transpose()? })
     }
 }
 
@@ -110,11 +104,7 @@ impl Item {
             by: item.by.clone(),
             expires_unix_ms: (item.expires_unix_ms != 0).then_some(item.expires_unix_ms),
             lease: (item.lease != 0).then_some(Decimal(item.lease)),
-            on_expiry: item
-                .on_expiry
-                .as_ref()
-                .map(|put| OnExpiry::from_proto(put, encoding))
-                .transpose()?,
+            on_expiry: item.on_expiry.as_ref().map(|put| OnExpiry::from_proto(put, encoding)).transpose()?,
         })
     }
 
@@ -129,29 +119,18 @@ impl Item {
             by: self.by.clone(),
             expires_unix_ms: self.expires_unix_ms.unwrap_or(0),
             lease: self.lease.unwrap_or_default().0,
-            on_expiry: self
-                .on_expiry
-                .as_ref()
-                .map(|put| put.to_proto(encoding))
-                .transpose()?,
+            on_expiry: self.on_expiry.as_ref().map(|put| put.to_proto(encoding)).transpose()?,
         })
     }
 
     /// [`Item::from_proto`] of an item that may be absent.
-    pub(super) fn of(
-        item: Option<&v1::Item>,
-        encoding: Encoding,
-    ) -> Result<Option<Self>, TextError> {
-        item.map(|item| Item::from_proto(item, encoding))
-            .transpose()
+    pub(super) fn of(item: Option<&v1::Item>, encoding: Encoding) -> Result<Option<Self>, TextError> {
+        item.map(|item| Item::from_proto(item, encoding)).transpose()
     }
 
     /// [`Item::from_proto`] of several.
     pub(super) fn all(items: &[v1::Item], encoding: Encoding) -> Result<Vec<Self>, TextError> {
-        items
-            .iter()
-            .map(|item| Item::from_proto(item, encoding))
-            .collect()
+        items.iter().map(|item| Item::from_proto(item, encoding)).collect()
     }
 }
 
@@ -176,10 +155,7 @@ pub struct DeleteAnswer {
 
 impl From<&v1::DeleteResponse> for DeleteAnswer {
     fn from(answer: &v1::DeleteResponse) -> Self {
-        DeleteAnswer {
-            deleted: answer.deleted,
-            revision: answer.revision.filter(|_| answer.deleted).map(Decimal),
-        }
+        DeleteAnswer { deleted: answer.deleted, revision: answer.revision.filter(|_| answer.deleted).map(Decimal) }
     }
 }
 
@@ -194,10 +170,7 @@ pub struct DeleteRangeAnswer {
 
 impl From<v1::DeleteRangeResponse> for DeleteRangeAnswer {
     fn from(answer: v1::DeleteRangeResponse) -> Self {
-        DeleteRangeAnswer {
-            deleted: answer.deleted,
-            revision: Decimal(answer.revision),
-        }
+        DeleteRangeAnswer { deleted: answer.deleted, revision: Decimal(answer.revision) }
     }
 }
 
@@ -212,10 +185,7 @@ pub struct CountAnswer {
 
 impl From<v1::CountResponse> for CountAnswer {
     fn from(answer: v1::CountResponse) -> Self {
-        CountAnswer {
-            count: answer.count,
-            revision: Decimal(answer.revision),
-        }
+        CountAnswer { count: answer.count, revision: Decimal(answer.revision) }
     }
 }
 
@@ -241,10 +211,7 @@ pub struct RetainedPrefix {
 
 impl Retention {
     /// Converts the gRPC message.
-    pub fn from_proto(
-        answer: &v1::RetentionResponse,
-        encoding: Encoding,
-    ) -> Result<Self, TextError> {
+    pub fn from_proto(answer: &v1::RetentionResponse, encoding: Encoding) -> Result<Self, TextError> {
         let prefixes = answer.prefixes.iter().map(|it| {
             Ok(RetainedPrefix {
                 prefix: encoding.write(&it.prefix)?,
@@ -279,11 +246,7 @@ impl RangeAnswer {
         next_page_token: Option<String>,
         encoding: Encoding,
     ) -> Result<Self, TextError> {
-        Ok(RangeAnswer {
-            items: Item::all(items, encoding)?,
-            next_page_token,
-            revision: Decimal(revision),
-        })
+        Ok(RangeAnswer { items: Item::all(items, encoding)?, next_page_token, revision: Decimal(revision) })
     }
 }
 
@@ -306,29 +269,19 @@ mod tests {
 
     #[test]
     fn shapes_are_those_of_the_contract() {
-        let page =
-            RangeAnswer::from_proto(&[item()], 9, Some("t".into()), Encoding::Base64).unwrap();
+        let page = RangeAnswer::from_proto(&[item()], 9, Some("t".into()), Encoding::Base64).unwrap();
         assert_eq!(
             serde_json::to_value(page).unwrap(),
             json!({"items": [{"key": "aw==", "value": "dg==", "create_revision": "18446744073709551615",
                 "mod_revision": "1152921504606846976", "version": 3}], "next_page_token": "t", "revision": "9"})
         );
-        let deleted = v1::DeleteResponse {
-            deleted: true,
-            revision: Some(7),
-        };
+        let deleted = v1::DeleteResponse { deleted: true, revision: Some(7) };
         assert_eq!(
             serde_json::to_value(DeleteAnswer::from(&deleted)).unwrap(),
             json!({"deleted": true, "revision": "7"})
         );
-        let absent = v1::DeleteResponse {
-            deleted: false,
-            revision: None,
-        };
-        assert_eq!(
-            serde_json::to_value(DeleteAnswer::from(&absent)).unwrap(),
-            json!({"deleted": false})
-        );
+        let absent = v1::DeleteResponse { deleted: false, revision: None };
+        assert_eq!(serde_json::to_value(DeleteAnswer::from(&absent)).unwrap(), json!({"deleted": false}));
     }
 
     #[test]
@@ -337,10 +290,7 @@ mod tests {
         assert_eq!((plain.key.as_str(), plain.value.as_str()), ("k", "v"));
         let mut binary = item();
         binary.value = vec![0xff].into();
-        assert_eq!(
-            Item::from_proto(&binary, Encoding::Utf8),
-            Err(TextError::NotUtf8)
-        );
+        assert_eq!(Item::from_proto(&binary, Encoding::Utf8), Err(TextError::NotUtf8));
     }
 
     proptest! {

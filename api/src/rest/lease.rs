@@ -29,11 +29,7 @@ impl Lease {
             lease: Decimal(lease.lease),
             ttl_ms: lease.ttl_ms,
             expires_unix_ms: (lease.expires_unix_ms != 0).then_some(lease.expires_unix_ms),
-            keys: lease
-                .keys
-                .iter()
-                .map(|key| encoding.write(key))
-                .collect::<Result<_, _>>()?,
+            keys: lease.keys.iter().map(|key| encoding.write(key)).collect::<Result<_, _>>()?,
             more: lease.more,
         })
     }

@@ -20,22 +20,17 @@ mod txn_answer;
 mod watch;
 
 pub use crate::v1::{History, Overview, Reason, Step};
-pub use cluster::{
-    ClusterStatus, Election, Elections, Group, Job, Jobs, Licence, Member, Replica, TransferAnswer,
-};
+pub use cluster::{ClusterStatus, Election, Elections, Group, Job, Jobs, Licence, Member, Replica, TransferAnswer};
 pub use error::ErrorBody;
 pub use kv::{
-    CountAnswer, DeleteAnswer, DeleteRangeAnswer, Item, OnExpiry, Order, PutAnswer, RangeAnswer,
-    RetainedPrefix, Retention,
+    CountAnswer, DeleteAnswer, DeleteRangeAnswer, Item, OnExpiry, Order, PutAnswer, RangeAnswer, RetainedPrefix,
+    Retention,
 };
 pub use lease::{Holders, Lease, Leases, LockAnswer, RevokeAnswer};
 pub use node::{Daemon, Disk, LastExit, Link, LocalReplica, NodeStatus};
 pub use number::{Decimal, Scalar, lenient_u64};
 pub use path::{PathError, decode_key, encode_key};
 pub use text::{Encoding, TextError};
-pub use txn::{
-    Compare, CompareOp, CompareTarget, GetOp, KeyOp, KeysOp, Op, PutOp, RangeOp, TakeOp, TxnBody,
-    TxnError,
-};
+pub use txn::{Compare, CompareOp, CompareTarget, GetOp, KeyOp, KeysOp, Op, PutOp, RangeOp, TakeOp, TxnBody, TxnError};
 pub use txn_answer::{OpResult, TxnAnswer};
 pub use watch::{Change, ChangeKind, Changes, Versions};

@@ -231,12 +231,7 @@ mod tests {
                 restarts: 1,
                 rss_bytes: 4096,
                 heartbeat_age_ms: 3,
-                last_exit: Some(v1::LastExit {
-                    at_unix_ms: 1,
-                    signal: Some(9),
-                    code: None,
-                    reason: "killed".into(),
-                }),
+                last_exit: Some(v1::LastExit { at_unix_ms: 1, signal: Some(9), code: None, reason: "killed".into() }),
             }],
             links: vec![v1::Link {
                 from: "gatewayd".into(),
@@ -280,9 +275,6 @@ mod tests {
                     "encrypted": false},
                 "security": null})
         );
-        assert_eq!(
-            serde_json::from_value::<NodeStatus>(json).unwrap(),
-            document
-        );
+        assert_eq!(serde_json::from_value::<NodeStatus>(json).unwrap(), document);
     }
 }

@@ -33,9 +33,8 @@ impl<'de> Deserialize<'de> for Decimal {
 pub fn lenient_u64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     match Scalar::deserialize(deserializer)? {
         Scalar::Number(n) => Ok(n),
-        Scalar::Text(text) => parse_decimal(&text).ok_or_else(|| {
-            de::Error::invalid_value(de::Unexpected::Str(&text), &"an integer below 2^64")
-        }),
+        Scalar::Text(text) => parse_decimal(&text)
+            .ok_or_else(|| de::Error::invalid_value(de::Unexpected::Str(&text), &"an integer below 2^64")),
     }
 }
 
@@ -127,10 +126,7 @@ mod tests {
             "{}",
             "\"१\"",
         ] {
-            assert!(
-                serde_json::from_str::<Decimal>(hostile).is_err(),
-                "{hostile}"
-            );
+            assert!(serde_json::from_str::<Decimal>(hostile).is_err(), "{hostile}");
         }
     }
 }

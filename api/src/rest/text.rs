@@ -40,19 +40,14 @@ impl Encoding {
     pub fn write(self, bytes: &[u8]) -> Result<String, TextError> {
         match self {
             Encoding::Base64 => Ok(ENGINE.encode(bytes)),
-            Encoding::Utf8 => std::str::from_utf8(bytes)
-                .map(str::to_owned)
-                .map_err(|_| TextError::NotUtf8),
+            Encoding::Utf8 => std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| TextError::NotUtf8),
         }
     }
 
     /// Converts text to bytes.
     pub fn read(self, text: &str) -> Result<Bytes, TextError> {
         match self {
-            Encoding::Base64 => ENGINE
-                .decode(text)
-                .map(Bytes::from)
-                .map_err(|_| TextError::NotBase64),
+            Encoding::Base64 => ENGINE.decode(text).map(Bytes::from).map_err(|_| TextError::NotBase64),
             Encoding::Utf8 => Ok(Bytes::copy_from_slice(text.as_bytes())),
         }
     }
@@ -98,11 +93,7 @@ mod tests {
     fn what_has_no_form_is_an_error() {
         assert_eq!(Encoding::Utf8.write(&[0xff]), Err(TextError::NotUtf8));
         for text in ["a", "a-_b", "YQ=a", "Y Q", "é"] {
-            assert_eq!(
-                Encoding::Base64.read(text),
-                Err(TextError::NotBase64),
-                "{text}"
-            );
+            assert_eq!(Encoding::Base64.read(text), Err(TextError::NotBase64), "{text}");
         }
         assert_eq!("UTF8".parse::<Encoding>(), Err(TextError::UnknownEncoding));
     }

@@ -262,10 +262,7 @@ impl TxnBody {
 }
 
 fn read(encoding: Encoding, text: &str, at: &str, field: &str) -> Result<bytes::Bytes, TxnError> {
-    encoding.read(text).map_err(|source| TxnError::Text {
-        at: format!("{at}.{field}"),
-        source,
-    })
+    encoding.read(text).map_err(|source| TxnError::Text { at: format!("{at}.{field}"), source })
 }
 
 impl Compare {
@@ -309,42 +306,28 @@ impl Compare {
 
 /// `revision` and `at` of a read, as the gRPC message has them.
 fn past(revision: Option<Decimal>, time: Option<&str>, at: &str) -> Result<(u64, u64), TxnError> {
-    let unix_ms = time
-        .map(crate::time::parse)
-        .transpose()
-        .map_err(|source| TxnError::Time {
-            at: format!("{at}.at"),
-            source,
-        })?;
+    let unix_ms =
+        time.map(crate::time::parse).transpose().map_err(|source| TxnError::Time { at: format!("{at}.at"), source })?;
     Ok((revision.unwrap_or_default().0, unix_ms.unwrap_or(0)))
 }
 
 /// `ttl_ms` and `lease` of a write, as the gRPC message has them. There 0 is none, and would make a key that never ends.
 fn life(ttl_ms: Option<Decimal>, lease: Option<Decimal>, at: &str) -> Result<(u64, u64), TxnError> {
     let number = |given: Option<Decimal>, field| match given {
-        Some(Decimal(0)) => Err(TxnError::Constant {
-            at: format!("{at}.{field}"),
-            expected: "more than 0, or left out",
-        }),
+        Some(Decimal(0)) => {
+            Err(TxnError::Constant { at: format!("{at}.{field}"), expected: "more than 0, or left out" })
+        }
         given => Ok(given.unwrap_or_default().0),
     };
     Ok((number(ttl_ms, "ttl_ms")?, number(lease, "lease")?))
 }
 
 /// `prefix`, `start` and `end` of an operation.
-fn keys(
-    [prefix, start, end]: [&Option<String>; 3],
-    encoding: Encoding,
-    at: &str,
-) -> Result<v1::KeyRange, TxnError> {
+fn keys([prefix, start, end]: [&Option<String>; 3], encoding: Encoding, at: &str) -> Result<v1::KeyRange, TxnError> {
     if prefix.is_some() && (start.is_some() || end.is_some()) {
         return Err(TxnError::PrefixAndBounds { at: at.to_owned() });
     }
-    let bound = |text: &Option<String>, field| {
-        text.as_ref()
-            .map(|text| read(encoding, text, at, field))
-            .transpose()
-    };
+    let bound = |text: &Option<String>, field| text.as_ref().map(|text| read(encoding, text, at, field)).transpose();
     Ok(v1::KeyRange {
         start: bound(start, "start")?.unwrap_or_default(),
         end: bound(end, "end")?.unwrap_or_default(),
@@ -356,49 +339,29 @@ fn keys(
 impl Op {
     fn to_proto(&self, encoding: Encoding, at: &str) -> Result<v1::Op, TxnError> {
         use v1::op;
-        let keys_of = |op: &KeysOp, name| {
-            keys(
-                [&op.prefix, &op.start, &op.end],
-                encoding,
-                &format!("{at}.{name}"),
-            )
-        };
+        let keys_of = |op: &KeysOp, name| keys([&op.prefix, &op.start, &op.end], encoding, &format!("{at}.{name}"));
         let op = match self {
             Op::Put(put) => {
                 let (ttl_ms, lease) = life(put.ttl_ms, put.lease, &format!("{at}.put"))?;
-                let on_expiry = put
-                    .on_expiry
-                    .as_ref()
-                    .map(|put| put.to_proto(encoding))
-                    .transpose();
+                let on_expiry = put.on_expiry.as_ref().map(|put| put.to_proto(encoding)).transpose();
                 op::Op::Put(op::Put {
                     key: read(encoding, &put.key, at, "put.key")?,
                     value: read(encoding, &put.value, at, "put.value")?,
                     ttl_ms,
                     lease,
-                    on_expiry: on_expiry.map_err(|source| TxnError::Text {
-                        at: format!("{at}.put.on_expiry"),
-                        source,
-                    })?,
+                    on_expiry: on_expiry
+                        .map_err(|source| TxnError::Text { at: format!("{at}.put.on_expiry"), source })?,
                 })
             }
             Op::Get(get) => {
-                let (revision, at_unix_ms) =
-                    past(get.revision, get.at.as_deref(), &format!("{at}.get"))?;
-                op::Op::Get(op::Get {
-                    key: read(encoding, &get.key, at, "get.key")?,
-                    revision,
-                    at_unix_ms,
-                })
+                let (revision, at_unix_ms) = past(get.revision, get.at.as_deref(), &format!("{at}.get"))?;
+                op::Op::Get(op::Get { key: read(encoding, &get.key, at, "get.key")?, revision, at_unix_ms })
             }
-            Op::Delete(delete) => op::Op::Delete(op::Delete {
-                key: read(encoding, &delete.key, at, "delete.key")?,
-            }),
+            Op::Delete(delete) => op::Op::Delete(op::Delete { key: read(encoding, &delete.key, at, "delete.key")? }),
             Op::Range(range) => {
                 let at = format!("{at}.range");
-                let v1::KeyRange {
-                    start, end, prefix, ..
-                } = keys([&range.prefix, &range.start, &range.end], encoding, &at)?;
+                let v1::KeyRange { start, end, prefix, .. } =
+                    keys([&range.prefix, &range.start, &range.end], encoding, &at)?;
                 let (revision, at_unix_ms) = past(range.revision, range.at.as_deref(), &at)?;
                 op::Op::Range(op::Range {
                     start,
@@ -417,11 +380,7 @@ impl Op {
                 op::Op::Take(op::Take {
                     prefix: read(encoding, &take.prefix, at, "take.prefix")?,
                     order: take.order.unwrap_or_default().into(),
-                    to: take
-                        .to
-                        .as_ref()
-                        .map(|to| read(encoding, to, at, "take.to"))
-                        .transpose()?,
+                    to: take.to.as_ref().map(|to| read(encoding, to, at, "take.to")).transpose()?,
                     ttl_ms,
                     lease,
                     put_back: take.put_back,

@@ -75,34 +75,18 @@ impl TxnAnswer {
 }
 
 impl OpResult {
-    fn from_proto(
-        result: &v1::op_result::Result,
-        encoding: Encoding,
-    ) -> Result<OpResult, TextError> {
+    fn from_proto(result: &v1::op_result::Result, encoding: Encoding) -> Result<OpResult, TextError> {
         use v1::op_result::Result as Kind;
         Ok(match result {
             Kind::Put(_) => OpResult::Put {},
-            Kind::Get(get) => OpResult::Get {
-                item: Item::of(get.item.as_ref(), encoding)?,
-            },
-            Kind::Delete(delete) => OpResult::Delete {
-                deleted: delete.deleted,
-            },
-            Kind::Range(range) => OpResult::Range {
-                items: Item::all(&range.items, encoding)?,
-                more: range.more,
-            },
+            Kind::Get(get) => OpResult::Get { item: Item::of(get.item.as_ref(), encoding)? },
+            Kind::Delete(delete) => OpResult::Delete { deleted: delete.deleted },
+            Kind::Range(range) => OpResult::Range { items: Item::all(&range.items, encoding)?, more: range.more },
             Kind::Count(count) => OpResult::Count { count: count.count },
-            Kind::DeleteRange(range) => OpResult::DeleteRange {
-                deleted: range.deleted,
-            },
+            Kind::DeleteRange(range) => OpResult::DeleteRange { deleted: range.deleted },
             Kind::Take(take) => OpResult::Take {
                 item: Item::of(take.item.as_ref(), encoding)?,
-                moved_to: take
-                    .moved_to
-                    .as_ref()
-                    .map(|key| encoding.write(key))
-                    .transpose()?,
+                moved_to: take.moved_to.as_ref().map(|key| encoding.write(key)).transpose()?,
             },
         })
     }

@@ -24,11 +24,7 @@ fn a_whole_transaction() {
     .unwrap();
     let message = body.to_proto(Encoding::Utf8).unwrap();
     use v1::compare::{Operator, Target};
-    let compare: Vec<_> = message
-        .compare
-        .iter()
-        .map(|c| (c.op(), c.target.clone().unwrap()))
-        .collect();
+    let compare: Vec<_> = message.compare.iter().map(|c| (c.op(), c.target.clone().unwrap())).collect();
     assert_eq!(
         compare,
         [
@@ -41,19 +37,11 @@ fn a_whole_transaction() {
     assert_eq!(message.success.len(), 4);
     assert_eq!(
         message.success[3].op,
-        Some(v1::op::Op::Range(v1::op::Range {
-            prefix: Some("c".into()),
-            limit: 10,
-            ..Default::default()
-        }))
+        Some(v1::op::Op::Range(v1::op::Range { prefix: Some("c".into()), limit: 10, ..Default::default() }))
     );
     assert_eq!(
         message.failure[0].op,
-        Some(v1::op::Op::Range(v1::op::Range {
-            start: "c".into(),
-            end: "d".into(),
-            ..Default::default()
-        }))
+        Some(v1::op::Op::Range(v1::op::Range { start: "c".into(), end: "d".into(), ..Default::default() }))
     );
     // And the document survives being written.
     let again: TxnBody = serde_json::from_value(serde_json::to_value(&body).unwrap()).unwrap();
@@ -62,39 +50,21 @@ fn a_whole_transaction() {
 
 #[test]
 fn errors_have_the_path_of_the_field() {
-    let at = |text: &str, encoding| {
-        parse(text)
-            .unwrap()
-            .to_proto(encoding)
-            .unwrap_err()
-            .to_string()
-    };
+    let at = |text: &str, encoding| parse(text).unwrap().to_proto(encoding).unwrap_err().to_string();
     assert_eq!(
-        at(
-            r#"{"success": [{"get": {"key": "YQ=="}}, {"put": {"key": "YQ==", "value": "?"}}]}"#,
-            Encoding::Base64
-        ),
+        at(r#"{"success": [{"get": {"key": "YQ=="}}, {"put": {"key": "YQ==", "value": "?"}}]}"#, Encoding::Base64),
         "success[1].put.value: the text is not base64; for plain text add ?encoding=utf8"
     );
     assert_eq!(
-        at(
-            r#"{"compare": [{"key": "a", "target": "version", "op": "==", "value": "x"}]}"#,
-            Encoding::Utf8
-        ),
+        at(r#"{"compare": [{"key": "a", "target": "version", "op": "==", "value": "x"}]}"#, Encoding::Utf8),
         "compare[0].value: must be an integer below 2^64, as a decimal string or a number"
     );
     assert_eq!(
-        at(
-            r#"{"compare": [{"key": "a", "target": "value", "op": "==", "value": 1}]}"#,
-            Encoding::Utf8
-        ),
+        at(r#"{"compare": [{"key": "a", "target": "value", "op": "==", "value": 1}]}"#, Encoding::Utf8),
         "compare[0].value: must be a string, as the target is the value"
     );
     assert_eq!(
-        at(
-            r#"{"failure": [{"range": {"prefix": "a", "end": "b"}}]}"#,
-            Encoding::Utf8
-        ),
+        at(r#"{"failure": [{"range": {"prefix": "a", "end": "b"}}]}"#, Encoding::Utf8),
         "failure[0].range: give either prefix, or start and end"
     );
 }
@@ -148,10 +118,7 @@ fn an_answer_has_the_shape_of_the_contract() {
             result(Kind::Put(Put {})),
             result(Kind::Get(Get { item: None })),
             result(Kind::Delete(Delete { deleted: true })),
-            result(Kind::Range(Range {
-                items: vec![item],
-                more: true,
-            })),
+            result(Kind::Range(Range { items: vec![item], more: true })),
         ],
     };
     let document = TxnAnswer::from_proto(&answer, Encoding::Utf8).unwrap();

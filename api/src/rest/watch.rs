@@ -42,11 +42,7 @@ impl Change {
     pub fn from_proto(change: &v1::Change, encoding: Encoding) -> Result<Self, TextError> {
         Ok(Change {
             revision: Decimal(change.revision),
-            kind: if change.item.is_some() {
-                ChangeKind::Put
-            } else {
-                ChangeKind::Delete
-            },
+            kind: if change.item.is_some() { ChangeKind::Put } else { ChangeKind::Delete },
             key: encoding.write(&change.key)?,
             expired: change.expired,
             by: change.by.clone(),
@@ -57,10 +53,7 @@ impl Change {
 
     /// [`Change::from_proto`] of several.
     pub fn all(changes: &[v1::Change], encoding: Encoding) -> Result<Vec<Self>, TextError> {
-        changes
-            .iter()
-            .map(|change| Change::from_proto(change, encoding))
-            .collect()
+        changes.iter().map(|change| Change::from_proto(change, encoding)).collect()
     }
 }
 

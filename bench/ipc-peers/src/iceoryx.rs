@@ -46,9 +46,7 @@ pub(crate) fn run(job: &Job) -> Result<Option<Figure>, Error> {
             to.await_subscribers(0)?;
             Ok(None)
         }
-        (Load::Flow { .. }, Side::Sink) => {
-            Incoming::new(&node, job, "requests")?.receive(Sink::new(load))
-        }
+        (Load::Flow { .. }, Side::Sink) => Incoming::new(&node, job, "requests")?.receive(Sink::new(load)),
         (Load::RoundTrip { .. }, Side::Source) => {
             let from = Incoming::new(&node, job, "answers")?;
             let to = Outgoing::new(&node, job, "requests")?;
@@ -155,10 +153,7 @@ impl Incoming {
             _ => None,
         };
         let subscriber = samples(node, job, what)?.subscriber_builder().create()?;
-        Ok(Incoming {
-            subscriber,
-            listener,
-        })
+        Ok(Incoming { subscriber, listener })
     }
 
     /// Sleeps until an event comes, or spins, when no message was there.

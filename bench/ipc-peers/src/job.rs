@@ -83,16 +83,12 @@ impl Load {
 
     /// Whether both sides run on the same core.
     pub(crate) fn shares_core(self) -> bool {
-        self == Load::RoundTrip {
-            waiting: Waiting::OneCore,
-        }
+        self == Load::RoundTrip { waiting: Waiting::OneCore }
     }
 
     /// Whether both sides poll.
     pub(crate) fn is_polled(self) -> bool {
-        self == Load::RoundTrip {
-            waiting: Waiting::Polled,
-        }
+        self == Load::RoundTrip { waiting: Waiting::Polled }
     }
 
     /// Messages in a batch, as in a daemon's outbox: 64 messages or 64 KiB.
@@ -118,18 +114,13 @@ impl Case {
     pub(crate) fn all() -> Vec<Case> {
         use Transport::{Iceoryx, IceoryxEvent, Ring, RingEach, Socket};
         let flows = [64, 1024, 16_384].map(|bytes| Load::Flow { bytes });
-        let flows = flows.into_iter().flat_map(|load| {
-            [Ring, RingEach, Socket, Iceoryx, IceoryxEvent]
-                .map(|transport| Case { transport, load })
-        });
+        let flows = flows
+            .into_iter()
+            .flat_map(|load| [Ring, RingEach, Socket, Iceoryx, IceoryxEvent].map(|transport| Case { transport, load }));
         let waitings = [Waiting::OneCore, Waiting::TwoCores, Waiting::Polled];
         let rounds = waitings.into_iter().flat_map(|waiting| {
             let load = Load::RoundTrip { waiting };
-            let iceoryx = if load.is_polled() {
-                Iceoryx
-            } else {
-                IceoryxEvent
-            };
+            let iceoryx = if load.is_polled() { Iceoryx } else { IceoryxEvent };
             [Ring, Socket, iceoryx].map(|transport| Case { transport, load })
         });
         flows.chain(rounds).collect()

@@ -80,8 +80,7 @@ fn parent(arguments: &Arguments) -> Result<(), Error> {
     let duration = Duration::from_millis(arguments.ms);
     for _ in 0..arguments.repeat {
         for (case, figures) in &mut cases {
-            let figure =
-                run::run_pair(*case, duration).map_err(|error| format!("{case}: {error}"))?;
+            let figure = run::run_pair(*case, duration).map_err(|error| format!("{case}: {error}"))?;
             figures.push(figure);
         }
     }

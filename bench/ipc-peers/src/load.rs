@@ -65,10 +65,7 @@ impl Source {
     pub(crate) fn next(&mut self) -> &[u8] {
         if self.begins_batch() {
             let now = Instant::now();
-            if self
-                .measured_since
-                .is_some_and(|since| now - since > self.duration)
-            {
+            if self.measured_since.is_some_and(|since| now - since > self.duration) {
                 self.phase = Phase::End;
                 self.is_done = true;
             } else if self.measured_since.is_none() && now - self.began > WARM_UP {
@@ -93,12 +90,7 @@ pub(crate) struct Sink {
 
 impl Sink {
     pub(crate) fn new(load: Load) -> Sink {
-        Sink {
-            bytes: load.bytes(),
-            next: 0,
-            first: None,
-            rate: None,
-        }
+        Sink { bytes: load.bytes(), next: 0, first: None, rate: None }
     }
 
     /// Checks and counts a message. `true`: it was the last one.
@@ -157,23 +149,15 @@ impl Requester {
         let latency = self.sent_at.elapsed();
         let last = self.sink.receive(bytes)?;
         if self.sink.first.is_some() && !last && self.latencies_ns.len() < ROUND_TRIPS_MAX {
-            self.latencies_ns
-                .push(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
+            self.latencies_ns.push(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
         }
         Ok(last)
     }
 
     pub(crate) fn figure(mut self) -> Result<Figure, String> {
         self.latencies_ns.sort_unstable();
-        let last = self
-            .latencies_ns
-            .len()
-            .checked_sub(1)
-            .ok_or("nothing was measured")?;
-        Ok(Figure::Latency {
-            p50: self.latencies_ns[last / 2],
-            p99: self.latencies_ns[last * 99 / 100],
-        })
+        let last = self.latencies_ns.len().checked_sub(1).ok_or("nothing was measured")?;
+        Ok(Figure::Latency { p50: self.latencies_ns[last / 2], p99: self.latencies_ns[last * 99 / 100] })
     }
 }
 
@@ -186,11 +170,7 @@ pub(crate) struct Responder {
 
 impl Responder {
     pub(crate) fn new(load: Load) -> Responder {
-        Responder {
-            bytes: load.bytes(),
-            next: 0,
-            message: Message::new(load.bytes()),
-        }
+        Responder { bytes: load.bytes(), next: 0, message: Message::new(load.bytes()) }
     }
 
     /// The response, and whether it is the last one.

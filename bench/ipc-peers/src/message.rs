@@ -36,9 +36,7 @@ impl Message {
     pub(crate) fn new(bytes: usize) -> Message {
         assert!(bytes >= BYTES_MIN, "a message has at least its header");
         let pattern = (0..bytes).map(|at| at.to_le_bytes()[0] ^ 0x5a);
-        Message {
-            bytes: pattern.collect(),
-        }
+        Message { bytes: pattern.collect() }
     }
 
     /// Writes number, phase and checksum, and returns the message.
@@ -64,12 +62,7 @@ fn trailer_at(bytes: usize) -> Option<usize> {
 }
 
 fn checksum(words: &[u64; 8]) -> u64 {
-    words[..7]
-        .iter()
-        .zip(FACTORS)
-        .fold(0, |sum, (word, factor)| {
-            sum ^ word.wrapping_mul(factor).rotate_left(17)
-        })
+    words[..7].iter().zip(FACTORS).fold(0, |sum, (word, factor)| sum ^ word.wrapping_mul(factor).rotate_left(17))
 }
 
 fn word(bytes: &[u8], at: usize) -> u64 {

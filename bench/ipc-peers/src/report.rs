@@ -16,11 +16,7 @@ pub(crate) struct Spread {
 impl Spread {
     fn of(mut values: Vec<f64>) -> Spread {
         values.sort_unstable_by(f64::total_cmp);
-        Spread {
-            median: values[(values.len() - 1) / 2],
-            min: values[0],
-            max: values[values.len() - 1],
-        }
+        Spread { median: values[(values.len() - 1) / 2], min: values[0], max: values[values.len() - 1] }
     }
 }
 
@@ -53,15 +49,10 @@ impl Row {
 
 /// Summarizes the figures of each case.
 pub(crate) fn rows(cases: &[(Case, Vec<Figure>)]) -> Vec<Row> {
-    let mut rows: Vec<Row> = cases
-        .iter()
-        .filter(|(_, figures)| !figures.is_empty())
-        .map(|(case, figures)| row(*case, figures))
-        .collect();
+    let mut rows: Vec<Row> =
+        cases.iter().filter(|(_, figures)| !figures.is_empty()).map(|(case, figures)| row(*case, figures)).collect();
     for at in 0..rows.len() {
-        let ring = rows.iter().find(|row| {
-            row.case.load == rows[at].case.load && row.case.transport == Transport::Ring
-        });
+        let ring = rows.iter().find(|row| row.case.load == rows[at].case.load && row.case.transport == Transport::Ring);
         let ratio = ring.and_then(|ring| Some(ring.score()? / rows[at].score()?));
         rows[at].ring_is_better_by = ratio;
     }
@@ -95,11 +86,10 @@ fn row(case: Case, figures: &[Figure]) -> Row {
 /// Formats the rows as two Markdown tables.
 pub(crate) fn table(rows: &[Row]) -> String {
     let mut out = String::new();
-    let ratio = |row: &Row| {
-        row.ring_is_better_by
-            .map_or(String::new(), |ratio| format!("{ratio:.2}"))
-    };
-    out.push_str("| message | carried by | messages/s | least to most | MB/s | ring / this |\n|---|---|---|---|---|---|\n");
+    let ratio = |row: &Row| row.ring_is_better_by.map_or(String::new(), |ratio| format!("{ratio:.2}"));
+    out.push_str(
+        "| message | carried by | messages/s | least to most | MB/s | ring / this |\n|---|---|---|---|---|---|\n",
+    );
     for row in rows {
         if let (Load::Flow { bytes }, Some(rate)) = (row.case.load, row.messages_per_second) {
             let _ = writeln!(
@@ -116,9 +106,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
     }
     out.push_str("\n| waiting | carried by | p50 us | least to most | p99 us | least to most | p50: this / ring |\n|---|---|---|---|---|---|---|\n");
     for row in rows {
-        if let (Load::RoundTrip { waiting }, Some(p50), Some(p99)) =
-            (row.case.load, row.p50_us, row.p99_us)
-        {
+        if let (Load::RoundTrip { waiting }, Some(p50), Some(p99)) = (row.case.load, row.p50_us, row.p99_us) {
             let _ = writeln!(
                 out,
                 "| {} | {} | {:.2} | {:.2} to {:.2} | {:.2} | {:.2} to {:.2} | {} |",

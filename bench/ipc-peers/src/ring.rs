@@ -18,9 +18,7 @@ struct Link {
 
 pub(crate) fn run(job: &Job) -> Result<Option<Figure>, Error> {
     let mut inheritance = Inheritance::from_env()?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_io()
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(async {
         let (waiter, other) = match job.side {
             Side::Source => (Waiter::Gateway, Role::Consensus),
@@ -32,12 +30,7 @@ pub(crate) fn run(job: &Job) -> Result<Option<Figure>, Error> {
         inheritance.ring_all_bells();
         // SAFETY: the bell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the bell.
         let bell = unsafe { AsyncFd::register_with_interest(bell, Interest::READABLE) }?;
-        let mut link = Link {
-            to,
-            from,
-            bell,
-            is_polled: job.case.load.is_polled(),
-        };
+        let mut link = Link { to, from, bell, is_polled: job.case.load.is_polled() };
         let publish_each = job.case.transport == Transport::RingEach;
         match (job.case.load, job.side) {
             (Load::Flow { .. }, Side::Source) => link.send(Source::new(job), publish_each).await,
@@ -56,11 +49,7 @@ impl Link {
         Ok(())
     }
 
-    async fn send(
-        &mut self,
-        mut source: Source,
-        publish_each: bool,
-    ) -> Result<Option<Figure>, Error> {
+    async fn send(&mut self, mut source: Source, publish_each: bool) -> Result<Option<Figure>, Error> {
         while !source.is_done() {
             let mut progress = self.to.head()?;
             loop {
@@ -100,18 +89,13 @@ impl Link {
 
     /// Sends a message; the ring has space, since only one is in flight.
     fn push(&mut self, message: &[u8]) -> Result<(), Error> {
-        self.to
-            .try_send_encoded(message)?
-            .ok_or("no space for a single message")?;
+        self.to.try_send_encoded(message)?.ok_or("no space for a single message")?;
         self.to.publish();
         Ok(())
     }
 
     /// Waits for a message, and releases it once `handle` has returned, as the daemons do.
-    async fn pull<T>(
-        &mut self,
-        handle: impl FnOnce(&[u8]) -> Result<T, String>,
-    ) -> Result<T, Error> {
+    async fn pull<T>(&mut self, handle: impl FnOnce(&[u8]) -> Result<T, String>) -> Result<T, Error> {
         let mut polls = 0;
         loop {
             if let Some((message, end)) = self.from.try_recv_encoded()? {

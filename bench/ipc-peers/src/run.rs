@@ -52,11 +52,7 @@ impl Channel {
     fn new(transport: Transport) -> Result<Channel, Error> {
         match transport {
             Transport::Ring | Transport::RingEach => {
-                let topology = Topology {
-                    shards: 1,
-                    readers: 1,
-                    sizes: RingSizes::each(IN_FLIGHT_BYTES as u64),
-                };
+                let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(IN_FLIGHT_BYTES as u64) };
                 let memory = NodeMemory::create(topology, "{}", RandomId::draw())?;
                 Ok(Channel::Ring(memory))
             }

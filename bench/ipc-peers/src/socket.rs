@@ -19,9 +19,7 @@ pub(crate) fn run(job: &Job) -> Result<Option<Figure>, Error> {
     if job.case.load.is_polled() {
         return run_polled(job, &stream);
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_io()
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(run_async(job, stream))
 }
 

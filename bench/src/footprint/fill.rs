@@ -70,10 +70,7 @@ pub async fn fill(servers: &Servers, args: &Args) -> Result<Filled, String> {
     };
     writing.finish(SAMPLE_INTERVAL, sample).await?;
     let time_us = micros(began.elapsed());
-    eprintln!(
-        "  written in {:?}; waiting until sizes settle",
-        began.elapsed()
-    );
+    eprintln!("  written in {:?}; waiting until sizes settle", began.elapsed());
     let settled_us = bulk::await_settled(servers, SETTLE_LIMIT).await;
     let nodes = (0..servers.count())
         .map(|node| {
@@ -81,21 +78,12 @@ pub async fn fill(servers: &Servers, args: &Args) -> Result<Filled, String> {
             FilledNode {
                 largest: largest[node],
                 after: memory(node),
-                processes: processes[node]
-                    .iter()
-                    .filter_map(|(name, pid)| Some((*name, Memory::of(*pid)?)))
-                    .collect(),
+                processes: processes[node].iter().filter_map(|(name, pid)| Some((*name, Memory::of(*pid)?))).collect(),
                 data_bytes: disk_bytes(&data),
                 log_bytes: disk_bytes(&log),
             }
         })
         .collect();
     servers.check_unchanged(&processes)?;
-    Ok(Filled {
-        keys: args.keys,
-        time_us,
-        tried_again: writing.tried_again(),
-        settled_us,
-        nodes,
-    })
+    Ok(Filled { keys: args.keys, time_us, tried_again: writing.tried_again(), settled_us, nodes })
 }

@@ -57,10 +57,8 @@ impl IdleProcess {
 pub async fn measure(servers: &Servers, time: Duration) -> Result<Vec<IdleNode>, String> {
     let nodes = servers.all_processes();
     let used = |pid| usage::cpu(pid).unwrap_or_default();
-    let before: Vec<Vec<Duration>> = nodes
-        .iter()
-        .map(|node| node.iter().map(|(_, pid)| used(*pid)).collect())
-        .collect();
+    let before: Vec<Vec<Duration>> =
+        nodes.iter().map(|node| node.iter().map(|(_, pid)| used(*pid)).collect()).collect();
     let began = Instant::now();
     tokio::time::sleep(time).await;
     let time_us = micros(began.elapsed());

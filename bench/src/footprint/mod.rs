@@ -95,11 +95,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     done
 }
 
-async fn systems(
-    args: &Args,
-    run_dir: &RunDirectory,
-    all: &mut Vec<Figures>,
-) -> Result<(), String> {
+async fn systems(args: &Args, run_dir: &RunDirectory, all: &mut Vec<Figures>) -> Result<(), String> {
     for system in &args.systems {
         eprintln!("{system}: three nodes start");
         let mut servers = Servers::start(&Plan::new(*system, &args.config), run_dir).await?;
@@ -126,11 +122,7 @@ async fn measure_idle(args: &Args, servers: &Servers) -> Result<Figures, String>
     })
 }
 
-async fn measure_filled(
-    args: &Args,
-    servers: &mut Servers,
-    figures: &mut Figures,
-) -> Result<(), String> {
+async fn measure_filled(args: &Args, servers: &mut Servers, figures: &mut Figures) -> Result<(), String> {
     if args.keys == 0 {
         return Ok(());
     }

@@ -23,15 +23,9 @@ fn columns(memory: Memory) -> String {
 /// Prints the results of all systems.
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
 pub fn print(args: &Args, all: &[Figures]) {
-    println!(
-        "memory in MiB: PSS, of that heap, executable, shared memory; CPU in percent of a core"
-    );
+    println!("memory in MiB: PSS, of that heap, executable, shared memory; CPU in percent of a core");
     for figures in all {
-        println!(
-            "\n{}: idle for {} s",
-            figures.system,
-            figures.idle_ms / 1000
-        );
+        println!("\n{}: idle for {} s", figures.system, figures.idle_ms / 1000);
         for (number, node) in figures.idle.iter().enumerate() {
             for process in &node.processes {
                 println!(
@@ -42,13 +36,7 @@ pub fn print(args: &Args, all: &[Figures]) {
                     process.cpu_percent()
                 );
             }
-            println!(
-                "  {:<6} {:<11} {}   CPU {:>5.2}",
-                number + 1,
-                "all",
-                columns(node.memory()),
-                node.cpu_percent()
-            );
+            println!("  {:<6} {:<11} {}   CPU {:>5.2}", number + 1, "all", columns(node.memory()), node.cpu_percent());
         }
         if let Some(filled) = &figures.filled {
             println!(
@@ -58,24 +46,14 @@ pub fn print(args: &Args, all: &[Figures]) {
                 args.pair_bytes,
                 filled.time_us as f64 / 1e6,
                 filled.tried_again,
-                filled
-                    .settled_us
-                    .map_or("more than a minute".into(), |us| format!(
-                        "{:.1} s",
-                        us as f64 / 1e6
-                    )),
+                filled.settled_us.map_or("more than a minute".into(), |us| format!("{:.1} s", us as f64 / 1e6)),
             );
             for (number, node) in filled.nodes.iter().enumerate() {
                 for (name, memory) in &node.processes {
                     println!("  {:<6} {name:<11} {}", number + 1, columns(*memory));
                 }
                 println!("  {:<6} {:<11} {}", number + 1, "all", columns(node.after));
-                println!(
-                    "  {:<6} {:<11} {}",
-                    number + 1,
-                    "largest",
-                    columns(node.largest)
-                );
+                println!("  {:<6} {:<11} {}", number + 1, "largest", columns(node.largest));
                 println!(
                     "  {:<6} {:<11} {:.0} bytes of data and {:.0} of log a key",
                     number + 1,
@@ -86,11 +64,8 @@ pub fn print(args: &Args, all: &[Figures]) {
             }
         }
         for graceful in [true, false] {
-            let mut some: Vec<&Restart> = figures
-                .restarts
-                .iter()
-                .filter(|restart| restart.graceful == graceful)
-                .collect();
+            let mut some: Vec<&Restart> =
+                figures.restarts.iter().filter(|restart| restart.graceful == graceful).collect();
             some.sort_by_key(|restart| restart.read_us);
             if let (Some(middle), Some(last)) = (some.get(some.len() / 2), some.last()) {
                 println!(
@@ -110,10 +85,7 @@ pub fn print(args: &Args, all: &[Figures]) {
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
 fn kills(rounds: &[Round], when: &str) {
     for daemon in DAEMONS {
-        let some: Vec<&Round> = rounds
-            .iter()
-            .filter(|round| round.daemon == daemon)
-            .collect();
+        let some: Vec<&Round> = rounds.iter().filter(|round| round.daemon == daemon).collect();
         if some.is_empty() {
             continue;
         }

@@ -44,12 +44,7 @@ pub async fn restart_nodes(servers: &mut Servers, times: u32) -> Result<Vec<Rest
             await_read(servers, node).await?;
             let read_us = micros(began.elapsed());
             eprintln!("  node {node}, {how:?}: back in {} ms", read_us / 1000);
-            all.push(Restart {
-                node,
-                graceful: how == Stop::Graceful,
-                end_us,
-                read_us,
-            });
+            all.push(Restart { node, graceful: how == Stop::Graceful, end_us, read_us });
             if let Some(cluster) = servers.cluster() {
                 cluster.await_healthy(RESTART_LIMIT).await?;
             }
@@ -82,11 +77,7 @@ async fn await_read(servers: &Servers, node: usize) -> Result<(), String> {
 ///
 /// # Errors
 /// A daemon does not run again, or a write is lost.
-pub async fn kill_daemons(
-    servers: &Servers,
-    rounds: u32,
-    prefix: &str,
-) -> Result<Vec<Round>, String> {
+pub async fn kill_daemons(servers: &Servers, rounds: u32, prefix: &str) -> Result<Vec<Round>, String> {
     let Some(cluster) = servers.cluster() else {
         return Ok(Vec::new());
     };

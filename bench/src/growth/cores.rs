@@ -40,11 +40,7 @@ impl Cores {
     /// There is no C compiler.
     pub(super) fn new(dir: &Path, number: u32) -> Result<Cores, String> {
         let source = dir.join("cores.c");
-        let mut cores = Cores {
-            library: dir.join("cores.so"),
-            file: dir.join("cores"),
-            number,
-        };
+        let mut cores = Cores { library: dir.join("cores.so"), file: dir.join("cores"), number };
         std::fs::write(&source, SOURCE).map_err(|error| error.to_string())?;
         let built = Command::new("cc")
             .args(["-shared", "-fPIC", "-O", "-o"])
@@ -65,11 +61,7 @@ impl Cores {
             text.push(path);
             text
         };
-        vec![
-            "env".into(),
-            variable("LD_PRELOAD=", &self.library),
-            variable("MAREEDB_BENCH_CORES=", &self.file),
-        ]
+        vec!["env".into(), variable("LD_PRELOAD=", &self.library), variable("MAREEDB_BENCH_CORES=", &self.file)]
     }
 
     /// The number that nodes are told.
@@ -87,8 +79,8 @@ impl Cores {
     /// Checks that all processes of the nodes have the library: otherwise they have counted the machine's processors.
     pub(super) fn check(&self, servers: &Servers) -> Result<(), String> {
         for (name, pid) in servers.all_processes().into_iter().flatten() {
-            let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))
-                .map_err(|error| format!("{name}: {error}"))?;
+            let maps =
+                std::fs::read_to_string(format!("/proc/{pid}/maps")).map_err(|error| format!("{name}: {error}"))?;
             if !maps.contains(&*self.library.to_string_lossy()) {
                 return Err(format!("{name} runs without {}", self.library.display()));
             }
@@ -107,10 +99,7 @@ mod tests {
         let mut cores = Cores::new(dir.path(), 16).unwrap();
         let seen = |cores: &Cores| {
             let line = cores.launcher();
-            let nproc = Command::new(&line[0])
-                .args(&line[1..])
-                .arg("nproc")
-                .output();
+            let nproc = Command::new(&line[0]).args(&line[1..]).arg("nproc").output();
             String::from_utf8(nproc.unwrap().stdout).unwrap()
         };
         assert_eq!(seen(&cores), "16\n");

@@ -7,9 +7,7 @@ mod queue;
 mod report;
 
 use crate::bulk::{self, Writing};
-use crate::system::{
-    Api, Figures, GrpcClient, Operation, Plan, Servers, Workload, connect, measure_with,
-};
+use crate::system::{Api, Figures, GrpcClient, Operation, Plan, Servers, Workload, connect, measure_with};
 use clap::builder::RangedU64ValueParser;
 use cores::Cores;
 use mareedb_testbed::directory::{self, RunDirectory};
@@ -113,12 +111,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         }
     }
     done?;
-    match results
-        .loads
-        .iter()
-        .map(|row| row.figures.errors)
-        .sum::<u64>()
-    {
+    match results.loads.iter().map(|row| row.figures.errors).sum::<u64>() {
         0 => Ok(()),
         errors => Err(format!("{errors} requests failed")),
     }
@@ -143,23 +136,10 @@ struct Results {
 
 async fn measure(args: &Args, run_dir: &RunDirectory, results: &mut Results) -> Result<(), String> {
     let cores = Cores::new(run_dir.path(), args.cores[0])?;
-    let plan = Plan {
-        nodes: args.nodes,
-        launcher: cores.launcher(),
-        ..Plan::new(Api::MareeGrpc, &args.config)
-    };
-    let mut run = Run {
-        args,
-        servers: Servers::start(&plan, run_dir).await?,
-        cores,
-        first: args.deletions,
-        results,
-    };
+    let plan = Plan { nodes: args.nodes, launcher: cores.launcher(), ..Plan::new(Api::MareeGrpc, &args.config) };
+    let mut run = Run { args, servers: Servers::start(&plan, run_dir).await?, cores, first: args.deletions, results };
     queue::write(&run.servers, run.first..run.first + queue::LEFT).await?;
-    let mut stage = Stage {
-        keys: 0,
-        deletions: 0,
-    };
+    let mut stage = Stage { keys: 0, deletions: 0 };
     for keys in &args.keys {
         stage.keys = fill(args, &run.servers, stage.keys..*keys).await?;
         run.measure(stage).await?;
@@ -179,11 +159,7 @@ async fn measure(args: &Args, run_dir: &RunDirectory, results: &mut Results) -> 
 }
 
 /// Writes the keys with these numbers; returns how many there are then.
-async fn fill(
-    args: &Args,
-    servers: &Servers,
-    numbers: std::ops::Range<u64>,
-) -> Result<u64, String> {
+async fn fill(args: &Args, servers: &Servers, numbers: std::ops::Range<u64>) -> Result<u64, String> {
     let (first, end) = (numbers.start, numbers.end);
     let plan = bulk::Plan {
         numbers,
@@ -255,11 +231,7 @@ impl Run<'_> {
                 "{number} cores, {} keys, {} deletions: the queue's first key was found in {:.1} ms, and another key's get waited for {:.1} ms",
                 stage.keys, stage.deletions, look.found_ms, look.others_wait_ms
             );
-            self.results.first_looks.push(Look {
-                stage,
-                cores: number,
-                look,
-            });
+            self.results.first_looks.push(Look { stage, cores: number, look });
             for operation in OPERATIONS {
                 let workload = Workload {
                     operation,
@@ -274,21 +246,11 @@ impl Run<'_> {
                 let mut clients = connect(&self.servers, &workload).await?;
                 let figures = measure_with(&mut clients, &self.servers, &workload, WARM_UP).await?;
                 eprintln!("  {operation:<6}: {figures}");
-                self.results.loads.push(Row {
-                    stage,
-                    cores: number,
-                    load: operation.to_string(),
-                    figures,
-                });
+                self.results.loads.push(Row { stage, cores: number, load: operation.to_string(), figures });
             }
             let figures = queue::take(&self.servers, &mut self.first, time).await?;
             eprintln!("  take  : {figures}");
-            self.results.loads.push(Row {
-                stage,
-                cores: number,
-                load: "take".into(),
-                figures,
-            });
+            self.results.loads.push(Row { stage, cores: number, load: "take".into(), figures });
         }
         Ok(())
     }
@@ -303,9 +265,7 @@ async fn check_keys(servers: &Servers, keys: u64) -> Result<(), String> {
         let answer = client.get(&format!("/v1/kv/{key}")).await;
         let status = answer.map_err(|error| error.to_string())?.status;
         if status != 200 {
-            return Err(format!(
-                "key {key} was written and is answered with {status}"
-            ));
+            return Err(format!("key {key} was written and is answered with {status}"));
         }
     }
     Ok(())

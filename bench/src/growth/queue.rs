@@ -152,11 +152,7 @@ fn check_first(answer: &Value, number: u64) -> Result<(), String> {
 ///
 /// # Errors
 /// A request fails, or the queue's first key is not the one that follows the last one.
-pub(super) async fn take(
-    servers: &Servers,
-    first: &mut u64,
-    time: Duration,
-) -> Result<Figures, String> {
+pub(super) async fn take(servers: &Servers, first: &mut u64, time: Duration) -> Result<Figures, String> {
     let cluster = servers.cluster().ok_or("no Maree-DB")?;
     let mut client = cluster.nodes[0].client();
     let look = format!("/v1/kv?prefix={QUEUE}&limit=1&encoding=utf8");

@@ -11,12 +11,7 @@ pub(super) fn print(args: &Args, results: &Results) {
     let heads = stages.iter().map(|stage| format!("{:>28}", title(*stage)));
     println!("{:<12}{}", "", heads.collect::<String>());
     let heads = format!("{:>10}{:>8}{:>10}", "p50 ms", "p99 ms", "CPU us/op");
-    println!(
-        "{:<5} {:<6}{}  CPU, last / first",
-        "cores",
-        "load",
-        heads.repeat(stages.len())
-    );
+    println!("{:<5} {:<6}{}  CPU, last / first", "cores", "load", heads.repeat(stages.len()));
     for cores in &args.cores {
         for load in LOADS {
             let of_line = |row: &&Row| (row.cores, &*row.load) == (*cores, load);
@@ -27,10 +22,7 @@ pub(super) fn print(args: &Args, results: &Results) {
             }
             let cells = line.iter().map(|row| {
                 let figures = &row.figures;
-                format!(
-                    "{:>10.2}{:>8.2}{:>10.0}",
-                    figures.p50_ms, figures.p99_ms, figures.cpu_us_per_op
-                )
+                format!("{:>10.2}{:>8.2}{:>10.0}", figures.p50_ms, figures.p99_ms, figures.cpu_us_per_op)
             });
             let cells: String = cells.collect();
             let cpu = |row: Option<&&Row>| row.map_or(0.0, |row| row.figures.cpu_us_per_op);
@@ -41,11 +33,7 @@ pub(super) fn print(args: &Args, results: &Results) {
     println!(
         "first: the first key of a queue. take: one client finds it and deletes it, again and again; latencies of the finding, CPU of both."
     );
-    for look in results
-        .first_looks
-        .iter()
-        .filter(|look| look.stage.deletions > 0)
-    {
+    for look in results.first_looks.iter().filter(|look| look.stage.deletions > 0) {
         println!(
             "{} cores: the first look behind the deletions took {:.0} ms, and held up a get of another key for {:.0} ms",
             look.cores, look.look.found_ms, look.look.others_wait_ms

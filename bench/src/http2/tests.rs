@@ -30,9 +30,7 @@ fn ending(stream: u32, code: &str) -> Vec<u8> {
 
 fn taken(http2: &mut Http2, bytes: &[u8]) -> Vec<Outcome> {
     let mut answers = Vec::new();
-    http2
-        .take(bytes, |_, outcome| answers.push(outcome))
-        .unwrap();
+    http2.take(bytes, |_, outcome| answers.push(outcome)).unwrap();
     answers
 }
 
@@ -59,10 +57,7 @@ fn the_headers_of_calls_are_short_from_the_second_on_and_mean_the_same() {
             ("content-type", "application/grpc"),
             ("te", "trailers"),
         ];
-        assert_eq!(
-            fields,
-            expected.map(|(name, value)| (name.into(), value.into()))
-        );
+        assert_eq!(fields, expected.map(|(name, value)| (name.into(), value.into())));
     }
 }
 
@@ -147,26 +142,13 @@ fn answers_end_their_calls_in_any_order_and_any_pieces() {
     for byte in bytes {
         answers.extend(taken(&mut http2, &[byte]));
     }
-    assert_eq!(
-        answers,
-        [
-            Outcome::Accepted,
-            Outcome::Accepted,
-            Outcome::Other("Unavailable".into())
-        ]
-    );
+    assert_eq!(answers, [Outcome::Accepted, Outcome::Accepted, Outcome::Other("Unavailable".into())]);
     assert_eq!(http2.outstanding(), 1);
     // Resets of streams that have ended, or were never started, are ignored.
     let code = [0; 4];
     assert_eq!(taken(&mut http2, &frame(kind::RST_STREAM, 0, 3, &code)), []);
-    assert_eq!(
-        taken(&mut http2, &frame(kind::RST_STREAM, 0, 99, &code)),
-        []
-    );
-    assert_eq!(
-        taken(&mut http2, &frame(kind::RST_STREAM, 0, 5, &code)).len(),
-        1
-    );
+    assert_eq!(taken(&mut http2, &frame(kind::RST_STREAM, 0, 99, &code)), []);
+    assert_eq!(taken(&mut http2, &frame(kind::RST_STREAM, 0, 5, &code)).len(), 1);
     assert_eq!((http2.outstanding(), http2.oldest()), (0, None));
 }
 
@@ -176,13 +158,7 @@ fn the_servers_limits_are_kept() {
     start(&mut http2, "/a");
     http2.out.clear();
     assert!(http2.can_start());
-    assert_eq!(
-        taken(
-            &mut http2,
-            &frame(kind::SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 1])
-        ),
-        []
-    );
+    assert_eq!(taken(&mut http2, &frame(kind::SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 1])), []);
     assert!(!http2.can_start(), "one stream is all that it takes");
     assert_eq!(http2.out[..], frame(kind::SETTINGS, flag::ACK, 0, &[]));
     taken(&mut http2, &ending(1, "0"));
@@ -190,10 +166,7 @@ fn the_servers_limits_are_kept() {
     let before = http2.window;
     http2.window = 0;
     assert!(!http2.can_start());
-    taken(
-        &mut http2,
-        &frame(kind::WINDOW_UPDATE, 0, 0, &100_000u32.to_be_bytes()),
-    );
+    taken(&mut http2, &frame(kind::WINDOW_UPDATE, 0, 0, &100_000u32.to_be_bytes()));
     assert_eq!(http2.window, 100_000);
     assert!(http2.can_start() && before < 65_535);
     taken(&mut http2, &frame(kind::GOAWAY, 0, 0, &[0; 8]));
@@ -231,9 +204,5 @@ fn a_lost_connection_ends_all_calls_and_broken_frames_are_errors() {
     let bare = frame(kind::HEADERS, flag::END_STREAM, 1, &status("0"));
     assert!(self::http2().take(&bare, ignore).is_err());
     let padded = flag::END_STREAM | flag::END_HEADERS | flag::PADDED;
-    assert!(
-        self::http2()
-            .take(&frame(kind::HEADERS, padded, 1, &[9, 1]), ignore)
-            .is_err()
-    );
+    assert!(self::http2().take(&frame(kind::HEADERS, padded, 1, &[9, 1]), ignore).is_err());
 }

@@ -5,8 +5,7 @@ mod open_loop;
 mod sampler;
 
 use crate::system::{
-    Api, Client, GrpcClient, Operation, Plan, Servers, Workload, check_value_bytes, fill, key,
-    measure,
+    Api, Client, GrpcClient, Operation, Plan, Servers, Workload, check_value_bytes, fill, key, measure,
 };
 use bytes::Bytes;
 use clap::builder::RangedU64ValueParser;
@@ -163,12 +162,7 @@ struct Totals {
 }
 
 /// Sends `rate` requests a second for `args.seconds`, then waits for the outstanding answers.
-async fn run_open_loop(
-    args: &Args,
-    servers: &Servers,
-    sampler: &Sampler,
-    rate: f64,
-) -> Result<Totals, String> {
+async fn run_open_loop(args: &Args, servers: &Servers, sampler: &Sampler, rate: f64) -> Result<Totals, String> {
     let mut requests = OpenLoop::start(args, &servers.addrs, rate).await?;
     let mut all = Counts::default();
     let mut seconds = Vec::new();
@@ -194,11 +188,7 @@ async fn run_open_loop(
     all.add(&counts);
     let nodes = sampler.sample(servers).await;
     let drained = second(counts, elapsed, requests.outstanding(), nodes);
-    Ok(Totals {
-        seconds,
-        drained,
-        all,
-    })
+    Ok(Totals { seconds, drained, all })
 }
 
 fn us_of_ms(ms: f64) -> u64 {
@@ -246,11 +236,7 @@ fn line(second: &Second) -> String {
 }
 
 /// Microseconds until the light load's p99 is at most `p99_ms`; `None`: longer than [`RECOVERY_LIMIT`].
-async fn await_recovery(
-    servers: &Servers,
-    args: &Args,
-    p99_ms: f64,
-) -> Result<Option<u64>, String> {
+async fn await_recovery(servers: &Servers, args: &Args, p99_ms: f64) -> Result<Option<u64>, String> {
     let began = Instant::now();
     let latencies = std::sync::Arc::new(std::sync::Mutex::new(histogram()));
     let value = Bytes::from(vec![b'v'; args.value_bytes]);
@@ -264,16 +250,9 @@ async fn await_recovery(
                 let start = Instant::now();
                 // A refusal comes quickly: it must not count as a low latency.
                 let done = client.put(format!("light-{number}"), value.clone()).await;
-                let took = if done.is_ok() {
-                    start.elapsed()
-                } else {
-                    Duration::from_secs(60)
-                };
+                let took = if done.is_ok() { start.elapsed() } else { Duration::from_secs(60) };
                 let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-                latencies
-                    .lock()
-                    .expect("not poisoned")
-                    .saturating_record(us);
+                latencies.lock().expect("not poisoned").saturating_record(us);
             }
         });
     }
@@ -281,9 +260,7 @@ async fn await_recovery(
         tokio::time::sleep(WINDOW).await;
         let window = std::mem::replace(&mut *latencies.lock().expect("not poisoned"), histogram());
         if !window.is_empty() && window.value_at_quantile(0.99) as f64 / 1000.0 <= p99_ms {
-            return Ok(Some(
-                u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
-            ));
+            return Ok(Some(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX)));
         }
     }
     Ok(None)
@@ -365,9 +342,5 @@ fn print(args: &Args, report: &Report, all: &Counts) -> Result<(), String> {
     if all.without_retry_after > 0 {
         faults.push("OVERLOADED without retry-after".into());
     }
-    if faults.is_empty() {
-        Ok(())
-    } else {
-        Err(faults.join("; "))
-    }
+    if faults.is_empty() { Ok(()) } else { Err(faults.join("; ")) }
 }

@@ -130,8 +130,7 @@ impl OpenLoop {
         let interval = Duration::from_secs_f64(args.connections as f64 / rate.max(1.0));
         let mut tasks = Vec::new();
         for connection in 0..args.connections {
-            let connection =
-                Connection::connect(shared.clone(), addrs[connection % addrs.len()]).await?;
+            let connection = Connection::connect(shared.clone(), addrs[connection % addrs.len()]).await?;
             tasks.push(tokio::spawn(connection.run(interval)));
         }
         Ok(OpenLoop { shared, tasks })
@@ -174,12 +173,7 @@ impl Connection {
         let with_addr = |error: io::Error| format!("{addr}: {error}");
         let stream = TcpStream::connect(addr).await.map_err(with_addr)?;
         stream.set_nodelay(true).map_err(with_addr)?;
-        Ok(Connection {
-            http2: Http2::new(addr),
-            shared,
-            addr,
-            stream,
-        })
+        Ok(Connection { http2: Http2::new(addr), shared, addr, stream })
     }
 
     /// Sends a request in each `interval` until the loop is stopped, then waits for all answers.
@@ -235,9 +229,7 @@ impl Connection {
             self.http2.call("/mareedb.v1.Kv/Put", &put, now);
             sent += 1;
         }
-        self.shared
-            .outstanding
-            .fetch_add(usize::try_from(sent).unwrap_or(0), Ordering::Relaxed);
+        self.shared.outstanding.fetch_add(usize::try_from(sent).unwrap_or(0), Ordering::Relaxed);
         let mut counts = self.shared.counts.lock().expect("not poisoned");
         counts.sent += sent;
         counts.unsent += due - sent;
@@ -310,10 +302,7 @@ mod tests {
         some.count(Outcome::Other("NO_QUORUM".into()), ms(1));
         all.add(&some);
         all.add(&some);
-        assert_eq!(
-            (all.accepted, all.overloaded, all.without_retry_after),
-            (2, 2, 2)
-        );
+        assert_eq!((all.accepted, all.overloaded, all.without_retry_after), (2, 2, 2));
         assert_eq!(all.others["NO_QUORUM"], 2);
         assert_eq!(all.accepted_us.len(), 2);
     }

@@ -29,9 +29,7 @@ pub struct Sampler {
 impl Sampler {
     /// Begins with the processes that run now.
     pub fn new(servers: &Servers) -> Sampler {
-        Sampler {
-            first: servers.all_processes(),
-        }
+        Sampler { first: servers.all_processes() }
     }
 
     /// Takes a sample.
@@ -41,11 +39,7 @@ impl Sampler {
             let memory = memory.filter_map(|(name, pid)| Some((name, Memory::of(pid)?.pss_kib)));
             memory.collect::<Vec<_>>()
         });
-        let mut sample = Sample {
-            pss_kib: nodes.collect(),
-            leader: None,
-            replaced: servers.replaced(&self.first),
-        };
+        let mut sample = Sample { pss_kib: nodes.collect(), leader: None, replaced: servers.replaced(&self.first) };
         if let Some(cluster) = servers.cluster() {
             sample.leader = leader(cluster).await;
         }
@@ -68,19 +62,12 @@ async fn leader(cluster: &Cluster) -> Option<(String, u64)> {
 impl Sample {
     /// Memory of the node that takes most.
     pub fn largest_node_kib(&self) -> u64 {
-        self.pss_kib
-            .iter()
-            .map(|node| node.iter().map(|(_, kib)| kib).sum())
-            .max()
-            .unwrap_or(0)
+        self.pss_kib.iter().map(|node| node.iter().map(|(_, kib)| kib).sum()).max().unwrap_or(0)
     }
 
     /// Memory of the largest process with this name.
     pub fn largest_kib(&self, name: &str) -> u64 {
         let all = self.pss_kib.iter().flatten();
-        all.filter(|(this, _)| *this == name)
-            .map(|(_, kib)| *kib)
-            .max()
-            .unwrap_or(0)
+        all.filter(|(this, _)| *this == name).map(|(_, kib)| *kib).max().unwrap_or(0)
     }
 }

@@ -25,11 +25,7 @@ pub(super) struct Etcd {
 impl Etcd {
     fn start(command: Vec<OsString>, dir: PathBuf) -> io::Result<Etcd> {
         let child = Etcd::spawn(&command, &log_path(&dir))?;
-        Ok(Etcd {
-            command,
-            dir,
-            child,
-        })
+        Ok(Etcd { command, dir, child })
     }
 
     pub(super) fn restart(&mut self) -> io::Result<()> {
@@ -40,11 +36,7 @@ impl Etcd {
     fn spawn(line: &[OsString], log: &Path) -> io::Result<Child> {
         let log = File::options().create(true).append(true).open(log)?;
         let mut command = Command::new(&line[0]);
-        command
-            .args(&line[1..])
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
+        command.args(&line[1..]).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         spawn_child(command)
     }
 
@@ -52,10 +44,7 @@ impl Etcd {
     pub(super) fn check_running(&mut self) -> Result<(), String> {
         match self.child.try_wait().map_err(|error| error.to_string())? {
             None => Ok(()),
-            Some(status) => Err(format!(
-                "etcd has ended with {status}: see {}",
-                log_path(&self.dir).display()
-            )),
+            Some(status) => Err(format!("etcd has ended with {status}: see {}", log_path(&self.dir).display())),
         }
     }
 }
@@ -69,15 +58,8 @@ impl Drop for Etcd {
 /// An error if etcd is not installed.
 pub(super) fn check_installed() -> Result<(), String> {
     let mut command = Command::new("etcd");
-    command
-        .arg("--version")
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
-    command
-        .status()
-        .map(drop)
-        .map_err(|error| not_started(&error))
+    command.arg("--version").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.status().map(drop).map_err(|error| not_started(&error))
 }
 
 fn not_started(error: &io::Error) -> String {
@@ -110,10 +92,7 @@ pub(super) fn start(
             ("--name", name.into()),
             ("--data-dir", data.clone().into()),
             ("--listen-peer-urls", url(placement.listen, PEER_PORT)),
-            (
-                "--initial-advertise-peer-urls",
-                url(placement.advertised, PEER_PORT),
-            ),
+            ("--initial-advertise-peer-urls", url(placement.advertised, PEER_PORT)),
             ("--listen-client-urls", url(placement.listen, CLIENT_PORT)),
             ("--advertise-client-urls", url(placement.host, CLIENT_PORT)),
             ("--initial-cluster", members.join(",").into()),
@@ -124,10 +103,7 @@ pub(super) fn start(
             let mode = ("--auto-compaction-mode", "periodic".into());
             [mode, ("--auto-compaction-retention", kept.into())]
         });
-        let arguments = arguments
-            .into_iter()
-            .chain(compaction)
-            .flat_map(|(option, value)| [option.into(), value]);
+        let arguments = arguments.into_iter().chain(compaction).flat_map(|(option, value)| [option.into(), value]);
         let mut command = placement.launcher.clone();
         command.push("etcd".into());
         command.extend(arguments);

@@ -11,9 +11,7 @@ mod workload;
 pub(crate) use client::etcd as etcd_api;
 pub use client::{Api, Client, GrpcClient};
 pub use servers::{Plan, Process, Servers, Stop, check_installed};
-pub use workload::{
-    Figures, Operation, QUEUE, Workload, connect, connect_to, fill, key, measure, measure_with,
-};
+pub use workload::{Figures, Operation, QUEUE, Workload, connect, connect_to, fill, key, measure, measure_with};
 
 use crate::bulk;
 use crate::uncached::Uncached;
@@ -125,11 +123,9 @@ impl Args {
     /// What is measured on each system, in this order.
     fn workloads(&self) -> impl Iterator<Item = (Operation, usize, GrpcClient)> {
         self.loads.iter().flat_map(move |load| {
-            self.clients.iter().flat_map(move |clients| {
-                self.grpc_clients
-                    .iter()
-                    .map(move |grpc| (*load, *clients, *grpc))
-            })
+            self.clients
+                .iter()
+                .flat_map(move |clients| self.grpc_clients.iter().map(move |grpc| (*load, *clients, *grpc)))
         })
     }
 }
@@ -197,22 +193,14 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
 }
 
-async fn repetitions(
-    args: &Args,
-    run_dir: &RunDirectory,
-    rows: &mut Vec<Row>,
-) -> Result<(), String> {
+async fn repetitions(args: &Args, run_dir: &RunDirectory, rows: &mut Vec<Row>) -> Result<(), String> {
     for repetition in 0..args.repeat {
         for system in rotated(&args.systems, repetition) {
             eprintln!("repetition {} of {}: {system}", repetition + 1, args.repeat);
             let plan = Plan {
-                rtt: Duration::try_from_secs_f64(args.rtt_ms / 1000.0)
-                    .map_err(|error| format!("--rtt-ms: {error}"))?,
+                rtt: Duration::try_from_secs_f64(args.rtt_ms / 1000.0).map_err(|error| format!("--rtt-ms: {error}"))?,
                 history: args.history_ms.map(Duration::from_millis),
-                limits: Limits {
-                    cores: args.cores_per_node,
-                    memory_bytes: args.memory_per_node.map(|mib| mib << 20),
-                },
+                limits: Limits { cores: args.cores_per_node, memory_bytes: args.memory_per_node.map(|mib| mib << 20) },
                 nodes: args.nodes,
                 is_bft: args.bft,
                 ..Plan::new(system, &args.config)
@@ -272,13 +260,7 @@ async fn run_workloads(args: &Args, servers: &Servers, rows: &mut Vec<Row>) -> R
         }
         let figures = measure_with(&mut connected, servers, &workload, warm_up).await?;
         eprintln!("  {load:<6} {clients:>4} clients, {grpc:<7}: {figures}");
-        rows.push(Row {
-            system: servers.api,
-            load,
-            clients,
-            grpc,
-            figures,
-        });
+        rows.push(Row { system: servers.api, load, clients, grpc, figures });
     }
     drop(uncached);
     Ok(())
@@ -288,26 +270,14 @@ async fn run_workloads(args: &Args, servers: &Servers, rows: &mut Vec<Row>) -> R
 fn print_table(args: &Args, rows: &[Row]) {
     println!(
         "{:<6} {:>7} {:<7}  {:<11} {:>9} {:>8} {:>8} {:>8} {:>9} {:>7}  {:>6}",
-        "load",
-        "clients",
-        "by",
-        "system",
-        "ops/s",
-        "spread",
-        "p50 ms",
-        "p99 ms",
-        "CPU us/op",
-        "errors",
-        "ratio"
+        "load", "clients", "by", "system", "ops/s", "spread", "p50 ms", "p99 ms", "CPU us/op", "errors", "ratio"
     );
     for (load, clients, grpc) in args.workloads() {
         let mut base = None;
         for system in args.systems.iter().rev() {
             let some: Vec<&Figures> = rows
                 .iter()
-                .filter(|row| {
-                    (row.system, row.load, row.clients, row.grpc) == (*system, load, clients, grpc)
-                })
+                .filter(|row| (row.system, row.load, row.clients, row.grpc) == (*system, load, clients, grpc))
                 .map(|row| &row.figures)
                 .collect();
             // Something failed before its turn.
@@ -316,9 +286,9 @@ fn print_table(args: &Args, rows: &[Row]) {
             }
             let of = |get: fn(&Figures) -> f64| median(some.iter().map(|row| get(row)));
             let rate = of(|row| row.ops_per_s);
-            let (low, high) = some.iter().fold((f64::MAX, 0.0_f64), |(low, high), row| {
-                (low.min(row.ops_per_s), high.max(row.ops_per_s))
-            });
+            let (low, high) = some
+                .iter()
+                .fold((f64::MAX, 0.0_f64), |(low, high), row| (low.min(row.ops_per_s), high.max(row.ops_per_s)));
             println!(
                 "{load:<6} {clients:>7} {grpc:<7}  {system:<11} {rate:>9.0} {:>7.0}% {:>8.2} {:>8.2} {:>9.0} {:>7}  {:>6.2}",
                 (high - low) / rate.max(1.0) * 100.0,

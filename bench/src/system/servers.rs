@@ -104,18 +104,11 @@ impl Places {
         if rtt.is_zero() {
             let addresses = Addresses::claim(nodes);
             let placements = addresses.hosts.iter().copied().map(Placement::on).collect();
-            return Ok((
-                Places::Loopback {
-                    _addresses: addresses,
-                },
-                placements,
-            ));
+            return Ok((Places::Loopback { _addresses: addresses }, placements));
         }
         let network = Network::new(nodes).map_err(|error| format!("namespaces: {error}"))?;
         for (from, to) in (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to))) {
-            network
-                .switch
-                .change(from.into(), to.into(), |link| link.delay = rtt / 2);
+            network.switch.change(from.into(), to.into(), |link| link.delay = rtt / 2);
         }
         let placements = network.placements().to_vec();
         Ok((Places::Namespaces { _network: network }, placements))
@@ -157,8 +150,7 @@ impl Servers {
         for placement in &mut placements {
             placement.launcher.extend_from_slice(&plan.launcher);
             if plan.limits != Limits::default() {
-                let group = ControlGroup::new(&plan.limits)
-                    .map_err(|error| format!("control groups: {error}"))?;
+                let group = ControlGroup::new(&plan.limits).map_err(|error| format!("control groups: {error}"))?;
                 placement.launcher.extend(group.launcher());
                 groups.push(group);
             }
@@ -178,20 +170,15 @@ impl Servers {
                 None => sibling_executable("maree-db-server").map_err(to_text)?,
             };
             let with_server = |error: io::Error| format!("{}: {error}", server.display());
-            let options = Options {
-                server: server.clone(),
-                dir: dir.clone(),
-                hosts: Vec::new(),
-                config: plan.config.to_owned(),
-            };
+            let options =
+                Options { server: server.clone(), dir: dir.clone(), hosts: Vec::new(), config: plan.config.to_owned() };
             let mut cluster = Cluster::prepare_at(&options, &placements).map_err(to_text)?;
             for node in &cluster.nodes {
                 create_data_dir(&node.data, prepare)?;
             }
             if let Some(history) = plan.history {
                 for node in &cluster.nodes {
-                    node.add_setting("storage", &format!("history_ms = {}", history.as_millis()))
-                        .map_err(to_text)?;
+                    node.add_setting("storage", &format!("history_ms = {}", history.as_millis())).map_err(to_text)?;
                 }
             }
             if plan.is_bft {
@@ -204,22 +191,12 @@ impl Servers {
             }
             let addrs = cluster.nodes.iter().map(|node| match api {
                 Api::MareeRest => Ok(node.rest()),
-                _ => node
-                    .grpc()
-                    .parse()
-                    .map_err(|error: std::net::AddrParseError| error.to_string()),
+                _ => node.grpc().parse().map_err(|error: std::net::AddrParseError| error.to_string()),
             });
             let addrs = addrs.collect::<Result<Vec<_>, _>>()?;
             (Nodes::Maree(cluster), addrs)
         };
-        let mut servers = Servers {
-            api,
-            addrs,
-            nodes,
-            dir,
-            _places: places,
-            _groups: groups,
-        };
+        let mut servers = Servers { api, addrs, nodes, dir, _places: places, _groups: groups };
         servers.await_service().await?;
         Ok(servers)
     }
@@ -279,8 +256,7 @@ impl Servers {
             Nodes::Etcd(nodes) => vec![("etcd", nodes[node].child.id())],
             Nodes::Maree(cluster) => {
                 let node = &cluster.nodes[node];
-                let daemons =
-                    mareedb_testbed::cluster::DAEMONS.map(|name| (name, node.daemon_pid(name)));
+                let daemons = mareedb_testbed::cluster::DAEMONS.map(|name| (name, node.daemon_pid(name)));
                 [("supervisor", node.pid())]
                     .into_iter()
                     .chain(daemons)
@@ -360,9 +336,8 @@ impl Servers {
             Nodes::Etcd(_) => {
                 let mut client = mareedb_testbed::http::Client::new(self.addrs[node]);
                 let metrics = client.get("/metrics").await;
-                metrics.is_ok_and(|metrics| {
-                    String::from_utf8_lossy(&metrics.body).contains("\netcd_server_is_leader 1\n")
-                })
+                metrics
+                    .is_ok_and(|metrics| String::from_utf8_lossy(&metrics.body).contains("\netcd_server_is_leader 1\n"))
             }
         }
     }
@@ -403,10 +378,7 @@ impl Servers {
             "all nodes: {} MiB of memory (PSS), {} MiB of files, of that {} MiB of data",
             Memory::sum(self.pids()).pss_kib / 1024,
             usage::disk_bytes(&self.dir) >> 20,
-            (0..self.count())
-                .map(|node| usage::disk_bytes(&self.data_and_log(node).0))
-                .sum::<u64>()
-                >> 20
+            (0..self.count()).map(|node| usage::disk_bytes(&self.data_and_log(node).0)).sum::<u64>() >> 20
         )
     }
 
@@ -432,17 +404,11 @@ impl Servers {
         }
         let end = Instant::now() + limit;
         match &mut self.nodes {
-            Nodes::Maree(cluster) => cluster.nodes[node]
-                .await_exit(limit)
-                .map(drop)
-                .map_err(|error| error.to_string())?,
+            Nodes::Maree(cluster) => {
+                cluster.nodes[node].await_exit(limit).map(drop).map_err(|error| error.to_string())?
+            }
             Nodes::Etcd(nodes) => {
-                while nodes[node]
-                    .child
-                    .try_wait()
-                    .map_err(|error| error.to_string())?
-                    .is_none()
-                {
+                while nodes[node].child.try_wait().map_err(|error| error.to_string())?.is_none() {
                     if Instant::now() > end {
                         return Err(format!("etcd does not end within {limit:?}"));
                     }
@@ -489,9 +455,7 @@ impl Servers {
     /// Stops all nodes.
     pub async fn stop(mut self) -> Result<(), String> {
         match &mut self.nodes {
-            Nodes::Maree(cluster) => cluster
-                .stop_all(Duration::from_secs(20))
-                .map_err(|error| error.to_string()),
+            Nodes::Maree(cluster) => cluster.stop_all(Duration::from_secs(20)).map_err(|error| error.to_string()),
             Nodes::Etcd(nodes) => {
                 nodes.clear();
                 Ok(())
@@ -563,15 +527,8 @@ mod tests {
     async fn a_server_that_ends_at_once_is_not_waited_for() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = mareedb_testbed::directory::lock_and_empty(&dir.path().join("run")).unwrap();
-        for (server, expected) in [
-            ("/bin/true", "node1 has ended, and said nothing"),
-            ("/no-such", "No such file"),
-        ] {
-            let plan = Plan {
-                server: Some(Path::new(server)),
-                nodes: 1,
-                ..Plan::new(Api::MareeGrpc, "")
-            };
+        for (server, expected) in [("/bin/true", "node1 has ended, and said nothing"), ("/no-such", "No such file")] {
+            let plan = Plan { server: Some(Path::new(server)), nodes: 1, ..Plan::new(Api::MareeGrpc, "") };
             let started = Servers::start(&plan, &run_dir);
             let started = tokio::time::timeout(START_LIMIT / 2, started).await;
             let why = started.expect("at once").err().unwrap();

@@ -120,12 +120,7 @@ impl fmt::Display for Figures {
         write!(
             f,
             "{:>8.0} ops/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of server CPU and {:.1} KiB from disk an op, {} errors",
-            self.ops_per_s,
-            self.p50_ms,
-            self.p99_ms,
-            self.cpu_us_per_op,
-            self.read_kib_per_op,
-            self.errors
+            self.ops_per_s, self.p50_ms, self.p99_ms, self.cpu_us_per_op, self.read_kib_per_op, self.errors
         )
     }
 }
@@ -174,11 +169,7 @@ pub async fn connect(servers: &Servers, workload: &Workload) -> Result<Vec<Clien
 ///
 /// # Errors
 /// One cannot connect.
-pub async fn connect_to(
-    addrs: &[SocketAddr],
-    servers: &Servers,
-    workload: &Workload,
-) -> Result<Vec<Client>, String> {
+pub async fn connect_to(addrs: &[SocketAddr], servers: &Servers, workload: &Workload) -> Result<Vec<Client>, String> {
     let mut clients = Vec::new();
     for client in 0..workload.clients {
         let addr = addrs[client % addrs.len()];
@@ -202,9 +193,7 @@ pub async fn measure_with(
     let tasks: Vec<_> = clients
         .drain(..)
         .enumerate()
-        .map(|(number, client)| {
-            tokio::spawn(run_client(client, workload.clone(), number, start, end))
-        })
+        .map(|(number, client)| tokio::spawn(run_client(client, workload.clone(), number, start, end)))
         .collect();
     let processes = servers.all_processes();
     tokio::time::sleep_until(start).await;
@@ -219,9 +208,7 @@ pub async fn measure_with(
     for task in tasks {
         let (client, figures) = task.await.map_err(|error| error.to_string())?;
         clients.push(client);
-        latencies
-            .add(&figures.latencies)
-            .map_err(|error| error.to_string())?;
+        latencies.add(&figures.latencies).map_err(|error| error.to_string())?;
         errors += figures.errors;
         last_error = figures.last_error.or(last_error);
     }
@@ -234,12 +221,7 @@ pub async fn measure_with(
     if let Some(why) = last_error {
         eprintln!("  {errors} requests failed, one with: {why}");
     }
-    Ok(Figures::new(
-        &latencies,
-        workload.time,
-        (before, used),
-        errors,
-    ))
+    Ok(Figures::new(&latencies, workload.time, (before, used), errors))
 }
 
 /// Writes every key once.
@@ -273,18 +255,11 @@ async fn run_client(
 ) -> (Client, ClientFigures) {
     let mut random = Random(number as u64 * 0x9E37_79B9 + 0x1234_5677);
     let value = Bytes::from(vec![b'v'; workload.value_bytes]);
-    let mut figures = ClientFigures {
-        latencies: histogram(),
-        errors: 0,
-        last_error: None,
-    };
+    let mut figures = ClientFigures { latencies: histogram(), errors: 0, last_error: None };
     // In an open loop the clients' requests are due one after the other.
-    let pace = (workload.rate > 0)
-        .then(|| Duration::from_secs_f64(workload.clients as f64 / f64::from(workload.rate)));
-    let mut due = Instant::now()
-        + pace.map_or(Duration::ZERO, |pace| {
-            pace.mul_f64(number as f64 / workload.clients as f64)
-        });
+    let pace = (workload.rate > 0).then(|| Duration::from_secs_f64(workload.clients as f64 / f64::from(workload.rate)));
+    let mut due =
+        Instant::now() + pace.map_or(Duration::ZERO, |pace| pace.mul_f64(number as f64 / workload.clients as f64));
     loop {
         if pace.is_some() {
             tokio::time::sleep_until(due).await;

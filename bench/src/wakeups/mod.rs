@@ -83,10 +83,8 @@ async fn record(
     // A thread of its own, so that no other one is between the client and its connection.
     let client = std::thread::Builder::new().name(path::CLIENT.into());
     let client = client.spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(|error| error.to_string())?;
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| error.to_string())?;
         runtime.block_on(async {
             let mut client = Client::connect_by(GrpcClient::Minimal, api, addr).await?;
             let value = Bytes::from(vec![b'v'; 256]);
@@ -113,10 +111,7 @@ async fn record(
     let perf = Command::new("perf")
         .args(["record", "-q", "-a", "-m", "4096", "-o"])
         .arg(run_dir.path().join("perf.data"))
-        .args([
-            "-e",
-            "sched:sched_waking,sched:sched_switch,block:block_rq_complete",
-        ])
+        .args(["-e", "sched:sched_waking,sched:sched_switch,block:block_rq_complete"])
         .args(["--", "sleep", &args.seconds.to_string()])
         .stdin(Stdio::null())
         .status();
@@ -125,9 +120,7 @@ async fn record(
     match perf {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("perf ended with {status}; it needs root")),
-        Err(error) => Err(format!(
-            "perf: {error}; on Debian: apt-get install linux-perf"
-        )),
+        Err(error) => Err(format!("perf: {error}; on Debian: apt-get install linux-perf")),
     }
 }
 
@@ -167,8 +160,7 @@ fn thread_name(comm: &str) -> &str {
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
 fn print(what: &str, record: &Path, names: &HashMap<u32, String>) -> Result<(), String> {
     let events = trace::read(record)?;
-    let client =
-        trace::thread_called(&events, path::CLIENT).ok_or("the client is not in perf's record")?;
+    let client = trace::thread_called(&events, path::CLIENT).ok_or("the client is not in perf's record")?;
     // Workers of the kernel finish what the disk has done.
     let mut all = names.clone();
     all.insert(client, path::CLIENT.into());
@@ -191,10 +183,7 @@ fn print(what: &str, record: &Path, names: &HashMap<u32, String>) -> Result<(), 
     println!("  a request  starts us  runs us  woken <- by");
     for hop in path::common(&ways) {
         if hop.each >= RARE {
-            println!(
-                "  {:>9.2} {:>10.0} {:>8.0}  {} <- {}",
-                hop.each, hop.delay_us, hop.runs_us, hop.thread, hop.by
-            );
+            println!("  {:>9.2} {:>10.0} {:>8.0}  {} <- {}", hop.each, hop.delay_us, hop.runs_us, hop.thread, hop.by);
         }
     }
     println!("  all wake-ups of the nodes meanwhile, for each request:");

@@ -58,9 +58,7 @@ pub(super) fn ways(events: &[Event], client: u32, names: &HashMap<u32, String>) 
         }
     }
     let answers = lives.get(&client).map_or(&[][..], |life| &life.woken);
-    let ways = answers
-        .iter()
-        .filter_map(|answer| way(events, &lives, client, *answer, names));
+    let ways = answers.iter().filter_map(|answer| way(events, &lives, client, *answer, names));
     ways.collect()
 }
 
@@ -166,10 +164,7 @@ pub(super) fn count(events: &[Event], names: &HashMap<u32, String>) -> Vec<(Stri
             *woken.entry(name).or_default() += 1;
         }
     }
-    let mut woken: Vec<_> = woken
-        .into_iter()
-        .map(|(name, n)| (name.to_owned(), n))
-        .collect();
+    let mut woken: Vec<_> = woken.into_iter().map(|(name, n)| (name.to_owned(), n)).collect();
     woken.sort_by(|a, b| (b.1, &a.0).cmp(&(a.1, &b.0)));
     woken
 }
@@ -183,12 +178,7 @@ mod tests {
     const LOG: u32 = 3;
 
     fn event(us: u64, thread: u32, what: What) -> Event {
-        Event {
-            at: us * 1000,
-            cpu: 0,
-            thread,
-            what,
-        }
+        Event { at: us * 1000, cpu: 0, thread, what }
     }
 
     #[test]
@@ -214,11 +204,7 @@ mod tests {
         let [way] = &ways[..] else {
             panic!("{ways:?}");
         };
-        let hops: Vec<_> = way
-            .hops
-            .iter()
-            .map(|hop| (&*hop.thread, &*hop.by, hop.delay_us, hop.runs_us))
-            .collect();
+        let hops: Vec<_> = way.hops.iter().map(|hop| (&*hop.thread, &*hop.by, hop.delay_us, hop.runs_us)).collect();
         assert_eq!(
             hops,
             [
@@ -232,17 +218,7 @@ mod tests {
         assert_eq!(way.us(), 145.0);
         let common = common(&ways);
         assert_eq!(common.len(), 5);
-        assert_eq!(
-            (common[2].thread, common[2].by, common[2].each),
-            ("log", "the disk", 1.0)
-        );
-        assert_eq!(
-            count(&events, &names),
-            [
-                ("gateway".into(), 2),
-                ("log".into(), 2),
-                ("client".into(), 1)
-            ]
-        );
+        assert_eq!((common[2].thread, common[2].by, common[2].each), ("log", "the disk", 1.0));
+        assert_eq!(count(&events, &names), [("gateway".into(), 2), ("log".into(), 2), ("client".into(), 1)]);
     }
 }

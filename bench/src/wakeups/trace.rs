@@ -56,10 +56,7 @@ fn parse(line: &str) -> Option<Event> {
     let (event, fields) = rest.trim_start().split_once(": ")?;
     let what = match event {
         "sched:sched_waking" => {
-            let (name, rest) = fields
-                .trim_start()
-                .strip_prefix("comm=")?
-                .rsplit_once(" pid=")?;
+            let (name, rest) = fields.trim_start().strip_prefix("comm=")?.rsplit_once(" pid=")?;
             What::Wakes(number(rest)?, name.to_owned())
         }
         "sched:sched_switch" => What::Runs(number(fields.rsplit_once("next_pid=")?.1)?),
@@ -76,10 +73,7 @@ fn parse(line: &str) -> Option<Event> {
 
 /// The number that a text begins with.
 fn number(text: &str) -> Option<u32> {
-    text.split(|c: char| !c.is_ascii_digit())
-        .next()?
-        .parse()
-        .ok()
+    text.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
 /// The id of the last thread with this name that was woken.
@@ -96,14 +90,7 @@ mod tests {
 
     #[test]
     fn lines_of_perf_script_are_read() {
-        let event = |thread, cpu, at, what| {
-            Some(Event {
-                at,
-                cpu,
-                thread,
-                what,
-            })
-        };
+        let event = |thread, cpu, at, what| Some(Event { at, cpu, thread, what });
         let line = "  812 [001]  5035.000000345: sched:sched_waking: comm=a b pid=0 pid=99 prio=120 target_cpu=000";
         let woken = What::Wakes(99, "a b pid=0".into());
         assert_eq!(parse(line), event(812, 1, 5_035_000_000_345, woken));

@@ -16,23 +16,13 @@ use tokio::task::JoinSet;
 const STREAMS_MAX: usize = 250;
 
 /// Opens a watch for each range. Their tasks count the events.
-async fn open_all(
-    addr: SocketAddr,
-    ranges: Vec<KeyRange>,
-    events: &watch::Sender<u64>,
-) -> Result<JoinSet<()>, String> {
+async fn open_all(addr: SocketAddr, ranges: Vec<KeyRange>, events: &watch::Sender<u64>) -> Result<JoinSet<()>, String> {
     let mut tasks = JoinSet::new();
     for ranges in ranges.chunks(STREAMS_MAX) {
-        let mut client = WatchClient::connect(format!("http://{addr}"))
-            .await
-            .map_err(text)?;
+        let mut client = WatchClient::connect(format!("http://{addr}")).await.map_err(text)?;
         for (key, range_end) in ranges.iter().filter_map(KeyRange::bounds) {
-            let request = WatchRequest {
-                create_request: Some(WatchCreateRequest { key, range_end }),
-            };
-            let answer = client
-                .watch(stream::iter([request]).chain(stream::pending()))
-                .await;
+            let request = WatchRequest { create_request: Some(WatchCreateRequest { key, range_end }) };
+            let answer = client.watch(stream::iter([request]).chain(stream::pending())).await;
             let (mut messages, events) = (answer.map_err(text)?.into_inner(), events.clone());
             // It says that the watch is there.
             messages.message().await.map_err(text)?;
@@ -51,10 +41,7 @@ pub(super) async fn measure(args: &Args) -> Result<(), String> {
     let dir = lock_and_empty(&args.dir)?;
     let servers = Servers::start(&Plan::new(Api::Etcd, ""), &dir).await?;
     let leader = servers.leader(None).await.ok_or("nobody leads")?;
-    let (addr, pid) = (
-        servers.addrs[leader],
-        servers.processes(leader).first().map(|(_, pid)| *pid),
-    );
+    let (addr, pid) = (servers.addrs[leader], servers.processes(leader).first().map(|(_, pid)| *pid));
     let memory = || Memory::sum(pid).pss_kib as f64 / 1024.0;
     let (before, events) = (memory(), watch::Sender::new(0));
     let idle = (0..args.idle).map(|number| KeyRange::of_prefix(format!("idle/{number}/")));
@@ -65,15 +52,7 @@ pub(super) async fn measure(args: &Args) -> Result<(), String> {
         memory() - before,
         memory()
     );
-    let _hot = open_all(
-        addr,
-        (0..args.hot).map(|_| KeyRange::of_key(HOT)).collect(),
-        &events,
-    )
-    .await?;
+    let _hot = open_all(addr, (0..args.hot).map(|_| KeyRange::of_key(HOT)).collect(), &events).await?;
     let mut client = Client::connect(Api::Etcd, addr).await?;
-    time_events(args, &events, async || {
-        client.put(HOT.into(), "v".into()).await
-    })
-    .await
+    time_events(args, &events, async || client.put(HOT.into(), "v".into()).await).await
 }

@@ -96,11 +96,7 @@ async fn time_events(
         let (began, mut counted) = (Instant::now(), events.subscribe());
         put().await?;
         let all = counted.wait_for(|count| *count >= number * args.hot);
-        timeout(PATIENCE, all)
-            .await
-            .map_err(text)?
-            .map(drop)
-            .map_err(text)?;
+        timeout(PATIENCE, all).await.map_err(text)?.map(drop).map_err(text)?;
         took.push(began.elapsed());
         sleep(Duration::from_millis(10)).await;
     }
@@ -115,23 +111,12 @@ async fn time_events(
 }
 
 /// Writes the hot key while nodes are killed. Returns how often.
-async fn write_under_kills(
-    cluster: &mut Cluster,
-    client: &Client,
-    args: &Args,
-) -> Result<u64, String> {
+async fn write_under_kills(cluster: &mut Cluster, client: &Client, args: &Args) -> Result<u64, String> {
     let (stop, mut writers) = (watch::Sender::new(false), JoinSet::new());
     for number in 0..WRITERS {
-        let (client, stop, pace) = (
-            client.clone(),
-            stop.subscribe(),
-            Duration::from_secs(1) / args.rate,
-        );
+        let (client, stop, pace) = (client.clone(), stop.subscribe(), Duration::from_secs(1) / args.rate);
         writers.spawn(async move {
-            let (mut ticks, mut count) = (
-                tokio::time::interval_at(Instant::now() + pace * number, pace * WRITERS),
-                0,
-            );
+            let (mut ticks, mut count) = (tokio::time::interval_at(Instant::now() + pace * number, pace * WRITERS), 0);
             while !*stop.borrow() {
                 ticks.tick().await;
                 client.put(HOT, "v").await?;
@@ -143,10 +128,7 @@ async fn write_under_kills(
     for _ in 0..args.kills {
         sleep(Duration::from_secs(3)).await;
         // The one that has the watches: they move on together.
-        let at = cluster
-            .nodes
-            .iter()
-            .position(|node| node.grpc() == client.connection().endpoint());
+        let at = cluster.nodes.iter().position(|node| node.grpc() == client.connection().endpoint());
         let node = &mut cluster.nodes[at.unwrap_or(0)];
         node.kill9().map_err(text)?;
         sleep(Duration::from_secs(3)).await;
@@ -154,12 +136,7 @@ async fn write_under_kills(
         cluster.await_healthy(PATIENCE).await?;
     }
     stop.send_replace(true);
-    writers
-        .join_all()
-        .await
-        .into_iter()
-        .sum::<Result<u64, _>>()
-        .map_err(|error| format!("a write has failed: {error}"))
+    writers.join_all().await.into_iter().sum::<Result<u64, _>>().map_err(|error| format!("a write has failed: {error}"))
 }
 
 /// Runs the measurement and prints its figures.
@@ -189,18 +166,8 @@ async fn measure(args: &Args) -> Result<(), String> {
     let endpoints = cluster.nodes.iter().map(|node| node.grpc()).collect();
     let client = Client::from(Connection::new(endpoints, PATIENCE).with_first(leader.grpc()));
     let memory = || Memory::sum(leader.daemon_pid("gatewayd")).pss_kib as f64 / 1024.0;
-    let (before, events, mut idle, mut hot) = (
-        memory(),
-        watch::Sender::new(0),
-        JoinSet::new(),
-        JoinSet::new(),
-    );
-    for watch in open_all(
-        &client,
-        (0..args.idle).map(|number| prefix(format!("idle/{number}/"))),
-    )
-    .await?
-    {
+    let (before, events, mut idle, mut hot) = (memory(), watch::Sender::new(0), JoinSet::new(), JoinSet::new());
+    for watch in open_all(&client, (0..args.idle).map(|number| prefix(format!("idle/{number}/")))).await? {
         idle.spawn(follow(watch, events.clone()));
     }
     println!(
@@ -212,18 +179,12 @@ async fn measure(args: &Args) -> Result<(), String> {
     for watch in open_all(&client, (0..args.hot).map(|_| key(HOT))).await? {
         hot.spawn(follow(watch, events.clone()));
     }
-    time_events(args, &events, async || {
-        client.put(HOT, "v").await.map(drop).map_err(text)
-    })
-    .await?;
+    time_events(args, &events, async || client.put(HOT, "v").await.map(drop).map_err(text)).await?;
     let began = Instant::now();
     let written = write_under_kills(cluster, &client, args).await?;
     let (seconds, writing_ended) = (began.elapsed().as_secs_f64(), Instant::now());
     client.delete(HOT).await.map_err(text)?;
-    for got in timeout(PATIENCE, hot.join_all())
-        .await
-        .map_err(|_| "a watch does not come to the last event")?
-    {
+    for got in timeout(PATIENCE, hot.join_all()).await.map_err(|_| "a watch does not come to the last event")? {
         if got? != written + SAMPLES as u64 {
             return Err("a watch has not got one event for each write".into());
         }
@@ -231,18 +192,10 @@ async fn measure(args: &Args) -> Result<(), String> {
     let behind = writing_ended.elapsed();
     for numbers in Vec::from_iter(0..args.idle).chunks(100) {
         let keys = || numbers.iter().map(|number| format!("idle/{number}/k"));
-        keys()
-            .fold(client.txn(), |txn, key| txn.put(key, "v"))
-            .await
-            .map_err(text)?;
-        keys()
-            .fold(client.txn(), mareedb_client::Txn::delete)
-            .await
-            .map_err(text)?;
+        keys().fold(client.txn(), |txn, key| txn.put(key, "v")).await.map_err(text)?;
+        keys().fold(client.txn(), mareedb_client::Txn::delete).await.map_err(text)?;
     }
-    let all = timeout(PATIENCE, idle.join_all())
-        .await
-        .map_err(|_| "an idle watch has not got its events")?;
+    let all = timeout(PATIENCE, idle.join_all()).await.map_err(|_| "an idle watch has not got its events")?;
     if let Some(wrong) = all.into_iter().find(|got| *got != Ok(1)) {
         return Err(format!("an idle watch: {wrong:?}"));
     }

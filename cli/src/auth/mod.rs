@@ -32,20 +32,8 @@ pub struct Rights {
 }
 
 impl From<Rights> for v1::Rights {
-    fn from(
-        Rights {
-            roles,
-            powers,
-            read,
-            write,
-        }: Rights,
-    ) -> v1::Rights {
-        v1::Rights {
-            roles,
-            powers,
-            read,
-            write,
-        }
+    fn from(Rights { roles, powers, read, write }: Rights) -> v1::Rights {
+        v1::Rights { roles, powers, read, write }
     }
 }
 
@@ -83,12 +71,7 @@ pub enum Command {
 
 async fn get(connection: &Connection, secrets: bool) -> Result<v1::AuthStatus, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        Connection::auth(channel)
-            .get(v1::GetAuthRequest {
-                secrets,
-                timeout_ms,
-            })
-            .await
+        Connection::auth(channel).get(v1::GetAuthRequest { secrets, timeout_ms }).await
     });
     Ok(asked.await?.into_inner())
 }
@@ -99,11 +82,8 @@ async fn policy(connection: &Connection, secrets: bool) -> Result<v1::Policy, Fa
 
 /// Who the node takes this client for.
 pub async fn caller(connection: &Connection) -> Result<v1::Caller, Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, _| {
-        Connection::auth(channel)
-            .who_am_i(v1::WhoAmIRequest {})
-            .await
-    });
+    let asked = connection
+        .call(Repeat::Read, async |channel, _| Connection::auth(channel).who_am_i(v1::WhoAmIRequest {}).await);
     Ok(asked.await?.into_inner())
 }
 
@@ -115,18 +95,11 @@ pub async fn change(
     format: Format,
 ) -> Result<Exit, Failure> {
     let asked = connection.call(Repeat::Never, async |channel, timeout_ms| {
-        Connection::auth(channel)
-            .change(v1::AuthChange {
-                timeout_ms,
-                ..change.clone()
-            })
-            .await
+        Connection::auth(channel).change(v1::AuthChange { timeout_ms, ..change.clone() }).await
     });
     let changed = match asked.await {
         Err(Error::OutcomeUnknown { error, .. }) => {
-            return Err(error
-                .with_remedy("maree-db-cli auth log shows whether it was made.")
-                .into());
+            return Err(error.with_remedy("maree-db-cli auth log shows whether it was made.").into());
         }
         answer => answer?.into_inner(),
     };
@@ -137,9 +110,7 @@ pub async fn change(
         ));
     }
     if changed.is_local {
-        output::to_stderr(
-            "note: in BFT mode each node has its own users. This holds on the node that was asked.\n",
-        );
+        output::to_stderr("note: in BFT mode each node has its own users. This holds on the node that was asked.\n");
     }
     match format {
         Format::Json => output::json(&changed),
@@ -151,11 +122,7 @@ pub async fn change(
     }
 }
 
-fn show<T: serde::Serialize>(
-    document: &T,
-    screen: impl FnOnce(&T) -> String,
-    format: Format,
-) -> Result<Exit, Failure> {
+fn show<T: serde::Serialize>(document: &T, screen: impl FnOnce(&T) -> String, format: Format) -> Result<Exit, Failure> {
     match format {
         Format::Json => output::json(document),
         Format::Table => output::bytes(screen(document).as_bytes()),
@@ -173,9 +140,7 @@ impl Command {
                         ErrorCode::PreconditionFailed,
                         "the cluster is closed, and this would open it to all",
                     );
-                    return Err(error
-                        .with_remedy("If that is wanted: maree-db-cli auth on --reopen")
-                        .into());
+                    return Err(error.with_remedy("If that is wanted: maree-db-cli auth on --reopen").into());
                 }
                 wanted.turn_on = Some(true);
                 "Users are on. Who brings no credentials may still read and write all keys.\nNext: maree-db-cli auth show, then maree-db-cli auth close".into()
@@ -190,14 +155,9 @@ impl Command {
             }
             Command::Import { file } => {
                 let bytes = content(&file)?;
-                let read = serde_json::from_slice(
-                    bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes),
-                );
+                let read = serde_json::from_slice(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes));
                 let no_export = |error| {
-                    Failure::Local(format!(
-                        "{} is not as maree-db-cli auth export writes it: {error}",
-                        file.display()
-                    ))
+                    Failure::Local(format!("{} is not as maree-db-cli auth export writes it: {error}", file.display()))
                 };
                 let policy: &v1::Policy = wanted.import.insert(read.map_err(no_export)?);
                 format!(
@@ -212,9 +172,7 @@ impl Command {
             Command::Whoami => return show(&caller(connection).await?, screens::caller, format),
             Command::Log { limit } => {
                 let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
-                    Connection::auth(channel)
-                        .acts(v1::ActsRequest { limit, timeout_ms })
-                        .await
+                    Connection::auth(channel).acts(v1::ActsRequest { limit, timeout_ms }).await
                 });
                 return show(asked.await?.get_ref(), screens::acts, format);
             }

@@ -15,84 +15,43 @@ fn or_dash(text: &str) -> String {
 }
 
 pub(super) fn rights(rights: Option<&v1::Rights>) -> String {
-    let v1::Rights {
-        roles,
-        powers,
-        read,
-        write,
-    } = rights.cloned().unwrap_or_default();
+    let v1::Rights { roles, powers, read, write } = rights.cloned().unwrap_or_default();
     let keys = |verb: &'static str| {
         move |prefix: &String| match prefix.as_str() {
             "" => format!("{verb} all keys"),
             prefix => format!("{verb} '{}'", readable(prefix.as_bytes())),
         }
     };
-    let named = roles
-        .iter()
-        .map(|role| format!("role {role}"))
-        .chain(powers.iter().map(|power| format!("power {power}")));
-    let all: Vec<String> = named
-        .chain(read.iter().map(keys("read")))
-        .chain(write.iter().map(keys("write")))
-        .collect();
-    if all.is_empty() {
-        "no rights".into()
-    } else {
-        all.join(", ")
-    }
+    let named =
+        roles.iter().map(|role| format!("role {role}")).chain(powers.iter().map(|power| format!("power {power}")));
+    let all: Vec<String> = named.chain(read.iter().map(keys("read"))).chain(write.iter().map(keys("write"))).collect();
+    if all.is_empty() { "no rights".into() } else { all.join(", ") }
 }
 
 pub(super) fn users(users: &[v1::User]) -> String {
     if users.is_empty() {
-        return "There are no users. The first one: maree-db-cli user add NAME --power admin\n"
-            .into();
+        return "There are no users. The first one: maree-db-cli user add NAME --power admin\n".into();
     }
     let token = |token: &v1::Token| match token.expires_unix_ms {
         0 => token.id.clone(),
         at => format!("{} (until {:.10})", token.id, time::show(at)),
     };
     let row = |user: &v1::User| {
-        let password = if user.password_hash.is_empty() {
-            "no"
-        } else {
-            "yes"
-        };
+        let password = if user.password_hash.is_empty() { "no" } else { "yes" };
         let tokens: Vec<String> = user.tokens.iter().map(token).collect();
-        [
-            user.name.clone(),
-            password.into(),
-            or_dash(&tokens.join(", ")),
-            rights(user.rights.as_ref()),
-        ]
+        [user.name.clone(), password.into(), or_dash(&tokens.join(", ")), rights(user.rights.as_ref())]
     };
-    table(
-        ["USER", "PASSWORD", "TOKENS", "RIGHTS"],
-        users.iter().map(row),
-    )
+    table(["USER", "PASSWORD", "TOKENS", "RIGHTS"], users.iter().map(row))
 }
 
 pub(super) fn roles(policy: &v1::Policy) -> String {
     if policy.roles.is_empty() {
-        return "There are no roles. For example: maree-db-cli role add shop --write shop/\n"
-            .into();
+        return "There are no roles. For example: maree-db-cli role add shop --write shop/\n".into();
     }
     let row = |role: &v1::Role| {
-        let has_it = |user: &&v1::User| {
-            user.rights
-                .as_ref()
-                .is_some_and(|it| it.roles.contains(&role.name))
-        };
-        let users: Vec<&str> = policy
-            .users
-            .iter()
-            .filter(has_it)
-            .map(|user| &*user.name)
-            .collect();
-        [
-            role.name.clone(),
-            rights(role.rights.as_ref()),
-            or_dash(&users.join(", ")),
-        ]
+        let has_it = |user: &&v1::User| user.rights.as_ref().is_some_and(|it| it.roles.contains(&role.name));
+        let users: Vec<&str> = policy.users.iter().filter(has_it).map(|user| &*user.name).collect();
+        [role.name.clone(), rights(role.rights.as_ref()), or_dash(&users.join(", "))]
     };
     table(["ROLE", "RIGHTS", "USERS"], policy.roles.iter().map(row))
 }
@@ -114,64 +73,27 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
         out += &format!("Refused certificate: {fingerprint}\n");
     }
     let member = |it: &v1::MemberAuth| {
-        let number = if it.tls_mode.is_empty() {
-            "no answer".into()
-        } else {
-            it.number.to_string()
-        };
-        [
-            it.node.clone(),
-            or_dash(&it.tls_mode),
-            or_dash(&it.mode),
-            number,
-        ]
+        let number = if it.tls_mode.is_empty() { "no answer".into() } else { it.number.to_string() };
+        [it.node.clone(), or_dash(&it.tls_mode), or_dash(&it.mode), number]
     };
-    out += &format!(
-        "\n{}",
-        table(
-            ["NODE", "TLS", "MODE", "CHANGES"],
-            status.members.iter().map(member)
-        )
-    );
+    out += &format!("\n{}", table(["NODE", "TLS", "MODE", "CHANGES"], status.members.iter().map(member)));
     let caller = |it: &v1::AnonymousCaller| {
         let since = ago(crate::now_ms().saturating_sub(it.at_unix_ms));
-        [
-            it.address.clone(),
-            it.node.clone(),
-            it.call.clone(),
-            thousands(it.count),
-            format!("{since} ago"),
-        ]
+        [it.address.clone(), it.node.clone(), it.call.clone(), thousands(it.count), format!("{since} ago")]
     };
     match &status.anonymous_callers[..] {
         _ if mode != AuthMode::On => out,
-        [] => {
-            out + "\nNobody came without credentials in the last hour. Next: maree-db-cli auth close\n"
-        }
+        [] => out + "\nNobody came without credentials in the last hour. Next: maree-db-cli auth close\n",
         callers => {
             out + "\nWho came without credentials in the last hour:\n"
-                + &table(
-                    ["ADDRESS", "NODE", "CALL", "COUNT", "LAST"],
-                    callers.iter().map(caller),
-                )
+                + &table(["ADDRESS", "NODE", "CALL", "COUNT", "LAST"], callers.iter().map(caller))
         }
     }
 }
 
 pub(super) fn caller(caller: &v1::Caller) -> String {
-    let (user, by) = (
-        if caller.user.is_empty() {
-            "none"
-        } else {
-            &caller.user
-        },
-        &caller.by,
-    );
-    let note = if caller.mode == AuthMode::Off.as_str() {
-        "; credentials count only for the power admin"
-    } else {
-        ""
-    };
+    let (user, by) = (if caller.user.is_empty() { "none" } else { &caller.user }, &caller.by);
+    let note = if caller.mode == AuthMode::Off.as_str() { "; credentials count only for the power admin" } else { "" };
     format!(
         "User: {user}\nBy: {by}\nRights: {}\nMode: {}{note}\n",
         rights(caller.rights.as_ref()),
@@ -180,12 +102,6 @@ pub(super) fn caller(caller: &v1::Caller) -> String {
 }
 
 pub(super) fn acts(acts: &v1::Acts) -> String {
-    let row = |act: &v1::Act| {
-        [
-            time::show(act.at_unix_ms),
-            or_dash(&act.by),
-            readable(act.what.as_bytes()),
-        ]
-    };
+    let row = |act: &v1::Act| [time::show(act.at_unix_ms), or_dash(&act.by), readable(act.what.as_bytes())];
     table(["TIME", "WHO", "WHAT"], acts.acts.iter().map(row))
 }

@@ -84,82 +84,34 @@ impl Named {
     /// The change that adds its rights, and what to say then.
     fn granted(self, verb: &str) -> (v1::RoleChange, String) {
         let rights = v1::Rights::from(self.rights);
-        for prefix in rights
-            .read
-            .iter()
-            .chain(&rights.write)
-            .filter(|prefix| prefix.contains('*'))
-        {
+        for prefix in rights.read.iter().chain(&rights.write).filter(|prefix| prefix.contains('*')) {
             output::to_stderr(&format!(
                 "note: the * of '{prefix}' is a character like any other. A prefix has all keys that begin with it.\n"
             ));
         }
         let done = format!("{verb} {}: {}", self.name, screens::rights(Some(&rights)));
-        (
-            v1::RoleChange {
-                name: self.name,
-                grant: Some(rights),
-                revoke: None,
-            },
-            done,
-        )
+        (v1::RoleChange { name: self.name, grant: Some(rights), revoke: None }, done)
     }
 
     fn revoked(self) -> (v1::RoleChange, String) {
         let rights = v1::Rights::from(self.rights);
-        let done = format!(
-            "revoked from {}: {}",
-            self.name,
-            screens::rights(Some(&rights))
-        );
-        (
-            v1::RoleChange {
-                name: self.name,
-                grant: None,
-                revoke: Some(rights),
-            },
-            done,
-        )
+        let done = format!("revoked from {}: {}", self.name, screens::rights(Some(&rights)));
+        (v1::RoleChange { name: self.name, grant: None, revoke: Some(rights) }, done)
     }
 
     /// Refuses a change that changes nothing.
     fn with_rights(self) -> Result<Named, Failure> {
-        let Rights {
-            roles,
-            powers,
-            read,
-            write,
-        } = &self.rights;
-        match [roles, powers, read, write]
-            .iter()
-            .all(|list| list.is_empty())
-        {
-            true => Err(Failure::Usage(
-                "no right is named: give --read, --write, --power or --role".into(),
-            )),
+        let Rights { roles, powers, read, write } = &self.rights;
+        match [roles, powers, read, write].iter().all(|list| list.is_empty()) {
+            true => Err(Failure::Usage("no right is named: give --read, --write, --power or --role".into())),
             false => Ok(self),
         }
     }
 }
 
-fn of_user(
-    (change, done): (v1::RoleChange, String),
-    password: Option<String>,
-) -> (Option<v1::UserChange>, String) {
-    let v1::RoleChange {
-        name,
-        grant,
-        revoke,
-    } = change;
-    (
-        Some(v1::UserChange {
-            name,
-            password,
-            grant,
-            revoke,
-        }),
-        done,
-    )
+fn of_user((change, done): (v1::RoleChange, String), password: Option<String>) -> (Option<v1::UserChange>, String) {
+    let v1::RoleChange { name, grant, revoke } = change;
+    (Some(v1::UserChange { name, password, grant, revoke }), done)
 }
 
 impl UserCommand {
@@ -168,54 +120,29 @@ impl UserCommand {
         let done;
         match self {
             UserCommand::List => {
-                return show(
-                    &policy(connection, false).await?.users,
-                    |users| screens::users(users),
-                    format,
-                );
+                return show(&policy(connection, false).await?.users, |users| screens::users(users), format);
             }
             UserCommand::Add { user, no_password } => {
-                let password = (!no_password)
-                    .then(|| password::new(&user.name))
-                    .transpose()?;
+                let password = (!no_password).then(|| password::new(&user.name)).transpose()?;
                 (wanted.add_user, done) = of_user(user.granted("added the user"), password);
             }
             UserCommand::Password { name, no_password } => {
-                let password = Some(if no_password {
-                    String::new()
-                } else {
-                    password::new(&name)?
-                });
-                done = format!(
-                    "{name} has {} password",
-                    if no_password { "no" } else { "a new" }
-                );
-                wanted.change_user = Some(v1::UserChange {
-                    name,
-                    password,
-                    ..v1::UserChange::default()
-                });
+                let password = Some(if no_password { String::new() } else { password::new(&name)? });
+                done = format!("{name} has {} password", if no_password { "no" } else { "a new" });
+                wanted.change_user = Some(v1::UserChange { name, password, ..v1::UserChange::default() });
             }
             UserCommand::Grant(user) => {
-                (wanted.change_user, done) =
-                    of_user(user.with_rights()?.granted("granted to"), None)
+                (wanted.change_user, done) = of_user(user.with_rights()?.granted("granted to"), None)
             }
-            UserCommand::Revoke(user) => {
-                (wanted.change_user, done) = of_user(user.with_rights()?.revoked(), None)
-            }
+            UserCommand::Revoke(user) => (wanted.change_user, done) = of_user(user.with_rights()?.revoked(), None),
             UserCommand::Remove { name } => {
                 (done, wanted.remove_user) = (format!("removed the user {name}"), Some(name))
             }
             UserCommand::Token { name, ttl } => {
                 done = format!("A token of {name}. It is shown this once.");
-                wanted.add_token = Some(v1::TokenChange {
-                    user: name,
-                    ttl_ms: ttl.unwrap_or(0),
-                });
+                wanted.add_token = Some(v1::TokenChange { user: name, ttl_ms: ttl.unwrap_or(0) });
             }
-            UserCommand::RemoveToken { id } => {
-                (done, wanted.remove_token) = ("removed the token".into(), Some(id))
-            }
+            UserCommand::RemoveToken { id } => (done, wanted.remove_token) = ("removed the token".into(), Some(id)),
         }
         change(connection, wanted, &done, format).await
     }
@@ -231,15 +158,9 @@ impl RoleCommand {
                 let policy = policy(connection, false).await?;
                 return show(&policy.roles, |_| screens::roles(&policy), format);
             }
-            RoleCommand::Add(role) => {
-                (wanted.add_role, done) = some(role.granted("added the role"))
-            }
-            RoleCommand::Grant(role) => {
-                (wanted.change_role, done) = some(role.with_rights()?.granted("granted to"))
-            }
-            RoleCommand::Revoke(role) => {
-                (wanted.change_role, done) = some(role.with_rights()?.revoked())
-            }
+            RoleCommand::Add(role) => (wanted.add_role, done) = some(role.granted("added the role")),
+            RoleCommand::Grant(role) => (wanted.change_role, done) = some(role.with_rights()?.granted("granted to")),
+            RoleCommand::Revoke(role) => (wanted.change_role, done) = some(role.with_rights()?.revoked()),
             RoleCommand::Remove { name } => {
                 (done, wanted.remove_role) = (format!("removed the role {name}"), Some(name))
             }

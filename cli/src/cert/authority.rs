@@ -7,8 +7,8 @@ use mareedb_client::read_bundle;
 use mareedb_tls::rustls::pki_types::CertificateDer;
 use mareedb_tls::{Bundle, Identity, Kind};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
 };
 use rcgen::{PublicKeyData, SanType};
 use std::path::{Path, PathBuf};
@@ -43,16 +43,10 @@ fn identity(kind: Kind, cluster: &str, name: &str) -> Result<Identity, Failure> 
     for text in [cluster, name] {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
         if !(1..=64).contains(&text.len()) || !text.bytes().all(is_allowed) {
-            return Err(Failure::Usage(format!(
-                "'{text}' is no name: 1 to 64 letters, digits and - _ . @ are wanted"
-            )));
+            return Err(Failure::Usage(format!("'{text}' is no name: 1 to 64 letters, digits and - _ . @ are wanted")));
         }
     }
-    Ok(Identity {
-        kind,
-        cluster: cluster.into(),
-        name: name.into(),
-    })
+    Ok(Identity { kind, cluster: cluster.into(), name: name.into() })
 }
 
 impl Subject {
@@ -64,50 +58,28 @@ impl Subject {
         for address in addresses.split(',').chain(LOOPBACK) {
             // As in cluster.peers, it may have a port.
             let endpoint = crate::config::endpoint(address)?;
-            let host = endpoint
-                .rsplit_once(':')
-                .map_or("", |(host, _)| host)
-                .trim_matches(['[', ']']);
-            if mareedb_tls::rustls::pki_types::ServerName::try_from(host.trim_start_matches("*."))
-                .is_err()
-            {
-                return Err(Failure::Usage(format!(
-                    "'{address}' is neither a host's name nor an IP address"
-                )));
+            let host = endpoint.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
+            if mareedb_tls::rustls::pki_types::ServerName::try_from(host.trim_start_matches("*.")).is_err() {
+                return Err(Failure::Usage(format!("'{address}' is neither a host's name nor an IP address")));
             }
             if all.iter().all(|known| known != host) {
                 all.push(host.to_owned());
             }
         }
-        Ok(Subject {
-            identity,
-            addresses: all,
-        })
+        Ok(Subject { identity, addresses: all })
     }
 
     pub fn of_user(cluster: &str, name: &str) -> Result<Subject, Failure> {
-        Ok(Subject {
-            identity: identity(Kind::User, cluster, name)?,
-            addresses: Vec::new(),
-        })
+        Ok(Subject { identity: identity(Kind::User, cluster, name)?, addresses: Vec::new() })
     }
 
     /// That of a file's certificate.
     pub fn of_bundle(bundle: &Bundle, path: &Path) -> Result<Subject, Failure> {
-        let unfit =
-            |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}", path.display()));
-        let identity = bundle
-            .certificate()
-            .map_err(|why| unfit(&why))?
-            .identity
-            .clone();
+        let unfit = |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}", path.display()));
+        let identity = bundle.certificate().map_err(|why| unfit(&why))?.identity.clone();
         Ok(Subject {
             identity: identity.ok_or_else(|| unfit(&"names no node and no user"))?,
-            addresses: bundle
-                .certificates()
-                .next()
-                .map(super::show::addresses)
-                .unwrap_or_default(),
+            addresses: bundle.certificates().next().map(super::show::addresses).unwrap_or_default(),
         })
     }
 }
@@ -123,15 +95,9 @@ fn params(
     }
     let mut params = CertificateParams::new(addresses).map_err(failed)?;
     params.distinguished_name = DistinguishedName::new();
-    params
-        .distinguished_name
-        .push(DnType::OrganizationName, ORGANIZATION);
-    params
-        .distinguished_name
-        .push(DnType::OrganizationalUnitName, cluster);
-    params
-        .distinguished_name
-        .push(DnType::CommonName, common_name);
+    params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
+    params.distinguished_name.push(DnType::OrganizationalUnitName, cluster);
+    params.distinguished_name.push(DnType::CommonName, common_name);
     let now = SystemTime::now();
     (params.not_before, params.not_after) = ((now - BACKDATED).into(), (now + valid_for).into());
     Ok(params)
@@ -153,8 +119,7 @@ pub fn create(dir: &Path, cluster: &str, valid_for: Duration) -> Result<[PathBuf
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let certificate = params.self_signed(&key).map_err(failed)?;
-    std::fs::create_dir_all(dir)
-        .map_err(|error| Failure::Local(format!("{}: {error}", dir.display())))?;
+    std::fs::create_dir_all(dir).map_err(|error| Failure::Local(format!("{}: {error}", dir.display())))?;
     files::write(&paths[1], key.serialize_pem().as_bytes(), 0o600, None)?;
     files::write(&paths[0], certificate.pem().as_bytes(), 0o644, None)?;
     Ok(paths)
@@ -163,9 +128,7 @@ pub fn create(dir: &Path, cluster: &str, valid_for: Duration) -> Result<[PathBuf
 /// Certificates as PEM.
 pub fn pem<'a>(all: impl IntoIterator<Item = &'a CertificateDer<'static>>) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    all.into_iter()
-        .map(|der| pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), config))
-        .collect()
+    all.into_iter().map(|der| pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), config)).collect()
 }
 
 /// A CA with its key.
@@ -182,43 +145,23 @@ impl Authority {
     pub fn open(dir: &Path) -> Result<Authority, Failure> {
         let [path, key_path] = [CA_FILE, KEY_FILE].map(|name| dir.join(name));
         let key = std::fs::read(&key_path).map_err(|error| {
-            let way_out =
-                "maree-db-cli cert init makes a CA; --dir DIR names the directory of one.";
+            let way_out = "maree-db-cli cert init makes a CA; --dir DIR names the directory of one.";
             Failure::Local(format!("{}: {error}\n       {way_out}", key_path.display()))
         })?;
-        let unfit =
-            |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}", key_path.display()));
+        let unfit = |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}", key_path.display()));
         let key = Bundle::key_of(&key).map_err(|why| unfit(&why))?;
-        let key = KeyPair::try_from(&key).map_err(|_| {
-            unfit(&"has no key in PKCS #8 that can sign here: openssl pkey converts one")
-        })?;
+        let key = KeyPair::try_from(&key)
+            .map_err(|_| unfit(&"has no key in PKCS #8 that can sign here: openssl pkey converts one"))?;
         let all = read_bundle(&path)?.0.authorities;
-        let parsed = all
-            .iter()
-            .filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)));
-        let mut own = parsed.filter(|(_, it)| {
-            it.is_ca() && it.public_key().subject_public_key.as_ref() == key.der_bytes()
-        });
-        let (der, own) = own.next_back().ok_or_else(|| {
-            unfit(&format_args!(
-                "is not the key of a CA in {}",
-                path.display()
-            ))
-        })?;
-        let is_ours = own
-            .subject()
-            .iter_organization()
-            .any(|it| it.as_str() == Ok(ORGANIZATION));
-        let cluster = own
-            .subject()
-            .iter_organizational_unit()
-            .find_map(|it| it.as_str().ok())
-            .filter(|_| is_ours);
+        let parsed = all.iter().filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)));
+        let mut own =
+            parsed.filter(|(_, it)| it.is_ca() && it.public_key().subject_public_key.as_ref() == key.der_bytes());
+        let (der, own) =
+            own.next_back().ok_or_else(|| unfit(&format_args!("is not the key of a CA in {}", path.display())))?;
+        let is_ours = own.subject().iter_organization().any(|it| it.as_str() == Ok(ORGANIZATION));
+        let cluster = own.subject().iter_organizational_unit().find_map(|it| it.as_str().ok()).filter(|_| is_ours);
         Ok(Authority {
-            cluster: cluster.map_or_else(
-                || mareedb_config::Config::default().cluster.name,
-                str::to_owned,
-            ),
+            cluster: cluster.map_or_else(|| mareedb_config::Config::default().cluster.name, str::to_owned),
             ends: own.validity().not_after.to_datetime().into(),
             issuer: Issuer::from_ca_cert_der(der, key).map_err(failed)?,
             trusted: pem(&all),
@@ -229,26 +172,15 @@ impl Authority {
     pub fn issue(&self, subject: &Subject, valid_for: Duration) -> Result<String, Failure> {
         let identity = &subject.identity;
         if self.ends <= SystemTime::now() {
-            return Err(Failure::Local(
-                "the CA has expired: docs/tls.md says how to replace it".into(),
-            ));
+            return Err(Failure::Local("the CA has expired: docs/tls.md says how to replace it".into()));
         }
-        let mut params = params(
-            subject.addresses.clone(),
-            &identity.name,
-            &identity.cluster,
-            valid_for,
-        )?;
+        let mut params = params(subject.addresses.clone(), &identity.name, &identity.cluster, valid_for)?;
         params.not_after = params.not_after.min(self.ends.into());
-        params.subject_alt_names.push(SanType::URI(
-            identity.to_string().try_into().map_err(failed)?,
-        ));
+        params.subject_alt_names.push(SanType::URI(identity.to_string().try_into().map_err(failed)?));
         (params.is_ca, params.use_authority_key_identifier_extension) = (IsCa::ExplicitNoCa, true);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        params
-            .extended_key_usages
-            .extend((identity.kind == Kind::Node).then_some(ExtendedKeyUsagePurpose::ServerAuth));
+        params.extended_key_usages.extend((identity.kind == Kind::Node).then_some(ExtendedKeyUsagePurpose::ServerAuth));
         let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
         Ok(certificate.pem() + &key.serialize_pem() + &self.trusted)

@@ -7,12 +7,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 /// Replaces a file, or the one that a link leads to. `owner`: its user and group, if not this process's.
-pub fn write(
-    path: &Path,
-    content: &[u8],
-    mode: u32,
-    owner: Option<(u32, u32)>,
-) -> Result<(), Failure> {
+pub fn write(path: &Path, content: &[u8], mode: u32, owner: Option<(u32, u32)>) -> Result<(), Failure> {
     let written = || {
         let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
         let dir = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
@@ -21,29 +16,22 @@ pub fn write(
         if let Some((user, group)) = owner.filter(|owner| *owner != (own.uid(), own.gid())) {
             std::os::unix::fs::fchown(&file, Some(user), Some(group))?;
         }
-        file.as_file()
-            .set_permissions(Permissions::from_mode(mode))?;
+        file.as_file().set_permissions(Permissions::from_mode(mode))?;
         file.write_all(content)?;
         file.as_file().sync_all()?;
         file.persist(&path)?;
         File::open(dir)?.sync_all()
     };
-    written().map_err(|error: io::Error| {
-        Failure::Local(format!(
-            "{} cannot be written: {}",
-            path.display(),
-            error.kind()
-        ))
-    })
+    written()
+        .map_err(|error: io::Error| Failure::Local(format!("{} cannot be written: {}", path.display(), error.kind())))
 }
 
 /// Keeps a key from being overwritten.
 pub fn refuse_existing(path: &Path, way_out: &str) -> Result<(), Failure> {
     match path.symlink_metadata() {
-        Ok(_) => Err(Failure::Local(format!(
-            "{} is there already; nothing was written\n       {way_out}",
-            path.display()
-        ))),
+        Ok(_) => {
+            Err(Failure::Local(format!("{} is there already; nothing was written\n       {way_out}", path.display())))
+        }
         Err(_) => Ok(()),
     }
 }

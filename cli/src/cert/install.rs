@@ -27,20 +27,9 @@ pub struct Install {
 }
 
 fn check(bundle: &Bundle, config: &Config) -> Result<NodeTls, Unfit> {
-    let host = || {
-        gethostname()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned()
-    };
+    let host = || gethostname().unwrap_or_default().to_string_lossy().into_owned();
     let name = config.cluster.node_id.clone().unwrap_or_else(host);
-    NodeTls::new(
-        bundle,
-        None,
-        &config.cluster.name,
-        &name,
-        crate::now_ms() / 1_000,
-    )
+    NodeTls::new(bundle, None, &config.cluster.name, &name, crate::now_ms() / 1_000)
 }
 
 /// Checks the file that a configuration names.
@@ -48,27 +37,15 @@ fn check(bundle: &Bundle, config: &Config) -> Result<NodeTls, Unfit> {
 /// # Errors
 /// Why the node would not start with it.
 pub fn check_installed(config: &Config) -> Result<(), String> {
-    let (bundle, _) =
-        read_bundle(Path::new(&config.tls.file)).map_err(|error| error.to_string())?;
-    check(&bundle, config)
-        .map(drop)
-        .map_err(|why| format!("{} {why}", config.tls.file))
+    let (bundle, _) = read_bundle(Path::new(&config.tls.file)).map_err(|error| error.to_string())?;
+    check(&bundle, config).map(drop).map_err(|why| format!("{} {why}", config.tls.file))
 }
 
 /// The node's user and group, if this process can give a file away: those of its data, or of the package.
 fn owner(config: &Config) -> Option<(u32, u32)> {
-    let of_data = std::fs::metadata(&config.server.data_dir)
-        .ok()
-        .map(|dir| (dir.uid(), dir.gid()));
-    let of_package = || {
-        User::from_name("mareedb")
-            .ok()?
-            .map(|user| (user.uid.as_raw(), user.gid.as_raw()))
-    };
-    of_data
-        .filter(|(user, _)| *user != 0)
-        .or_else(of_package)
-        .filter(|_| geteuid().is_root())
+    let of_data = std::fs::metadata(&config.server.data_dir).ok().map(|dir| (dir.uid(), dir.gid()));
+    let of_package = || User::from_name("mareedb").ok()?.map(|user| (user.uid.as_raw(), user.gid.as_raw()));
+    of_data.filter(|(user, _)| *user != 0).or_else(of_package).filter(|_| geteuid().is_root())
 }
 
 /// The text of a configuration with these settings, each in its section. Comments and line ends stay.
@@ -81,20 +58,13 @@ fn edited(text: &str, settings: &[(&str, &str, &str)]) -> Option<String> {
         *item.as_value_mut()?.decor_mut() = decor.unwrap_or_default();
     }
     let new = document.to_string().replace("\r\n", "\n");
-    Some(if text.contains("\r\n") {
-        new.replace('\n', "\r\n")
-    } else {
-        new
-    })
+    Some(if text.contains("\r\n") { new.replace('\n', "\r\n") } else { new })
 }
 
 impl Install {
     /// Other nodes have the CAs that this one has now.
     fn check_trusted(&self, config: &Config) -> Result<(), Failure> {
-        let (Ok((present, _)), mut new) = (
-            read_bundle(Path::new(&config.tls.file)),
-            read_bundle(&self.file)?.0,
-        ) else {
+        let (Ok((present, _)), mut new) = (read_bundle(Path::new(&config.tls.file)), read_bundle(&self.file)?.0) else {
             return Ok(());
         };
         new.authorities = present.authorities;
@@ -109,14 +79,10 @@ impl Install {
     }
 
     pub fn run(self, settings: &Path, format: Format) -> Result<Exit, Failure> {
-        let before = mareedb_config::load(settings)
-            .map_err(|problems| Failure::Usage(problems.to_string()))?;
+        let before = mareedb_config::load(settings).map_err(|problems| Failure::Usage(problems.to_string()))?;
         let (bundle, bytes) = read_bundle(&self.file)?;
         let (mut config, mut changes) = (before.clone(), Vec::new());
-        let named = bundle
-            .certificate()
-            .ok()
-            .and_then(|it| it.identity.as_ref());
+        let named = bundle.certificate().ok().and_then(|it| it.identity.as_ref());
         // A name that was chosen stays, and the check says what differs.
         if let Some(named) = named.filter(|it| {
             it.cluster != before.cluster.name
@@ -126,49 +92,31 @@ impl Install {
             config.cluster.name.clone_from(&named.cluster);
             changes.push(("cluster", "name", &*named.cluster));
         }
-        let unfit = |why: &dyn std::fmt::Display| {
-            Failure::Local(format!(
-                "{} {why}; nothing was changed",
-                self.file.display()
-            ))
-        };
-        let until_ms = check(&bundle, &config)
-            .map_err(|why| unfit(&why))?
-            .expires_unix_s
-            .saturating_mul(1_000);
+        let unfit =
+            |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}; nothing was changed", self.file.display()));
+        let until_ms = check(&bundle, &config).map_err(|why| unfit(&why))?.expires_unix_s.saturating_mul(1_000);
         if until_ms < crate::now_ms() {
-            return Err(unfit(
-                &"has a certificate that has expired: maree-db-cli cert renew makes a new one",
-            ));
+            return Err(unfit(&"has a certificate that has expired: maree-db-cli cert renew makes a new one"));
         }
         if before.tls.mode != TlsMode::Off {
             self.check_trusted(&config)?;
         }
-        let kept = if before.tls.mode == TlsMode::Off {
-            TlsMode::Permissive
-        } else {
-            before.tls.mode
-        };
+        let kept = if before.tls.mode == TlsMode::Off { TlsMode::Permissive } else { before.tls.mode };
         let mode = self.mode.as_deref().unwrap_or(kept.as_str());
         changes.extend((mode != before.tls.mode.as_str()).then_some(("tls", "mode", mode)));
 
         // Beside the configuration, wherever that is.
         let mut path = PathBuf::from(&config.tls.file);
         if config.tls == Config::default().tls {
-            path = std::path::absolute(settings)
-                .unwrap_or_default()
-                .with_file_name(path.file_name().unwrap_or_default());
+            path =
+                std::path::absolute(settings).unwrap_or_default().with_file_name(path.file_name().unwrap_or_default());
         }
         let name = path.to_string_lossy();
         changes.extend((name != config.tls.file).then_some(("tls", "file", &*name)));
         let present = read_bundle(&path).ok().map(|(present, _)| present);
-        let replaced = present
-            .as_ref()
-            .and_then(|it| it.certificate().ok())
-            .filter(|it| Ok(*it) != bundle.certificate());
-        if let Some(other) = replaced
-            .and_then(|it| it.identity.as_ref())
-            .filter(|it| Some(*it) != named && !self.force)
+        let replaced =
+            present.as_ref().and_then(|it| it.certificate().ok()).filter(|it| Ok(*it) != bundle.certificate());
+        if let Some(other) = replaced.and_then(|it| it.identity.as_ref()).filter(|it| Some(*it) != named && !self.force)
         {
             return Err(Failure::Local(format!(
                 "{name} is the file of {other}; nothing was changed\n       Name another one in tls.file. --force replaces it."
@@ -177,52 +125,23 @@ impl Install {
         files::write(&path, &bytes, 0o600, owner(&config))?;
         // One with other CAs is somebody else's.
         let ca_file = path.with_file_name(CA_FILE);
-        let is_known = |ca| {
-            [&bundle]
-                .into_iter()
-                .chain(&present)
-                .any(|it| it.authorities.contains(ca))
-        };
-        let others = read_bundle(&ca_file)
-            .map(|(it, _)| it.authorities)
-            .unwrap_or_default();
+        let is_known = |ca| [&bundle].into_iter().chain(&present).any(|it| it.authorities.contains(ca));
+        let others = read_bundle(&ca_file).map(|(it, _)| it.authorities).unwrap_or_default();
         if others.iter().all(is_known) {
-            files::write(
-                &ca_file,
-                authority::pem(&bundle.authorities).as_bytes(),
-                0o644,
-                None,
-            )?;
+            files::write(&ca_file, authority::pem(&bundle.authorities).as_bytes(), 0o644, None)?;
         } else {
-            output::to_stderr(&format!(
-                "note: {} has other CAs, and stays as it is\n",
-                ca_file.display()
-            ));
+            output::to_stderr(&format!("note: {} has other CAs, and stays as it is\n", ca_file.display()));
         }
         if !changes.is_empty() {
-            let read = std::fs::read_to_string(settings)
-                .ok()
-                .and_then(|text| edited(&text, &changes));
-            let (text, old) = read.zip(std::fs::metadata(settings).ok()).ok_or_else(|| {
-                Failure::Local(format!("{} cannot be edited", settings.display()))
-            })?;
-            files::write(
-                settings,
-                text.as_bytes(),
-                old.mode() & 0o777,
-                Some((old.uid(), old.gid())),
-            )?;
+            let read = std::fs::read_to_string(settings).ok().and_then(|text| edited(&text, &changes));
+            let (text, old) = read
+                .zip(std::fs::metadata(settings).ok())
+                .ok_or_else(|| Failure::Local(format!("{} cannot be edited", settings.display())))?;
+            files::write(settings, text.as_bytes(), old.mode() & 0o777, Some((old.uid(), old.gid())))?;
         }
         let endpoint = crate::config::node_endpoint(&config);
-        let host = endpoint
-            .rsplit_once(':')
-            .map_or("", |(host, _)| host)
-            .trim_matches(['[', ']']);
-        let addresses = bundle
-            .certificates()
-            .next()
-            .map(super::show::addresses)
-            .unwrap_or_default();
+        let host = endpoint.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
+        let addresses = bundle.certificates().next().map(super::show::addresses).unwrap_or_default();
         if config.tls.public_file.is_none() && addresses.iter().all(|it| it != host) {
             output::to_stderr(&format!(
                 "note: the certificate does not name {host}, so clients that ask there refuse it, as this command line does\n"
@@ -233,18 +152,18 @@ impl Install {
                 &serde_json::json!({ "file": name, "mode": mode, "expires_unix_ms": until_ms, "needs_restart": !changes.is_empty() }),
             );
         }
-        let mut lines = vec![format!(
-            "installed {name}, valid until {:.10}",
-            time::show(until_ms)
-        )];
-        lines.extend(changes.iter().map(|(section, name, value)| {
-            format!("{}: {section}.{name} = \"{value}\"", settings.display())
-        }));
-        lines
-            .extend(replaced.map(|old| format!("It replaces the certificate {}", old.fingerprint)));
+        let mut lines = vec![format!("installed {name}, valid until {:.10}", time::show(until_ms))];
+        lines.extend(
+            changes
+                .iter()
+                .map(|(section, name, value)| format!("{}: {section}.{name} = \"{value}\"", settings.display())),
+        );
+        lines.extend(replaced.map(|old| format!("It replaces the certificate {}", old.fingerprint)));
         lines.push(match changes.is_empty() {
             true => "A running node takes it within two seconds.".into(),
-            false => "Next, on one node at a time: systemctl restart mareedb && maree-db-cli cluster wait --healthy".into(),
+            false => {
+                "Next, on one node at a time: systemctl restart mareedb && maree-db-cli cluster wait --healthy".into()
+            }
         });
         output::line(&lines.join("\n"))
     }
@@ -258,11 +177,7 @@ mod tests {
     fn an_edit_keeps_comments_and_line_ends() {
         let required = [("tls", "mode", "required")];
         assert_eq!(
-            edited(
-                "\u{feff}# ours\r\n[tls]\r\nmode = 'off' # for now\r\n",
-                &required
-            )
-            .unwrap(),
+            edited("\u{feff}# ours\r\n[tls]\r\nmode = 'off' # for now\r\n", &required).unwrap(),
             "# ours\r\n[tls]\r\nmode = \"required\" # for now\r\n"
         );
         assert_eq!(

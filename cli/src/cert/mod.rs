@@ -97,30 +97,14 @@ fn issue(
     signer: &Signer,
     format: Format,
 ) -> Result<Exit, Failure> {
-    let has = |kind| {
-        subjects
-            .iter()
-            .any(|(_, subject)| subject.identity.kind == kind)
-    };
+    let has = |kind| subjects.iter().any(|(_, subject)| subject.identity.kind == kind);
     let next = [
-        (
-            Kind::Node,
-            "Copy each node's file to its machine, and run there as root: maree-db-cli cert install FILE",
-        ),
-        (
-            Kind::User,
-            "A user's file is for maree-db-cli --cert FILE, and for curl --cert FILE.",
-        ),
+        (Kind::Node, "Copy each node's file to its machine, and run there as root: maree-db-cli cert install FILE"),
+        (Kind::User, "A user's file is for maree-db-cli --cert FILE, and for curl --cert FILE."),
     ];
-    let next: Vec<&str> = next
-        .into_iter()
-        .filter(|(kind, _)| has(*kind))
-        .map(|(_, text)| text)
-        .collect();
+    let next: Vec<&str> = next.into_iter().filter(|(kind, _)| has(*kind)).map(|(_, text)| text).collect();
     // All of them, before the first one is written.
-    let made = subjects
-        .iter()
-        .map(|(_, subject)| authority.issue(subject, signer.valid_for));
+    let made = subjects.iter().map(|(_, subject)| authority.issue(subject, signer.valid_for));
     let made: Vec<String> = made.collect::<Result<_, _>>()?;
     let mut all = Vec::new();
     for ((path, _), text) in subjects.iter().zip(made) {
@@ -168,13 +152,9 @@ fn fingerprint(text: &str) -> Result<String, Failure> {
             "'{text}' is neither a file nor a SHA-256 of 64 digits, as maree-db-cli cert show prints it"
         )));
     }
-    let own = show::of_file(Path::new(text))?
-        .into_iter()
-        .find(|shown| !shown.is_ca);
+    let own = show::of_file(Path::new(text))?.into_iter().find(|shown| !shown.is_ca);
     own.map(|shown| shown.sha256).ok_or_else(|| {
-        Failure::Usage(format!(
-            "{text} has only CAs. To drop one, install files without it: docs/tls.md"
-        ))
+        Failure::Usage(format!("{text} has only CAs. To drop one, install files without it: docs/tls.md"))
     })
 }
 
@@ -187,11 +167,7 @@ impl Command {
         format: Format,
     ) -> Result<Exit, Failure> {
         match self {
-            Command::Init {
-                dir,
-                cluster,
-                valid_for,
-            } => {
+            Command::Init { dir, cluster, valid_for } => {
                 let [certificate, key] = authority::create(&dir, &cluster, valid_for)?;
                 let next = format!(
                     "Its key is {}: keep that safe, and off the nodes.\nNext: maree-db-cli cert issue node1=ADDRESS node2=ADDRESS node3=ADDRESS",
@@ -199,47 +175,23 @@ impl Command {
                 );
                 written(&show::of_file(&certificate)?, &next, format)
             }
-            Command::Issue {
-                nodes,
-                user,
-                cluster,
-                signer,
-            } => {
+            Command::Issue { nodes, user, cluster, signer } => {
                 let authority = Authority::open(&signer.dir)?;
-                let subjects = new_subjects(
-                    &nodes,
-                    &user,
-                    cluster.as_ref().unwrap_or(&authority.cluster),
-                    &signer.dir,
-                )?;
+                let subjects =
+                    new_subjects(&nodes, &user, cluster.as_ref().unwrap_or(&authority.cluster), &signer.dir)?;
                 issue(subjects, &authority, &signer, format)
             }
             Command::Renew { files, signer } => {
-                let subject = |path: PathBuf| {
-                    Ok((
-                        path.clone(),
-                        Subject::of_bundle(&read_bundle(&path)?.0, &path)?,
-                    ))
-                };
-                let subjects = files
-                    .into_iter()
-                    .map(subject)
-                    .collect::<Result<_, Failure>>()?;
+                let subject = |path: PathBuf| Ok((path.clone(), Subject::of_bundle(&read_bundle(&path)?.0, &path)?));
+                let subjects = files.into_iter().map(subject).collect::<Result<_, Failure>>()?;
                 issue(subjects, &Authority::open(&signer.dir)?, &signer, format)
             }
             Command::Install(install) => install.run(settings, format),
             Command::Show { what } => show::run(&what, format),
             Command::Refuse { certificate, undo } => {
                 let (sha256, mut change) = (fingerprint(&certificate)?, v1::AuthChange::default());
-                let done = format!(
-                    "the certificate {sha256} is {}",
-                    if undo { "refused no more" } else { "refused" }
-                );
-                *if undo {
-                    &mut change.allow_certificate
-                } else {
-                    &mut change.refuse_certificate
-                } = Some(sha256);
+                let done = format!("the certificate {sha256} is {}", if undo { "refused no more" } else { "refused" });
+                *if undo { &mut change.allow_certificate } else { &mut change.refuse_certificate } = Some(sha256);
                 crate::auth::change(&connect()?, change, &done, format).await
             }
         }

@@ -31,36 +31,23 @@ pub struct Shown {
 /// The host names and IP addresses of a certificate.
 pub fn addresses(der: &CertificateDer<'_>) -> Vec<String> {
     let parsed = parse_x509_certificate(der).ok();
-    let names = parsed
-        .as_ref()
-        .and_then(|(_, it)| it.subject_alternative_name().ok()?);
+    let names = parsed.as_ref().and_then(|(_, it)| it.subject_alternative_name().ok()?);
     let address = |name: &GeneralName<'_>| match *name {
         GeneralName::DNSName(name) => Some(readable(name.as_bytes())),
         GeneralName::IPAddress(bytes) => {
-            let (short, long) = (
-                <[u8; 4]>::try_from(bytes).map(IpAddr::from),
-                <[u8; 16]>::try_from(bytes).map(IpAddr::from),
-            );
+            let (short, long) =
+                (<[u8; 4]>::try_from(bytes).map(IpAddr::from), <[u8; 16]>::try_from(bytes).map(IpAddr::from));
             short.or(long).ok().map(|address| address.to_string())
         }
         _ => None,
     };
-    names
-        .iter()
-        .flat_map(|names| &names.value.general_names)
-        .filter_map(address)
-        .collect()
+    names.iter().flat_map(|names| &names.value.general_names).filter_map(address).collect()
 }
 
-fn of<'a>(
-    source: &str,
-    all: impl Iterator<Item = &'a CertificateDer<'static>>,
-) -> Result<Vec<Shown>, Failure> {
+fn of<'a>(source: &str, all: impl Iterator<Item = &'a CertificateDer<'static>>) -> Result<Vec<Shown>, Failure> {
     let shown = |der| {
         let (read, (_, parsed)) = (Certificate::read(der)?, parse_x509_certificate(der).ok()?);
-        let names = read
-            .identity
-            .map_or_else(|| parsed.subject().to_string(), |it| it.to_string());
+        let names = read.identity.map_or_else(|| parsed.subject().to_string(), |it| it.to_string());
         Some(Shown {
             source: source.into(),
             names: readable(names.as_bytes()),
@@ -72,19 +59,13 @@ fn of<'a>(
         })
     };
     let all: Option<Vec<Shown>> = all.map(shown).collect();
-    all.filter(|all| !all.is_empty()).ok_or_else(|| {
-        Failure::Local(format!(
-            "{source} has no certificate, or one that is not X.509 version 3"
-        ))
-    })
+    all.filter(|all| !all.is_empty())
+        .ok_or_else(|| Failure::Local(format!("{source} has no certificate, or one that is not X.509 version 3")))
 }
 
 /// Those of a file, that of its key first.
 pub fn of_file(path: &Path) -> Result<Vec<Shown>, Failure> {
-    of(
-        &path.strip_prefix(".").unwrap_or(path).display().to_string(),
-        read_bundle(path)?.0.certificates(),
-    )
+    of(&path.strip_prefix(".").unwrap_or(path).display().to_string(), read_bundle(path)?.0.certificates())
 }
 
 fn of_node(endpoint: &str) -> io::Result<Vec<CertificateDer<'static>>> {
@@ -108,15 +89,8 @@ pub fn table(all: &[Shown]) -> String {
             it.addresses.join(", "),
         ]
     };
-    let head = ["FILE", "NAMES", "UNTIL", "ADDRESSES"]
-        .map(str::to_owned)
-        .to_vec();
-    aligned(
-        &[head]
-            .into_iter()
-            .chain(all.iter().map(row))
-            .collect::<Vec<_>>(),
-    )
+    let head = ["FILE", "NAMES", "UNTIL", "ADDRESSES"].map(str::to_owned).to_vec();
+    aligned(&[head].into_iter().chain(all.iter().map(row)).collect::<Vec<_>>())
 }
 
 fn screen(it: &Shown) -> String {
@@ -128,44 +102,27 @@ fn screen(it: &Shown) -> String {
         (if it.is_ca { "CA:" } else { "Names:" }, it.names.clone()),
         ("Addresses:", it.addresses.join(", ")),
         ("Issuer:", it.issuer.clone()),
-        (
-            "Until:",
-            format!("{} ({left})", time::show(it.expires_unix_ms)),
-        ),
+        ("Until:", format!("{} ({left})", time::show(it.expires_unix_ms))),
         ("SHA-256:", it.sha256.clone()),
     ];
     let lines = lines.into_iter().filter(|(_, value)| !value.is_empty());
-    aligned(
-        &lines
-            .map(|(name, value)| vec![name.into(), value])
-            .collect::<Vec<_>>(),
-    )
+    aligned(&lines.map(|(name, value)| vec![name.into(), value]).collect::<Vec<_>>())
 }
 
 pub fn run(what: &str, format: Format) -> Result<Exit, Failure> {
     // A file's name is not to be looked up as a host.
-    let all = if Path::new(what).exists() || !what.contains(':') && what.parse::<IpAddr>().is_err()
-    {
+    let all = if Path::new(what).exists() || !what.contains(':') && what.parse::<IpAddr>().is_err() {
         of_file(Path::new(what))?
     } else {
         let endpoint = crate::config::endpoint(what)?;
         let shown = of_node(&endpoint).map_err(|error| match mareedb_tls::failure(&error) {
-            Some(why) => Failure::Local(format!(
-                "{endpoint}: {TLS_FAILS}{}",
-                mareedb_tls::explain(why)
-            )),
+            Some(why) => Failure::Local(format!("{endpoint}: {TLS_FAILS}{}", mareedb_tls::explain(why))),
             None => Failure::NoConnection(vec![(endpoint.clone(), error.to_string())]),
         })?;
         of(&endpoint, shown.iter())?
     };
     match format {
         Format::Json => output::json(&all),
-        Format::Table => output::bytes(
-            all.iter()
-                .map(screen)
-                .collect::<Vec<_>>()
-                .join("\n")
-                .as_bytes(),
-        ),
+        Format::Table => output::bytes(all.iter().map(screen).collect::<Vec<_>>().join("\n").as_bytes()),
     }
 }

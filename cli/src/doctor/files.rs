@@ -22,8 +22,7 @@ const SLOW: Duration = Duration::from_millis(50);
 /// Less free space is to be acted upon.
 const SPACE_GOOD: u64 = 2_000_000_000;
 
-const MORE_SPACE: &str =
-    "Grow the volume, or delete files outside of the data directory, never in it";
+const MORE_SPACE: &str = "Grow the volume, or delete files outside of the data directory, never in it";
 
 /// Directories and files that a node makes in its data directory.
 const OF_NODE: [&str; 3] = ["LOCK", "log", "state"];
@@ -38,9 +37,8 @@ pub fn directory(machine: &Machine) -> Vec<Finding> {
 }
 
 fn directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
-    let finding = |level, what: String, why: &str, remedy: String| {
-        Finding::new("data directory", level, what, why, remedy)
-    };
+    let finding =
+        |level, what: String, why: &str, remedy: String| Finding::new("data directory", level, what, why, remedy);
     let name = dir.display();
     let data = match fs::metadata(dir) {
         Ok(data) => data,
@@ -57,25 +55,14 @@ fn directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
         let (owner, me) = (user_name(owner), user_name(me));
         let what = format!("{name} belongs to {owner}, you are {me}");
         let why = "A node that you start yourself can neither read nor write there.";
-        let remedy = format!(
-            "Start it as {owner}, and ask as that user: sudo -u {owner} maree-db-cli doctor"
-        );
+        let remedy = format!("Start it as {owner}, and ask as that user: sudo -u {owner} maree-db-cli doctor");
         return finding(Level::Warn, what, why, remedy);
     }
     // Where neither a node nor a unit tells, the node is the directory's owner.
     let user = node_user.unwrap_or(owner);
     if owner != user && !user.is_root() {
-        let what = format!(
-            "{name} belongs to {}, the node runs as {}",
-            user_name(owner),
-            user_name(user)
-        );
-        return finding(
-            Level::Bad,
-            what,
-            "It can neither read nor write there.",
-            chown(user, dir),
-        );
+        let what = format!("{name} belongs to {}, the node runs as {}", user_name(owner), user_name(user));
+        return finding(Level::Bad, what, "It can neither read nor write there.", chown(user, dir));
     }
     let strange = OF_NODE.iter().map(|part| dir.join(part)).find_map(|part| {
         let inside = fs::read_dir(&part).into_iter().flatten().flatten();
@@ -84,18 +71,11 @@ fn directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
     });
     match strange {
         Some(path) if !user.is_root() => {
-            let what = format!(
-                "{} belongs to another user than {}",
-                path.display(),
-                user_name(user)
-            );
+            let what = format!("{} belongs to another user than {}", path.display(), user_name(user));
             let why = "Somebody else has started the node once, root mostly. It cannot read and write its files.";
             finding(Level::Bad, what, why, chown(user, dir))
         }
-        _ => Finding::ok(
-            "data directory",
-            format!("{name} belongs to {}", user_name(user)),
-        ),
+        _ => Finding::ok("data directory", format!("{name} belongs to {}", user_name(user))),
     }
 }
 
@@ -105,27 +85,14 @@ fn missing(dir: &Path, node_user: Option<Uid>) -> Finding {
     let above = existing(dir);
     let me = geteuid();
     // What another user may do there is not known from here.
-    let may = node_user.is_some_and(|user| user != me)
-        || eaccess(&above, AccessFlags::W_OK | AccessFlags::X_OK).is_ok();
+    let may =
+        node_user.is_some_and(|user| user != me) || eaccess(&above, AccessFlags::W_OK | AccessFlags::X_OK).is_ok();
     if may {
-        return Finding::ok(
-            "data directory",
-            format!("{name} will be made at the first start"),
-        );
+        return Finding::ok("data directory", format!("{name} will be made at the first start"));
     }
-    let what = format!(
-        "{name} is not there, and {} may not make it in {}",
-        user_name(me),
-        above.display()
-    );
+    let what = format!("{name} is not there, and {} may not make it in {}", user_name(me), above.display());
     let remedy = format!("mkdir -p {name} && {}", chown(me, dir));
-    Finding::new(
-        "data directory",
-        Level::Bad,
-        what,
-        "The node does not start.",
-        remedy,
-    )
+    Finding::new("data directory", Level::Bad, what, "The node does not start.", remedy)
 }
 
 /// The directory, or the one above it that exists: it is on the same file system, unless that is mounted later.
@@ -148,11 +115,7 @@ pub fn space(machine: &Machine) -> Vec<Finding> {
             "The node can write nothing. After errors of a disk the kernel does this by itself.",
             "dmesg | tail, then: mount -o remount,rw ".to_owned() + &dir.display().to_string(),
         ),
-        Ok(found) => space_finding(
-            found.blocks_available() * found.fragment_size(),
-            needed,
-            &dir,
-        ),
+        Ok(found) => space_finding(found.blocks_available() * found.fragment_size(), needed, &dir),
         Err(error) => {
             let what = format!("{}: {error}", dir.display());
             Finding::new("disk space", Level::Unknown, what, "", "")
@@ -166,15 +129,9 @@ fn space_finding(free: u64, needed: u64, dir: &Path) -> Finding {
         return Finding::ok("disk space", what);
     }
     let (level, why) = if free < needed {
-        (
-            Level::Bad,
-            "The log has no room: the node acknowledges no writes.",
-        )
+        (Level::Bad, "The log has no room: the node acknowledges no writes.")
     } else {
-        (
-            Level::Warn,
-            "On a full disk the node acknowledges no writes.",
-        )
+        (Level::Warn, "On a full disk the node acknowledges no writes.")
     };
     Finding::new("disk space", level, what, why, MORE_SPACE)
 }
@@ -221,11 +178,7 @@ fn time_writes(dir: &Path) -> io::Result<Vec<Duration>> {
     file.sync_all()?;
     let block = vec![2; WRITE_BYTES];
     let mut times = Vec::new();
-    for at in (0..FILE_BYTES as u64)
-        .step_by(WRITE_BYTES)
-        .cycle()
-        .take(WRITES_MAX)
-    {
+    for at in (0..FILE_BYTES as u64).step_by(WRITE_BYTES).cycle().take(WRITES_MAX) {
         let before = Instant::now();
         file.write_all_at(&block, at)?;
         file.sync_data()?;
@@ -272,10 +225,7 @@ mod tests {
         let began = Instant::now();
         let times = time_writes(dir.path()).unwrap();
         assert!(!times.is_empty() && times.len() <= WRITES_MAX);
-        assert!(
-            began.elapsed() < Duration::from_secs(30),
-            "for busy machines"
-        );
+        assert!(began.elapsed() < Duration::from_secs(30), "for busy machines");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
@@ -287,10 +237,7 @@ mod tests {
         times.extend([ms(60), ms(70)]);
         let slow = speed_finding(times, stalls);
         assert_eq!(slow.level, Level::Warn);
-        assert!(
-            slow.what.contains("at most 1000 us, 99 % at most 60000 us"),
-            "{slow:?}"
-        );
+        assert!(slow.what.contains("at most 1000 us, 99 % at most 60000 us"), "{slow:?}");
         assert_eq!(speed_finding(vec![ms(1); 100], stalls).level, Level::Ok);
         assert_eq!(speed_finding(vec![ms(600)], stalls).level, Level::Bad);
     }
@@ -320,11 +267,7 @@ mod tests {
     fn a_directory_of_another_user_is_named_with_the_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let (data, me) = (dir.path().join("data"), geteuid());
-        assert_eq!(
-            directory_finding(&data, Some(me)).level,
-            Level::Ok,
-            "not made yet"
-        );
+        assert_eq!(directory_finding(&data, Some(me)).level, Level::Ok, "not made yet");
         fs::create_dir_all(data.join("log")).unwrap();
         assert_eq!(directory_finding(&data, Some(me)).level, Level::Ok);
         let other = Uid::from_raw(me.as_raw() + 4_711);
@@ -336,17 +279,10 @@ mod tests {
             // As after a start by root: the directory is right, a file in it is not.
             std::os::unix::fs::chown(&data, Some(other.as_raw()), None).unwrap();
             let finding = directory_finding(&data, Some(other));
-            assert!(
-                finding.what.contains("data/log belongs to another"),
-                "{finding:?}"
-            );
+            assert!(finding.what.contains("data/log belongs to another"), "{finding:?}");
         }
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        assert!(
-            directory_finding(&file, Some(me))
-                .what
-                .ends_with("is a file")
-        );
+        assert!(directory_finding(&file, Some(me)).what.ends_with("is a file"));
     }
 }

@@ -60,13 +60,7 @@ impl Finding {
         why: impl Into<String>,
         remedy: impl Into<String>,
     ) -> Finding {
-        Finding {
-            check,
-            level,
-            what: what.into(),
-            why: why.into(),
-            remedy: remedy.into(),
-        }
+        Finding { check, level, what: what.into(), why: why.into(), remedy: remedy.into() }
     }
 }
 
@@ -85,11 +79,7 @@ impl Report {
     /// The report of these findings.
     pub fn new(findings: Vec<Finding>) -> Report {
         let is_problem = |finding: &Finding| matches!(finding.level, Level::Warn | Level::Bad);
-        Report {
-            schema_version: 1,
-            is_well: !findings.iter().any(is_problem),
-            findings,
-        }
+        Report { schema_version: 1, is_well: !findings.iter().any(is_problem), findings }
     }
 
     /// The report for people, in whole lines.

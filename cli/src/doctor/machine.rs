@@ -59,47 +59,24 @@ impl Machine {
         };
         let is_configured = findings.iter().all(|finding| finding.level == Level::Ok);
         // Without its settings nobody knows where it listens.
-        let node = if is_configured {
-            node(&config, security).await
-        } else {
-            None
-        };
-        let silent = if is_configured && node.is_none() {
-            silent(&config).await
-        } else {
-            Silent::No
-        };
+        let node = if is_configured { node(&config, security).await } else { None };
+        let silent = if is_configured && node.is_none() { silent(&config).await } else { Silent::No };
         let pid = match silent {
             Silent::Runs(pid) => Some(pid),
             _ => node.as_ref().and_then(local_pid),
         };
         let unit = tokio::task::spawn_blocking(unit).await.ok().flatten();
-        let of_unit = |name: &str| {
-            unit.as_deref()?
-                .lines()
-                .find_map(|line| line.strip_prefix(name))
-        };
+        let of_unit = |name: &str| unit.as_deref()?.lines().find_map(|line| line.strip_prefix(name));
         let user = match pid {
             Some(pid) => owner(&format!("/proc/{pid}")),
-            None => {
-                of_unit("User=").and_then(|name| User::from_name(name).ok()?.map(|user| user.uid))
-            }
+            None => of_unit("User=").and_then(|name| User::from_name(name).ok()?.map(|user| user.uid)),
         };
         let limits = match (pid, &unit) {
             (Some(pid), _) => Limits::of_process(&pid.to_string(), "the node"),
             (None, Some(unit)) => Limits::of_unit(unit),
             (None, None) => Limits::of_process("self", "this shell"),
         };
-        let machine = Machine {
-            config,
-            is_configured,
-            node,
-            silent,
-            pid,
-            user,
-            limits,
-            security: security.clone(),
-        };
+        let machine = Machine { config, is_configured, node, silent, pid, user, limits, security: security.clone() };
         (machine, findings)
     }
 
@@ -124,25 +101,18 @@ pub async fn settings(file: &Path) -> Option<Config> {
 fn of_problems(problems: &Problems) -> Vec<Finding> {
     let is_readable = fs::File::open(&problems.file).is_ok();
     let finding = |problem: &mareedb_config::Problem| {
-        let one = Problems {
-            file: problems.file.clone(),
-            problems: vec![problem.clone()],
-        };
+        let one = Problems { file: problems.file.clone(), problems: vec![problem.clone()] };
         let (why, remedy) = if is_readable {
             (
                 "The node does not start. Directory, disk, ports and other nodes are not checked.",
-                "Correct the file, then: maree-db-server --check --config ".to_owned()
-                    + &problems.file,
+                "Correct the file, then: maree-db-server --check --config ".to_owned() + &problems.file,
             )
         } else {
             let mut remedy = "Name the node's file with --config FILE".to_owned();
             if !geteuid().is_root() {
                 remedy.push_str(", or ask as root: sudo maree-db-cli doctor");
             }
-            (
-                "Directory, disk, ports and other nodes are not checked.",
-                remedy,
-            )
+            ("Directory, disk, ports and other nodes are not checked.", remedy)
         };
         Finding::new("configuration", Level::Bad, one.to_string(), why, remedy)
     };
@@ -152,20 +122,14 @@ fn of_problems(problems: &Problems) -> Vec<Finding> {
 /// The node that answers where these settings let it listen.
 async fn node(config: &Config, security: &Security) -> Option<v1::NodeStatusResponse> {
     let connection = Connection::secured(vec![node_endpoint(config)], LIMIT, security.clone());
-    let asked = connection.call(Repeat::Read, async |channel, _| {
-        Connection::node(channel)
-            .status(v1::NodeStatusRequest {})
-            .await
-    });
+    let asked = connection
+        .call(Repeat::Read, async |channel, _| Connection::node(channel).status(v1::NodeStatusRequest {}).await);
     Some(asked.await.ok()?.into_inner())
 }
 
 /// Whether a node has these settings' directory and port all the same. A disk that hangs is told by its own checks.
 async fn silent(config: &Config) -> Silent {
-    let (dir, port) = (
-        config.server.data_dir.clone(),
-        config.cluster.consensus_port,
-    );
+    let (dir, port) = (config.server.data_dir.clone(), config.cluster.consensus_port);
     let looking = tokio::task::spawn_blocking(move || process::silent(Path::new(&dir), port));
     match tokio::time::timeout(LIMIT, looking).await {
         Ok(Ok(silent)) => silent,
@@ -184,12 +148,7 @@ fn local_pid(node: &v1::NodeStatusResponse) -> Option<u32> {
 
 /// Properties of the unit, if systemd has it.
 fn unit() -> Option<String> {
-    let asked = [
-        "show",
-        UNIT,
-        "-p",
-        "LoadState,User,LimitMEMLOCK,LimitNOFILE,TasksMax",
-    ];
+    let asked = ["show", UNIT, "-p", "LoadState,User,LimitMEMLOCK,LimitNOFILE,TasksMax"];
     let said = program::output("systemctl", &asked, 10_000, LIMIT).ok()?;
     let said = String::from_utf8(said).ok()?;
     said.contains("LoadState=loaded").then_some(said)

@@ -32,12 +32,7 @@ const LIMIT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The output cannot be written.
-pub async fn run(
-    file: &Path,
-    endpoints: &[String],
-    security: &Security,
-    format: Format,
-) -> Result<Exit, Failure> {
+pub async fn run(file: &Path, endpoints: &[String], security: &Security, format: Format) -> Result<Exit, Failure> {
     let report = report(file, endpoints, security).await;
     let shown = match format {
         Format::Table => output::bytes(report.text().as_bytes()),
@@ -53,11 +48,8 @@ pub async fn run(
 pub async fn report(file: &Path, endpoints: &[String], security: &Security) -> Report {
     let (machine, mut findings) = Machine::look(file, security).await;
     // What only the settings tell is not guessed.
-    let of_settings: [Check; 3] = [
-        ("data directory", files::directory),
-        ("disk space", files::space),
-        ("disk speed", files::disk_speed),
-    ];
+    let of_settings: [Check; 3] =
+        [("data directory", files::directory), ("disk space", files::space), ("disk speed", files::disk_speed)];
     let of_system: [Check; 4] = [
         ("limits", system::limits),
         ("memory", system::memory),
@@ -81,9 +73,7 @@ pub async fn report(file: &Path, endpoints: &[String], security: &Security) -> R
     }
     let refused = node::refused(own.as_ref());
     // Then nobody else has told more.
-    let is_alone = status
-        .as_ref()
-        .is_none_or(|status| status.members.is_empty());
+    let is_alone = status.as_ref().is_none_or(|status| status.members.is_empty());
     let is_told = is_alone && !refused.is_empty();
     findings.extend(refused);
     findings.extend(security::findings(&machine));
@@ -108,13 +98,7 @@ async fn limited(
     let checking = tokio::task::spawn_blocking(move || check(&machine));
     match tokio::time::timeout(limit, checking).await {
         Ok(Ok(findings)) => findings,
-        Ok(Err(error)) => vec![Finding::new(
-            name,
-            Level::Unknown,
-            error.to_string(),
-            "",
-            "",
-        )],
+        Ok(Err(error)) => vec![Finding::new(name, Level::Unknown, error.to_string(), "", "")],
         Err(_) => vec![Finding::new(
             name,
             Level::Bad,

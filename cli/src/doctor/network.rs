@@ -31,28 +31,23 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
     let ours = machine.node.as_ref();
     let ours = ours.filter(|node| name.is_none_or(|name| name == node.name));
     let mut findings = Vec::new();
-    for (port, setting) in [
-        (config.server.rest_port, "server.rest_port"),
-        (config.cluster.consensus_port, "cluster.consensus_port"),
-    ] {
+    for (port, setting) in
+        [(config.server.rest_port, "server.rest_port"), (config.cluster.consensus_port, "cluster.consensus_port")]
+    {
         let address = SocketAddr::new(host, port);
         // As the node listens; let go at once.
         let taken = TcpListener::bind(address).err();
         let is_silent = |pid| process::listens(pid, port) != Some(false);
         let is_ours = match (&taken, ours) {
             (Some(_), None) => matches!(machine.silent, Silent::Runs(pid) if is_silent(pid)),
-            (Some(_), Some(node)) if setting == "server.rest_port" => {
-                is_rest_of(machine, node).await
-            }
+            (Some(_), Some(node)) if setting == "server.rest_port" => is_rest_of(machine, node).await,
             (Some(_), node) => node.is_some(),
             (None, _) => false,
         };
         findings.push(match taken {
             None => Finding::ok("ports", format!("{address} is free")),
             Some(_) if is_ours => Finding::ok("ports", format!("{address} is held by this node")),
-            Some(error)
-                if machine.silent == Silent::Hidden && error.kind() == ErrorKind::AddrInUse =>
-            {
+            Some(error) if machine.silent == Silent::Hidden && error.kind() == ErrorKind::AddrInUse => {
                 let what = format!("{address} is held by this node or by another program");
                 let why = "Nothing answers there, and you may not look into the data directory.";
                 let remedy = "Ask as root: sudo maree-db-cli doctor";
@@ -68,22 +63,15 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
 async fn is_rest_of(machine: &Machine, node: &v1::NodeStatusResponse) -> bool {
     let config = &machine.config;
     let endpoint = node_endpoint(config);
-    let host = endpoint
-        .rsplit_once(':')
-        .map_or("127.0.0.1", |(host, _)| host);
+    let host = endpoint.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
     let address = format!("{host}:{}", config.server.rest_port);
     let answer = http::get(&machine.security, &address, "/v1/node", LIMIT).await;
     // It does not tell who it is, as this node would not.
-    let is_guarded = node
-        .security
-        .as_ref()
-        .is_some_and(|it| it.auth_mode == "closed" || it.tls_mode == "required");
+    let is_guarded = node.security.as_ref().is_some_and(|it| it.auth_mode == "closed" || it.tls_mode == "required");
     if is_guarded && answer.is_err() {
         return true;
     }
-    let answer = answer
-        .ok()
-        .and_then(|answer| serde_json::from_slice(&answer).ok());
+    let answer = answer.ok().and_then(|answer| serde_json::from_slice(&answer).ok());
     answer.is_some_and(|answer: serde_json::Value| answer["incarnation"] == *node.incarnation)
 }
 
@@ -91,10 +79,7 @@ fn port_finding(address: SocketAddr, setting: &str, error: &std::io::Error) -> F
     let (what, remedy) = match error.kind() {
         ErrorKind::AddrInUse => (
             format!("another program listens on {address}"),
-            format!(
-                "ss -ltnp 'sport = :{}' shows which; stop it, or change {setting}",
-                address.port()
-            ),
+            format!("ss -ltnp 'sport = :{}' shows which; stop it, or change {setting}", address.port()),
         ),
         ErrorKind::AddrNotAvailable => (
             format!("{} is no address of this machine", address.ip()),
@@ -104,18 +89,9 @@ fn port_finding(address: SocketAddr, setting: &str, error: &std::io::Error) -> F
             format!("you may not listen on {address}"),
             format!("Set {setting} to a port from 1024 on, or grant the unit CAP_NET_BIND_SERVICE"),
         ),
-        _ => (
-            format!("{address}: {error}"),
-            format!("Check server.listen_addr and {setting}"),
-        ),
+        _ => (format!("{address}: {error}"), format!("Check server.listen_addr and {setting}")),
     };
-    Finding::new(
-        "ports",
-        Level::Bad,
-        what,
-        "The node does not start.",
-        remedy,
-    )
+    Finding::new("ports", Level::Bad, what, "The node does not start.", remedy)
 }
 
 /// Whether an address is this machine's, so that no other node is there.
@@ -147,28 +123,19 @@ enum Unreachable {
 pub async fn peers(machine: &Machine, members: &[v1::Member]) -> Vec<Finding> {
     let own = machine.node.as_ref().map(|node| node.name.as_str());
     let own_endpoint = node_endpoint(&machine.config);
-    let others = members
-        .iter()
-        .filter(|member| Some(member.name.as_str()) != own);
+    let others = members.iter().filter(|member| Some(member.name.as_str()) != own);
     let mut all: BTreeSet<String> = others.map(|member| member.addr.clone()).collect();
     all.extend(machine.config.cluster.peers.iter().cloned());
     all.remove(&own_endpoint);
     let mut calls = JoinSet::new();
     for peer in all {
-        calls.spawn(call(
-            peer,
-            machine.config.cluster.consensus_port,
-            machine.security.clone(),
-        ));
+        calls.spawn(call(peer, machine.config.cluster.consensus_port, machine.security.clone()));
     }
     let mut called: Vec<Called> = calls.join_all().await.into_iter().flatten().collect();
     called.sort_by(|one, two| one.peer.cmp(&two.peer));
     let mut findings: Vec<Finding> = called.iter().filter_map(unreachable).collect();
-    let reached: Vec<&str> = called
-        .iter()
-        .filter(|called| called.ahead.is_ok())
-        .map(|called| called.peer.as_str())
-        .collect();
+    let reached: Vec<&str> =
+        called.iter().filter(|called| called.ahead.is_ok()).map(|called| called.peer.as_str()).collect();
     if !reached.is_empty() {
         let what = format!("{} can be reached", reached.join(", "));
         findings.push(Finding::ok("other nodes", what));
@@ -189,11 +156,7 @@ async fn call(peer: String, own_port: u16, security: Security) -> Option<Called>
 }
 
 /// The offset of a node's clock, if it tells; `Ok(None)`: it is this node itself.
-async fn reach(
-    peer: &str,
-    own_port: u16,
-    security: &Security,
-) -> Result<Option<Option<(f64, f64)>>, Unreachable> {
+async fn reach(peer: &str, own_port: u16, security: &Security) -> Result<Option<Option<(f64, f64)>>, Unreachable> {
     let address = match tokio::net::lookup_host(peer).await {
         Ok(mut found) => found.next().ok_or(Unreachable::NoAddress)?,
         Err(_) => return Err(Unreachable::NoAddress),
@@ -222,10 +185,7 @@ async fn ahead(peer: &str, security: &Security) -> Option<(f64, f64)> {
         let took = began.elapsed().as_secs_f64() * 1e3;
         let before = before.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         let told = told.into_inner().at_unix_ms as f64;
-        ahead = Some((
-            told - before.as_secs_f64() * 1e3 - took / 2.0,
-            took / 2.0 + 1.0,
-        ));
+        ahead = Some((told - before.as_secs_f64() * 1e3 - took / 2.0, took / 2.0 + 1.0));
     }
     ahead
 }
@@ -264,10 +224,7 @@ fn clocks(called: &[Called], most_ms: u64) -> Vec<Finding> {
     let mut close = Vec::new();
     for (peer, ahead, error) in told {
         let way = if ahead > 0.0 { "ahead of" } else { "behind" };
-        let what = format!(
-            "the clock of {peer} is {:.0} ms {way} this machine's",
-            ahead.abs()
-        );
+        let what = format!("the clock of {peer} is {:.0} ms {way} this machine's", ahead.abs());
         // Only what is certain is a finding.
         let certain = ahead.abs() - error;
         let most = most_ms as f64;
@@ -279,8 +236,7 @@ fn clocks(called: &[Called], most_ms: u64) -> Vec<Finding> {
             close.push(format!("{peer} by {:.0} ms", ahead.abs()));
             continue;
         };
-        let why =
-            format!("A node that is ahead of a majority by more than {most_ms} ms leads nothing.");
+        let why = format!("A node that is ahead of a majority by more than {most_ms} ms leads nothing.");
         let remedy = "chronyc makestep, on the machine that is wrong; see docs/runbooks/clock.md";
         findings.push(Finding::new("clock", level, what, why, remedy));
     }
@@ -294,11 +250,7 @@ fn clocks(called: &[Called], most_ms: u64) -> Vec<Finding> {
 /// What this node says of itself and of its cluster; `None`: it does not answer.
 pub async fn own_status(machine: &Machine) -> Option<v1::ClusterStatusResponse> {
     machine.node.as_ref()?;
-    let own = Connection::secured(
-        vec![node_endpoint(&machine.config)],
-        LIMIT,
-        machine.security.clone(),
-    );
+    let own = Connection::secured(vec![node_endpoint(&machine.config)], LIMIT, machine.security.clone());
     get_status(&own).await.ok()
 }
 
@@ -309,13 +261,7 @@ pub async fn status(machine: &Machine, given: &[String]) -> Option<v1::ClusterSt
         endpoints.push(node_endpoint(&machine.config));
         endpoints.extend(machine.config.cluster.peers.iter().cloned());
     }
-    get_status(&Connection::secured(
-        endpoints,
-        LIMIT,
-        machine.security.clone(),
-    ))
-    .await
-    .ok()
+    get_status(&Connection::secured(endpoints, LIMIT, machine.security.clone())).await.ok()
 }
 
 /// Checks what the cluster says of itself, and the versions of its members. `own`: the name of this node, whose daemons are checked
@@ -346,19 +292,12 @@ pub fn cluster(status: Option<&v1::ClusterStatusResponse>, own: &str) -> Vec<Fin
 fn versions(members: &[v1::Member]) -> Option<Finding> {
     let mut by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in members.iter().filter(|member| !member.version.is_empty()) {
-        by_version
-            .entry(&member.version)
-            .or_default()
-            .push(&member.name);
+        by_version.entry(&member.version).or_default().push(&member.name);
     }
     let known = by_version.iter();
     let known: Vec<String> = known
         .map(|(version, names)| {
-            format!(
-                "{} run{} {version}",
-                names.join(", "),
-                if names.len() == 1 { "s" } else { "" }
-            )
+            format!("{} run{} {version}", names.join(", "), if names.len() == 1 { "s" } else { "" })
         })
         .collect();
     match known.len() {
@@ -384,10 +323,7 @@ mod tests {
 
     #[test]
     fn clocks_are_judged_by_what_is_certain() {
-        let called = |peer: &str, ahead: f64, error: f64| Called {
-            peer: peer.into(),
-            ahead: Ok(Some((ahead, error))),
-        };
+        let called = |peer: &str, ahead: f64, error: f64| Called { peer: peer.into(), ahead: Ok(Some((ahead, error))) };
         let others = [
             called("a:1", 700.0, 5.0),
             called("b:1", -400.0, 5.0),
@@ -396,19 +332,10 @@ mod tests {
         ];
         let found = clocks(&others, 500);
         assert_eq!(levels(&found), [Level::Bad, Level::Warn, Level::Ok]);
-        assert!(
-            found[0].what.contains("a:1 is 700 ms ahead of"),
-            "{found:?}"
-        );
+        assert!(found[0].what.contains("a:1 is 700 ms ahead of"), "{found:?}");
         assert!(found[1].what.contains("b:1 is 400 ms behind"), "{found:?}");
-        assert!(
-            found[2].what.ends_with("c:1 by 700 ms, d:1 by 3 ms"),
-            "{found:?}"
-        );
-        let silent = Called {
-            peer: "e:1".into(),
-            ahead: Ok(None),
-        };
+        assert!(found[2].what.ends_with("c:1 by 700 ms, d:1 by 3 ms"), "{found:?}");
+        let silent = Called { peer: "e:1".into(), ahead: Ok(None) };
         assert_eq!(clocks(&[silent], 500), []);
     }
 
@@ -419,11 +346,7 @@ mod tests {
             version: version.into(),
             ..v1::Member::default()
         };
-        let mixed = [
-            member("n1", "0.2.0"),
-            member("n2", "0.1.0"),
-            member("n3", "0.2.0"),
-        ];
+        let mixed = [member("n1", "0.2.0"), member("n2", "0.1.0"), member("n3", "0.2.0")];
         let found = versions(&mixed).unwrap();
         assert_eq!(found.what, "n2 runs 0.1.0; n1, n3 run 0.2.0");
         assert_eq!(found.level, Level::Warn);
@@ -445,10 +368,7 @@ mod tests {
         let found = cluster(Some(&status("degraded")), "n1");
         assert_eq!(levels(&found), [Level::Warn]);
         assert_eq!(found[0].remedy, "docs/errors.md has MEMBER_DOWN");
-        assert_eq!(
-            levels(&cluster(Some(&status("no_quorum")), "n1")),
-            [Level::Bad]
-        );
+        assert_eq!(levels(&cluster(Some(&status("no_quorum")), "n1")), [Level::Bad]);
         assert_eq!(levels(&cluster(None, "n1")), [Level::Unknown]);
     }
 
@@ -461,9 +381,7 @@ mod tests {
         assert_eq!(called.ahead, Err(Unreachable::Refused));
         let found = unreachable(&called).unwrap();
         assert!(found.what.contains(&address) && found.remedy.contains("systemctl start"));
-        let nowhere = call("no-such-host.invalid:7001".into(), 1, Security::default())
-            .await
-            .unwrap();
+        let nowhere = call("no-such-host.invalid:7001".into(), 1, Security::default()).await.unwrap();
         assert_eq!(nowhere.ahead, Err(Unreachable::NoAddress));
     }
 }

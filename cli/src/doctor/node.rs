@@ -21,13 +21,11 @@ pub fn silent(machine: &Machine) -> Vec<Finding> {
     let (what, remedy) = if stopped.is_empty() {
         (
             format!("this node does not answer, and runs as process {pid}"),
-            "See why: journalctl -u mareedb -n 50\nThen start it again: systemctl restart mareedb"
-                .to_owned(),
+            "See why: journalctl -u mareedb -n 50\nThen start it again: systemctl restart mareedb".to_owned(),
         )
     } else {
         (
-            "this node does not answer: processes of it are stopped, as by SIGSTOP or a debugger"
-                .to_owned(),
+            "this node does not answer: processes of it are stopped, as by SIGSTOP or a debugger".to_owned(),
             format!("Let them go on: kill -CONT {}", stopped.join(" ")),
         )
     };
@@ -45,43 +43,26 @@ pub fn refused(own: Option<&v1::ClusterStatusResponse>) -> Vec<Finding> {
 
 /// The reasons of a status with what to do.
 pub fn of_reasons(check: &'static str, status: &v1::ClusterStatusResponse) -> Vec<Finding> {
-    let level = if status.verdict.parse() == Ok(Verdict::NoQuorum) {
-        Level::Bad
-    } else {
-        Level::Warn
-    };
+    let level = if status.verdict.parse() == Ok(Verdict::NoQuorum) { Level::Bad } else { Level::Warn };
     let findings = status.reasons.iter();
-    findings
-        .map(|reason| of_reason(check, level, reason))
-        .collect()
+    findings.map(|reason| of_reason(check, level, reason)).collect()
 }
 
 /// A reason or a notice with what to do.
 pub fn of_reason(check: &'static str, level: Level, reason: &v1::Reason) -> Finding {
     let remedy = reason.steps.iter().map(|step| {
-        let what = if step.command.is_empty() {
-            &step.link
-        } else {
-            &step.command
-        };
+        let what = if step.command.is_empty() { &step.link } else { &step.command };
         format!("{}: {what}", step.text.trim_end_matches(['.', ':']))
     });
     let remedy: Vec<String> = remedy.collect();
     let remedy = match (remedy.is_empty(), reason.runbook.is_empty()) {
         (false, _) => remedy.join("\n"),
         (true, true) => format!("docs/errors.md has {}", reason.code),
-        (true, false) => format!(
-            "{} has more, docs/errors.md has {}",
-            reason.runbook, reason.code
-        ),
+        (true, false) => format!("{} has more, docs/errors.md has {}", reason.runbook, reason.code),
     };
     // Some messages are what it means already.
     let is_repeated = !reason.headline.is_empty() && reason.means.contains(&reason.message);
-    let what = if is_repeated {
-        &reason.headline
-    } else {
-        &reason.message
-    };
+    let what = if is_repeated { &reason.headline } else { &reason.message };
     Finding::new(check, level, what, &reason.means, remedy)
 }
 
@@ -95,9 +76,8 @@ pub fn daemons(machine: &Machine, notices: &[v1::Reason]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut steady = Vec::new();
     for daemon in &node.daemons {
-        let is_it = |notice: &&v1::Reason| {
-            is_of_daemons(notice, &node.name) && notice.message.starts_with(&daemon.name)
-        };
+        let is_it =
+            |notice: &&v1::Reason| is_of_daemons(notice, &node.name) && notice.message.starts_with(&daemon.name);
         match notices.iter().find(is_it) {
             Some(notice) => findings.push(of_reason("daemons", Level::Warn, notice)),
             None if daemon.restarts == 0 && daemon.state == "running" => {
@@ -107,10 +87,7 @@ pub fn daemons(machine: &Machine, notices: &[v1::Reason]) -> Vec<Finding> {
         }
     }
     if !steady.is_empty() {
-        let what = format!(
-            "not started again since the node was: {}",
-            steady.join(", ")
-        );
+        let what = format!("not started again since the node was: {}", steady.join(", "));
         findings.push(Finding::ok("daemons", what));
     }
     findings
@@ -131,11 +108,7 @@ fn of_daemon(daemon: &v1::Daemon, now_ms: u64) -> Finding {
     let mut since_ms = u64::MAX;
     if let Some(exit) = &daemon.last_exit {
         since_ms = now_ms.saturating_sub(exit.at_unix_ms);
-        what.push_str(&format!(
-            ", the last time {} ago: {}",
-            ago(since_ms),
-            exit.reason
-        ));
+        what.push_str(&format!(", the last time {} ago: {}", ago(since_ms), exit.reason));
     }
     let is_running = daemon.state == "running";
     if !is_running {
@@ -146,8 +119,7 @@ fn of_daemon(daemon: &v1::Daemon, now_ms: u64) -> Finding {
         return Finding::new("daemons", Level::Note, what, "", "");
     }
     let why = "While a daemon is away, what it was asked waits. A node whose daemons keep dying may fail.";
-    let remedy =
-        "See what it says: journalctl -u mareedb -n 50\ndocs/runbooks/crash-loop.md has more";
+    let remedy = "See what it says: journalctl -u mareedb -n 50\ndocs/runbooks/crash-loop.md has more";
     Finding::new("daemons", Level::Warn, what, why, remedy)
 }
 

@@ -56,9 +56,7 @@ fn holder(locks: &str, id: &str) -> Option<u32> {
 /// Whether a process listens on a TCP port; `None`: you may not see its files.
 pub fn listens(pid: u32, port: u16) -> Option<bool> {
     let files = fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
-    let links = files
-        .flatten()
-        .filter_map(|file| fs::read_link(file.path()).ok());
+    let links = files.flatten().filter_map(|file| fs::read_link(file.path()).ok());
     let links: HashSet<String> = links.map(|link| link.display().to_string()).collect();
     let has = |table: &str| {
         let text = fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default();

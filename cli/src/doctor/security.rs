@@ -5,14 +5,9 @@ use super::machine::Machine;
 use mareedb_config::TlsMode;
 
 pub fn findings(machine: &Machine) -> Vec<Finding> {
-    let Some(told) = machine
-        .node
-        .as_ref()
-        .and_then(|node| node.security.as_ref())
-    else {
+    let Some(told) = machine.node.as_ref().and_then(|node| node.security.as_ref()) else {
         // A node with an unfit file does not start.
-        let checked = (machine.config.tls.mode != TlsMode::Off)
-            .then(|| crate::cert::check_installed(&machine.config));
+        let checked = (machine.config.tls.mode != TlsMode::Off).then(|| crate::cert::check_installed(&machine.config));
         let unfit = |why| {
             Finding::new(
                 "certificate",
@@ -22,32 +17,16 @@ pub fn findings(machine: &Machine) -> Vec<Finding> {
                 "maree-db-cli cert install FILE, as root",
             )
         };
-        return checked
-            .and_then(Result::err)
-            .map(unfit)
-            .into_iter()
-            .collect();
+        return checked.and_then(Result::err).map(unfit).into_iter().collect();
     };
     let mut findings = Vec::new();
     // SEC-12
     if told.is_open {
         let what = "whoever reaches this node's ports may read and write all keys";
-        findings.push(Finding::new(
-            "users",
-            Level::Note,
-            what,
-            "",
-            "docs/users.md says how to close it",
-        ));
+        findings.push(Finding::new("users", Level::Note, what, "", "docs/users.md says how to close it"));
     }
     if !told.sandbox_gap.is_empty() {
-        findings.push(Finding::new(
-            "sandbox",
-            Level::Note,
-            &*told.sandbox_gap,
-            "",
-            "See docs/sandbox.md",
-        ));
+        findings.push(Finding::new("sandbox", Level::Note, &*told.sandbox_gap, "", "See docs/sandbox.md"));
     }
     findings
 }

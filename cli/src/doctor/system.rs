@@ -79,9 +79,7 @@ fn least_of_groups(pid: &str, file: &str) -> Option<u64> {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     let group = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
     let dir = Path::new("/sys/fs/cgroup").join(group);
-    let dirs = dir
-        .ancestors()
-        .take_while(|dir| dir.starts_with("/sys/fs/cgroup"));
+    let dirs = dir.ancestors().take_while(|dir| dir.starts_with("/sys/fs/cgroup"));
     let values = dirs.filter_map(|dir| number(&fs::read_to_string(dir.join(file)).ok()?));
     values.min()
 }
@@ -141,24 +139,15 @@ pub fn limits(machine: &Machine) -> Vec<Finding> {
 /// Checks the memory that is free for the node, with what it has already.
 pub fn memory(machine: &Machine) -> Vec<Finding> {
     let Some(available) = fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
-        let line = text
-            .lines()
-            .find_map(|line| line.strip_prefix("MemAvailable:"))?;
+        let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
         let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
         Some(kib << 10)
     }) else {
         let what = "/proc/meminfo does not tell";
         return vec![Finding::new("memory", Level::Unknown, what, "", "")];
     };
-    let has: u64 = machine
-        .node
-        .iter()
-        .flat_map(|node| &node.daemons)
-        .map(|daemon| daemon.rss_bytes)
-        .sum();
-    let pid = machine
-        .pid
-        .map_or_else(|| "self".into(), |pid| pid.to_string());
+    let has: u64 = machine.node.iter().flat_map(|node| &node.daemons).map(|daemon| daemon.rss_bytes).sum();
+    let pid = machine.pid.map_or_else(|| "self".into(), |pid| pid.to_string());
     let of_group = least_of_groups(&pid, "memory.max").unwrap_or(u64::MAX);
     vec![memory_finding(available.saturating_add(has).min(of_group))]
 }
@@ -169,18 +158,11 @@ fn memory_finding(bytes: u64) -> Finding {
         return Finding::ok("memory", what);
     }
     let (level, why) = if bytes < MEMORY_LEAST {
-        (
-            Level::Bad,
-            "The kernel will kill daemons for want of memory.",
-        )
+        (Level::Bad, "The kernel will kill daemons for want of memory.")
     } else {
-        (
-            Level::Warn,
-            "Caches are smaller, and reads slower, below 512 MiB.",
-        )
+        (Level::Warn, "Caches are smaller, and reads slower, below 512 MiB.")
     };
-    let remedy =
-        "End other programs, or raise the container's limit or MemoryMax of the unit to 512M";
+    let remedy = "End other programs, or raise the container's limit or MemoryMax of the unit to 512M";
     Finding::new("memory", level, what, why, remedy)
 }
 
@@ -209,10 +191,9 @@ fn io_uring_finding(refused: Option<String>, wanted: StorageIo) -> Finding {
             "storage.io = \"auto\", or sysctl -w kernel.io_uring_disabled=0",
         ),
         // The same promises, and for few clients even quicker.
-        Some(why) => Finding::ok(
-            "io_uring",
-            format!("the log is written by threads instead, which is no fault: {why}"),
-        ),
+        Some(why) => {
+            Finding::ok("io_uring", format!("the log is written by threads instead, which is no fault: {why}"))
+        }
     }
 }
 
@@ -273,20 +254,12 @@ mod tests {
     use super::*;
 
     fn machine(limits: Limits) -> Machine {
-        Machine {
-            limits: Some(limits),
-            ..Machine::default()
-        }
+        Machine { limits: Some(limits), ..Machine::default() }
     }
 
     #[test]
     fn each_limit_that_is_too_low_has_its_setting() {
-        let low = machine(Limits {
-            of: "this shell".into(),
-            memlock: 64 << 10,
-            files: 1_024,
-            threads: 20,
-        });
+        let low = machine(Limits { of: "this shell".into(), memlock: 64 << 10, files: 1_024, threads: 20 });
         let findings = limits(&low);
         let remedies = ["LimitMEMLOCK=64M", "LimitNOFILE=9216", "TasksMax"];
         assert_eq!(findings.len(), remedies.len(), "{findings:?}");
@@ -303,8 +276,7 @@ mod tests {
     fn limits_come_from_the_process_or_from_the_unit() {
         let own = Limits::of_process("self", "this shell").unwrap();
         assert!(own.files > 0 && own.threads > 0, "{own:?}");
-        let unit =
-            "LoadState=loaded\nLimitMEMLOCK=67108864\nLimitNOFILE=65536\nTasksMax=infinity\n";
+        let unit = "LoadState=loaded\nLimitMEMLOCK=67108864\nLimitNOFILE=65536\nTasksMax=infinity\n";
         let unit = Limits::of_unit(unit).unwrap();
         assert_eq!((unit.memlock, unit.files), (67_108_864, 65_536));
         assert_eq!(unit.threads, u64::MAX);
@@ -320,10 +292,7 @@ mod tests {
     #[test]
     fn too_little_memory_is_worse_than_little() {
         let level = |mib: u64| memory_finding(mib << 20).level;
-        assert_eq!(
-            [100, 300, 600].map(level),
-            [Level::Bad, Level::Warn, Level::Ok]
-        );
+        assert_eq!([100, 300, 600].map(level), [Level::Bad, Level::Warn, Level::Ok]);
     }
 
     #[test]

@@ -31,10 +31,7 @@ impl Counts {
 
     /// What 99 % did not exceed, in microseconds; `None`: there was none.
     fn p99_us(&self) -> Option<f64> {
-        let total: u64 = self
-            .0
-            .iter()
-            .fold(0, |sum, count| sum.saturating_add(*count));
+        let total: u64 = self.0.iter().fold(0, |sum, count| sum.saturating_add(*count));
         let wanted = total - total / 100;
         let mut seen = 0u64;
         for (bucket, count) in (0u32..).zip(&self.0) {
@@ -97,10 +94,7 @@ pub fn durations(history: &v1::History, width: usize) -> (String, Option<f64>) {
     };
     let values: Vec<_> = slices(history, width).iter().map(p99).collect();
     let since = history.until_unix_ms.saturating_sub(LAST_MS);
-    let lately = history
-        .points
-        .iter()
-        .filter(|point| point.at_unix_ms >= since);
+    let lately = history.points.iter().filter(|point| point.at_unix_ms >= since);
     (bars(&values), p99(&lately.collect()))
 }
 
@@ -119,11 +113,7 @@ mod tests {
     }
 
     fn history(points: Vec<v1::Point>) -> v1::History {
-        v1::History {
-            until_unix_ms: 600_000,
-            points,
-            ..v1::History::default()
-        }
+        v1::History { until_unix_ms: 600_000, points, ..v1::History::default() }
     }
 
     #[test]
@@ -144,10 +134,7 @@ mod tests {
         let fast = point(10, 0.0, 8, &[99, 0, 1]);
         let (chart, last) = durations(&history(vec![fast.clone()]), 2);
         assert_eq!((&*chart, last), ("█ ", None), "longer ago than a minute");
-        let now = v1::Point {
-            at_unix_ms: 599_000,
-            ..fast
-        };
+        let now = v1::Point { at_unix_ms: 599_000, ..fast };
         let (_, last) = durations(&history(vec![now.clone()]), 2);
         assert_eq!(last, Some(200.0));
         // Two of 102: the next bucket but one ends at 283 us.

@@ -163,11 +163,7 @@ impl Keys {
             return Then::Draw;
         }
         // Columns and rows of the other view have nothing to do with these.
-        *self = Keys {
-            view,
-            paused: self.paused,
-            ..Keys::new(self.interval)
-        };
+        *self = Keys { view, paused: self.paused, ..Keys::new(self.interval) };
         Then::Look
     }
 
@@ -210,11 +206,7 @@ mod tests {
         write(&mut keys, "s/x");
         press(&mut keys, KeyCode::Enter);
         assert_eq!(press(&mut keys, KeyCode::Char('4')), Then::Look);
-        assert_eq!(
-            (keys.view, keys.sort, &*keys.find),
-            (View::Slow, None, ""),
-            "as it was never sorted"
-        );
+        assert_eq!((keys.view, keys.sort, &*keys.find), (View::Slow, None, ""), "as it was never sorted");
         assert_eq!(press(&mut keys, KeyCode::Char('4')), Then::Draw);
     }
 
@@ -226,11 +218,7 @@ mod tests {
             press(&mut keys, KeyCode::Char('s'));
             seen.push(keys.sort);
         }
-        assert_eq!(
-            seen,
-            [Some(0), Some(1), Some(2), Some(3), Some(4), None],
-            "the guide's table has five"
-        );
+        assert_eq!(seen, [Some(0), Some(1), Some(2), Some(3), Some(4), None], "the guide's table has five");
     }
 
     #[test]

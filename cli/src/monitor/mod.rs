@@ -21,21 +21,15 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 /// Shows the cluster every `interval`, `count` times, or for ever if that is 0. Returns the exit code of the last look.
-pub async fn run(
-    connection: &Connection,
-    interval: Duration,
-    count: u64,
-    format: Format,
-) -> Result<Exit, Failure> {
+pub async fn run(connection: &Connection, interval: Duration, count: u64, format: Format) -> Result<Exit, Failure> {
     if format == Format::Table && has_keys() {
         return session::run(connection, interval, count).await;
     }
     let mut writes = table::Writes::default();
     let mut count_shown = 0;
     loop {
-        let view = view(get_status(connection).await, format, |status| {
-            table::draw(status, interval, writes.rate(status))
-        })?;
+        let view =
+            view(get_status(connection).await, format, |status| table::draw(status, interval, writes.rate(status)))?;
         let mut screen = String::new();
         if format == Format::Table && std::io::stdout().is_terminal() {
             screen.push_str("\u{1b}[H\u{1b}[2J");
@@ -83,11 +77,7 @@ fn view(
         (Err(failure), Format::Table) => (failure.text(), String::new(), failure.exit()),
         (Err(failure), Format::Json) => (String::new(), failure.text(), failure.exit()),
     };
-    Ok(View {
-        stdout,
-        stderr,
-        exit,
-    })
+    Ok(View { stdout, stderr, exit })
 }
 
 #[cfg(test)]
@@ -99,11 +89,7 @@ mod tests {
         let lost = || Failure::NoConnection(vec![("n1:7001".into(), "refused".into())]);
         let not_drawn = |_: &v1::ClusterStatusResponse| -> String { panic!("there is no status") };
         let table = view(Err(lost()), Format::Table, not_drawn).unwrap();
-        assert!(
-            table.stdout.contains("n1:7001: refused\n"),
-            "{}",
-            table.stdout
-        );
+        assert!(table.stdout.contains("n1:7001: refused\n"), "{}", table.stdout);
         assert_eq!((&*table.stderr, table.exit), ("", Exit::NoConnection));
         let json = view(Err(lost()), Format::Json, not_drawn).unwrap();
         assert_eq!((&*json.stdout, json.exit), ("", Exit::NoConnection));
@@ -112,10 +98,7 @@ mod tests {
 
     #[test]
     fn programs_get_one_document_for_each_line() {
-        let status = v1::ClusterStatusResponse {
-            verdict: "degraded".into(),
-            ..v1::ClusterStatusResponse::default()
-        };
+        let status = v1::ClusterStatusResponse { verdict: "degraded".into(), ..v1::ClusterStatusResponse::default() };
         let table = view(Ok(status.clone()), Format::Table, |_| "box\n".into()).unwrap();
         assert_eq!((&*table.stdout, table.exit), ("box\n", Exit::Done));
         let json = view(Ok(status), Format::Json, |_| "box\n".into()).unwrap();

@@ -130,26 +130,18 @@ impl Scene<'_> {
     fn details(&self, page: &Page, width: usize) -> Vec<String> {
         let chosen = page.rows.get(self.keys.row);
         match chosen.filter(|_| self.keys.opened) {
-            Some(row) => row
-                .details
-                .iter()
-                .flat_map(|line| wrapped(&format!("   {line}"), width))
-                .collect(),
+            Some(row) => row.details.iter().flat_map(|line| wrapped(&format!("   {line}"), width)).collect(),
             None => Vec::new(),
         }
     }
 
     fn guide_table(&self, rows: &[&Row]) -> Vec<Line<'static>> {
-        let texts: Vec<Vec<String>> = rows
-            .iter()
-            .map(|row| row.cells.iter().map(|cell| cell.text.clone()).collect())
-            .collect();
+        let texts: Vec<Vec<String>> =
+            rows.iter().map(|row| row.cells.iter().map(|cell| cell.text.clone()).collect()).collect();
         let texts: Vec<&[String]> = texts.iter().map(Vec::as_slice).collect();
         let text = table::boxed(&texts, self.keys.interval);
         let line = |(at, line): (usize, &str)| {
-            let row = at
-                .checked_sub(table::HEAD_LINES)
-                .and_then(|at| rows.get(at));
+            let row = at.checked_sub(table::HEAD_LINES).and_then(|at| rows.get(at));
             let stands_out = row.is_some_and(|row| row.cells.iter().any(|cell| cell.stands_out));
             // The status is between the last two rules.
             match line.trim_end_matches('│').rfind('│') {
@@ -187,20 +179,12 @@ impl Scene<'_> {
         for (at, row) in rows.iter().enumerate() {
             let cells = row.cells.iter().enumerate().take(names.len());
             let cells = cells.map(|(column, cell)| {
-                let style = if cell.stands_out {
-                    self.warning()
-                } else {
-                    Style::new()
-                };
+                let style = if cell.stands_out { self.warning() } else { Style::new() };
                 Span::styled(padded(&cell.text, column), style)
             });
             let mark = if chosen == Some(at) { ">" } else { " " };
             let line = Line::from_iter(std::iter::once(Span::raw(mark)).chain(cells));
-            lines.push(if chosen == Some(at) {
-                line.style(bold)
-            } else {
-                line
-            });
+            lines.push(if chosen == Some(at) { line.style(bold) } else { line });
         }
         lines
     }
@@ -222,10 +206,7 @@ impl Scene<'_> {
             let ms = self.now_unix_ms.saturating_sub(since);
             text.push_str(&format!(" For {}.", ago(ms)));
         }
-        let mut lines: Vec<_> = wrapped(&text, width)
-            .into_iter()
-            .map(|line| Line::styled(line, style))
-            .collect();
+        let mut lines: Vec<_> = wrapped(&text, width).into_iter().map(|line| Line::styled(line, style)).collect();
         for finding in &overview.findings {
             let sentence = finding.headline.trim_end_matches('.');
             if !headline.contains(sentence) {
@@ -238,18 +219,11 @@ impl Scene<'_> {
     }
 
     /// The same from what released nodes tell.
-    fn below_by_status(
-        &self,
-        status: &v1::ClusterStatusResponse,
-        width: usize,
-    ) -> Vec<Line<'static>> {
+    fn below_by_status(&self, status: &v1::ClusterStatusResponse, width: usize) -> Vec<Line<'static>> {
         let mut lines = Vec::new();
         for reason in &status.reasons {
             let text = wrapped(&format!(" ▲ {}", reason.message), width);
-            lines.extend(
-                text.into_iter()
-                    .map(|line| Line::styled(line, self.warning())),
-            );
+            lines.extend(text.into_iter().map(|line| Line::styled(line, self.warning())));
             lines.extend(self.steps(reason, width));
         }
         lines
@@ -260,17 +234,10 @@ impl Scene<'_> {
         let mut lines = Vec::new();
         for step in &reason.steps {
             let text = step.text.trim_end_matches(['.', ':']);
-            let what = if step.command.is_empty() {
-                &step.link
-            } else {
-                &step.command
-            };
+            let what = if step.command.is_empty() { &step.link } else { &step.command };
             let whole = format!("   {text}: {what}");
             if whole.width() <= width {
-                lines.push(Line::from(vec![
-                    Span::raw(format!("   {text}: ")),
-                    Span::styled(what.clone(), bold),
-                ]));
+                lines.push(Line::from(vec![Span::raw(format!("   {text}: ")), Span::styled(what.clone(), bold)]));
                 continue;
             }
             let text = wrapped(&format!("   {text}:"), width).into_iter();
@@ -301,15 +268,11 @@ impl Scene<'_> {
             chosen.push(format!("only rows with '{}', Esc shows all", keys.find));
         }
         if chosen.is_empty() {
-            let text =
-                " 1 nodes  2 daemons  3 partitions  4 slow  5 leaders   s sort  p pause  ? help";
+            let text = " 1 nodes  2 daemons  3 partitions  4 slow  5 leaders   s sort  p pause  ? help";
             return text.into();
         }
         let bold = Style::new().add_modifier(Modifier::BOLD);
-        Line::from(vec![
-            Span::styled(format!(" {}", chosen.join(", ")), bold),
-            Span::raw("   ? help"),
-        ])
+        Line::from(vec![Span::styled(format!(" {}", chosen.join(", ")), bold), Span::raw("   ? help")])
     }
 
     fn warning(&self) -> Style {
@@ -322,11 +285,7 @@ impl Scene<'_> {
 
     fn coloured(&self, colour: Color) -> Style {
         let bold = Style::new().add_modifier(Modifier::BOLD);
-        if self.has_colours {
-            bold.fg(colour)
-        } else {
-            bold
-        }
+        if self.has_colours { bold.fg(colour) } else { bold }
     }
 }
 
@@ -359,8 +318,5 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
         }
     }
     lines.push(line);
-    lines
-        .iter()
-        .map(|line| line.trim_end().to_owned())
-        .collect()
+    lines.iter().map(|line| line.trim_end().to_owned()).collect()
 }

@@ -14,13 +14,7 @@ use std::time::Duration;
 const NOW: u64 = 1_766_400_000_000;
 
 fn member(name: &str, role: &str, status: &str, lag_ms: Option<u64>) -> v1::Member {
-    v1::Member {
-        name: name.into(),
-        role: role.into(),
-        status: status.into(),
-        lag_ms,
-        ..v1::Member::default()
-    }
+    v1::Member { name: name.into(), role: role.into(), status: status.into(), lag_ms, ..v1::Member::default() }
 }
 
 fn daemon(name: &str, state: &str, restarts: u64, last_exit: &str) -> v1::DaemonOverview {
@@ -84,10 +78,7 @@ fn degraded() -> Look {
                 daemons: vec![daemon("gatewayd", "running", 0, "")],
                 ..v1::NodeOverview::default()
             },
-            v1::NodeOverview {
-                name: "node3".into(),
-                ..v1::NodeOverview::default()
-            },
+            v1::NodeOverview { name: "node3".into(), ..v1::NodeOverview::default() },
         ],
         partitions: Some(v1::Partitions {
             text: "1 partition.".into(),
@@ -96,10 +87,7 @@ fn degraded() -> Look {
                 leader: Some("node1".into()),
                 bytes: Some(12_400_000_000),
                 writes_per_s: Some(14_203.0),
-                copies: vec![
-                    copy("node1", "leads", "leads it, 12.4 GB"),
-                    copy("node3", "down", "down for 5 min"),
-                ],
+                copies: vec![copy("node1", "leads", "leads it, 12.4 GB"), copy("node3", "down", "down for 5 min")],
                 ..v1::Partition::default()
             }],
         }),
@@ -127,11 +115,7 @@ fn degraded() -> Look {
 }
 
 fn copy(node: &str, state: &str, text: &str) -> v1::Copy {
-    v1::Copy {
-        node: node.into(),
-        state: state.into(),
-        text: text.into(),
-    }
+    v1::Copy { node: node.into(), state: state.into(), text: text.into() }
 }
 
 fn hour() -> v1::History {
@@ -191,12 +175,7 @@ struct Drawn {
 
 fn drawn(size: (u16, u16), look: &Result<Look, Failure>, keys: &Keys, has_colours: bool) -> Drawn {
     let mut terminal = Terminal::new(TestBackend::new(size.0, size.1)).unwrap();
-    let scene = Scene {
-        look: Some(look),
-        keys,
-        has_colours,
-        now_unix_ms: NOW,
-    };
+    let scene = Scene { look: Some(look), keys, has_colours, now_unix_ms: NOW };
     terminal
         .draw(|frame| {
             draw(frame, &scene);
@@ -244,26 +223,16 @@ fn the_first_view_is_the_guides_table_with_the_verdict_below() {
 fn each_view_has_its_rows() {
     let daemons = small("2");
     assert!(daemons[0].starts_with(" Nothing is known of the daemons of node3."));
-    let storaged =
-        " node1  storaged  restarting  2 h 5 min  12        41.0 MB  3 %   killed by signal 9";
+    let storaged = " node1  storaged  restarting  2 h 5 min  12        41.0 MB  3 %   killed by signal 9";
     assert_eq!(daemons[3], storaged[..80].trim_end());
     let silent = " node2  gatewayd  silent ";
-    assert!(
-        daemons[4].starts_with(silent),
-        "as it told last: {daemons:?}"
-    );
+    assert!(daemons[4].starts_with(silent), "as it told last: {daemons:?}");
     let partitions = small("3");
     assert_eq!(partitions[0], " 1 partition.");
     let words: Vec<&str> = partitions[2].split_whitespace().collect();
-    assert_eq!(
-        words,
-        [">1", "node1", "1", "of", "2", "12.4", "GB", "14,203"]
-    );
+    assert_eq!(words, [">1", "node1", "1", "of", "2", "12.4", "GB", "14,203"]);
     let leaders = small("5");
-    assert!(
-        leaders[1].starts_with(" 10:40:00  1 ") && leaders[1].contains("1.9 s  node2 was stopped"),
-        "{leaders:?}"
-    );
+    assert!(leaders[1].starts_with(" 10:40:00  1 ") && leaders[1].contains("1.9 s  node2 was stopped"), "{leaders:?}");
     for lines in [daemons, partitions, leaders] {
         assert!(lines.iter().any(|line| line.contains("systemctl start")));
         assert_eq!(lines[23], KEYS);
@@ -336,10 +305,7 @@ fn every_size_can_be_drawn() {
     // Words are not cut where the verdict is wider than the terminal.
     let narrow = drawn((40, 24), &Ok(degraded()), &keys(""), true).lines;
     assert!(narrow.contains(&" ▲ Works, but node3 is down and nothing".to_owned()));
-    assert!(
-        narrow.contains(&"   is to spare. For 5 min.".to_owned()),
-        "{narrow:#?}"
-    );
+    assert!(narrow.contains(&"   is to spare. For 5 min.".to_owned()), "{narrow:#?}");
 }
 
 #[test]

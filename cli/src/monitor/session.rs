@@ -53,10 +53,7 @@ pub async fn run(connection: &Connection, interval: Duration, count: u64) -> Res
         watch(&mut screen.0, connection, &mut keys, count, &mut last).await?
     };
     let (text, shown) = match &last {
-        Some(Ok(look)) => (
-            table::draw(&look.status, keys.interval, look.rate),
-            Exit::Done,
-        ),
+        Some(Ok(look)) => (table::draw(&look.status, keys.interval, look.rate), Exit::Done),
         Some(Err(failure)) => (failure.text(), failure.exit()),
         None => (String::new(), Exit::Done),
     };
@@ -84,15 +81,8 @@ async fn watch(
     let has_colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     loop {
         let mut rows = 0;
-        let scene = Scene {
-            look: last.as_ref(),
-            keys,
-            has_colours,
-            now_unix_ms: now_unix_ms(),
-        };
-        terminal
-            .draw(|frame| rows = screen::draw(frame, &scene))
-            .map_err(|error| of_terminal(&error))?;
+        let scene = Scene { look: last.as_ref(), keys, has_colours, now_unix_ms: now_unix_ms() };
+        terminal.draw(|frame| rows = screen::draw(frame, &scene)).map_err(|error| of_terminal(&error))?;
         keys.bound_row(rows);
         let then = tokio::select! {
             event = events.recv() => match event {
@@ -174,12 +164,7 @@ mod tests {
             // As where a panic aborts: nothing is dropped.
             std::process::exit(7);
         }
-        let size = Winsize {
-            ws_row: 24,
-            ws_col: 80,
-            ws_xpixel: 0,
-            ws_ypixel: 0,
-        };
+        let size = Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
         let pair = openpty(&size, None).unwrap();
         let before = tcgetattr(&pair.slave).unwrap();
         let side = || pair.slave.try_clone().unwrap();
@@ -206,9 +191,6 @@ mod tests {
         let seen = reader.join().unwrap();
         let left = seen.find("\u{1b}[?1049l").unwrap();
         let message = seen.find("on purpose").unwrap();
-        assert!(
-            left < message,
-            "the message is on the first screen: {seen:?}"
-        );
+        assert!(left < message, "the message is on the first screen: {seen:?}");
     }
 }

@@ -41,11 +41,7 @@ impl Writes {
 /// An interval as text, such as `2s`.
 pub fn interval_text(interval: Duration) -> String {
     let ms = interval.as_millis();
-    if ms.is_multiple_of(1000) {
-        format!("{}s", ms / 1000)
-    } else {
-        format!("{ms}ms")
-    }
+    if ms.is_multiple_of(1000) { format!("{}s", ms / 1000) } else { format!("{ms}ms") }
 }
 
 /// The cells of each member, in the columns of [`NAMES`].
@@ -63,18 +59,13 @@ pub fn rows(status: &v1::ClusterStatusResponse, rate: Option<f64>) -> Vec<[Strin
                 && it.state != ValidatorState::Voting.as_str()
                 && member.status == MemberStatus::Ok.as_str()
         });
-        let lag = member
-            .lag_ms
-            .filter(|_| !leads)
-            .map(|lag| format!("{lag}ms"));
+        let lag = member.lag_ms.filter(|_| !leads).map(|lag| format!("{lag}ms"));
         [
             format!("{}{}", member.name, if leads { " ★" } else { "" }),
             member.role.clone(),
             lag.unwrap_or_else(|| "—".into()),
             writes.unwrap_or_else(|| "—".into()),
-            unsound
-                .map_or(&member.status, |validator| &validator.state)
-                .clone(),
+            unsound.map_or(&member.status, |validator| &validator.state).clone(),
         ]
     };
     status.members.iter().map(row).collect()
@@ -106,15 +97,9 @@ pub fn boxed(rows: &[&[String]], interval: Duration) -> String {
         format!("│{}│\n", cells.join("│"))
     };
     let width: usize = widths.iter().sum::<usize>() + widths.len() - 1;
-    let title = format!(
-        " Maree-DB Cluster Monitor — refreshes every {}",
-        interval_text(interval)
-    );
+    let title = format!(" Maree-DB Cluster Monitor — refreshes every {}", interval_text(interval));
     let mut out = rule("┌", "─", "┐");
-    out.push_str(&format!(
-        "│{title}{}│\n",
-        " ".repeat(width.saturating_sub(title.width()))
-    ));
+    out.push_str(&format!("│{title}{}│\n", " ".repeat(width.saturating_sub(title.width()))));
     out.push_str(&rule("├", "┬", "┤"));
     out.push_str(&line(&NAMES.map(str::to_owned)));
     out.push_str(&rule("├", "┼", "┤"));
@@ -147,11 +132,7 @@ mod tests {
         };
         let status = v1::ClusterStatusResponse {
             leader: Some("node1".into()),
-            members: vec![
-                member("node1", "leader", 0),
-                member("node2", "follower", 1),
-                member("node3", "follower", 2),
-            ],
+            members: vec![member("node1", "leader", 0), member("node2", "follower", 1), member("node3", "follower", 2)],
             ..v1::ClusterStatusResponse::default()
         };
         let text = draw(&status, Duration::from_secs(2), Some(14_203.0));
@@ -181,11 +162,7 @@ mod tests {
     #[test]
     fn writes_are_counted_from_the_last_successful_status() {
         let status = |commit_index| v1::ClusterStatusResponse {
-            groups: vec![v1::Group {
-                kind: "data".into(),
-                commit_index: Some(commit_index),
-                ..v1::Group::default()
-            }],
+            groups: vec![v1::Group { kind: "data".into(), commit_index: Some(commit_index), ..v1::Group::default() }],
             ..v1::ClusterStatusResponse::default()
         };
         let mut writes = Writes::default();

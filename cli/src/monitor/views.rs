@@ -16,24 +16,8 @@ pub fn names(view: View) -> &'static [&'static str] {
     match view {
         View::Nodes => &table::NAMES,
         // The ring is the fullest of the whole node.
-        View::Daemons => &[
-            "NODE",
-            "DAEMON",
-            "STATE",
-            "UP",
-            "RESTARTS",
-            "MEMORY",
-            "RING",
-            "LAST EXIT",
-        ],
-        View::Partitions => &[
-            "PARTITION",
-            "FIRST KEY",
-            "LEADER",
-            "COPIES",
-            "SIZE",
-            "WRITES/S",
-        ],
+        View::Daemons => &["NODE", "DAEMON", "STATE", "UP", "RESTARTS", "MEMORY", "RING", "LAST EXIT"],
+        View::Partitions => &["PARTITION", "FIRST KEY", "LEADER", "COPIES", "SIZE", "WRITES/S"],
         View::Slow => &[UTC, "TOOK", "OPERATION", "KEY", "MOSTLY"],
         View::Leaders => &[UTC, "PARTITION", "FROM", "TO", "PAUSE", "REASON"],
     }
@@ -52,10 +36,7 @@ pub struct Cell {
 
 impl Cell {
     fn text(text: impl Into<String>) -> Cell {
-        Cell {
-            text: text.into(),
-            ..Cell::default()
-        }
+        Cell { text: text.into(), ..Cell::default() }
     }
 
     /// A number that is shown as `text`; what is not known comes last.
@@ -91,10 +72,7 @@ pub struct Row {
 
 impl From<Vec<Cell>> for Row {
     fn from(cells: Vec<Cell>) -> Row {
-        Row {
-            cells,
-            details: Vec::new(),
-        }
+        Row { cells, details: Vec::new() }
     }
 }
 
@@ -110,25 +88,16 @@ pub struct Page {
 /// The page that the keys have chosen.
 pub fn page(look: &Look, keys: &Keys) -> Page {
     let mut page = match (keys.view, &look.overview, &look.hour) {
-        (View::Nodes, ..) => Page {
-            text: String::new(),
-            rows: nodes(look),
-        },
+        (View::Nodes, ..) => Page { text: String::new(), rows: nodes(look) },
         (View::Daemons, Some(overview), _) => daemons(overview),
         (View::Partitions, Some(overview), _) => partitions(overview),
         (View::Slow, _, Some(hour)) => slow(hour),
         (View::Leaders, _, Some(hour)) => leaders(hour),
         (_, None, _) => Page {
-            text: format!(
-                "{} runs a release that does not tell this.",
-                look.status.observed_by
-            ),
+            text: format!("{} runs a release that does not tell this.", look.status.observed_by),
             rows: Vec::new(),
         },
-        _ => Page {
-            text: "The last hour is not there yet.".into(),
-            rows: Vec::new(),
-        },
+        _ => Page { text: "The last hour is not there yet.".into(), rows: Vec::new() },
     };
     if !keys.find.is_empty() {
         let wanted = keys.find.to_lowercase();
@@ -136,12 +105,10 @@ pub fn page(look: &Look, keys: &Keys) -> Page {
         page.rows.retain(|row| row.cells.iter().any(has));
     }
     if let Some(column) = keys.sort {
-        page.rows.sort_by(
-            |one, two| match (one.cells.get(column), two.cells.get(column)) {
-                (Some(one), Some(two)) => one.order(two),
-                _ => Ordering::Equal,
-            },
-        );
+        page.rows.sort_by(|one, two| match (one.cells.get(column), two.cells.get(column)) {
+            (Some(one), Some(two)) => one.order(two),
+            _ => Ordering::Equal,
+        });
     }
     if keys.reverse {
         page.rows.reverse();
@@ -186,12 +153,9 @@ fn daemons(overview: &v1::Overview) -> Page {
                 Cell::text(&daemon.name),
                 Cell::text(state).standing_out(!is_running),
                 Cell::number(Some(daemon.uptime_ms as f64), |_| ago(daemon.uptime_ms)),
-                Cell::number(Some(daemon.restarts as f64), |_| {
-                    daemon.restarts.to_string()
-                }),
+                Cell::number(Some(daemon.restarts as f64), |_| daemon.restarts.to_string()),
                 Cell::number(Some(daemon.rss_bytes as f64), |_| size(daemon.rss_bytes)),
-                Cell::number(node.ring_share, |share| format!("{:.0} %", share * 100.0))
-                    .standing_out(fills),
+                Cell::number(node.ring_share, |share| format!("{:.0} %", share * 100.0)).standing_out(fills),
                 Cell::text(&daemon.last_exit),
             ];
             rows.push(cells.into());
@@ -211,15 +175,8 @@ fn partitions(overview: &v1::Overview) -> Page {
     };
     let row = |partition: &v1::Partition| {
         let is_whole = |copy: &&v1::Copy| matches!(copy.state.as_str(), "leads" | "follows");
-        let (all, whole) = (
-            partition.copies.len(),
-            partition.copies.iter().filter(is_whole).count(),
-        );
-        let copies = if whole == all {
-            all.to_string()
-        } else {
-            format!("{whole} of {all}")
-        };
+        let (all, whole) = (partition.copies.len(), partition.copies.iter().filter(is_whole).count());
+        let copies = if whole == all { all.to_string() } else { format!("{whole} of {all}") };
         let details = partition.copies.iter();
         let details = details.map(|copy| format!("{}: {}", copy.node, copy.text));
         Row {
@@ -232,18 +189,13 @@ fn partitions(overview: &v1::Overview) -> Page {
                     None => Cell::text("nobody").standing_out(true),
                 },
                 Cell::number(Some(whole as f64), |_| copies).standing_out(whole < all),
-                Cell::number(partition.bytes.map(|bytes| bytes as f64), |_| {
-                    size(partition.bytes.unwrap_or(0))
-                }),
+                Cell::number(partition.bytes.map(|bytes| bytes as f64), |_| size(partition.bytes.unwrap_or(0))),
                 Cell::number(partition.writes_per_s, rate),
             ],
             details: details.collect(),
         }
     };
-    Page {
-        text: partitions.text.clone(),
-        rows: partitions.items.iter().map(row).collect(),
-    }
+    Page { text: partitions.text.clone(), rows: partitions.items.iter().map(row).collect() }
 }
 
 fn slow(hour: &v1::History) -> Page {
@@ -260,10 +212,7 @@ fn slow(hour: &v1::History) -> Page {
         details.extend(request.steps.iter().map(|step| {
             let mark = if step.is_cause { "▲" } else { " " };
             let (from, took) = (duration(step.from_us), duration(step.took_us));
-            format!(
-                "{mark} after {from:>8}  {took:>8}  {}: {}",
-                step.node, step.step
-            )
+            format!("{mark} after {from:>8}  {took:>8}  {}: {}", step.node, step.step)
         }));
         Row {
             cells: vec![
@@ -276,10 +225,7 @@ fn slow(hour: &v1::History) -> Page {
             details,
         }
     };
-    Page {
-        text: slow.text.clone(),
-        rows: slow.items.iter().map(row).collect(),
-    }
+    Page { text: slow.text.clone(), rows: slow.items.iter().map(row).collect() }
 }
 
 fn leaders(hour: &v1::History) -> Page {
@@ -288,11 +234,7 @@ fn leaders(hour: &v1::History) -> Page {
         let cells = vec![
             time(change.at_unix_ms),
             Cell::number(Some(change.group as f64), |_| change.group.to_string()),
-            Cell::text(if change.from.is_empty() {
-                NOT_KNOWN
-            } else {
-                &change.from
-            }),
+            Cell::text(if change.from.is_empty() { NOT_KNOWN } else { &change.from }),
             Cell::text(&change.to),
             Cell::number(pause, |_| ago(change.pause_ms.unwrap_or(0))),
             Cell::text(&change.reason),
@@ -300,15 +242,8 @@ fn leaders(hour: &v1::History) -> Page {
         cells.into()
     };
     let rows: Vec<Row> = hour.leader_changes.iter().map(row).collect();
-    let text = if rows.is_empty() {
-        "No change of leader within the last hour."
-    } else {
-        ""
-    };
-    Page {
-        text: text.into(),
-        rows,
-    }
+    let text = if rows.is_empty() { "No change of leader within the last hour." } else { "" };
+    Page { text: text.into(), rows }
 }
 
 /// A rate with separators: 14,203.
@@ -323,11 +258,7 @@ pub fn duration(us: u64) -> String {
         1_000..1_000_000 => (us as f64 / 1e3, "ms"),
         _ => (us as f64 / 1e6, "s"),
     };
-    let text = if value < 10.0 {
-        format!("{value:.1}")
-    } else {
-        format!("{value:.0}")
-    };
+    let text = if value < 10.0 { format!("{value:.1}") } else { format!("{value:.0}") };
     format!("{} {unit}", text.trim_end_matches(".0"))
 }
 
@@ -335,7 +266,5 @@ pub fn duration(us: u64) -> String {
 fn time(unix_ms: u64) -> Cell {
     let second = unix_ms / 1_000 % 86_400;
     let (hour, minute) = (second / 3_600, second / 60 % 60);
-    Cell::number(Some(unix_ms as f64), |_| {
-        format!("{hour:02}:{minute:02}:{:02}", second % 60)
-    })
+    Cell::number(Some(unix_ms as f64), |_| format!("{hour:02}:{minute:02}:{:02}", second % 60))
 }

@@ -21,12 +21,8 @@ pub struct Checkpoint {
 
 impl Checkpoint {
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
-        let way_out =
-            "name another file, or move it on with 'tamperlock verify --since FILE --save FILE'";
-        let target = self
-            .file
-            .map(|path| Target::new(path, way_out))
-            .transpose()?;
+        let way_out = "name another file, or move it on with 'tamperlock verify --since FILE --save FILE'";
+        let target = self.file.map(|path| Target::new(path, way_out)).transpose()?;
         let mut today = fetch::checkpoint(connection, self.group).await?;
         fetch::add_anchor(connection, &mut today).await?;
         let Some(target) = target else {

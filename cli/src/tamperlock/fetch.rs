@@ -35,11 +35,7 @@ pub async fn checkpoint(connection: &Connection, group: Option<u32>) -> Result<E
 /// The receipt of a revision, verified against the keys that come with it. It does not say yet what was written.
 pub async fn receipt(connection: &Connection, revision: u64) -> Result<Evidence, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        let request = v1::ReceiptRequest {
-            group: None,
-            revision,
-            timeout_ms,
-        };
+        let request = v1::ReceiptRequest { group: None, revision, timeout_ms };
         Connection::trust(channel).receipt(request).await
     });
     let answer = asked.await?.into_inner();
@@ -52,36 +48,20 @@ pub async fn renewed(connection: &Connection, old: Evidence) -> Result<Evidence,
     let mut receipt = old.receipt.expect("it was fetched as one");
     let (index, tree) = (receipt.leaf, today.checkpoint());
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        let request = v1::ProofRequest {
-            group: tree.group().map(u64::from),
-            index,
-            size: tree.size,
-            timeout_ms,
-        };
+        let request = v1::ProofRequest { group: tree.group().map(u64::from), index, size: tree.size, timeout_ms };
         Connection::trust(channel).proof(request).await
     });
     let answer = asked.await?.into_inner();
     receipt.path = hashes(&answer.path).map_err(|why| bad_answer(connection, why))?;
-    receipt
-        .verify(tree)
-        .map_err(|why| bad_answer(connection, why))?;
+    receipt.verify(tree).map_err(|why| bad_answer(connection, why))?;
     today.receipt = Some(receipt);
     Ok(today)
 }
 
 /// What a node says that the checkpoint's first `size` leaves are, with its proof. The caller verifies it.
-pub async fn prefix(
-    connection: &Connection,
-    size: u64,
-    of: &Checkpoint,
-) -> Result<Prefix, Failure> {
+pub async fn prefix(connection: &Connection, size: u64, of: &Checkpoint) -> Result<Prefix, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        let request = v1::ConsistencyRequest {
-            group: of.group().map(u64::from),
-            from: size,
-            to: of.size,
-            timeout_ms,
-        };
+        let request = v1::ConsistencyRequest { group: of.group().map(u64::from), from: size, to: of.size, timeout_ms };
         Connection::trust(channel).consistency(request).await
     });
     let answer = asked.await?.into_inner();
@@ -98,9 +78,7 @@ pub async fn add_anchor(connection: &Connection, evidence: &mut Evidence) -> Res
     let checkpoint = evidence.checkpoint();
     if let Some(size) = anchor_size(checkpoint.size) {
         let anchor = prefix(connection, size, checkpoint).await?;
-        anchor
-            .verify(checkpoint)
-            .map_err(|why| bad_answer(connection, why))?;
+        anchor.verify(checkpoint).map_err(|why| bad_answer(connection, why))?;
         evidence.anchor = Some(anchor);
     }
     Ok(())
@@ -114,19 +92,11 @@ fn verified_receipt(answer: v1::Receipt, revision: u64) -> Result<Evidence, Stri
         data: Leaf::decode(&answer.data).ok_or("its leaf is none that this program knows")?,
         path: hashes(&answer.path)?,
     };
-    let signed = v1::Checkpoint {
-        checkpoint: answer.checkpoint,
-        keys: answer.keys,
-        voters: answer.voters,
-    };
+    let signed = v1::Checkpoint { checkpoint: answer.checkpoint, keys: answer.keys, voters: answer.voters };
     verified(&signed, None, Some(receipt))
 }
 
-fn verified(
-    answer: &v1::Checkpoint,
-    group: Option<u32>,
-    receipt: Option<Receipt>,
-) -> Result<Evidence, String> {
+fn verified(answer: &v1::Checkpoint, group: Option<u32>, receipt: Option<Receipt>) -> Result<Evidence, String> {
     let note = answer.checkpoint.parse::<Note>();
     let keys = Keys::parse(&answer.keys, answer.voters.into());
     let evidence = Evidence {
@@ -138,9 +108,7 @@ fn verified(
     let found = evidence.checkpoint().group();
     if found.is_none() || group.is_some() && found != group {
         let origin = &evidence.checkpoint().origin;
-        return Err(format!(
-            "its checkpoint is of {origin}, which was not asked for"
-        ));
+        return Err(format!("its checkpoint is of {origin}, which was not asked for"));
     }
     evidence.verify().map_err(|why| why.to_string())?;
     Ok(evidence)

@@ -33,10 +33,7 @@ impl Kept {
         let evidence = Evidence::from_file(&bytes).map_err(|why| unusable(&why.to_string()))?;
         let checkpoint = evidence.checkpoint();
         if checkpoint.group().is_none() {
-            return Err(unusable(&format!(
-                "{} is no group's chain",
-                checkpoint.origin
-            )));
+            return Err(unusable(&format!("{} is no group's chain", checkpoint.origin)));
         }
         evidence.verify().map_err(|why| {
             Failure::Broken(format!(
@@ -65,22 +62,13 @@ impl Target {
     pub fn new(path: PathBuf, way_out: &str) -> Result<Target, Failure> {
         if path.symlink_metadata().is_ok() {
             let path = path.display();
-            return Err(Failure::Usage(format!(
-                "{path} exists already, and nothing was done: {way_out}"
-            )));
+            return Err(Failure::Usage(format!("{path} exists already, and nothing was done: {way_out}")));
         }
         let name = path.as_os_str().as_encoded_bytes();
         if name == b"-" || name.ends_with(b"/") || path.file_name().is_none() {
-            return Err(Failure::Usage(format!(
-                "'{}' is no name of a file",
-                path.display()
-            )));
+            return Err(Failure::Usage(format!("'{}' is no name of a file", path.display())));
         }
-        Target {
-            path,
-            replaces: false,
-        }
-        .probed()
+        Target { path, replaces: false }.probed()
     }
 
     /// The successor of a file that was verified. A symbolic link to it stays one.
@@ -89,11 +77,7 @@ impl Target {
         if path.is_symlink() {
             path = fs::canonicalize(&path).map_err(|error| local(&path, &error))?;
         }
-        Target {
-            path,
-            replaces: true,
-        }
-        .probed()
+        Target { path, replaces: true }.probed()
     }
 
     /// Where it will be.

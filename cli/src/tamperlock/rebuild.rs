@@ -40,11 +40,7 @@ impl Rebuild {
             };
             Connection::trust(channel).rebuild(request).await
         });
-        let order = asked
-            .await
-            .map_err(Failure::from)
-            .map_err(with_own_remedy)?
-            .into_inner();
+        let order = asked.await.map_err(Failure::from).map_err(with_own_remedy)?.into_inner();
         let began = Instant::now();
         let look = |status: v1::TrustStatus| {
             // At first the status may still show the wait for the operator who has just come.
@@ -81,17 +77,10 @@ fn progress(
         return Continue(format!("nothing is known of {node}"));
     };
     match (&copy.quarantine, rebuilt_since(before, group, copy)) {
-        (Some(quarantine), _)
-            if is_current && quarantine.healing == Healing::NeedsOperator.as_str() =>
-        {
-            let why = format!(
-                "{node} stays in quarantine in group {group}: {}",
-                quarantine.healing_text
-            );
+        (Some(quarantine), _) if is_current && quarantine.healing == Healing::NeedsOperator.as_str() => {
+            let why = format!("{node} stays in quarantine in group {group}: {}", quarantine.healing_text);
             let remedy = "See maree-db-cli tamperlock status. With --from NODE you name the copy that you trust.";
-            Break(Err(ApiError::new(ErrorCode::PreconditionFailed, why)
-                .with_remedy(remedy)
-                .into()))
+            Break(Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy).into()))
         }
         (Some(quarantine), _) => Continue(quarantine.healing_text.clone()),
         (None, Some(rebuilt)) if agrees(copy) || is_current => {
@@ -119,26 +108,15 @@ pub struct Release {
 impl Release {
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
         let asked = connection.call(Repeat::Never, async |channel, timeout_ms| {
-            let request = v1::ReleaseRequest {
-                node: self.node.clone(),
-                group: self.group.map(u64::from),
-                timeout_ms,
-            };
+            let request = v1::ReleaseRequest { node: self.node.clone(), group: self.group.map(u64::from), timeout_ms };
             Connection::trust(channel).release(request).await
         });
-        let order = asked
-            .await
-            .map_err(Failure::from)
-            .map_err(with_own_remedy)?
-            .into_inner();
+        let order = asked.await.map_err(Failure::from).map_err(with_own_remedy)?.into_inner();
         if format == Format::Json {
             return output::json(&order);
         }
         for group in &order.groups {
-            output::line(&format!(
-                "Group {group}: {} is released, with its copy as it is.",
-                order.node
-            ))?;
+            output::line(&format!("Group {group}: {} is released, with its copy as it is.", order.node))?;
         }
         Ok(Exit::Done)
     }
@@ -147,9 +125,9 @@ impl Release {
 /// Whether an order has arrived is seen in the status of TamperLock, not in that of the cluster.
 fn with_own_remedy(failure: Failure) -> Failure {
     match failure {
-        Failure::Api(error) if error.code == ErrorCode::OutcomeUnknown => error
-            .with_remedy("See maree-db-cli tamperlock status before you ask again.")
-            .into(),
+        Failure::Api(error) if error.code == ErrorCode::OutcomeUnknown => {
+            error.with_remedy("See maree-db-cli tamperlock status before you ask again.").into()
+        }
         other => other,
     }
 }

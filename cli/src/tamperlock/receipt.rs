@@ -72,19 +72,14 @@ impl Awaited {
                 }
                 Ok(())
             }
-            Err(Failure::Broken(why)) => Err(Failure::Broken(format!(
-                "{done}, but its receipt does not hold, and was not saved\n{why}"
-            ))),
-            // There is no chain yet.
-            Err(Failure::Api(error)) if error.code == ErrorCode::PreconditionFailed => {
-                Err(Failure::Unproved(format!(
-                    "{done}, but it has no receipt\n{}",
-                    Failure::Api(error)
-                        .text()
-                        .trim_start_matches("error: ")
-                        .trim_end()
-                )))
+            Err(Failure::Broken(why)) => {
+                Err(Failure::Broken(format!("{done}, but its receipt does not hold, and was not saved\n{why}")))
             }
+            // There is no chain yet.
+            Err(Failure::Api(error)) if error.code == ErrorCode::PreconditionFailed => Err(Failure::Unproved(format!(
+                "{done}, but it has no receipt\n{}",
+                Failure::Api(error).text().trim_start_matches("error: ").trim_end()
+            ))),
             Err(other) => Err(Failure::Unproved(format!(
                 "{done}, but its receipt was not saved\n{}\
                  Do not write again. Get it with: maree-db-cli tamperlock receipt {file} --revision {revision} --key KEY",
@@ -163,33 +158,19 @@ async fn written_at(
         Some(item) if item.mod_revision <= revision => Some(item),
         _ => get(connection, &key, revision).await?,
     };
-    if item
-        .as_ref()
-        .is_some_and(|item| item.mod_revision != revision)
-    {
+    if item.as_ref().is_some_and(|item| item.mod_revision != revision) {
         let why = format!("revision {revision} has not written '{}'", readable(&key));
         let remedy = "Name only keys of one write.";
-        return Err(ApiError::new(ErrorCode::NotFound, why)
-            .with_remedy(remedy)
-            .into());
+        return Err(ApiError::new(ErrorCode::NotFound, why).with_remedy(remedy).into());
     }
     let value = item.map(|item| item.value.into());
     Ok(Written { key, value })
 }
 
 /// Reads a key as of a revision; 0: now.
-async fn get(
-    connection: &Connection,
-    key: &[u8],
-    revision: u64,
-) -> Result<Option<v1::Item>, Failure> {
+async fn get(connection: &Connection, key: &[u8], revision: u64) -> Result<Option<v1::Item>, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        let request = v1::GetRequest {
-            key: key.to_vec().into(),
-            revision,
-            timeout_ms,
-            ..v1::GetRequest::default()
-        };
+        let request = v1::GetRequest { key: key.to_vec().into(), revision, timeout_ms, ..v1::GetRequest::default() };
         Connection::kv(channel).get(request).await
     });
     Ok(asked.await?.into_inner().item)

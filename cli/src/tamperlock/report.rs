@@ -106,12 +106,7 @@ impl Signed {
     fn lines(&self) -> [String; 2] {
         [
             format!("Checkpoint: {}, {}", self.origin, entries(self.size)),
-            format!(
-                "Signed by: {} ({} of {} voters)",
-                self.signed_by.join(", "),
-                self.signed_by.len(),
-                self.voters
-            ),
+            format!("Signed by: {} ({} of {} voters)", self.signed_by.join(", "), self.signed_by.len(), self.voters),
         ]
     }
 }
@@ -119,11 +114,7 @@ impl Signed {
 impl Members {
     pub fn of(change: &KeyChange) -> Members {
         let texts = |keys: &[VerifierKey]| keys.iter().map(ToString::to_string).collect();
-        Members {
-            added: texts(&change.added),
-            removed: texts(&change.removed),
-            voters: change.voters,
-        }
+        Members { added: texts(&change.added), removed: texts(&change.removed), voters: change.voters }
     }
 
     fn lines(&self) -> Vec<String> {
@@ -138,11 +129,7 @@ impl Compared {
     /// `proved`: how many of its entries today's history begins with.
     pub fn of(kept: &Kept, proved: u64) -> Compared {
         let size = kept.evidence.checkpoint().size;
-        Compared {
-            file: kept.path.display().to_string(),
-            size,
-            unchecked_entries: size - proved,
-        }
+        Compared { file: kept.path.display().to_string(), size, unchecked_entries: size - proved }
     }
 
     fn proved(&self) -> u64 {
@@ -189,10 +176,7 @@ impl Claim {
             }
             Some(value) => format!("  put {} = {}", readable(key), readable(value)),
         };
-        [first + ":"]
-            .into_iter()
-            .chain(writes.iter().map(write))
-            .collect()
+        [first + ":"].into_iter().chain(writes.iter().map(write)).collect()
     }
 }
 
@@ -214,11 +198,7 @@ impl Report {
 
     /// Of a new file.
     pub fn of_saved(checkpoint: Signed, receipt: Option<Claim>, file: &Path) -> Report {
-        Report {
-            receipts: Vec::from_iter(receipt),
-            saved: Some(file.display().to_string()),
-            ..Report::new(checkpoint)
-        }
+        Report { receipts: Vec::from_iter(receipt), saved: Some(file.display().to_string()), ..Report::new(checkpoint) }
     }
 
     /// Adds a file, with its receipt if it has one.
@@ -226,10 +206,9 @@ impl Report {
         if file.unchecked_entries > 0 {
             self.verdict = Verdict::Partial;
         }
-        self.receipts.extend(receipt.map(|receipt| Claim {
-            is_in_checkpoint: receipt.leaf < file.proved(),
-            ..Claim::of(receipt)
-        }));
+        self.receipts.extend(
+            receipt.map(|receipt| Claim { is_in_checkpoint: receipt.leaf < file.proved(), ..Claim::of(receipt) }),
+        );
         self.files.push(file);
     }
 
@@ -252,9 +231,7 @@ impl Report {
         let mut lines = Vec::from(self.checkpoint.lines());
         lines.push(match &self.keys_from {
             Some(file) => format!("Keys: a majority of those in {file} has signed"),
-            None if self.is_offline => {
-                "Keys: the receipt's own; --since FILE holds them against yours".into()
-            }
+            None if self.is_offline => "Keys: the receipt's own; --since FILE holds them against yours".into(),
             None => "Keys: as the node tells them, taken on trust".into(),
         });
         if let Some(members) = &self.members {
@@ -266,10 +243,7 @@ impl Report {
         lines.extend(self.files.iter().map(Compared::line));
         let is_newest = |file: &&Compared| file.size == self.checkpoint.size;
         lines.extend(self.files.iter().find(is_newest).map(|file| {
-            format!(
-                "Nothing was added since {}. If something was written, this node hides it.",
-                file.file
-            )
+            format!("Nothing was added since {}. If something was written, this node hides it.", file.file)
         }));
         lines.extend(self.receipts.iter().flat_map(Claim::lines));
         lines.extend(self.saved.iter().map(|file| format!("Saved: {file}")));
@@ -291,9 +265,7 @@ impl Report {
         } else if !self.files.is_empty() {
             Some("VERIFIED")
         } else if self.saved.is_none() {
-            Some(
-                "Nothing was compared. Keep a checkpoint with --save FILE, and name it later with --since FILE.",
-            )
+            Some("Nothing was compared. Keep a checkpoint with --save FILE, and name it later with --since FILE.")
         } else {
             None
         }
@@ -305,13 +277,8 @@ fn entries(count: u64) -> String {
     format!("{} {noun}", thousands(count))
 }
 
-fn in_base64<S: Serializer>(
-    writes: &Option<Vec<Written>>,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
+fn in_base64<S: Serializer>(writes: &Option<Vec<Written>>, serializer: S) -> Result<S::Ok, S::Error> {
     let write = |Written { key, value }: &Written| json!({"key": base64(key), "value": value.as_deref().map(base64)});
-    let writes = writes
-        .as_ref()
-        .map(|all| Vec::from_iter(all.iter().map(write)));
+    let writes = writes.as_ref().map(|all| Vec::from_iter(all.iter().map(write)));
     writes.serialize(serializer)
 }

@@ -41,17 +41,12 @@ impl Seal {
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
         let before = get_status(connection).await?;
         let asked = connection.call(Repeat::Harmless, async |channel, timeout_ms| {
-            Connection::trust(channel)
-                .seal(v1::SealRequest { timeout_ms })
-                .await
+            Connection::trust(channel).seal(v1::SealRequest { timeout_ms }).await
         });
         let seals = asked.await?.into_inner().seals;
         let began = Instant::now();
         let look = |status: v1::TrustStatus| {
-            let tallies: Vec<Tally> = seals
-                .iter()
-                .map(|seal| Tally::of(seal, &before, &status))
-                .collect();
+            let tallies: Vec<Tally> = seals.iter().map(|seal| Tally::of(seal, &before, &status)).collect();
             // A node that is down is waited for as long as for an answer.
             let is_patient = began.elapsed() < connection.timeout();
             match tallies.iter().find_map(|tally| tally.awaited(is_patient)) {
@@ -64,15 +59,9 @@ impl Seal {
             Err(exit) => return Ok(exit),
         };
         let (exit, verdict) = if tallies.iter().any(|tally| tally.roots.len() > 1) {
-            (
-                Exit::Unwell,
-                "The nodes' data DIFFERS: maree-db-cli tamperlock status says what follows.",
-            )
+            (Exit::Unwell, "The nodes' data DIFFERS: maree-db-cli tamperlock status says what follows.")
         } else if tallies.is_empty() || !tallies.iter().all(Tally::is_whole) {
-            (
-                Exit::Degraded,
-                "Not all nodes were compared: maree-db-cli tamperlock status says why.",
-            )
+            (Exit::Degraded, "Not all nodes were compared: maree-db-cli tamperlock status says why.")
         } else {
             (Exit::Done, "All nodes have the same data.")
         };
@@ -91,18 +80,11 @@ impl Tally {
     fn of(seal: &v1::SealBegun, before: &v1::TrustStatus, now: &v1::TrustStatus) -> Tally {
         let copies = copies(now, seal.group);
         // Nodes tell of their last seal only: a later one takes the place of this one.
-        let size = copies
-            .iter()
-            .map(|copy| copy.seal_size)
-            .fold(seal.size, u64::max);
-        let mut tally = Tally {
-            group: seal.group,
-            ..Tally::default()
-        };
+        let size = copies.iter().map(|copy| copy.seal_size).fold(seal.size, u64::max);
+        let mut tally = Tally { group: seal.group, ..Tally::default() };
         for copy in copies {
             let note = copy.signed_seal.parse::<Note>().ok();
-            let is_out =
-                copy.quarantine.is_some() || rebuilt_since(before, seal.group, copy).is_some();
+            let is_out = copy.quarantine.is_some() || rebuilt_since(before, seal.group, copy).is_some();
             let nodes = match note.filter(|note| note.checkpoint.size == size) {
                 Some(note) => tally.roots.entry(note.checkpoint.root).or_default(),
                 None if is_out => &mut tally.out,
@@ -117,14 +99,8 @@ impl Tally {
     /// `None`: no further root is to be expected.
     fn awaited(&self, waits_for_silent: bool) -> Option<String> {
         let silent = self.silent.iter().filter(|_| waits_for_silent);
-        let nodes: Vec<&str> = self
-            .working
-            .iter()
-            .chain(silent)
-            .map(String::as_str)
-            .collect();
-        (!nodes.is_empty())
-            .then(|| format!("group {}: no root yet of {}", self.group, nodes.join(", ")))
+        let nodes: Vec<&str> = self.working.iter().chain(silent).map(String::as_str).collect();
+        (!nodes.is_empty()).then(|| format!("group {}: no root yet of {}", self.group, nodes.join(", ")))
     }
 
     fn is_whole(&self) -> bool {
@@ -132,17 +108,10 @@ impl Tally {
     }
 
     fn text(&self) -> String {
-        let roots = self
-            .roots
-            .iter()
-            .map(|(root, nodes)| (format!("root {}", short(root)), nodes));
-        let others = [
-            ("no root, in quarantine or rebuilt".into(), &self.out),
-            ("no root, not heard from".into(), &self.silent),
-        ];
+        let roots = self.roots.iter().map(|(root, nodes)| (format!("root {}", short(root)), nodes));
+        let others =
+            [("no root, in quarantine or rebuilt".into(), &self.out), ("no root, not heard from".into(), &self.silent)];
         let parts = roots.chain(others).filter(|(_, nodes)| !nodes.is_empty());
-        parts
-            .map(|(what, nodes)| format!("Group {}: {what}: {}\n", self.group, nodes.join(", ")))
-            .collect()
+        parts.map(|(what, nodes)| format!("Group {}: {what}: {}\n", self.group, nodes.join(", "))).collect()
     }
 }

@@ -12,11 +12,8 @@ use std::time::{Duration, SystemTime};
 
 /// Requests the state of TamperLock, as a node sees it.
 pub async fn get_status(connection: &Connection) -> Result<v1::TrustStatus, Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, _| {
-        Connection::trust(channel)
-            .status(v1::TrustStatusRequest {})
-            .await
-    });
+    let asked = connection
+        .call(Repeat::Read, async |channel, _| Connection::trust(channel).status(v1::TrustStatusRequest {}).await);
     Ok(asked.await?.into_inner())
 }
 
@@ -31,10 +28,7 @@ pub async fn run(connection: &Connection, format: Format) -> Result<Exit, Failur
 
 /// Whether a copy is known to have the history of the others.
 pub fn agrees(copy: &v1::ChainCopy) -> bool {
-    matches!(
-        copy.agreement.parse(),
-        Ok(Agreement::Equal | Agreement::Behind)
-    )
+    matches!(copy.agreement.parse(), Ok(Agreement::Equal | Agreement::Behind))
 }
 
 /// The beginning of a root, which is enough for people to tell two apart.
@@ -60,15 +54,8 @@ fn screen(status: &v1::TrustStatus) -> String {
     let (state, node) = (status.state.to_uppercase(), &status.observed_by);
     let mut out = format!("TamperLock: {state}, as {node} sees it\n{}\n", status.text);
     for chain in &status.groups {
-        out.push_str(&format!(
-            "\nGroup {} ({}): {}\n",
-            chain.group, chain.kind, chain.origin
-        ));
-        let mut rows = vec![
-            ["NODE", "HISTORY", "ENTRIES", "ROOT", "NOTES"]
-                .map(String::from)
-                .into(),
-        ];
+        out.push_str(&format!("\nGroup {} ({}): {}\n", chain.group, chain.kind, chain.origin));
+        let mut rows = vec![["NODE", "HISTORY", "ENTRIES", "ROOT", "NOTES"].map(String::from).into()];
         rows.extend(chain.nodes.iter().map(row));
         out.push_str(&aligned(&rows));
         out.extend(remarks(chain).into_iter().map(|line| line + "\n"));
@@ -82,9 +69,7 @@ fn row(copy: &v1::ChainCopy) -> Vec<String> {
         (copy.is_sealing, "sealing"),
         (copy.is_unconfirmed, "a copy that no seal has confirmed yet"),
     ];
-    let notes = notes
-        .into_iter()
-        .filter_map(|(holds, note)| holds.then_some(note));
+    let notes = notes.into_iter().filter_map(|(holds, note)| holds.then_some(note));
     vec![
         copy.node.clone(),
         copy.agreement.clone(),
@@ -123,20 +108,11 @@ fn remarks(chain: &v1::Chain) -> Vec<String> {
         let node = &copy.node;
         if let Some(quarantine) = &copy.quarantine {
             let (since, cause) = (time(quarantine.since_unix_ms), &quarantine.cause_text);
-            lines.push(format!(
-                "{node} is in quarantine since {since}: {cause}\n  {}",
-                quarantine.healing_text
-            ));
+            lines.push(format!("{node} is in quarantine since {since}: {cause}\n  {}", quarantine.healing_text));
         }
         if let Some(rebuilt) = &copy.last_rebuild {
-            let (at, cause, files) = (
-                time(rebuilt.at_unix_ms),
-                &rebuilt.cause_text,
-                &rebuilt.old_files,
-            );
-            lines.push(format!(
-                "{node} was rebuilt at {at}: {cause}\n  Its old files: {files}"
-            ));
+            let (at, cause, files) = (time(rebuilt.at_unix_ms), &rebuilt.cause_text, &rebuilt.old_files);
+            lines.push(format!("{node} was rebuilt at {at}: {cause}\n  Its old files: {files}"));
         }
     }
     lines

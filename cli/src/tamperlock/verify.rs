@@ -58,19 +58,13 @@ impl Verify {
         Err(failure)
     }
 
-    async fn report(
-        self,
-        connect: impl FnOnce() -> Result<Connection, Failure>,
-    ) -> Result<Report, Failure> {
+    async fn report(self, connect: impl FnOnce() -> Result<Connection, Failure>) -> Result<Report, Failure> {
         let since = self.since.map(Kept::load).transpose()?;
         let receipt = self.receipt.map(load_receipt).transpose()?;
         if let (true, Some(receipt)) = (self.offline, &receipt) {
             return offline(receipt, since.as_ref());
         }
-        let target = self
-            .save
-            .map(|path| target(path, since.as_ref()))
-            .transpose()?;
+        let target = self.save.map(|path| target(path, since.as_ref())).transpose()?;
         let files: Vec<Kept> = since.into_iter().chain(receipt).collect();
         online(&connect()?, &files, target).await
     }
@@ -80,9 +74,7 @@ fn load_receipt(path: PathBuf) -> Result<Kept, Failure> {
     let kept = Kept::load(path)?;
     if kept.evidence.receipt.is_none() {
         let path = kept.path.display();
-        return Err(Failure::Usage(format!(
-            "{path} is a checkpoint, not a receipt: name it with --since"
-        )));
+        return Err(Failure::Usage(format!("{path} is a checkpoint, not a receipt: name it with --since")));
     }
     Ok(kept)
 }
@@ -103,16 +95,11 @@ fn offline(receipt: &Kept, since: Option<&Kept>) -> Result<Report, Failure> {
         let (kept, shown) = (since.evidence.checkpoint(), receipt.evidence.checkpoint());
         // Either may be the later one.
         if kept.origin != shown.origin || kept.size == shown.size {
-            since
-                .evidence
-                .admits(shown)
-                .map_err(|why| contradicts(since, &why))?;
+            since.evidence.admits(shown).map_err(|why| contradicts(since, &why))?;
         }
         let Some(pinned) = &since.evidence.keys else {
             let path = since.path.display();
-            return Err(Failure::Usage(format!(
-                "{path} pins no keys, so it is of no use with --offline"
-            )));
+            return Err(Failure::Usage(format!("{path} pins no keys, so it is of no use with --offline")));
         };
         check_signers(since, pinned, &receipt.evidence)?;
         report.keys_from = Some(since.path.display().to_string());
@@ -121,14 +108,8 @@ fn offline(receipt: &Kept, since: Option<&Kept>) -> Result<Report, Failure> {
 }
 
 /// The keys of the first file that pins any are the trusted ones.
-async fn online(
-    connection: &Connection,
-    files: &[Kept],
-    target: Option<Target>,
-) -> Result<Report, Failure> {
-    let group = files
-        .first()
-        .and_then(|kept| kept.evidence.checkpoint().group());
+async fn online(connection: &Connection, files: &[Kept], target: Option<Target>) -> Result<Report, Failure> {
+    let group = files.first().and_then(|kept| kept.evidence.checkpoint().group());
     let mut today = fetch::checkpoint(connection, group).await?;
     let mut report = Report::new(Signed::of(&today));
     // A proof that cannot be had must not hide another one that is broken.
@@ -139,9 +120,7 @@ async fn online(
             Err(failure) => failures.push(failure),
         }
     }
-    let pinned = files
-        .iter()
-        .find_map(|kept| Some((kept, kept.evidence.keys.as_ref()?)));
+    let pinned = files.iter().find_map(|kept| Some((kept, kept.evidence.keys.as_ref()?)));
     if let Some((kept, pinned)) = pinned {
         failures.extend(check_signers(kept, pinned, &today).err());
         report.keys_from = Some(kept.path.display().to_string());
@@ -152,10 +131,7 @@ async fn online(
         }
     }
     let is_broken = |failure: &Failure| matches!(failure, Failure::Broken(_));
-    if let Some(worst) = failures
-        .into_iter()
-        .min_by_key(|failure| !is_broken(failure))
-    {
+    if let Some(worst) = failures.into_iter().min_by_key(|failure| !is_broken(failure)) {
         return Err(worst);
     }
     match target {
@@ -179,30 +155,19 @@ async fn online(
 }
 
 /// How many of a file's entries today's history is proved to begin with: all, or those up to its anchor if the node has pruned the rest.
-async fn proved_entries(
-    connection: &Connection,
-    kept: &Kept,
-    today: &Checkpoint,
-) -> Result<u64, Failure> {
+async fn proved_entries(connection: &Connection, kept: &Kept, today: &Checkpoint) -> Result<u64, Failure> {
     let broken = |why| contradicts(kept, &why);
     kept.evidence.admits(today).map_err(broken)?;
     let Checkpoint { size, root, .. } = kept.evidence.checkpoint();
     if *size == today.size {
         return Ok(*size);
     }
-    let anchor = kept
-        .evidence
-        .anchor
-        .as_ref()
-        .filter(|anchor| anchor.size > 0);
+    let anchor = kept.evidence.anchor.as_ref().filter(|anchor| anchor.size > 0);
     let anchor = anchor.map(|anchor| (anchor.size, &anchor.root));
     for (size, root) in [(*size, root)].into_iter().chain(anchor) {
         match fetch::prefix(connection, size, today).await {
             Ok(prefix) => {
-                return prefix
-                    .verify_root(root, today)
-                    .map(|()| size)
-                    .map_err(broken);
+                return prefix.verify_root(root, today).map(|()| size).map_err(broken);
             }
             Err(Failure::Api(error)) if error.code == ErrorCode::RevisionCompacted => {}
             Err(other) => return Err(other),
@@ -223,13 +188,8 @@ fn check_signers(kept: &Kept, pinned: &Keys, shown: &Evidence) -> Result<(), Fai
         Err(other) => return Err(contradicts(kept, &other)),
     };
     let file = kept.path.display();
-    let few =
-        format!("only {signed} of the {voters} voters that {file} pins have signed the checkpoint");
-    if shown
-        .keys
-        .as_ref()
-        .is_some_and(|keys| pinned.has_majority_in(keys))
-    {
+    let few = format!("only {signed} of the {voters} voters that {file} pins have signed the checkpoint");
+    if shown.keys.as_ref().is_some_and(|keys| pinned.has_majority_in(keys)) {
         return Err(Failure::Unproved(format!(
             "{few}\nEnough of them may still be members. Try again when they are back: maree-db-cli cluster status"
         )));

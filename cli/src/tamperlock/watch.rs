@@ -53,14 +53,8 @@ pub fn copies(status: &v1::TrustStatus, group: u64) -> &[v1::ChainCopy] {
 }
 
 /// The last rebuild of a copy, if that came after the status `before`.
-pub fn rebuilt_since<'a>(
-    before: &v1::TrustStatus,
-    group: u64,
-    copy: &'a v1::ChainCopy,
-) -> Option<&'a v1::Rebuilt> {
-    let earlier = copies(before, group)
-        .iter()
-        .find(|was| was.node == copy.node);
+pub fn rebuilt_since<'a>(before: &v1::TrustStatus, group: u64, copy: &'a v1::ChainCopy) -> Option<&'a v1::Rebuilt> {
+    let earlier = copies(before, group).iter().find(|was| was.node == copy.node);
     let earlier = earlier.and_then(|was| was.last_rebuild.as_ref());
     let is_new = |last: &&v1::Rebuilt| earlier.is_none_or(|was| was.at_unix_ms != last.at_unix_ms);
     copy.last_rebuild.as_ref().filter(is_new)

@@ -78,25 +78,15 @@ async fn ask<Q: Message + 'static, A: Message + Default + 'static>(
     path: &'static str,
     request: Q,
 ) -> Result<A, Status> {
-    etcd.ready()
-        .await
-        .map_err(|error| Status::unavailable(error.to_string()))?;
-    let answer = etcd.unary(
-        tonic::Request::new(request),
-        PathAndQuery::from_static(path),
-        tonic_prost::ProstCodec::default(),
-    );
+    etcd.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let answer =
+        etcd.unary(tonic::Request::new(request), PathAndQuery::from_static(path), tonic_prost::ProstCodec::default());
     Ok(answer.await?.into_inner())
 }
 
 /// When a lease ends, in milliseconds since 1970.
 async fn end_of(etcd: &mut Grpc<Channel>, id: i64) -> Result<u64, Status> {
-    let left: TimeToLiveResponse = ask(
-        etcd,
-        "/etcdserverpb.Lease/LeaseTimeToLive",
-        TimeToLiveRequest { id },
-    )
-    .await?;
+    let left: TimeToLiveResponse = ask(etcd, "/etcdserverpb.Lease/LeaseTimeToLive", TimeToLiveRequest { id }).await?;
     // Rounded up, so that it is not early.
     Ok(crate::now_ms() + u64::try_from(left.ttl + 1).unwrap_or(0) * 1000)
 }
@@ -109,9 +99,7 @@ pub(super) async fn copy(
     out: &mut impl Write,
 ) -> Result<(), Failure> {
     let failed = |why: &dyn std::fmt::Display, way_out: &str| {
-        Failure::Local(format!(
-            "{url}: {why}; nothing was imported\n       {way_out}"
-        ))
+        Failure::Local(format!("{url}: {why}; nothing was imported\n       {way_out}"))
     };
     let refused = |status: Status| {
         let way_out = match status.message() {
@@ -131,33 +119,17 @@ pub(super) async fn copy(
         failed(&status.message(), way_out)
     };
     let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
-    let security = if scheme == "https" {
-        Security::with_tls(credentials)
-    } else {
-        Security::new(credentials)
-    }?;
+    let security = if scheme == "https" { Security::with_tls(credentials) } else { Security::new(credentials) }?;
     let address = address.trim_end_matches('/');
-    let has_port = address
-        .rsplit_once(':')
-        .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let address = if has_port {
-        address.to_owned()
-    } else {
-        format!("{address}:2379")
-    };
+    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    let address = if has_port { address.to_owned() } else { format!("{address}:2379") };
     let channel = security
-        .channel(&address, |endpoint| {
-            endpoint.connect_timeout(crate::TIMEOUT).timeout(TIME_LIMIT)
-        })
+        .channel(&address, |endpoint| endpoint.connect_timeout(crate::TIMEOUT).timeout(TIME_LIMIT))
         .map_err(|_| refused(Status::invalid_argument("it is no URL")))?;
     let mut etcd = Grpc::new(channel).max_decoding_message_size(PAGE_BYTES_MAX);
     // To etcd one zero byte is the first key, and the end of all.
     let or_zero = |key: Bytes| {
-        if key.is_empty() {
-            Bytes::from_static(&[0])
-        } else {
-            key
-        }
+        if key.is_empty() { Bytes::from_static(&[0]) } else { key }
     };
     let mut request = RangeRequest {
         key: or_zero(prefix.clone()),
@@ -167,18 +139,15 @@ pub(super) async fn copy(
     };
     let (mut ends, mut keys, mut progress) = (HashMap::from([(0, 0)]), 0, Progress::new());
     loop {
-        let page: RangeResponse =
-            match ask(&mut etcd, "/etcdserverpb.KV/Range", request.clone()).await {
-                Err(status)
-                    if status.code() == Code::OutOfRange
-                        && status.message().contains("too large")
-                        && request.limit > 1 =>
-                {
-                    request.limit /= 2;
-                    continue;
-                }
-                page => page.map_err(refused)?,
-            };
+        let page: RangeResponse = match ask(&mut etcd, "/etcdserverpb.KV/Range", request.clone()).await {
+            Err(status)
+                if status.code() == Code::OutOfRange && status.message().contains("too large") && request.limit > 1 =>
+            {
+                request.limit /= 2;
+                continue;
+            }
+            page => page.map_err(refused)?,
+        };
         if request.revision == 0 {
             request.revision = page.header.map_or(0, |header| header.revision);
         }
@@ -186,35 +155,19 @@ pub(super) async fn copy(
         for KeyValue { key, value, lease } in page.kvs {
             let expires_unix_ms = match ends.entry(lease) {
                 Entry::Occupied(known) => *known.get(),
-                Entry::Vacant(unknown) => {
-                    *unknown.insert(end_of(&mut etcd, lease).await.map_err(refused)?)
-                }
+                Entry::Vacant(unknown) => *unknown.insert(end_of(&mut etcd, lease).await.map_err(refused)?),
             };
             (request.key, keys) = (next_key(&key), keys + 1);
-            super::json_line(
-                &mut lines,
-                &v1::Item {
-                    key,
-                    value,
-                    expires_unix_ms,
-                    ..v1::Item::default()
-                },
-            )
-            .map_err(Failure::Local)?;
+            super::json_line(&mut lines, &v1::Item { key, value, expires_unix_ms, ..v1::Item::default() })
+                .map_err(Failure::Local)?;
         }
         out.write_all(&lines).map_err(|error| {
-            failed(
-                &error,
-                "Make room in the directory for temporary files, or name another one in TMPDIR.",
-            )
+            failed(&error, "Make room in the directory for temporary files, or name another one in TMPDIR.")
         })?;
         progress.show(&format!("reading etcd: {keys} keys"));
         if !page.more {
             drop(progress);
-            output::to_stderr(&format!(
-                "read {keys} keys of etcd's revision {}\n",
-                request.revision
-            ));
+            output::to_stderr(&format!("read {keys} keys of etcd's revision {}\n", request.revision));
             return Ok(());
         }
     }

@@ -41,28 +41,17 @@ impl Export {
     }
 
     async fn write(self, connection: Connection) -> Result<Exit, Failure> {
-        let is_csv = self.format.map_or(
-            self.file
-                .extension()
-                .is_some_and(|it| it.eq_ignore_ascii_case("csv")),
-            |it| it == FileFormat::Csv,
-        );
+        let is_csv = self
+            .format
+            .map_or(self.file.extension().is_some_and(|it| it.eq_ignore_ascii_case("csv")), |it| it == FileFormat::Csv);
         let (path, client) = (&self.file, Client::from(connection).with_members().await?);
         // The file is there only when it is whole.
         let is_file = path != Path::new("-") && path.metadata().map_or(true, |it| it.is_file());
-        let dir = std::path::absolute(path)
-            .ok()
-            .and_then(|path| Some(path.parent()?.to_owned()))
-            .unwrap_or_default();
-        let mut part = is_file
-            .then(|| tempfile::NamedTempFile::new_in(dir))
-            .transpose()
-            .map_err(|error| local(path, error))?;
+        let dir = std::path::absolute(path).ok().and_then(|path| Some(path.parent()?.to_owned())).unwrap_or_default();
+        let mut part =
+            is_file.then(|| tempfile::NamedTempFile::new_in(dir)).transpose().map_err(|error| local(path, error))?;
         if !is_file && path != Path::new("-") {
-            return Err(Failure::Usage(format!(
-                "{} is no file: name one, or - for standard output",
-                path.display()
-            )));
+            return Err(Failure::Usage(format!("{} is no file: name one, or - for standard output", path.display())));
         }
         let mut request = v1::RangeRequest {
             prefix: Some(bytes_of(&self.prefix)),
@@ -70,12 +59,8 @@ impl Export {
             limit: 10_000,
             ..v1::RangeRequest::default()
         };
-        let (mut out, mut keys, mut too_long, mut progress) = (
-            if is_csv { csv::HEAD.into() } else { Vec::new() },
-            0,
-            0,
-            Progress::new(),
-        );
+        let (mut out, mut keys, mut too_long, mut progress) =
+            (if is_csv { csv::HEAD.into() } else { Vec::new() }, 0, 0, Progress::new());
         loop {
             let page = client.next_page(&mut request).await;
             let mut page = page.map_err(|error| failure(error, keys))?;
@@ -89,9 +74,9 @@ impl Export {
                 }
             }
             match &mut part {
-                Some(file) => file
-                    .write_all(&out)
-                    .map_err(|error| local(path, format!("{error}; it is not written")))?,
+                Some(file) => {
+                    file.write_all(&out).map_err(|error| local(path, format!("{error}; it is not written")))?
+                }
                 None => drop(output::bytes(&out)?),
             }
             if page.items.is_empty() {
@@ -105,20 +90,14 @@ impl Export {
         }
         drop(progress);
         if let Some(part) = part {
-            part.as_file()
-                .sync_all()
-                .and_then(|()| Ok(part.persist(path)?))
-                .map_err(|error| local(path, error))?;
+            part.as_file().sync_all().and_then(|()| Ok(part.persist(path)?)).map_err(|error| local(path, error))?;
         }
         if too_long > 0 {
             output::to_stderr(&format!(
                 "note: {too_long} values are longer than a spreadsheet's cell: it would cut them when it saves the file\n"
             ));
         }
-        output::to_stderr(&format!(
-            "exported {keys} keys of revision {}\n",
-            request.revision
-        ));
+        output::to_stderr(&format!("exported {keys} keys of revision {}\n", request.revision));
         Ok(Exit::Done)
     }
 }

@@ -53,19 +53,10 @@ pub struct Import {
 
 /// Checks what no cluster takes.
 fn checked(entry: Entry) -> Result<Entry, (u64, String)> {
-    let why = match entry
-        .ttl_ms
-        .or(left_ms(&entry).map(|left| left.max(TTL_MS_MIN)))
-    {
+    let why = match entry.ttl_ms.or(left_ms(&entry).map(|left| left.max(TTL_MS_MIN))) {
         _ if entry.key.is_empty() => "the key is empty".into(),
         None if entry.on_expiry.is_some() => "it has on_expiry, and no ttl_ms".into(),
-        _ if entry
-            .on_expiry
-            .as_ref()
-            .is_some_and(|put| put.key.is_empty()) =>
-        {
-            "on_expiry.key is empty".into()
-        }
+        _ if entry.on_expiry.as_ref().is_some_and(|put| put.key.is_empty()) => "on_expiry.key is empty".into(),
         Some(ms @ ..TTL_MS_MIN) => format!("ttl_ms is {ms}, at least {TTL_MS_MIN}"),
         Some(ms) if ms > TTL_MS_MAX => "it ends in more than ten years".into(),
         _ => return Ok(entry),
@@ -79,29 +70,17 @@ fn left_ms(entry: &Entry) -> Option<u64> {
 
 /// Asks the cluster whether it takes an entry, by a transaction whose comparison never holds.
 async fn ask(client: &Client, entry: &Entry) -> Result<(), mareedb_client::Error> {
-    let never = v1::Compare {
-        op: v1::compare::Operator::Less.into(),
-        ..compare::absent(&entry.key)
-    };
-    let put = put_of(&Entry {
-        ttl_ms: entry.on_expiry.as_ref().map(|_| TTL_MS_MIN),
-        expires_unix_ms: None,
-        ..entry.clone()
-    });
-    let request = v1::TxnRequest {
-        compare: vec![never],
-        success: put.into_iter().collect(),
-        ..v1::TxnRequest::default()
-    };
+    let never = v1::Compare { op: v1::compare::Operator::Less.into(), ..compare::absent(&entry.key) };
+    let put =
+        put_of(&Entry { ttl_ms: entry.on_expiry.as_ref().map(|_| TTL_MS_MIN), expires_unix_ms: None, ..entry.clone() });
+    let request =
+        v1::TxnRequest { compare: vec![never], success: put.into_iter().collect(), ..v1::TxnRequest::default() };
     client.txn_by(request).await.map(drop)
 }
 
 /// Whether an error is about what was sent.
 fn is_refusal(error: &mareedb_client::Error) -> bool {
-    matches!(
-        error.code(),
-        Some(ErrorCode::BadRequest | ErrorCode::KeyTooLarge | ErrorCode::ValueTooLarge)
-    )
+    matches!(error.code(), Some(ErrorCode::BadRequest | ErrorCode::KeyTooLarge | ErrorCode::ValueTooLarge))
 }
 
 /// The put of an entry; `None`: it has expired.
@@ -118,9 +97,7 @@ fn put_of(entry: &Entry) -> Option<v1::Op> {
         lease: 0,
         on_expiry: entry.on_expiry.clone().filter(|_| ttl_ms.is_some()),
     };
-    (ttl_ms != Some(0)).then_some(v1::Op {
-        op: Some(v1::op::Op::Put(put)),
-    })
+    (ttl_ms != Some(0)).then_some(v1::Op { op: Some(v1::op::Op::Put(put)) })
 }
 
 /// The entries with the longest key, the longest value, and the longest `on_expiry`.
@@ -140,10 +117,7 @@ struct Writing<'a> {
 }
 
 impl Writing<'_> {
-    async fn write_all(
-        &mut self,
-        entries: impl Iterator<Item = Result<Entry, Failure>>,
-    ) -> Result<(), Failure> {
+    async fn write_all(&mut self, entries: impl Iterator<Item = Result<Entry, Failure>>) -> Result<(), Failure> {
         let (mut batch, mut keys, mut bytes) = (Vec::new(), HashSet::new(), 0);
         for entry in entries {
             let entry = entry?;
@@ -169,30 +143,19 @@ impl Writing<'_> {
             let puts = success.len() as u64;
             let done = match puts {
                 0 => Ok(()),
-                _ => self
-                    .client
-                    .txn_by(v1::TxnRequest {
-                        success,
-                        ..v1::TxnRequest::default()
-                    })
-                    .await
-                    .map(drop),
+                _ => self.client.txn_by(v1::TxnRequest { success, ..v1::TxnRequest::default() }).await.map(drop),
             };
             match done {
                 Ok(()) => {
-                    (left, self.written, self.expired) = (
-                        rest,
-                        self.written + puts,
-                        self.expired + now.len() as u64 - puts,
-                    )
+                    (left, self.written, self.expired) =
+                        (rest, self.written + puts, self.expired + now.len() as u64 - puts)
                 }
                 // The node takes fewer at once, or one of them not at all.
                 Err(error) if now.len() > 1 && is_refusal(&error) => self.at_once = now.len() / 2,
                 Err(error) => return Err(Failure::repeatable(error)),
             }
         }
-        self.progress
-            .show(&format!("importing: {} of {} keys", self.written, self.all));
+        self.progress.show(&format!("importing: {} of {} keys", self.written, self.all));
         Ok(())
     }
 }
@@ -208,13 +171,7 @@ impl Import {
                 cert: self.etcd_cert.clone(),
                 ..Default::default()
             };
-            etcd::copy(
-                url,
-                &credentials,
-                &self.prefix.as_ref().map(bytes_of).unwrap_or_default(),
-                &mut file,
-            )
-            .await?;
+            etcd::copy(url, &credentials, &self.prefix.as_ref().map(bytes_of).unwrap_or_default(), &mut file).await?;
             return Ok((file, url.into()));
         }
         let path = self.file.clone().unwrap_or_default();
@@ -227,10 +184,7 @@ impl Import {
         };
         let mut file = spool()?;
         std::io::copy(&mut input, &mut file).map_err(|error| {
-            local(
-                &name,
-                format!("{error}; nothing was imported. It is copied to a file in TMPDIR first."),
-            )
+            local(&name, format!("{error}; nothing was imported. It is copied to a file in TMPDIR first."))
         })?;
         Ok((file, name))
     }
@@ -238,33 +192,19 @@ impl Import {
     /// The entries of the input, from its beginning.
     fn entries<'a>(&self, mut input: &'a File) -> Result<Entries<'a>, (u64, String)> {
         input.rewind().map_err(|error| (1, error.to_string()))?;
-        file::read(
-            BufReader::new(input),
-            self.format.map(|it| it == FileFormat::Csv),
-            self.encoding,
-        )
+        file::read(BufReader::new(input), self.format.map(|it| it == FileFormat::Csv), self.encoding)
     }
 
     /// Checks all entries. Returns how many there are, and the longest.
     fn check(&self, input: &File) -> Result<(u64, Longest), (u64, String)> {
         let (mut all, mut longest) = (0, Longest::default());
         let lengths = |entry: &Entry| {
-            [
-                entry.key.len(),
-                entry.value.len(),
-                entry
-                    .on_expiry
-                    .as_ref()
-                    .map_or(0, prost::Message::encoded_len),
-            ]
+            [entry.key.len(), entry.value.len(), entry.on_expiry.as_ref().map_or(0, prost::Message::encoded_len)]
         };
         for entry in self.entries(input)? {
             let entry = entry.and_then(checked)?;
             for (at, known) in longest.iter_mut().enumerate() {
-                if known
-                    .as_ref()
-                    .is_none_or(|known| lengths(known)[at] < lengths(&entry)[at])
-                {
+                if known.as_ref().is_none_or(|known| lengths(known)[at] < lengths(&entry)[at]) {
                     *known = Some(entry.clone());
                 }
             }
@@ -279,40 +219,25 @@ impl Import {
             Some(_) => format!("key number {line} of {}", name.display()),
             None => format!("{}:{line}", name.display()),
         };
-        let broken =
-            |(line, why), done| Failure::Local(format!("{}: {why}\n       {done}", place(line)));
+        let broken = |(line, why), done| Failure::Local(format!("{}: {why}\n       {done}", place(line)));
         let untouched = |error| broken(error, "Nothing was imported. Mend that, and run it again.");
         let (all, longest) = self.check(&input).map_err(untouched)?;
         let client = &Client::from(connection).with_members().await?;
         for entry in longest.iter().flatten() {
-            ask(client, entry)
-                .await
-                .map_err(|error| match is_refusal(&error) {
-                    true => untouched((
-                        entry.line,
-                        format!(
-                            "the key '{}': {error}",
-                            readable(&entry.key[..entry.key.len().min(100)])
-                        ),
-                    )),
-                    false => Failure::repeatable(error),
-                })?;
+            ask(client, entry).await.map_err(|error| match is_refusal(&error) {
+                true => untouched((
+                    entry.line,
+                    format!("the key '{}': {error}", readable(&entry.key[..entry.key.len().min(100)])),
+                )),
+                false => Failure::repeatable(error),
+            })?;
         }
-        let mut writing = Writing {
-            client,
-            line: 1,
-            all,
-            at_once: BATCH_PUTS,
-            written: 0,
-            expired: 0,
-            progress: Progress::new(),
-        };
+        let mut writing =
+            Writing { client, line: 1, all, at_once: BATCH_PUTS, written: 0, expired: 0, progress: Progress::new() };
         if !self.dry_run {
             let changed = |error| broken(error, "The file has changed meanwhile.");
             let entries = self.entries(&input).map_err(changed)?;
-            if let Err(failure) =
-                until_signal(writing.write_all(entries.map(|entry| entry.map_err(changed)))).await
-            {
+            if let Err(failure) = until_signal(writing.write_all(entries.map(|entry| entry.map_err(changed)))).await {
                 writing.progress.show("");
                 output::to_stderr(&format!(
                     "error: the import is not whole: it has stopped at {}. The {} keys before are written.\n       \
@@ -323,20 +248,12 @@ impl Import {
                 return Err(failure);
             }
         }
-        let Writing {
-            written, expired, ..
-        } = writing;
+        let Writing { written, expired, .. } = writing;
         drop(writing);
         match format {
-            Format::Json => output::json(
-                &serde_json::json!({ "read": all, "imported": written, "expired": expired }),
-            ),
-            Format::Table if self.dry_run => {
-                output::line(&format!("{all} keys can be read; nothing was imported"))
-            }
-            Format::Table if expired > 0 => {
-                output::line(&format!("imported {written} keys; {expired} had expired"))
-            }
+            Format::Json => output::json(&serde_json::json!({ "read": all, "imported": written, "expired": expired })),
+            Format::Table if self.dry_run => output::line(&format!("{all} keys can be read; nothing was imported")),
+            Format::Table if expired > 0 => output::line(&format!("imported {written} keys; {expired} had expired")),
             Format::Table => output::line(&format!("imported {written} keys")),
         }
     }

@@ -63,19 +63,10 @@ impl Fake {
     pub fn start(mode: Mode) -> Fake {
         let (listener, endpoint) = listen();
         listener.set_nonblocking(true).unwrap();
-        let fake = Fake {
-            mode,
-            puts: Arc::default(),
-            ranges: Arc::default(),
-            transfers: Arc::default(),
-            endpoint,
-        };
+        let fake = Fake { mode, puts: Arc::default(), ranges: Arc::default(), transfers: Arc::default(), endpoint };
         let node = fake.clone();
         std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
                 let listener = tokio::net::TcpListener::from_std(listener).unwrap();
                 let tells = matches!(node.mode, Mode::Removed | Mode::Dies);
@@ -96,9 +87,7 @@ impl Fake {
             Mode::Answers | Mode::Endless | Mode::Dies | Mode::Slow => Ok(Response::new(answer)),
             Mode::Hangs => std::future::pending().await,
             Mode::Breaks => Err(Status::unavailable("the connection broke")),
-            Mode::NoQuorum | Mode::Removed => {
-                Err(ApiError::new(ErrorCode::NoQuorum, "two are down").into())
-            }
+            Mode::NoQuorum | Mode::Removed => Err(ApiError::new(ErrorCode::NoQuorum, "two are down").into()),
         }
     }
 }
@@ -129,28 +118,18 @@ pub fn cli(endpoints: &[&str], arguments: &[&str]) -> Command {
 }
 
 fn item(key: &str) -> v1::Item {
-    v1::Item {
-        key: key.to_owned().into(),
-        value: "value".into(),
-        ..v1::Item::default()
-    }
+    v1::Item { key: key.to_owned().into(), value: "value".into(), ..v1::Item::default() }
 }
 
 #[tonic::async_trait]
 impl Kv for Fake {
     type WatchStream = BoxStream<v1::WatchResponse>;
 
-    async fn watch(
-        &self,
-        _request: Request<v1::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, _request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
-    async fn count(
-        &self,
-        _request: Request<v1::RangeRequest>,
-    ) -> Result<Response<v1::CountResponse>, Status> {
+    async fn count(&self, _request: Request<v1::RangeRequest>) -> Result<Response<v1::CountResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
@@ -161,10 +140,7 @@ impl Kv for Fake {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
-    async fn versions(
-        &self,
-        _request: Request<v1::VersionsRequest>,
-    ) -> Result<Response<v1::VersionsResponse>, Status> {
+    async fn versions(&self, _request: Request<v1::VersionsRequest>) -> Result<Response<v1::VersionsResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
@@ -175,39 +151,23 @@ impl Kv for Fake {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
-    async fn put(
-        &self,
-        request: Request<v1::PutRequest>,
-    ) -> Result<Response<v1::PutResponse>, Status> {
+    async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
         self.puts.lock().unwrap().push(request.into_inner());
         self.answer(v1::PutResponse { revision: REVISION }).await
     }
 
-    async fn get(
-        &self,
-        _request: Request<v1::GetRequest>,
-    ) -> Result<Response<v1::GetResponse>, Status> {
+    async fn get(&self, _request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let item = Some(item(KEYS[0]));
-        self.answer(v1::GetResponse {
-            item,
-            ..v1::GetResponse::default()
-        })
-        .await
+        self.answer(v1::GetResponse { item, ..v1::GetResponse::default() }).await
     }
 
-    async fn delete(
-        &self,
-        _request: Request<v1::DeleteRequest>,
-    ) -> Result<Response<v1::DeleteResponse>, Status> {
+    async fn delete(&self, _request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
         self.answer(v1::DeleteResponse::default()).await
     }
 
     type RangeStream = BoxStream<v1::RangeResponse>;
 
-    async fn range(
-        &self,
-        request: Request<v1::RangeRequest>,
-    ) -> Result<Response<Self::RangeStream>, Status> {
+    async fn range(&self, request: Request<v1::RangeRequest>) -> Result<Response<Self::RangeStream>, Status> {
         let request = request.into_inner();
         let page = |keys: &[&str]| {
             Ok(v1::RangeResponse {
@@ -216,17 +176,12 @@ impl Kv for Fake {
                 ..v1::RangeResponse::default()
             })
         };
-        let wanted: Vec<&str> = KEYS
-            .into_iter()
-            .filter(|key| key.as_bytes() >= &request.start[..])
-            .collect();
+        let wanted: Vec<&str> = KEYS.into_iter().filter(|key| key.as_bytes() >= &request.start[..]).collect();
         self.ranges.lock().unwrap().push(request);
         let pages: Self::RangeStream = match self.mode {
             Mode::Endless => {
                 let whole = page(&KEYS);
-                Box::pin(tokio_stream::iter(std::iter::repeat_with(move || {
-                    whole.clone()
-                })))
+                Box::pin(tokio_stream::iter(std::iter::repeat_with(move || whole.clone())))
             }
             Mode::Hangs => {
                 let first = tokio_stream::once(page(&wanted[..2]));
@@ -240,32 +195,20 @@ impl Kv for Fake {
         Ok(Response::new(pages))
     }
 
-    async fn txn(
-        &self,
-        _request: Request<v1::TxnRequest>,
-    ) -> Result<Response<v1::TxnResponse>, Status> {
+    async fn txn(&self, _request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
         self.answer(v1::TxnResponse::default()).await
     }
 }
 
 #[tonic::async_trait]
 impl Cluster for Fake {
-    async fn bft(
-        &self,
-        _request: Request<v1::BftRequest>,
-    ) -> Result<Response<v1::BftStatus>, Status> {
+    async fn bft(&self, _request: Request<v1::BftRequest>) -> Result<Response<v1::BftStatus>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
-    async fn set_guard(
-        &self,
-        _request: Request<v1::GuardRequest>,
-    ) -> Result<Response<v1::BftStatus>, Status> {
+    async fn set_guard(&self, _request: Request<v1::GuardRequest>) -> Result<Response<v1::BftStatus>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
-    async fn add_node(
-        &self,
-        _request: Request<v1::AddNodeRequest>,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
+    async fn add_node(&self, _request: Request<v1::AddNodeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
     async fn remove_node(
@@ -274,22 +217,13 @@ impl Cluster for Fake {
     ) -> Result<Response<v1::JobsResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
-    async fn cancel_job(
-        &self,
-        _request: Request<v1::CancelJobRequest>,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
+    async fn cancel_job(&self, _request: Request<v1::CancelJobRequest>) -> Result<Response<v1::JobsResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
-    async fn jobs(
-        &self,
-        _request: Request<v1::JobsRequest>,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
+    async fn jobs(&self, _request: Request<v1::JobsRequest>) -> Result<Response<v1::JobsResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
-    async fn finalize(
-        &self,
-        _request: Request<v1::FinalizeRequest>,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
+    async fn finalize(&self, _request: Request<v1::FinalizeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
     async fn install_licence(
@@ -336,10 +270,7 @@ impl Cluster for Fake {
         }))
     }
 
-    async fn overview(
-        &self,
-        _request: Request<v1::OverviewRequest>,
-    ) -> Result<Response<v1::Overview>, Status> {
+    async fn overview(&self, _request: Request<v1::OverviewRequest>) -> Result<Response<v1::Overview>, Status> {
         if self.mode != Mode::Answers {
             return Err(Status::unimplemented("as a node of an earlier release"));
         }
@@ -350,19 +281,12 @@ impl Cluster for Fake {
         }))
     }
 
-    async fn history(
-        &self,
-        request: Request<v1::HistoryRequest>,
-    ) -> Result<Response<v1::History>, Status> {
+    async fn history(&self, request: Request<v1::HistoryRequest>) -> Result<Response<v1::History>, Status> {
         let window = request.into_inner().window;
         if self.mode == Mode::Slow {
             tokio::time::sleep(HISTORY_TIME).await;
         }
-        self.answer(v1::History {
-            window,
-            ..v1::History::default()
-        })
-        .await
+        self.answer(v1::History { window, ..v1::History::default() }).await
     }
 
     async fn elections(

@@ -18,11 +18,7 @@ fn copy(agreement: &str) -> ChainCopy {
 
 fn sealed(size: u64, root: u8) -> ChainCopy {
     let (origin, root) = (seal_origin("c1", 1), [root; 32]);
-    ChainCopy {
-        seal_size: size,
-        signed_seal: signed(Checkpoint { origin, size, root }, &[1]),
-        ..copy("equal")
-    }
+    ChainCopy { seal_size: size, signed_seal: signed(Checkpoint { origin, size, root }, &[1]), ..copy("equal") }
 }
 
 fn quarantined(healing: &str) -> ChainCopy {
@@ -32,10 +28,7 @@ fn quarantined(healing: &str) -> ChainCopy {
         healing_text: format!("it is {healing}"),
         ..Quarantine::default()
     };
-    ChainCopy {
-        quarantine: Some(quarantine),
-        ..copy("quarantined")
-    }
+    ChainCopy { quarantine: Some(quarantine), ..copy("quarantined") }
 }
 
 fn rebuilt(number: u64) -> ChainCopy {
@@ -45,10 +38,7 @@ fn rebuilt(number: u64) -> ChainCopy {
         old_files: format!("state/suspect-{number}"),
         ..Rebuilt::default()
     };
-    ChainCopy {
-        last_rebuild: Some(rebuilt),
-        ..copy("equal")
-    }
+    ChainCopy { last_rebuild: Some(rebuilt), ..copy("equal") }
 }
 
 fn status(state: &str, mut copies: [ChainCopy; 3]) -> TrustStatus {
@@ -99,14 +89,8 @@ fn the_exit_code_of_status_is_its_verdict() {
 #[test]
 fn status_names_who_differs_and_who_is_in_quarantine() {
     let bed = Bed::new(0);
-    let mut status = status(
-        "alarm",
-        [copy("differs"), copy("differs"), quarantined("waiting")],
-    );
-    let difference = Difference {
-        text: "from leaf 7 on".into(),
-        ..Difference::default()
-    };
+    let mut status = status("alarm", [copy("differs"), copy("differs"), quarantined("waiting")]);
+    let difference = Difference { text: "from leaf 7 on".into(), ..Difference::default() };
     status.groups[0].mismatch = Some(Mismatch {
         nodes: vec!["node1".into(), "node2".into()],
         has_majority: false,
@@ -134,17 +118,9 @@ node3 is in quarantine since 1970-01-01T00:00:00Z: its files are damaged
 #[test]
 fn a_seal_is_awaited_and_its_roots_are_compared() {
     for (last, code, expected) in [
-        (
-            sealed(SEAL_SIZE, 0),
-            0,
-            "node1, node2, node3\nAll nodes have",
-        ),
+        (sealed(SEAL_SIZE, 0), 0, "node1, node2, node3\nAll nodes have"),
         (sealed(SEAL_SIZE, 255), 12, "root ////////////: node3"),
-        (
-            quarantined("copying"),
-            10,
-            "in quarantine or rebuilt: node3",
-        ),
+        (quarantined("copying"), 10, "in quarantine or rebuilt: node3"),
         (rebuilt(1), 10, "in quarantine or rebuilt: node3"),
         (copy("unknown"), 10, "not heard from: node3"),
     ] {
@@ -160,19 +136,9 @@ fn a_seal_is_awaited_and_its_roots_are_compared() {
 #[test]
 fn a_rebuild_is_awaited_and_an_earlier_one_is_not_taken_for_it() {
     let waits = quarantined("needs_operator");
-    let bed = showing([
-        rebuilt(1),
-        rebuilt(1),
-        waits,
-        quarantined("copying"),
-        rebuilt(2),
-    ]);
+    let bed = showing([rebuilt(1), rebuilt(1), waits, quarantined("copying"), rebuilt(2)]);
     let done = ["node3 has a new copy from node1", "state/suspect-2"];
-    bed.says(
-        "--timeout 60s tamperlock rebuild node3 --from node1",
-        0,
-        &done,
-    );
+    bed.says("--timeout 60s tamperlock rebuild node3 --from node1", 0, &done);
     let orders = &bed.ledger().rebuilds;
     assert!(matches!(&orders[..], [order] if order.node == "node3" && order.from == "node1"));
 }

@@ -48,10 +48,7 @@ fn each_lie_is_a_broken_proof_and_leaves_the_file() {
     type Lie = fn(&mut Ledger);
     let lies: [(Lie, &str); 9] = [
         (|node| node.rewrite(299), "history was rewritten"),
-        (
-            |node| node.entries.truncate(299),
-            "had 300 entries, and now has 299",
-        ),
+        (|node| node.entries.truncate(299), "had 300 entries, and now has 299"),
         (
             |node| {
                 node.entries.truncate(300);
@@ -59,16 +56,10 @@ fn each_lie_is_a_broken_proof_and_leaves_the_file() {
             },
             "history was rewritten",
         ),
-        (
-            |node| node.cluster = "c2",
-            "of maree-db/c2/1, not of maree-db/c1/1",
-        ),
+        (|node| node.cluster = "c2", "of maree-db/c2/1, not of maree-db/c1/1"),
         (|node| node.garbles = true, "another root"),
         (|node| node.signers = vec![1, 1], "1 of 3 voters"),
-        (
-            |node| (node.signers, node.voters) = (vec![1], 1),
-            "1 of 3 voters",
-        ),
+        (|node| (node.signers, node.voters) = (vec![1], 1), "1 of 3 voters"),
         // One node calls itself the whole cluster, or makes up the others.
         (|node| node.set_members(&[1]), "poses as the cluster"),
         (|node| node.set_members(&[1, 8, 9]), "poses as the cluster"),
@@ -105,11 +96,7 @@ fn new_members_are_told_and_pinned_once_a_majority_of_the_old_has_signed() {
 
     bed.ledger().signers = vec![1, 2];
     let change = ["Members have changed", "new:  node4+", "gone: node3+"];
-    bed.says(
-        VERIFY,
-        0,
-        &[&change[..], &["--save to a new file"]].concat(),
-    );
+    bed.says(VERIFY, 0, &[&change[..], &["--save to a new file"]].concat());
     // One node can say that, too: a timer must not pin it.
     bed.says(MOVE_ON, 10, &["c keeps its keys"]);
     assert_eq!(bed.read("c"), bed.read("old"));
@@ -139,12 +126,7 @@ fn pruning_leaves_the_newest_entries_unchecked_and_says_so() {
     bed.ledger().oldest_leaf = 512;
     // This is what a claim of pruning can hide.
     bed.ledger().rewrite(256);
-    let partly = [
-        "256 of the 300",
-        "NOT CHECKED: the newest 44",
-        "Not saved",
-        "PARTLY",
-    ];
+    let partly = ["256 of the 300", "NOT CHECKED: the newest 44", "Not saved", "PARTLY"];
     bed.says(MOVE_ON, 10, &partly);
     assert_eq!(bed.read("c"), before);
     let report = bed.json("tamperlock verify --since c --save next", 10);
@@ -186,11 +168,7 @@ fn no_file_is_replaced_but_the_verified_one() {
     let bed = pinned();
     let before = bed.read("c");
     bed.write("other", &before);
-    for line in [
-        "tamperlock checkpoint c",
-        "tamperlock verify --save c",
-        "tamperlock verify --since other --save c",
-    ] {
+    for line in ["tamperlock checkpoint c", "tamperlock verify --save c", "tamperlock verify --since other --save c"] {
         bed.says(line, 64, &["c exists already"]);
     }
     assert_eq!(bed.read("c"), before);

@@ -87,8 +87,7 @@ impl Ledger {
 
     /// Adds entries that write nothing.
     pub fn grow(&mut self, entries: usize) {
-        self.entries
-            .resize(self.entries.len() + entries, Vec::new());
+        self.entries.resize(self.entries.len() + entries, Vec::new());
     }
 
     /// Changes what an entry has written.
@@ -138,19 +137,8 @@ impl Ledger {
     pub fn receipt(&self, revision: u64) -> Result<v1::Receipt, ApiError> {
         let leaf = revision - FIRST_REVISION;
         let v1::InclusionProof { data, path, .. } = self.proof(leaf, leaf + 1)?;
-        let v1::Checkpoint {
-            checkpoint,
-            keys,
-            voters,
-        } = self.checkpoint_at(1, leaf + 1);
-        Ok(v1::Receipt {
-            checkpoint,
-            keys,
-            voters,
-            leaf,
-            data,
-            path,
-        })
+        let v1::Checkpoint { checkpoint, keys, voters } = self.checkpoint_at(1, leaf + 1);
+        Ok(v1::Receipt { checkpoint, keys, voters, leaf, data, path })
     }
 
     /// A proof of inclusion.

@@ -29,11 +29,7 @@ impl Bed {
     fn new(entries: usize) -> Bed {
         let node = Node::default();
         node.ledger().grow(entries);
-        Bed {
-            endpoint: node.serve(),
-            node,
-            dir: tempfile::tempdir().unwrap(),
-        }
+        Bed { endpoint: node.serve(), node, dir: tempfile::tempdir().unwrap() }
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {

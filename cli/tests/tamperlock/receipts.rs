@@ -32,8 +32,7 @@ fn a_receipt_is_verified_online_and_offline() {
     let claim = "Revision 1300 is entry 300:\n  put order = bell\n";
     bed.says(VERIFY, 0, &[claim, "the 301 entries of r", "VERIFIED\n"]);
     let writes = json!([{"key": "b3JkZXI=", "value": "YmVsbA=="}]);
-    let expected =
-        json!([{"revision": "1300", "leaf": 300, "writes": writes, "is_in_checkpoint": true}]);
+    let expected = json!([{"revision": "1300", "leaf": 300, "writes": writes, "is_in_checkpoint": true}]);
     assert_eq!(bed.json(VERIFY, 0)["receipts"], expected);
 
     bed.ledger().rewrite(300);
@@ -72,18 +71,10 @@ fn a_write_whose_receipt_fails_is_said_to_have_succeeded() {
 
     bed.ledger().refusal = None;
     bed.ledger().falsifies = true;
-    bed.says(
-        "put a 2 --receipt r",
-        12,
-        &["write succeeded", "not written exactly"],
-    );
+    bed.says("put a 2 --receipt r", 12, &["write succeeded", "not written exactly"]);
     bed.ledger().falsifies = false;
     bed.ledger().garbles = true;
-    bed.says(
-        "put a 3 --receipt r",
-        12,
-        &["write succeeded", "another root"],
-    );
+    bed.says("put a 3 --receipt r", 12, &["write succeeded", "another root"]);
     assert_eq!(bed.files(), [""; 0]);
 
     bed.ledger().garbles = false;
@@ -116,11 +107,7 @@ fn an_earlier_write_is_found_by_key_or_by_revision() {
         ("--key a", 1, "name its --revision"),
         ("--key b --revision 1002", 1, "has not written 'b'"),
     ] {
-        bed.says(
-            &format!("tamperlock receipt r {arguments}"),
-            code,
-            &[expected],
-        );
+        bed.says(&format!("tamperlock receipt r {arguments}"), code, &[expected]);
         if code == 0 {
             bed.run(VERIFY, 0);
         }
@@ -135,10 +122,7 @@ fn a_later_receipt_outlasts_pruning() {
     bed.ledger().grow(300);
     bed.ledger().oldest_leaf = 768;
     bed.says(VERIFY, 10, &["the newest 45", "among those NOT CHECKED"]);
-    assert_eq!(
-        bed.json(VERIFY, 10)["receipts"][0]["is_in_checkpoint"],
-        false
-    );
+    assert_eq!(bed.json(VERIFY, 10)["receipts"][0]["is_in_checkpoint"], false);
     let later = bed.json("tamperlock verify --receipt later", 10);
     assert_eq!(later["receipts"][0]["is_in_checkpoint"], true);
 }
@@ -147,10 +131,7 @@ fn a_later_receipt_outlasts_pruning() {
 fn the_keys_of_since_count_for_a_receipt() {
     let bed = with_receipt();
     bed.run("tamperlock checkpoint c", 0);
-    let (online, offline) = (
-        format!("{VERIFY} --since c"),
-        format!("{OFFLINE} --since c"),
-    );
+    let (online, offline) = (format!("{VERIFY} --since c"), format!("{OFFLINE} --since c"));
     bed.says(&offline, 0, &["a majority of those in c"]);
 
     // It outlives the members that have signed it.
@@ -177,14 +158,6 @@ fn what_rest_answers_is_a_receipt_file_and_no_checkpoint_replaces_it() {
     let bed = Bed::new(10);
     let answer = bed.ledger().receipt(1007).unwrap();
     bed.write("r", &serde_json::to_string(&answer).unwrap());
-    bed.says(
-        VERIFY,
-        0,
-        &["Revision 1007 is entry 7. The receipt does not say"],
-    );
-    bed.says(
-        "tamperlock verify --since r --save r",
-        64,
-        &["exists already"],
-    );
+    bed.says(VERIFY, 0, &["Revision 1007 is entry 7. The receipt does not say"]);
+    bed.says("tamperlock verify --since r --save r", 64, &["exists already"]);
 }

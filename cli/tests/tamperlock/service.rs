@@ -39,20 +39,14 @@ impl Node {
                 .serve_with_incoming(TcpIncoming::from(listener))
                 .await
         };
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         std::thread::spawn(move || runtime.block_on(serving).unwrap());
         endpoint
     }
 }
 
 fn written(key: &[u8], value: Option<&[u8]>) -> Written {
-    Written {
-        key: key.into(),
-        value: value.map(Vec::from),
-    }
+    Written { key: key.into(), value: value.map(Vec::from) }
 }
 
 fn not_asked<T>() -> Answer<T> {
@@ -63,17 +57,11 @@ fn not_asked<T>() -> Answer<T> {
 impl Kv for Node {
     type WatchStream = BoxStream<v1::WatchResponse>;
 
-    async fn watch(
-        &self,
-        _request: Request<v1::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, _request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
-    async fn count(
-        &self,
-        _request: Request<v1::RangeRequest>,
-    ) -> Result<Response<v1::CountResponse>, Status> {
+    async fn count(&self, _request: Request<v1::RangeRequest>) -> Result<Response<v1::CountResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
@@ -84,10 +72,7 @@ impl Kv for Node {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
-    async fn versions(
-        &self,
-        _request: Request<v1::VersionsRequest>,
-    ) -> Result<Response<v1::VersionsResponse>, Status> {
+    async fn versions(&self, _request: Request<v1::VersionsRequest>) -> Result<Response<v1::VersionsResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
@@ -100,11 +85,7 @@ impl Kv for Node {
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
         let (put, mut ledger) = (request.into_inner(), self.ledger());
-        let value = if ledger.falsifies {
-            b"?"
-        } else {
-            &put.value[..]
-        };
+        let value = if ledger.falsifies { b"?" } else { &put.value[..] };
         let revision = ledger.append(vec![written(&put.key, Some(value))]);
         Ok(Response::new(v1::PutResponse { revision }))
     }
@@ -112,10 +93,7 @@ impl Kv for Node {
     async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
         let get = request.into_inner();
         let item = self.ledger().get(&get.key, get.revision);
-        Ok(Response::new(v1::GetResponse {
-            item,
-            ..v1::GetResponse::default()
-        }))
+        Ok(Response::new(v1::GetResponse { item, ..v1::GetResponse::default() }))
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
@@ -152,11 +130,7 @@ impl Kv for Node {
             results.push(v1::OpResult { result });
         }
         let revision = ledger.append(writes);
-        Ok(Response::new(v1::TxnResponse {
-            succeeded,
-            revision,
-            results,
-        }))
+        Ok(Response::new(v1::TxnResponse { succeeded, revision, results }))
     }
 }
 
@@ -172,21 +146,14 @@ impl Trust for Node {
     }
 
     async fn checkpoint(&self, request: Request<v1::CheckpointRequest>) -> Answer<v1::Checkpoint> {
-        Ok(Response::new(
-            self.ledger().checkpoint(request.get_ref().group)?,
-        ))
+        Ok(Response::new(self.ledger().checkpoint(request.get_ref().group)?))
     }
 
     async fn receipt(&self, request: Request<v1::ReceiptRequest>) -> Answer<v1::Receipt> {
-        Ok(Response::new(
-            self.ledger().receipt(request.get_ref().revision)?,
-        ))
+        Ok(Response::new(self.ledger().receipt(request.get_ref().revision)?))
     }
 
-    async fn consistency(
-        &self,
-        request: Request<v1::ConsistencyRequest>,
-    ) -> Answer<v1::ConsistencyProof> {
+    async fn consistency(&self, request: Request<v1::ConsistencyRequest>) -> Answer<v1::ConsistencyProof> {
         let v1::ConsistencyRequest { from, to, .. } = request.into_inner();
         Ok(Response::new(self.ledger().consistency(from, to)?))
     }
@@ -205,10 +172,7 @@ impl Trust for Node {
     }
 
     async fn seal(&self, _: Request<v1::SealRequest>) -> Answer<v1::SealResponse> {
-        let seals = vec![v1::SealBegun {
-            group: 1,
-            size: SEAL_SIZE,
-        }];
+        let seals = vec![v1::SealBegun { group: 1, size: SEAL_SIZE }];
         Ok(Response::new(v1::SealResponse { seals }))
     }
 

@@ -16,11 +16,7 @@ const HEAD_BYTES: usize = 8 + 4 + 4 + 16 + 4;
 /// Rounds of PBKDF2, since a key may be a passphrase.
 const ROUNDS: u32 = if cfg!(test) { 2 } else { 600_000 };
 /// The most that a file may ask for.
-const ROUNDS_MAX: u32 = if cfg!(any(test, fuzzing)) {
-    16
-} else {
-    10_000_000
-};
+const ROUNDS_MAX: u32 = if cfg!(any(test, fuzzing)) { 16 } else { 10_000_000 };
 /// The longest frame: a page, or the largest value.
 const FRAME_BYTES_MAX: usize = 16 << 20;
 const MOMENT: u8 = 1;
@@ -93,25 +89,12 @@ impl Sums {
             (Some(_), None) => return Err(FileError::NeedsKey),
             (Some(rounds), Some(secret)) => {
                 let mut key = [0; 32];
-                pbkdf2::derive(
-                    pbkdf2::PBKDF2_HMAC_SHA256,
-                    rounds,
-                    &head[16..32],
-                    secret,
-                    &mut key,
-                );
-                Some(LessSafeKey::new(
-                    UnboundKey::new(&CHACHA20_POLY1305, &key).expect("it has 32 bytes"),
-                ))
+                pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &head[16..32], secret, &mut key);
+                Some(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("it has 32 bytes")))
             }
         };
-        let mut sums = Sums {
-            head,
-            key,
-            frames: 0,
-            hash: digest::Context::new(&digest::SHA256),
-            counts: Counts::default(),
-        };
+        let mut sums =
+            Sums { head, key, frames: 0, hash: digest::Context::new(&digest::SHA256), counts: Counts::default() };
         sums.add(&head);
         Ok(sums)
     }
@@ -143,12 +126,8 @@ impl Sums {
 
     /// The content of the last frame.
     fn end(&self) -> Vec<u8> {
-        [
-            &self.counts.records.to_le_bytes(),
-            &self.counts.keys.to_le_bytes(),
-            self.hash.clone().finish().as_ref(),
-        ]
-        .concat()
+        [&self.counts.records.to_le_bytes(), &self.counts.keys.to_le_bytes(), self.hash.clone().finish().as_ref()]
+            .concat()
     }
 }
 
@@ -163,28 +142,12 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     /// It cannot be written.
-    pub fn new(
-        mut out: W,
-        moment: &v1::BackupMoment,
-        secret: Option<&[u8]>,
-    ) -> Result<Writer<W>, FileError> {
-        let (rounds, salt) = (
-            secret.map_or(0, |_| ROUNDS),
-            random::<16>().map_err(io::Error::other)?,
-        );
-        let mut head = [
-            &MAGIC[..],
-            &VERSION.to_le_bytes(),
-            &rounds.to_le_bytes(),
-            &salt,
-        ]
-        .concat();
+    pub fn new(mut out: W, moment: &v1::BackupMoment, secret: Option<&[u8]>) -> Result<Writer<W>, FileError> {
+        let (rounds, salt) = (secret.map_or(0, |_| ROUNDS), random::<16>().map_err(io::Error::other)?);
+        let mut head = [&MAGIC[..], &VERSION.to_le_bytes(), &rounds.to_le_bytes(), &salt].concat();
         head.extend(crc32c::crc32c(&head).to_le_bytes());
         out.write_all(&head)?;
-        let mut writer = Writer {
-            out,
-            sums: Sums::new(head.try_into().expect("the head's bytes"), rounds, secret)?,
-        };
+        let mut writer = Writer { out, sums: Sums::new(head.try_into().expect("the head's bytes"), rounds, secret)? };
         writer.frame(MOMENT, moment.encode_to_vec())?;
         Ok(writer)
     }
@@ -194,17 +157,12 @@ impl<W: Write> Writer<W> {
         if let Some(key) = &self.sums.key {
             // Random, since a backup that is resumed writes a frame of this number again.
             let nonce = random::<NONCE_LEN>().map_err(io::Error::other)?;
-            let sealed = key.seal_in_place_append_tag(
-                Nonce::assume_unique_for_key(nonce),
-                self.sums.aad(),
-                &mut payload,
-            );
+            let sealed =
+                key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), self.sums.aad(), &mut payload);
             sealed.map_err(|_| io::Error::other("a frame cannot be encrypted"))?;
             payload.extend(nonce);
         }
-        let len = u32::try_from(payload.len())
-            .map_err(io::Error::other)?
-            .to_le_bytes();
+        let len = u32::try_from(payload.len()).map_err(io::Error::other)?.to_le_bytes();
         for part in [[len, frame_sum(len, &payload)].as_flattened(), &payload] {
             self.out.write_all(part)?;
             self.sums.add(part);
@@ -259,16 +217,13 @@ fn read_upto(input: &mut impl Read, bytes: usize) -> io::Result<Vec<u8>> {
 fn guess(head: &[u8]) -> &'static str {
     match head {
         [] => ": it is empty",
-        [0x1f, 0x8b, ..]
-        | [0x28, 0xb5, 0x2f, 0xfd, ..]
-        | [b'P', b'K', ..]
-        | [0xfd, b'7', b'z', ..] => ": it is compressed; unpack it first",
+        [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', ..] | [0xfd, b'7', b'z', ..] => {
+            ": it is compressed; unpack it first"
+        }
         _ if head.get(16..20) == Some(&[0xed, 0xda, 0x0c, 0xed]) => {
             ": it is a snapshot of etcd; start an etcd from it, and run maree-db-cli import --etcd URL"
         }
-        [b'{' | 0xef, ..] | [b'k', b'e', b'y', ..] => {
-            ": it may be an export, which maree-db-cli import reads"
-        }
+        [b'{' | 0xef, ..] | [b'k', b'e', b'y', ..] => ": it may be an export, which maree-db-cli import reads",
         _ => "",
     }
 }
@@ -280,36 +235,24 @@ impl<R: Read> Reader<R> {
     /// See [`FileError`].
     pub fn new(mut input: R, secret: Option<&[u8]>) -> Result<Reader<R>, FileError> {
         let head = read_upto(&mut input, HEAD_BYTES)?;
-        if head.is_empty()
-            || !head
-                .iter()
-                .zip(MAGIC)
-                .all(|(found, wanted)| found == wanted)
-        {
+        if head.is_empty() || !head.iter().zip(MAGIC).all(|(found, wanted)| found == wanted) {
             return Err(FileError::Foreign(guess(&head)));
         }
-        let head: [u8; HEAD_BYTES] = head
-            .try_into()
-            .map_err(|head: Vec<u8>| FileError::CutShort(head.len() as u64))?;
+        let head: [u8; HEAD_BYTES] = head.try_into().map_err(|head: Vec<u8>| FileError::CutShort(head.len() as u64))?;
         let number = |at: usize| (&head[at..]).get_u32_le();
         if number(8) > VERSION {
             return Err(FileError::Newer(number(8)));
         }
-        if number(32) != crc32c::crc32c(&head[..32])
-            || number(8) != VERSION
-            || number(12) > ROUNDS_MAX
-        {
+        if number(32) != crc32c::crc32c(&head[..32]) || number(8) != VERSION || number(12) > ROUNDS_MAX {
             return Err(FileError::Damaged(0, "its head is wrong"));
         }
-        let mut reader = Reader {
-            input,
-            sums: Sums::new(head, number(12), secret)?,
-            moment: v1::BackupMoment::default(),
-        };
+        let mut reader =
+            Reader { input, sums: Sums::new(head, number(12), secret)?, moment: v1::BackupMoment::default() };
         let (frame, sums) = reader.frame()?;
         reader.moment = match frame {
-            (MOMENT, moment) => v1::BackupMoment::decode(moment)
-                .map_err(|_| reader.damaged("its moment cannot be read"))?,
+            (MOMENT, moment) => {
+                v1::BackupMoment::decode(moment).map_err(|_| reader.damaged("its moment cannot be read"))?
+            }
             _ => return Err(reader.damaged("it does not begin with its moment")),
         };
         reader.sums = sums;
@@ -322,8 +265,7 @@ impl<R: Read> Reader<R> {
 
     /// The next frame's kind and content, and the sums with it.
     fn frame(&mut self) -> Result<((u8, Bytes), Sums), FileError> {
-        let cut_short =
-            |more: usize| FileError::CutShort(self.sums.counts.file_bytes + more as u64);
+        let cut_short = |more: usize| FileError::CutShort(self.sums.counts.file_bytes + more as u64);
         let head = read_upto(&mut self.input, 8)?;
         let Some((len, sum)) = head.split_first_chunk::<4>().filter(|_| head.len() == 8) else {
             return Err(cut_short(head.len()));
@@ -345,11 +287,7 @@ impl<R: Read> Reader<R> {
         sums.frames += 1;
         if let Some(key) = &self.sums.key {
             let opened = payload.split_last_chunk_mut().and_then(|(sealed, nonce)| {
-                let plain = key.open_in_place(
-                    Nonce::assume_unique_for_key(*nonce),
-                    self.sums.aad(),
-                    sealed,
-                );
+                let plain = key.open_in_place(Nonce::assume_unique_for_key(*nonce), self.sums.aad(), sealed);
                 Some(plain.ok()?.len())
             });
             match opened {
@@ -358,9 +296,7 @@ impl<R: Read> Reader<R> {
                 None => return Err(self.damaged("a frame is not the one that was encrypted there")),
             }
         }
-        let kind = payload
-            .pop()
-            .ok_or_else(|| self.damaged("a frame is empty"))?;
+        let kind = payload.pop().ok_or_else(|| self.damaged("a frame is empty"))?;
         Ok(((kind, payload.into()), sums))
     }
 
@@ -371,8 +307,7 @@ impl<R: Read> Reader<R> {
     pub fn page(&mut self) -> Result<Option<v1::BackupPage>, FileError> {
         match self.frame()? {
             ((PAGE, page), mut sums) => {
-                let page = v1::BackupPage::decode(page)
-                    .map_err(|_| self.damaged("a page cannot be read"))?;
+                let page = v1::BackupPage::decode(page).map_err(|_| self.damaged("a page cannot be read"))?;
                 sums.count(&page);
                 self.sums = sums;
                 Ok(Some(page))
@@ -384,10 +319,7 @@ impl<R: Read> Reader<R> {
                     _ => Err(self.damaged("something follows its last frame")),
                 }
             }
-            ((END, _), _) => {
-                Err(self
-                    .damaged("counts and SHA-256 at its end are not those of the frames before"))
-            }
+            ((END, _), _) => Err(self.damaged("counts and SHA-256 at its end are not those of the frames before")),
             _ => Err(self.damaged("a frame is of no known kind")),
         }
     }
@@ -399,10 +331,7 @@ impl<R: Read> Reader<R> {
 
     /// A writer that goes on after the last page that was read. `out` has to end there.
     pub fn into_writer<W>(self, out: W) -> Writer<W> {
-        Writer {
-            out,
-            sums: self.sums,
-        }
+        Writer { out, sums: self.sums }
     }
 }
 
@@ -411,19 +340,9 @@ mod tests {
     use super::*;
 
     fn page(number: u8) -> v1::BackupPage {
-        let item = v1::Item {
-            key: vec![b'k', number].into(),
-            value: "a secret".into(),
-            ..v1::Item::default()
-        };
-        let record = v1::BackupRecord {
-            record: Some(v1::backup_record::Record::Item(item)),
-            left_ms: 0,
-        };
-        v1::BackupPage {
-            records: vec![record],
-            next: Some(vec![number].into()),
-        }
+        let item = v1::Item { key: vec![b'k', number].into(), value: "a secret".into(), ..v1::Item::default() };
+        let record = v1::BackupRecord { record: Some(v1::backup_record::Record::Item(item)), left_ms: 0 };
+        v1::BackupPage { records: vec![record], next: Some(vec![number].into()) }
     }
 
     /// A backup of two pages, and where each of its frames but the last ends.
@@ -447,34 +366,17 @@ mod tests {
         for secret in [None, Some(&b"key"[..])] {
             let (file, ends) = backup(secret);
             assert_eq!(read(&file, secret).unwrap(), [page(0), page(1)]);
-            assert_eq!(
-                file.windows(8).any(|it| it == b"a secret"),
-                secret.is_none()
-            );
+            assert_eq!(file.windows(8).any(|it| it == b"a secret"), secret.is_none());
             for at in 1..file.len() {
-                assert!(
-                    matches!(read(&file[..at], secret), Err(FileError::CutShort(end)) if end == at as u64),
-                    "{at}"
-                );
+                assert!(matches!(read(&file[..at], secret), Err(FileError::CutShort(end)) if end == at as u64), "{at}");
                 let mut edited = file.clone();
                 edited[at] ^= 1;
                 assert!(read(&edited, secret).is_err(), "{at}");
             }
-            let [head, first, second, end] = [
-                &file[..ends[0]],
-                &file[ends[0]..ends[1]],
-                &file[ends[1]..ends[2]],
-                &file[ends[2]..],
-            ];
-            for frames in [
-                &[head, second, first, end][..],
-                &[head, first, end],
-                &[&file, b"\n"],
-            ] {
-                assert!(matches!(
-                    read(&frames.concat(), secret),
-                    Err(FileError::Damaged(..))
-                ));
+            let [head, first, second, end] =
+                [&file[..ends[0]], &file[ends[0]..ends[1]], &file[ends[1]..ends[2]], &file[ends[2]..]];
+            for frames in [&[head, second, first, end][..], &[head, first, end], &[&file, b"\n"]] {
+                assert!(matches!(read(&frames.concat(), secret), Err(FileError::Damaged(..))));
             }
         }
     }
@@ -483,14 +385,8 @@ mod tests {
     fn a_key_that_is_missing_wrong_or_of_no_use_is_named() {
         let (file, _) = backup(Some(b"key"));
         assert!(matches!(read(&file, None), Err(FileError::NeedsKey)));
-        assert!(matches!(
-            read(&file, Some(b"other")),
-            Err(FileError::WrongKey)
-        ));
-        assert!(matches!(
-            read(&backup(None).0, Some(b"key")),
-            Err(FileError::NotEncrypted)
-        ));
+        assert!(matches!(read(&file, Some(b"other")), Err(FileError::WrongKey)));
+        assert!(matches!(read(&backup(None).0, Some(b"key")), Err(FileError::NotEncrypted)));
     }
 
     #[test]
@@ -502,10 +398,7 @@ mod tests {
         assert_eq!(reader.counts().file_bytes, ends[1] as u64);
         let mut writer = reader.into_writer(file[..ends[1]].to_vec());
         writer.page(&page(7)).unwrap();
-        assert_eq!(
-            read(&writer.finish().unwrap().0, secret).unwrap(),
-            [page(0), page(7)]
-        );
+        assert_eq!(read(&writer.finish().unwrap().0, secret).unwrap(), [page(0), page(7)]);
     }
 
     /// Every later version reads this file.
@@ -514,9 +407,8 @@ mod tests {
         let hex = "4d4152454542414b010000000000000000000000000000000000000000000000f7b0daf8010000009a9a088f01160000009887abcb0a100a0e0a026b\
             00120861207365637265741201000216000000eee287bf0a100a0e0a026b01120861207365637265741201010231000000aa21a44002000000000000\
             000200000000000000977742274f2c2509e2531b1629a7ec535258fc6e0a4cad0b8cb713a8128966a103";
-        let file: Vec<u8> = (0..hex.len() / 2)
-            .map(|at| u8::from_str_radix(&hex[2 * at..2 * at + 2], 16).unwrap())
-            .collect();
+        let file: Vec<u8> =
+            (0..hex.len() / 2).map(|at| u8::from_str_radix(&hex[2 * at..2 * at + 2], 16).unwrap()).collect();
         assert_eq!(read(&file, None).unwrap(), [page(0), page(1)]);
     }
 }

@@ -82,11 +82,7 @@ pub fn verify(
     while reader.page()?.is_some() {
         progress(&reader.moment, reader.counts());
     }
-    Ok(Summary {
-        counts: reader.counts(),
-        moment: reader.moment,
-        resumed_at: 0,
-    })
+    Ok(Summary { counts: reader.counts(), moment: reader.moment, resumed_at: 0 })
 }
 
 /// A backup that is being written.
@@ -99,13 +95,7 @@ struct Taking {
 
 /// What an earlier run has left of a backup of this cluster; `None`: nothing of use.
 fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Taking> {
-    part.metadata()
-        .ok()?
-        .modified()
-        .ok()?
-        .elapsed()
-        .ok()
-        .filter(|age| *age < RESUME_WITHIN)?;
+    part.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < RESUME_WITHIN)?;
     let mut reader = Reader::new(BufReader::new(part.try_clone().ok()?), secret).ok()?;
     let mut cursor = Some(Bytes::new());
     while cursor.is_some()
@@ -113,9 +103,7 @@ fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Taking
     {
         cursor = page.next;
     }
-    part.set_len(reader.counts().file_bytes)
-        .and_then(|()| part.seek(SeekFrom::End(0)))
-        .ok()?;
+    part.set_len(reader.counts().file_bytes).and_then(|()| part.seek(SeekFrom::End(0))).ok()?;
     (reader.moment.cluster_id == cluster).then(|| Taking {
         moment: reader.moment.clone(),
         writer: reader.into_writer(part),
@@ -126,36 +114,17 @@ fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Taking
 impl Client {
     /// The connection with that node first which has this name or, without one, does not lead the data; and the cluster's id.
     async fn source(&self, name: Option<&str>) -> (Connection, String) {
-        let statuses = futures::future::join_all(
-            self.connection
-                .endpoints()
-                .map(|at| status_of(&self.connection, at)),
-        )
-        .await;
-        let mut nodes = self
-            .connection
-            .endpoints()
-            .zip(&statuses)
-            .filter_map(|(at, status)| Some((at, status.as_ref()?)));
-        let cluster = nodes
-            .clone()
-            .find_map(|(_, status)| status.cluster_id.clone())
-            .unwrap_or_default();
+        let statuses =
+            futures::future::join_all(self.connection.endpoints().map(|at| status_of(&self.connection, at))).await;
+        let mut nodes =
+            self.connection.endpoints().zip(&statuses).filter_map(|(at, status)| Some((at, status.as_ref()?)));
+        let cluster = nodes.clone().find_map(|(_, status)| status.cluster_id.clone()).unwrap_or_default();
         let fits = |status: &v1::ClusterStatusResponse| {
             let follows = |group: &v1::Group| {
-                group.kind != "data"
-                    || group
-                        .leader
-                        .as_ref()
-                        .is_some_and(|it| *it != status.observed_by)
+                group.kind != "data" || group.leader.as_ref().is_some_and(|it| *it != status.observed_by)
             };
-            let is_well = status
-                .members
-                .iter()
-                .any(|it| it.name == status.observed_by && it.status == "ok");
-            name.map_or(is_well && status.groups.iter().all(follows), |name| {
-                status.observed_by == name
-            })
+            let is_well = status.members.iter().any(|it| it.name == status.observed_by && it.status == "ok");
+            name.map_or(is_well && status.groups.iter().all(follows), |name| status.observed_by == name)
         };
         match nodes.find(|(_, status)| fits(status)) {
             Some((endpoint, _)) => (self.connection.with_first(endpoint.to_owned()), cluster),
@@ -174,13 +143,8 @@ impl Client {
         secret: Option<&[u8]>,
         mut progress: impl FnMut(&v1::BackupMoment, Counts),
     ) -> Result<Summary, BackupError> {
-        let mut part = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(part_of(path))?;
+        let mut part =
+            File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(part_of(path))?;
         part.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::other("another backup is being written to it"),
             TryLockError::Error(error) => error,
@@ -194,12 +158,8 @@ impl Client {
                     taking
                 }
                 None => {
-                    let moment = call!(
-                        connection,
-                        Repeat::Read,
-                        backups.begin(v1::BeginBackupRequest::default())
-                    )
-                    .await?;
+                    let moment =
+                        call!(connection, Repeat::Read, backups.begin(v1::BeginBackupRequest::default())).await?;
                     part.set_len(0).and_then(|()| part.rewind())?;
                     beginnings += 1;
                     Taking {
@@ -212,8 +172,7 @@ impl Client {
             let (moment, resumed_at) = (taking.moment.clone(), taking.writer.counts().records);
             let writer = match copy(&connection, taking, &mut progress).await {
                 Err(BackupError::Cluster(error))
-                    if error.code() == Some(ErrorCode::RevisionCompacted)
-                        && beginnings < BEGINNINGS_MAX =>
+                    if error.code() == Some(ErrorCode::RevisionCompacted) && beginnings < BEGINNINGS_MAX =>
                 {
                     continue;
                 }
@@ -223,11 +182,7 @@ impl Client {
             file.sync_all()?;
             std::fs::rename(part_of(path), path)?;
             File::open(std::path::absolute(path)?.parent().unwrap_or(path))?.sync_all()?;
-            return Ok(Summary {
-                moment,
-                counts,
-                resumed_at,
-            });
+            return Ok(Summary { moment, counts, resumed_at });
         }
     }
 
@@ -245,21 +200,12 @@ impl Client {
     ) -> Result<Summary, BackupError> {
         let mut reader = open(path, secret)?;
         let mut moment = reader.moment.clone();
-        let policy = Some(std::mem::take(&mut moment.policy))
-            .filter(|_| users == Users::Restore)
-            .unwrap_or_default();
+        let policy = Some(std::mem::take(&mut moment.policy)).filter(|_| users == Users::Restore).unwrap_or_default();
         let step = async |first, records: &[v1::BackupRecord], last| {
             // ACCESS-4: with the step that begins it.
-            let policy = if first == 0 && records.is_empty() {
-                policy.clone()
-            } else {
-                Bytes::new()
-            };
+            let policy = if first == 0 && records.is_empty() { policy.clone() } else { Bytes::new() };
             let request = v1::RestoreRequest {
-                moment: Some(v1::BackupMoment {
-                    policy,
-                    ..moment.clone()
-                }),
+                moment: Some(v1::BackupMoment { policy, ..moment.clone() }),
                 first,
                 records: records.to_vec(),
                 last,
@@ -268,10 +214,7 @@ impl Client {
             call!(self.connection, Repeat::Harmless, backups.restore(request)).await
         };
         let refused = |why: String, remedy| {
-            Err(
-                Error::from(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy))
-                    .into(),
-            )
+            Err(Error::from(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)).into())
         };
         let begun = step(0, &[], false).await?;
         if begun.whole {
@@ -284,16 +227,12 @@ impl Client {
         while let Some(page) = reader.page()? {
             let end = reader.counts().records;
             while let Some(left) = end.checked_sub(done).filter(|left| *left > 0) {
-                let left = &page.records[page
-                    .records
-                    .len()
-                    .saturating_sub(usize::try_from(left).unwrap_or(usize::MAX))..];
+                let left =
+                    &page.records[page.records.len().saturating_sub(usize::try_from(left).unwrap_or(usize::MAX))..];
                 let records = &left[..left.len().min(at_once)];
                 match step(done, records, false).await {
                     // This cluster takes smaller requests.
-                    Err(error)
-                        if error.code() == Some(ErrorCode::ValueTooLarge) && records.len() > 1 =>
-                    {
+                    Err(error) if error.code() == Some(ErrorCode::ValueTooLarge) && records.len() > 1 => {
                         at_once = records.len() / 2
                     }
                     answer => done = answer?.records.max(done + records.len() as u64),
@@ -304,18 +243,11 @@ impl Client {
         let (ended, all) = (step(done, &[], true).await?, reader.counts().records);
         if !ended.whole || ended.records != all {
             return refused(
-                format!(
-                    "somebody else has ended the restore, with {} of its {all} records",
-                    ended.records
-                ),
+                format!("somebody else has ended the restore, with {} of its {all} records", ended.records),
                 "Empty the data directories, keep other clients away, and restore it again.",
             );
         }
-        Ok(Summary {
-            counts: reader.counts(),
-            moment: reader.moment,
-            resumed_at,
-        })
+        Ok(Summary { counts: reader.counts(), moment: reader.moment, resumed_at })
     }
 
     /// Ends a restore that is under way. What it has brought stays: so many records. `None`: there was none, or a lost attempt has ended it.
@@ -323,13 +255,9 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn abandon_restore(&self) -> Result<Option<u64>, Error> {
-        call!(
-            self.connection,
-            Repeat::Harmless,
-            backups.abandon_restore(v1::AbandonRestoreRequest::default())
-        )
-        .await
-        .map(|ended| ended.records)
+        call!(self.connection, Repeat::Harmless, backups.abandon_restore(v1::AbandonRestoreRequest::default()))
+            .await
+            .map(|ended| ended.records)
     }
 }
 
@@ -339,26 +267,17 @@ async fn copy(
     taking: Taking,
     progress: &mut impl FnMut(&v1::BackupMoment, Counts),
 ) -> Result<Writer<File>, BackupError> {
-    let Taking {
-        mut writer,
-        moment,
-        cursor,
-    } = taking;
+    let Taking { mut writer, moment, cursor } = taking;
     let read = async |cursor: Option<Bytes>| {
         let Some(cursor) = cursor else {
             return Ok(None);
         };
         let request = v1::ReadBackupRequest {
-            moment: Some(v1::BackupMoment {
-                policy: Bytes::new(),
-                ..moment.clone()
-            }),
+            moment: Some(v1::BackupMoment { policy: Bytes::new(), ..moment.clone() }),
             cursor,
             timeout_ms: 0,
         };
-        call!(connection, Repeat::Read, backups.read(request))
-            .await
-            .map(Some)
+        call!(connection, Repeat::Read, backups.read(request)).await.map(Some)
     };
     let mut next = read(cursor).await?;
     while let Some(page) = next {

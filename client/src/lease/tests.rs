@@ -47,10 +47,7 @@ impl Leases for Node {
         if came.len() <= REFUSED {
             return Err(ApiError::new(ErrorCode::NoQuorum, "an election").into());
         }
-        Ok(Response::new(v1::Lease {
-            ttl_ms: millis(TTL),
-            ..v1::Lease::default()
-        }))
+        Ok(Response::new(v1::Lease { ttl_ms: millis(TTL), ..v1::Lease::default() }))
     }
 
     async fn grant(&self, _: Request<v1::GrantRequest>) -> Answer<v1::Lease> {
@@ -72,21 +69,15 @@ impl Leases for Node {
 
 /// Renews a lease once. Returns what was wrong.
 async fn renew_through_an_election() -> Option<&'static str> {
-    let (node, incoming) = (
-        Node::default(),
-        TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap(),
-    );
-    let connection =
-        Connection::new(vec![incoming.local_addr().unwrap().to_string()], TTL).persistent();
+    let (node, incoming) = (Node::default(), TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap());
+    let connection = Connection::new(vec![incoming.local_addr().unwrap().to_string()], TTL).persistent();
     tokio::spawn(Server::builder().serve_with_incoming(LeasesServer::new(node.clone()), incoming));
     let lease = Lease::new(connection, 1, TTL, Instant::now() - TTL / 3);
     let mut until = lease.until.subscribe();
     until.changed().await.unwrap();
     match *until.borrow() {
         None => Some("it has given up"),
-        Some(end) => {
-            (end > node.0.lock()[REFUSED] + TTL).then_some("it outlives the cluster's count")
-        }
+        Some(end) => (end > node.0.lock()[REFUSED] + TTL).then_some("it outlives the cluster's count"),
     }
 }
 
@@ -95,10 +86,7 @@ async fn lease_4_a_lease_lives_through_an_election_and_no_longer_than_in_the_clu
     for (fault, wrong) in [
         (None, None),
         (Some(Fault::GivesUp), Some("it has given up")),
-        (
-            Some(Fault::CountsFromAnswer),
-            Some("it outlives the cluster's count"),
-        ),
+        (Some(Fault::CountsFromAnswer), Some("it outlives the cluster's count")),
     ] {
         PLANTED.set(fault);
         assert_eq!(renew_through_an_election().await, wrong);
@@ -108,19 +96,12 @@ async fn lease_4_a_lease_lives_through_an_election_and_no_longer_than_in_the_clu
 #[tokio::test]
 async fn lease_4_a_lease_that_is_not_renewed_is_lost_by_its_own_clock_and_stays_so() {
     // Nobody listens there.
-    let connection =
-        Connection::new(vec!["127.0.0.1:1".into()], Duration::from_secs(60)).persistent();
+    let connection = Connection::new(vec!["127.0.0.1:1".into()], Duration::from_secs(60)).persistent();
     let (ttl, asked) = (Duration::from_millis(150), Instant::now());
     let lease = Lease::new(connection, 1, ttl, asked);
     lease.lost().await;
-    assert!(
-        lease.is_lost() && asked.elapsed() >= ttl,
-        "it tries until its end"
-    );
+    assert!(lease.is_lost() && asked.elapsed() >= ttl, "it tries until its end");
     // An answer that comes to a process which was stopped meanwhile.
     let passed = watch::Sender::new(Some(asked));
-    assert!(!extend(
-        &passed,
-        Some(Instant::now() + Duration::from_secs(60))
-    ));
+    assert!(!extend(&passed, Some(Instant::now() + Duration::from_secs(60))));
 }

@@ -35,12 +35,7 @@ pub(super) struct Approvals {
 /// Whether a change is possible, and changes something.
 fn is_open(config: &ClusterConfig, change: &Change) -> bool {
     let changed = config.changed(change);
-    changed.is_ok_and(|next| {
-        ClusterConfig {
-            number: config.number,
-            ..next
-        } != *config
-    })
+    changed.is_ok_and(|next| ClusterConfig { number: config.number, ..next } != *config)
 }
 
 impl Approvals {
@@ -68,10 +63,7 @@ impl Approvals {
 
     /// Ends this node's approvals of some changes. Returns whether there was one.
     pub(super) fn withdraw(&mut self, me: NodeId, which: impl Fn(&Change) -> bool) -> bool {
-        self.signed
-            .entry(me)
-            .or_default()
-            .retain(|it| !which(&it.change));
+        self.signed.entry(me).or_default().retain(|it| !which(&it.change));
         self.own.extract_if(.., |(change, _)| which(change)).count() > 0
     }
 
@@ -90,23 +82,12 @@ impl Approvals {
         for approvals in self.signed.values_mut() {
             approvals.retain(|approval| now < approval.at + FRESH_MS);
         }
-        self.own.retain(|(change, until)| {
-            now < *until && config.is_validator(me) && is_open(config, change)
-        });
-        let sign = |(change, _): &(Change, u64)| {
-            (
-                change.clone(),
-                keys.sign(Purpose::Approval, &(config.number, change)),
-            )
-        };
+        self.own.retain(|(change, until)| now < *until && config.is_validator(me) && is_open(config, change));
+        let sign =
+            |(change, _): &(Change, u64)| (change.clone(), keys.sign(Purpose::Approval, &(config.number, change)));
         let signed: Vec<_> = self.own.iter().map(sign).collect();
-        let approval = |(change, signature): (Change, Signature)| Approval {
-            change,
-            signature,
-            at: now,
-        };
-        self.signed
-            .insert(me, signed.iter().cloned().map(approval).collect());
+        let approval = |(change, signature): (Change, Signature)| Approval { change, signature, at: now };
+        self.signed.insert(me, signed.iter().cloned().map(approval).collect());
         signed
     }
 
@@ -120,44 +101,25 @@ impl Approvals {
         now: u64,
     ) {
         let known = self.signed.entry(from).or_default();
-        if let Some(same) = known
-            .iter_mut()
-            .find(|it| it.change == change && it.signature == signature)
-        {
+        if let Some(same) = known.iter_mut().find(|it| it.change == change && it.signature == signature) {
             same.at = now;
         } else if known.len() < APPROVALS_MAX
             && known.iter().all(|it| it.change != change)
-            && keys.is_signed(
-                from,
-                Purpose::Approval,
-                &(config.number, &change),
-                &signature,
-            )
+            && keys.is_signed(from, Purpose::Approval, &(config.number, &change), &signature)
             && is_open(config, &change)
         {
-            known.push(Approval {
-                change,
-                signature,
-                at: now,
-            });
+            known.push(Approval { change, signature, at: now });
         }
     }
 
     /// The changes that somebody approves, with the signatures so far.
     pub(super) fn all(&self) -> Vec<Approved> {
         let mut all: Vec<Approved> = Vec::new();
-        for (node, approval) in self
-            .signed
-            .iter()
-            .flat_map(|(node, own)| own.iter().map(move |it| (*node, it)))
-        {
+        for (node, approval) in self.signed.iter().flat_map(|(node, own)| own.iter().map(move |it| (*node, it))) {
             let signed = (node, approval.signature);
             match all.iter_mut().find(|known| known.change == approval.change) {
                 Some(known) => known.approvals.0.push(signed),
-                None => all.push(Approved {
-                    change: approval.change.clone(),
-                    approvals: Signatures(vec![signed]),
-                }),
+                None => all.push(Approved { change: approval.change.clone(), approvals: Signatures(vec![signed]) }),
             }
         }
         all
@@ -165,9 +127,7 @@ impl Approvals {
 
     /// A change that a quorum approves.
     pub(super) fn approved(&self, config: &ClusterConfig) -> Option<Approved> {
-        self.all()
-            .into_iter()
-            .find(|it| it.approvals.0.len() >= config.quorum())
+        self.all().into_iter().find(|it| it.approvals.0.len() >= config.quorum())
     }
 
     /// To be called when the configuration has changed: the signatures name the one before.

@@ -12,9 +12,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::lasting::command::Item;
-use mareedb_ipc::wire::lasting::forwarded::{
-    ConsensusError, Query, ReadError, ReadRequest, ReadResponse,
-};
+use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::peer::Way;
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::tamperlock::{ChainError, Signer};
@@ -71,28 +69,14 @@ fn held(item: &Item) -> Held<'_> {
 }
 
 impl Attester {
-    async fn read(
-        &self,
-        key: &Bytes,
-        min_index: u64,
-        revision: Option<Revision>,
-    ) -> Result<ReadResponse, String> {
+    async fn read(&self, key: &Bytes, min_index: u64, revision: Option<Revision>) -> Result<ReadResponse, String> {
         let mut pause = Duration::from_millis(1);
         loop {
-            let query = Query::Get {
-                key: key.clone(),
-                revision,
-            };
-            let read = ReadRequest {
-                group: GROUP,
-                epoch: 0,
-                min_index,
-                query,
-            };
+            let query = Query::Get { key: key.clone(), revision };
+            let read = ReadRequest { group: GROUP, epoch: 0, min_index, query };
             match self.io.link.request(StorageRequest::Read(read)).await {
-                StorageAnswer::Read(Err(
-                    ReadError::NotApplied | ReadError::FutureRevision { .. },
-                )) if pause < APPLY_WAIT => {}
+                StorageAnswer::Read(Err(ReadError::NotApplied | ReadError::FutureRevision { .. }))
+                    if pause < APPLY_WAIT => {}
                 StorageAnswer::Read(read) => return read.map_err(|error| error.to_string()),
                 _ => return Err("storaged does not read".into()),
             }
@@ -103,12 +87,7 @@ impl Attester {
 
     fn text(&self, question: &Question, read: &ReadResponse) -> AttestedText {
         let cluster = self.io.cluster.to_string();
-        AttestedText::new(
-            &cluster,
-            &question.nonce,
-            &question.key,
-            read.items.first().map(held),
-        )
+        AttestedText::new(&cluster, &question.nonce, &question.key, read.items.first().map(held))
     }
 
     fn sign(&self, text: &AttestedText) -> Bytes {
@@ -125,46 +104,22 @@ impl Attester {
         index: impl Future<Output = Result<u64, ConsensusError>>,
     ) -> Result<Answer, String> {
         let read = match question.at {
-            None => {
-                self.read(
-                    &question.key,
-                    index.await.map_err(|error| error.to_string())?,
-                    None,
-                )
-                .await?
-            }
+            None => self.read(&question.key, index.await.map_err(|error| error.to_string())?, None).await?,
             Some((revision, Floor(floor, signature))) => {
-                let is_own = self.keys.is_signed(
-                    self.me,
-                    Purpose::Floor,
-                    &(&question.nonce, floor),
-                    &signature,
-                );
+                let is_own = self.keys.is_signed(self.me, Purpose::Floor, &(&question.nonce, floor), &signature);
                 if !is_own || revision < floor {
                     return Err("that revision is older than the nonce".into());
                 }
                 self.read(&question.key, 0, Some(revision)).await?
             }
         };
-        let floor = Floor(
-            read.revision,
-            self.keys
-                .sign(Purpose::Floor, &(&question.nonce, read.revision)),
-        );
-        Ok(Answer {
-            signature: self.sign(&self.text(&question, &read)),
-            floor,
-        })
+        let floor = Floor(read.revision, self.keys.sign(Purpose::Floor, &(&question.nonce, read.revision)));
+        Ok(Answer { signature: self.sign(&self.text(&question, &read)), floor })
     }
 
     async fn ask(&self, node: NodeId, question: Question) -> Option<(NodeId, Answer)> {
         let addr = self.io.rpc.addresses().get(node)?;
-        let call = self.io.rpc.call(
-            Way::Peer,
-            &addr,
-            self.io.route(self.me, node),
-            Request::Attest(question),
-        );
+        let call = self.io.rpc.call(Way::Peer, &addr, self.io.route(self.me, node), Request::Attest(question));
         match rt::timeout(ASK_LIMIT, call).await {
             Ok(Ok(Response::Attest(answer))) => Some((node, answer)),
             _ => None,
@@ -179,34 +134,14 @@ impl Attester {
         asked: Vec<(NodeId, Option<(Revision, Floor)>)>,
     ) -> Result<Attested, BTreeMap<NodeId, Floor>> {
         let (text, liars) = (self.text(question, read), tolerance(self.validators.len()));
-        let ask = |(node, at)| {
-            self.ask(
-                node,
-                Question {
-                    at,
-                    ..question.clone()
-                },
-            )
-        };
+        let ask = |(node, at)| self.ask(node, Question { at, ..question.clone() });
         let is_first = asked.iter().all(|(_, at)| at.is_none());
         let mut answers: FuturesUnordered<_> = asked.into_iter().map(ask).collect();
-        let (mut signatures, mut floors) = (
-            BTreeMap::from([(self.me, self.sign(&text))]),
-            BTreeMap::new(),
-        );
-        let key_of = |node| {
-            self.keys
-                .public()
-                .get(&node)
-                .map_or(&[][..], |key| key.as_bytes())
-        };
+        let (mut signatures, mut floors) = (BTreeMap::from([(self.me, self.sign(&text))]), BTreeMap::new());
+        let key_of = |node| self.keys.public().get(&node).map_or(&[][..], |key| key.as_bytes());
         // At first all that cannot be silent are waited for: the client may not know the newest validators yet.
         let awaited = self.validators.len() - 1 - liars;
-        while if is_first {
-            floors.len() < awaited
-        } else {
-            signatures.len() <= liars
-        } {
+        while if is_first { floors.len() < awaited } else { signatures.len() <= liars } {
             match answers.next().await {
                 Some(Some((node, answer))) => {
                     floors.insert(node, answer.floor);
@@ -226,10 +161,7 @@ impl Attester {
             public_key: Bytes::copy_from_slice(key_of(*node)),
             signature: signatures.remove(node),
         };
-        Ok(Attested {
-            item: read.items.first().cloned(),
-            signers: self.validators.iter().map(signer).collect(),
-        })
+        Ok(Attested { item: read.items.first().cloned(), signers: self.validators.iter().map(signer).collect() })
     }
 
     /// Reads a key for a client, and collects the signatures. `index`: a read index that was asked for after its request came.
@@ -242,23 +174,11 @@ impl Attester {
         nonce: String,
         index: impl Future<Output = Result<u64, ConsensusError>>,
     ) -> Result<Attested, ChainError> {
-        let index = index
-            .await
-            .map_err(|error| ChainError::NoQuorum(error.to_string()))?;
-        let question = Question {
-            key,
-            nonce,
-            at: None,
-        };
-        let read = self
-            .read(&question.key, index, None)
-            .await
-            .map_err(ChainError::NotReady)?;
+        let index = index.await.map_err(|error| ChainError::NoQuorum(error.to_string()))?;
+        let question = Question { key, nonce, at: None };
+        let read = self.read(&question.key, index, None).await.map_err(ChainError::NotReady)?;
         let others = self.validators.iter().filter(|node| **node != self.me);
-        let mut floors = match self
-            .collect(&question, &read, others.map(|node| (*node, None)).collect())
-            .await
-        {
+        let mut floors = match self.collect(&question, &read, others.map(|node| (*node, None)).collect()).await {
             Ok(attested) => return Ok(attested),
             Err(floors) => floors,
         };
@@ -275,11 +195,8 @@ impl Attester {
             }
         }
         floors.retain(|_, floor| floor.0 <= newest.revision);
-        let again = floors
-            .into_iter()
-            .map(|(node, floor)| (node, Some((newest.revision, floor))));
+        let again = floors.into_iter().map(|(node, floor)| (node, Some((newest.revision, floor))));
         let attested = self.collect(&question, &newest, again.collect()).await;
-        attested
-            .map_err(|_| ChainError::NoQuorum("too few validators have attested the read".into()))
+        attested.map_err(|_| ChainError::NoQuorum("too few validators have attested the read".into()))
     }
 }

@@ -3,8 +3,7 @@
 //! BFT-10: a node bundles nothing else. What peers forward is refused by gatewayd.
 
 use super::block::{
-    BUNDLE_COMMANDS_MAX, BUNDLE_EXTRA_BYTES, Body, Bundle, BundleHead, COMMAND_EXTRA_BYTES, Header,
-    room,
+    BUNDLE_COMMANDS_MAX, BUNDLE_EXTRA_BYTES, Body, Bundle, BundleHead, COMMAND_EXTRA_BYTES, Header, room,
 };
 use super::pool::{AUTHOR_BUNDLES_MAX, AUTHOR_BYTES_MAX};
 use super::tip::Tip;
@@ -65,9 +64,7 @@ impl Author {
     /// Takes a command. Its call is answered once.
     pub(super) fn add(&mut self, proposal: Proposal, now: u64) {
         if self.waiting_bytes >= WAITING_BYTES_MAX {
-            return self
-                .replies
-                .proposed(proposal.call, Err(ConsensusError::Overloaded));
+            return self.replies.proposed(proposal.call, Err(ConsensusError::Overloaded));
         }
         if self.waiting.is_empty() {
             self.waiting_since = now;
@@ -90,43 +87,26 @@ impl Author {
     /// Makes the next bundle of what waits, unless the others' pools would have no room for it. `clock_ms`: the wall clock.
     pub(super) fn bundle(&mut self, judge: Judge<'_>, clock_ms: u64, now: u64) -> Option<Bundle> {
         let open_bytes: usize = self.open.iter().map(|open| open.bundle.body.0.len()).sum();
-        if self.waiting.is_empty()
-            || self.open.len() >= AUTHOR_BUNDLES_MAX / 2
-            || open_bytes >= AUTHOR_BYTES_MAX / 2
-        {
+        if self.waiting.is_empty() || self.open.len() >= AUTHOR_BUNDLES_MAX / 2 || open_bytes >= AUTHOR_BYTES_MAX / 2 {
             return None;
         }
-        let (time_ms, offset_ms) = (
-            clock_ms.max(judge.tip.time_ms),
-            judge.config.settings.clock_offset_ms,
-        );
-        let (from_ms, until_ms) = (
-            time_ms.saturating_sub(offset_ms),
-            time_ms + VALID_MS + offset_ms,
-        );
+        let (time_ms, offset_ms) = (clock_ms.max(judge.tip.time_ms), judge.config.settings.clock_offset_ms);
+        let (from_ms, until_ms) = (time_ms.saturating_sub(offset_ms), time_ms + VALID_MS + offset_ms);
         let room = room(judge.config).saturating_sub(BUNDLE_EXTRA_BYTES);
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while let Some(next) = self.waiting.front() {
             let more = next.command.len() + COMMAND_EXTRA_BYTES;
-            if !taken.is_empty()
-                && (bytes + more > room.min(BUNDLE_BYTES) || taken.len() == BUNDLE_COMMANDS_MAX)
-            {
+            if !taken.is_empty() && (bytes + more > room.min(BUNDLE_BYTES) || taken.len() == BUNDLE_COMMANDS_MAX) {
                 break;
             }
             let proposal = self.take_waiting()?;
             let refusal = if more > room {
-                Some(too_large(
-                    proposal.command.len(),
-                    room - room.min(COMMAND_EXTRA_BYTES),
-                ))
+                Some(too_large(proposal.command.len(), room - room.min(COMMAND_EXTRA_BYTES)))
             } else if proposal.until.is_over() && !failpoint(Failpoint::LateProposed) {
                 // ONCE-2
                 Some(ConsensusError::NotReady)
             } else {
-                judge
-                    .command(&proposal.command, self.me, from_ms..=until_ms)
-                    .err()
-                    .map(refused)
+                judge.command(&proposal.command, self.me, from_ms..=until_ms).err().map(refused)
             };
             if let Some(why) = refusal {
                 self.replies.proposed(proposal.call, Err(why));
@@ -136,66 +116,36 @@ impl Author {
             taken.push(proposal);
         }
         self.waiting_since = now;
-        let commands = u32::try_from(taken.len())
-            .ok()
-            .filter(|commands| *commands > 0)?;
+        let commands = u32::try_from(taken.len()).ok().filter(|commands| *commands > 0)?;
         let body = Body::of(taken.iter().map(|proposal| &proposal.command[..]));
         self.last_number = self.last_number.max(judge.tip.number_of(self.me)) + 1;
-        let head = BundleHead {
-            author: self.me,
-            number: self.last_number,
-            from_ms,
-            until_ms,
-            commands,
-            body: body.hash(),
-        };
-        let bundle = Bundle {
-            signed: head.signed(judge.keys),
-            body,
-        };
+        let head =
+            BundleHead { author: self.me, number: self.last_number, from_ms, until_ms, commands, body: body.hash() };
+        let bundle = Bundle { signed: head.signed(judge.keys), body };
         let calls = taken.into_iter().map(|proposal| proposal.call).collect();
-        self.open.push(Open {
-            bundle: bundle.clone(),
-            calls,
-            made_at: now,
-            sent_at: now,
-        });
+        self.open.push(Open { bundle: bundle.clone(), calls, made_at: now, sent_at: now });
         Some(bundle)
     }
 
     /// Takes a decided block, whose entries begin at `index`, and the tip after it. Returns the calls that it has, with the indexes of their
     /// entries. Those that no later block can have are refused: that is certain, and the gateway asks again.
-    pub(super) fn decided(
-        &mut self,
-        header: &Header,
-        mut index: u64,
-        tip: &Tip,
-    ) -> Vec<(u64, Call)> {
+    pub(super) fn decided(&mut self, header: &Header, mut index: u64, tip: &Tip) -> Vec<(u64, Call)> {
         let mut decided = Vec::new();
         for signed in &header.bundles {
-            if let Some(at) = self
-                .open
-                .iter()
-                .position(|open| open.bundle.signed.head == signed.head)
-            {
+            if let Some(at) = self.open.iter().position(|open| open.bundle.signed.head == signed.head) {
                 decided.extend((index..).zip(self.open.remove(at).calls));
             }
             index += u64::from(signed.head.commands);
         }
         let last = tip.number_of(self.me);
-        let is_dead = |open: &Open| {
-            open.bundle.signed.head.number <= last || open.bundle.signed.head.until_ms < tip.time_ms
-        };
+        let is_dead =
+            |open: &Open| open.bundle.signed.head.number <= last || open.bundle.signed.head.until_ms < tip.time_ms;
         self.give_up(is_dead, &ConsensusError::NotReady);
         decided
     }
 
     fn give_up(&mut self, which: impl Fn(&Open) -> bool, why: &ConsensusError) {
-        for call in self
-            .open
-            .extract_if(.., |open| which(open))
-            .flat_map(|open| open.calls)
-        {
+        for call in self.open.extract_if(.., |open| which(open)).flat_map(|open| open.calls) {
             self.replies.proposed(call, Err(why.clone()));
         }
     }
@@ -207,23 +157,13 @@ impl Author {
 
     /// Refuses the commands that are late, and returns the bundles that have to be sent again.
     pub(super) fn tick(&mut self, now: u64) -> Vec<Bundle> {
-        while self
-            .waiting
-            .front()
-            .is_some_and(|first| first.until.is_over() && !failpoint(Failpoint::LateProposed))
+        while self.waiting.front().is_some_and(|first| first.until.is_over() && !failpoint(Failpoint::LateProposed))
             && let Some(late) = self.take_waiting()
         {
-            self.replies
-                .proposed(late.call, Err(ConsensusError::NotReady));
+            self.replies.proposed(late.call, Err(ConsensusError::NotReady));
         }
-        self.give_up(
-            |open| now > open.made_at + OPEN_MS_MAX,
-            &ConsensusError::Uncertain,
-        );
-        let due = self
-            .open
-            .iter_mut()
-            .filter(|open| now >= open.sent_at + RESEND_MS);
+        self.give_up(|open| now > open.made_at + OPEN_MS_MAX, &ConsensusError::Uncertain);
+        let due = self.open.iter_mut().filter(|open| now >= open.sent_at + RESEND_MS);
         due.map(|open| {
             open.sent_at = now;
             open.bundle.clone()
@@ -241,8 +181,6 @@ fn too_large(bytes: usize, most: usize) -> ConsensusError {
 fn refused(refusal: Refusal) -> ConsensusError {
     match refusal {
         Refusal::Forbidden(why) => ConsensusError::Forbidden(why),
-        Refusal::Malformed(what) => {
-            ConsensusError::Refused(format!("no validator would take {what}"))
-        }
+        Refusal::Malformed(what) => ConsensusError::Refused(format!("no validator would take {what}")),
     }
 }

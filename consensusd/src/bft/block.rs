@@ -50,9 +50,7 @@ impl Body {
         let mut rest = self.0.clone();
         std::iter::from_fn(move || {
             let whole = std::mem::take(&mut rest);
-            let end = whole
-                .first_chunk()
-                .map(|bytes| 4 + u32::from_le_bytes(*bytes) as usize);
+            let end = whole.first_chunk().map(|bytes| 4 + u32::from_le_bytes(*bytes) as usize);
             let Some(end) = end.filter(|end| *end <= whole.len()) else {
                 return (!whole.is_empty()).then_some(None);
             };
@@ -92,10 +90,7 @@ impl BundleHead {
 
     /// Signs it with this node's key.
     pub fn signed(self, keys: &Keys) -> SignedHead {
-        SignedHead {
-            head: self,
-            signature: keys.sign(Purpose::Bundle, &self),
-        }
+        SignedHead { head: self, signature: keys.sign(Purpose::Bundle, &self) }
     }
 }
 
@@ -155,10 +150,7 @@ impl Header {
 
     /// How many commands the block has.
     pub fn commands(&self) -> u64 {
-        self.bundles
-            .iter()
-            .map(|signed| u64::from(signed.head.commands))
-            .sum()
+        self.bundles.iter().map(|signed| u64::from(signed.head.commands)).sum()
     }
 }
 
@@ -182,7 +174,6 @@ impl Block {
     pub fn is_whole(&self, is_known: impl Fn(&SignedHead, &Body) -> bool) -> bool {
         let mut bundles = self.bundles();
         self.header.bundles.len() == self.bodies.len()
-            && bundles
-                .all(|(signed, body)| is_known(signed, body) || body.hash() == signed.head.body)
+            && bundles.all(|(signed, body)| is_known(signed, body) || body.hash() == signed.head.body)
     }
 }

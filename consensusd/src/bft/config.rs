@@ -132,9 +132,7 @@ pub enum Change {
 
 /// The key, unless it is no point of the curve or one whose signatures anybody can make (BFT-13).
 pub(super) fn strong_key(bytes: &[u8]) -> Option<VerifyingKey> {
-    VerifyingKey::try_from(bytes)
-        .ok()
-        .filter(|key| !key.is_weak())
+    VerifyingKey::try_from(bytes).ok().filter(|key| !key.is_weak())
 }
 
 impl ClusterConfig {
@@ -145,10 +143,7 @@ impl ClusterConfig {
 
     /// The members: validators, and nodes that join.
     pub fn members(&self) -> impl Iterator<Item = NodeId> + Clone {
-        let there = self
-            .nodes
-            .iter()
-            .filter(|(_, row)| row.state != NodeState::Removed);
+        let there = self.nodes.iter().filter(|(_, row)| row.state != NodeState::Removed);
         there.map(|(id, _)| *id)
     }
 
@@ -204,11 +199,7 @@ impl ClusterConfig {
         let mut next = self.clone();
         next.number += 1;
         match change {
-            Change::Add {
-                facts,
-                public_key,
-                replaces,
-            } => {
+            Change::Add { facts, public_key, replaces } => {
                 self.check_newcomer(facts, public_key, *replaces)?;
                 let row = NodeRow {
                     public_key: Bytes::copy_from_slice(public_key),
@@ -218,10 +209,7 @@ impl ClusterConfig {
                 next.nodes.insert(self.next_node(), row);
             }
             Change::Promote(node) => {
-                let row = next
-                    .nodes
-                    .get_mut(node)
-                    .filter(|row| row.state == NodeState::Joining);
+                let row = next.nodes.get_mut(node).filter(|row| row.state == NodeState::Joining);
                 let row = row.ok_or("that node does not join")?;
                 row.state = NodeState::Member;
                 if let Some(old) = row.replaces.and_then(|old| next.nodes.get_mut(&old)) {
@@ -229,15 +217,10 @@ impl ClusterConfig {
                 }
             }
             Change::Remove(node) => {
-                let row = next
-                    .nodes
-                    .get_mut(node)
-                    .filter(|row| row.state != NodeState::Removed);
+                let row = next.nodes.get_mut(node).filter(|row| row.state != NodeState::Removed);
                 row.ok_or("that node is no member")?.state = NodeState::Removed;
                 if next.validators().count() < BFT_VALIDATORS_MIN {
-                    return Err(format!(
-                        "BFT mode needs {BFT_VALIDATORS_MIN} validators: add another one first"
-                    ));
+                    return Err(format!("BFT mode needs {BFT_VALIDATORS_MIN} validators: add another one first"));
                 }
             }
             Change::Guard { prefix, keys } if keys.is_empty() => {
@@ -252,12 +235,7 @@ impl ClusterConfig {
         Ok(next)
     }
 
-    fn check_newcomer(
-        &self,
-        facts: &Facts,
-        key: &PublicKey,
-        replaces: Option<NodeId>,
-    ) -> Result<(), String> {
+    fn check_newcomer(&self, facts: &Facts, key: &PublicKey, replaces: Option<NodeId>) -> Result<(), String> {
         if strong_key(key).is_none() {
             return Err("its key is not valid".into());
         }
@@ -270,9 +248,7 @@ impl ClusterConfig {
         for (id, row) in &self.nodes {
             let name = &row.facts.name;
             if row.public_key == key[..] || row.facts.incarnation == facts.incarnation {
-                return Err(format!(
-                    "it runs on the data directory of {name}: empty that first"
-                ));
+                return Err(format!("it runs on the data directory of {name}: empty that first"));
             }
             let stays = row.state != NodeState::Removed && Some(*id) != replaces;
             if stays && (*name == facts.name || row.facts.addr == facts.addr) {

@@ -22,12 +22,7 @@ pub(super) struct Doubt {
 impl Doubt {
     pub(super) fn new(me: NodeId, abstains_until: u64) -> Doubt {
         let number = u64::try_from(RandomId::draw().0 >> 64).expect("64 bits");
-        Doubt {
-            number,
-            answered: BTreeSet::from([me]),
-            is_cleared: failpoint(Failpoint::NotAsked),
-            abstains_until,
-        }
+        Doubt { number, answered: BTreeSet::from([me]), is_cleared: failpoint(Failpoint::NotAsked), abstains_until }
     }
 
     pub(super) fn is_cleared(&self) -> bool {
@@ -46,10 +41,7 @@ impl Doubt {
 
     /// Counts the answers.
     pub(super) fn count(&mut self, config: &ClusterConfig) {
-        let answers = self
-            .answered
-            .iter()
-            .filter(|node| config.is_validator(**node));
+        let answers = self.answered.iter().filter(|node| config.is_validator(**node));
         self.is_cleared |= answers.count() >= config.quorum();
     }
 }

@@ -40,9 +40,8 @@ impl Early {
     pub(super) fn take(&mut self, height: u64) -> Vec<(NodeId, Message)> {
         let mut due = Vec::new();
         for (from, queue) in &mut self.0 {
-            let (now, later): (VecDeque<_>, _) = std::mem::take(queue)
-                .into_iter()
-                .partition(|it| it.height() <= Some(height));
+            let (now, later): (VecDeque<_>, _) =
+                std::mem::take(queue).into_iter().partition(|it| it.height() <= Some(height));
             due.extend(now.into_iter().map(|message| (*from, message)));
             *queue = later;
         }
@@ -52,10 +51,7 @@ impl Early {
 
     /// Whether a message of this height waits.
     pub(super) fn has(&self, height: u64) -> bool {
-        self.0
-            .values()
-            .flatten()
-            .any(|message| message.height() == Some(height))
+        self.0.values().flatten().any(|message| message.height() == Some(height))
     }
 
     /// The most messages that one sender has here.

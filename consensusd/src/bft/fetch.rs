@@ -31,13 +31,7 @@ impl Fetch {
     }
 
     /// The node to ask now. They take turns. `is_far`: no votes that are on their way will help.
-    pub(super) fn next(
-        &mut self,
-        height: u64,
-        peers: &Peers,
-        is_far: bool,
-        now: u64,
-    ) -> Option<NodeId> {
+    pub(super) fn next(&mut self, height: u64, peers: &Peers, is_far: bool, now: u64) -> Option<NodeId> {
         if let Some((node, _)) = self.open.filter(|(_, at)| now >= at + self.limit_ms()) {
             self.misses += 1;
             self.failed(node, now);
@@ -48,11 +42,7 @@ impl Fetch {
         if self.open.is_some() || !is_far && now < self.behind_since? + PATIENCE_MS {
             return None;
         }
-        let free = ahead.into_iter().filter(|node| {
-            self.paused_until
-                .get(node)
-                .is_none_or(|until| now >= *until)
-        });
+        let free = ahead.into_iter().filter(|node| self.paused_until.get(node).is_none_or(|until| now >= *until));
         let node = free.min_by_key(|node| (Some(*node) <= self.last_asked, *node))?;
         (self.open, self.last_asked) = (Some((node, now)), Some(node));
         Some(node)
@@ -69,8 +59,7 @@ impl Fetch {
     /// A node has given nothing.
     pub(super) fn failed(&mut self, node: NodeId, now: u64) {
         self.open.take_if(|(asked, _)| *asked == node);
-        self.paused_until
-            .insert(node, now + PAUSE_LIMITS * LIMIT_MS.0);
+        self.paused_until.insert(node, now + PAUSE_LIMITS * LIMIT_MS.0);
     }
 
     /// This node has another last block, by whatever way.

@@ -76,15 +76,9 @@ impl Founding {
     /// Signs it with this node's key.
     pub fn signed(self, secret: &SigningKey) -> SignedFounding {
         let signature = secret.sign(&self.text());
-        let (public_key, signature) = (
-            secret.verifying_key().to_bytes(),
-            Signature([*signature.r_bytes(), *signature.s_bytes()]),
-        );
-        SignedFounding {
-            message: self,
-            public_key,
-            signature,
-        }
+        let (public_key, signature) =
+            (secret.verifying_key().to_bytes(), Signature([*signature.r_bytes(), *signature.s_bytes()]));
+        SignedFounding { message: self, public_key, signature }
     }
 }
 
@@ -98,9 +92,7 @@ impl SignedFounding {
     pub fn verified(self) -> Option<Founding> {
         let Signature([r, s]) = self.signature;
         let signature = ed25519_dalek::Signature::from_components(r, s);
-        strong_key(&self.public_key)?
-            .verify_strict(&self.message.text(), &signature)
-            .ok()?;
+        strong_key(&self.public_key)?.verify_strict(&self.message.text(), &signature).ok()?;
         Some(self.message)
     }
 }
@@ -129,22 +121,9 @@ impl Founder {
         terms: Terms,
     ) -> Founder {
         let is_durable = saved.is_some();
-        let saved = saved.unwrap_or(Saved {
-            terms,
-            genesis: None,
-            signatures: BTreeMap::new(),
-        });
+        let saved = saved.unwrap_or(Saved { terms, genesis: None, signatures: BTreeMap::new() });
         let terms = BTreeMap::from([(me, saved.terms.clone())]);
-        Founder {
-            me,
-            formed,
-            secret,
-            saved,
-            is_durable,
-            is_saving: false,
-            terms,
-            others: Vec::new(),
-        }
+        Founder { me, formed, secret, saved, is_durable, is_saving: false, terms, others: Vec::new() }
     }
 
     /// The record to save, if there is news. [`Founder::saved`] has to follow.
@@ -152,10 +131,7 @@ impl Founder {
         if self.is_durable || std::mem::replace(&mut self.is_saving, true) {
             return None;
         }
-        Some(NodeRecord {
-            name: GENESIS.into(),
-            value: encode(&self.saved).into(),
-        })
+        Some(NodeRecord { name: GENESIS.into(), value: encode(&self.saved).into() })
     }
 
     /// To be called when the record is durable.
@@ -165,8 +141,7 @@ impl Founder {
 
     /// What the other members are told; `None`: it is not durable yet.
     pub fn message(&self) -> Option<Founding> {
-        self.is_durable
-            .then(|| Founding::Terms(self.saved.terms.clone(), self.saved.signatures.clone()))
+        self.is_durable.then(|| Founding::Terms(self.saved.terms.clone(), self.saved.signatures.clone()))
     }
 
     /// Whether these are the signatures of all members.
@@ -176,23 +151,15 @@ impl Founder {
 
     /// The genesis, once all have signed it.
     pub fn genesis(&self) -> Option<&Genesis> {
-        self.saved
-            .genesis
-            .as_ref()
-            .filter(|_| self.is_durable && self.is_complete(&self.saved.signatures))
+        self.saved.genesis.as_ref().filter(|_| self.is_durable && self.is_complete(&self.saved.signatures))
     }
 
     /// Takes a member's message. They are repeated, so that none counts while a record is written.
     pub fn take(&mut self, from: NodeId, terms: Terms, signatures: &BTreeMap<NodeId, Signature>) {
         let member = self.formed.members.iter().find(|member| member.id == from);
         // The id of its data directory is what this node has found by dialling it. So nobody else can name its key.
-        let is_own_key =
-            member.is_some_and(|it| it.facts.incarnation == incarnation_of(&terms.public_key));
-        if !self.is_durable
-            || !is_own_key
-            || strong_key(&terms.public_key).is_none()
-            || self.genesis().is_some()
-        {
+        let is_own_key = member.is_some_and(|it| it.facts.incarnation == incarnation_of(&terms.public_key));
+        if !self.is_durable || !is_own_key || strong_key(&terms.public_key).is_none() || self.genesis().is_some() {
             return;
         }
         self.terms.insert(from, terms);
@@ -203,10 +170,7 @@ impl Founder {
         let genesis = self.saved.genesis.take().unwrap_or_else(|| self.make());
         let keys = Keys::new(&genesis.config, self.secret.clone());
         self.saved.genesis = Some(genesis);
-        self.saved
-            .signatures
-            .entry(self.me)
-            .or_insert_with(|| keys.sign(Purpose::Genesis, &()));
+        self.saved.signatures.entry(self.me).or_insert_with(|| keys.sign(Purpose::Genesis, &()));
         for (node, signature) in signatures {
             if self.saved.signatures.contains_key(node) {
                 continue;
@@ -228,20 +192,8 @@ impl Founder {
         let settings: Vec<&Settings> = self.terms.values().map(|terms| &terms.settings).collect();
         let settings = Settings::agreed(&settings);
         let time_ms = median(self.terms.values().map(|terms| terms.time_ms));
-        let genesis = sha256(&[
-            b"maree-db/bft/genesis\n",
-            &encode(&(self.formed.cluster, &nodes, &settings, time_ms)),
-        ]);
-        Genesis {
-            config: ClusterConfig {
-                genesis,
-                number: 0,
-                nodes,
-                settings,
-                guards: BTreeMap::new(),
-            },
-            time_ms,
-        }
+        let genesis = sha256(&[b"maree-db/bft/genesis\n", &encode(&(self.formed.cluster, &nodes, &settings, time_ms))]);
+        Genesis { config: ClusterConfig { genesis, number: 0, nodes, settings, guards: BTreeMap::new() }, time_ms }
     }
 
     /// What it waits for, and the addresses of those members. `None`: for nobody.
@@ -250,17 +202,10 @@ impl Founder {
             Some(_) => self.saved.signatures.contains_key(id),
             None => self.terms.contains_key(id),
         };
-        let missing = self
-            .formed
-            .members
-            .iter()
-            .filter(|member| !has_come(&member.id));
+        let missing = self.formed.members.iter().filter(|member| !has_come(&member.id));
         let names = missing.clone().map(|member| member.facts.name.as_str());
         let names = names.collect::<Vec<_>>().join(", ");
-        if missing
-            .clone()
-            .any(|member| self.others.contains(&member.id))
-        {
+        if missing.clone().any(|member| self.others.contains(&member.id)) {
             let why = format!(
                 "the members have signed different geneses, and {names} none like this node's: one of them has told different things to different nodes. \
                  Stop all nodes, empty their data directories, in which nothing is yet, and start those that you trust"
@@ -268,11 +213,6 @@ impl Founder {
             return Some((why, Vec::new()));
         }
         let addrs: Vec<String> = missing.map(|member| member.facts.addr.clone()).collect();
-        (!addrs.is_empty()).then(|| {
-            (
-                format!("waiting until all members have signed the genesis: {names}"),
-                addrs,
-            )
-        })
+        (!addrs.is_empty()).then(|| (format!("waiting until all members have signed the genesis: {names}"), addrs))
     }
 }

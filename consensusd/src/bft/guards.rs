@@ -42,11 +42,7 @@ fn has_put_on_expiry(op: &Op) -> bool {
 }
 
 /// BFT-19: each guard over a key that either branch may write has the signer's key.
-pub(super) fn check(
-    config: &ClusterConfig,
-    txn: &Txn,
-    signer: Option<&[u8; 32]>,
-) -> Result<(), Refusal> {
+pub(super) fn check(config: &ClusterConfig, txn: &Txn, signer: Option<&[u8; 32]>) -> Result<(), Refusal> {
     if txn.ops().any(has_put_on_expiry) {
         let why = "in BFT mode no key is written when another one ends (on_expiry, put_back)";
         return Err(Refusal::Forbidden(why.into()));
@@ -55,17 +51,12 @@ pub(super) fn check(
         let is_signed = signer.is_some_and(|signer| keys.contains(signer));
         for op in txn.ops().filter(|op| may_write(op, prefix)) {
             let why = match op {
-                Op::PutExpiring {
-                    life: Life::Lease(_),
-                    ..
-                } => "can have no lease, which anybody may revoke",
+                Op::PutExpiring { life: Life::Lease(_), .. } => "can have no lease, which anybody may revoke",
                 _ if is_signed => continue,
                 _ => "no key of that guard has signed this write",
             };
             let prefix = prefix.escape_ascii();
-            return Err(Refusal::Forbidden(format!(
-                "keys that begin with '{prefix}' are guarded, and {why}"
-            )));
+            return Err(Refusal::Forbidden(format!("keys that begin with '{prefix}' are guarded, and {why}")));
         }
     }
     Ok(())

@@ -32,18 +32,14 @@ pub enum Entry {
 /// # Errors
 /// One of them cannot be read.
 pub(super) fn entries_of(height: u64, entries: &[LogEntry]) -> Result<Vec<Entry>, String> {
-    let of_height = entries
-        .iter()
-        .filter(|entry| entry.position.term == height && !failpoint(Failpoint::JournalForgotten));
+    let of_height =
+        entries.iter().filter(|entry| entry.position.term == height && !failpoint(Failpoint::JournalForgotten));
     let decode = |entry: &LogEntry| match &entry.body {
         EntryBody::Normal(bytes) => decode_record(bytes).ok(),
         _ => None,
     };
     of_height
-        .map(|entry| {
-            decode(entry)
-                .ok_or_else(|| format!("entry {} of the journal cannot be read", entry.position))
-        })
+        .map(|entry| decode(entry).ok_or_else(|| format!("entry {} of the journal cannot be read", entry.position)))
         .collect()
 }
 
@@ -63,13 +59,7 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn new(last: Option<LogPosition>, append_bytes: usize) -> Journal {
-        Journal {
-            last,
-            append_bytes,
-            unwritten: Vec::new(),
-            fresh: Vec::new(),
-            held: VecDeque::new(),
-        }
+        Journal { last, append_bytes, unwritten: Vec::new(), fresh: Vec::new(), held: VecDeque::new() }
     }
 
     pub(super) fn record(&mut self, height: u64, entry: Entry) {
@@ -88,19 +78,10 @@ impl Journal {
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for (term, entry) in self.unwritten.drain(..) {
-            let position = LogPosition {
-                term,
-                index: self.last.map_or(0, |last| last.index + 1),
-            };
-            let entry = [LogEntry {
-                position,
-                body: EntryBody::Normal(encode(&entry).into()),
-            }];
+            let position = LogPosition { term, index: self.last.map_or(0, |last| last.index + 1) };
+            let entry = [LogEntry { position, body: EntryBody::Normal(encode(&entry).into()) }];
             if bytes + entry_bytes(&entry) > self.append_bytes && !entries.is_empty() {
-                storage.write(ToStorage::Append {
-                    group: JOURNAL,
-                    entries: std::mem::take(&mut entries),
-                });
+                storage.write(ToStorage::Append { group: JOURNAL, entries: std::mem::take(&mut entries) });
                 bytes = 0;
             }
             bytes += entry_bytes(&entry);
@@ -108,19 +89,12 @@ impl Journal {
             self.last = Some(position);
         }
         if !entries.is_empty() {
-            storage.write(ToStorage::Append {
-                group: JOURNAL,
-                entries,
-            });
+            storage.write(ToStorage::Append { group: JOURNAL, entries });
         }
         let mark = storage.mark();
         for (to, message) in self.fresh.drain(..) {
             // What is sent again while the disk stalls waits once.
-            if !self
-                .held
-                .iter()
-                .any(|held| (&held.1, &held.2) == (&to, &message))
-            {
+            if !self.held.iter().any(|held| (&held.1, &held.2) == (&to, &message)) {
                 self.held.push_back((mark, to, message));
             }
         }
@@ -128,12 +102,9 @@ impl Journal {
 
     /// The next message that may leave.
     pub(super) fn release(&mut self, storage: &Storage) -> Option<(To, Message)> {
-        let is_free = |(mark, ..): &mut (u64, To, Message)| {
-            storage.is_durable(*mark) || failpoint(Failpoint::SentBeforeDurable)
-        };
-        self.held
-            .pop_front_if(is_free)
-            .map(|(_, to, message)| (to, message))
+        let is_free =
+            |(mark, ..): &mut (u64, To, Message)| storage.is_durable(*mark) || failpoint(Failpoint::SentBeforeDurable);
+        self.held.pop_front_if(is_free).map(|(_, to, message)| (to, message))
     }
 
     /// To be called before the entries of a decided block are queued: its certificate may have a precommit of this node that is not written yet.
@@ -145,10 +116,7 @@ impl Journal {
     /// To be called after that. The ring keeps the order, so that the block is on disk when its journal is gone.
     pub(super) fn purge(&self, height: u64, storage: &mut Storage) {
         if let Some(upto) = self.last.filter(|_| height.is_multiple_of(PURGE_HEIGHTS)) {
-            storage.write(ToStorage::Purge {
-                group: JOURNAL,
-                upto,
-            });
+            storage.write(ToStorage::Purge { group: JOURNAL, upto });
         }
     }
 }

@@ -44,11 +44,7 @@ impl Keys {
     pub fn new(config: &ClusterConfig, secret: Arc<SigningKey>) -> Keys {
         let nodes = config.nodes.iter();
         let public = nodes.filter_map(|(id, row)| Some((*id, strong_key(&row.public_key)?)));
-        Keys {
-            genesis: config.genesis,
-            secret,
-            public: public.collect(),
-        }
+        Keys { genesis: config.genesis, secret, public: public.collect() }
     }
 
     pub(super) fn secret(&self) -> &Arc<SigningKey> {
@@ -85,13 +81,7 @@ impl Keys {
     }
 
     /// Whether a node has signed this.
-    pub fn is_signed(
-        &self,
-        node: NodeId,
-        purpose: Purpose,
-        content: &impl Serialize,
-        signature: &Signature,
-    ) -> bool {
+    pub fn is_signed(&self, node: NodeId, purpose: Purpose, content: &impl Serialize, signature: &Signature) -> bool {
         let Some(key) = self.public.get(&node) else {
             return false;
         };

@@ -12,9 +12,7 @@ use super::validate::Judge;
 use super::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
 use crate::messages::tamperlock::ChainResponse;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{
-    Command, IdempotencyKey, Op, SessionRef, Txn, encode_command,
-};
+use mareedb_ipc::wire::lasting::command::{Command, IdempotencyKey, Op, SessionRef, Txn, encode_command};
 use mareedb_ipc::wire::lasting::log::SnapshotChunk;
 use mareedb_ipc::wire::{NodeId, RandomId, decode_record};
 use mareedb_trust::hash::Hash;
@@ -77,9 +75,7 @@ impl Lie {
 
     /// The way of this name, in small letters.
     pub fn named(name: &str) -> Option<Lie> {
-        Lie::ALL
-            .into_iter()
-            .find(|lie| format!("{lie:?}").to_lowercase() == name)
+        Lie::ALL.into_iter().find(|lie| format!("{lie:?}").to_lowercase() == name)
     }
 }
 
@@ -97,14 +93,8 @@ pub(super) struct Liar {
 }
 
 fn put(key: &'static str) -> Txn {
-    let put = Op::Put {
-        key: key.into(),
-        value: "by a liar".into(),
-    };
-    Txn {
-        success: vec![put],
-        ..Txn::default()
-    }
+    let put = Op::Put { key: key.into(), value: "by a liar".into() };
+    Txn { success: vec![put], ..Txn::default() }
 }
 
 /// What a node that lies in this way responds to a request: a forger adds a pair to a part of a snapshot.
@@ -152,20 +142,12 @@ impl Liar {
     }
 
     /// What is sent in the place of a message. Its first lie is logged, so that a test knows that there was one.
-    pub(super) fn instead_of(
-        &mut self,
-        to: To,
-        message: Message,
-        judge: Judge<'_>,
-    ) -> Vec<(To, Message)> {
+    pub(super) fn instead_of(&mut self, to: To, message: Message, judge: Judge<'_>) -> Vec<(To, Message)> {
         let honest = (!self.has_lied).then(|| (to, message.clone()));
         let sent = self.lies_for(to, message, judge);
-        let is_withheld = sent.len() + 1 < judge.config.members().count()
-            && sent.iter().all(|(to, _)| *to != To::All);
+        let is_withheld = sent.len() + 1 < judge.config.members().count() && sent.iter().all(|(to, _)| *to != To::All);
         if honest.is_some_and(|(to, honest)| {
-            sent.is_empty()
-                || to == To::All && is_withheld
-                || sent.iter().any(|(_, sent)| *sent != honest)
+            sent.is_empty() || to == To::All && is_withheld || sent.iter().any(|(_, sent)| *sent != honest)
         }) {
             self.has_lied = true;
             tracing::warn!(lie = ?self.lie, "this node has sent its first lie");
@@ -175,10 +157,7 @@ impl Liar {
 
     fn lies_for(&mut self, to: To, message: Message, judge: Judge<'_>) -> Vec<(To, Message)> {
         let me = self.me;
-        let others = judge
-            .config
-            .members()
-            .filter(|node| *node != me && (to == To::All || to == To::One(*node)));
+        let others = judge.config.members().filter(|node| *node != me && (to == To::All || to == To::One(*node)));
         let tip = judge.tip;
         match (self.lie, message) {
             (Lie::Silent, message @ Message::Status(_)) => vec![(to, message)],
@@ -187,48 +166,25 @@ impl Liar {
                 let other = self.contrary(&message, judge);
                 let is_deceived = |node: NodeId| (node.0 + tip.height).is_multiple_of(2);
                 others
-                    .map(|node| {
-                        (
-                            To::One(node),
-                            if is_deceived(node) {
-                                other.clone()
-                            } else {
-                                message.clone()
-                            },
-                        )
-                    })
+                    .map(|node| (To::One(node), if is_deceived(node) { other.clone() } else { message.clone() }))
                     .collect()
             }
-            (
-                Lie::Withhold,
-                message @ (Message::Vote(_) | Message::Proposal(..) | Message::Bundle(_)),
-            ) => {
+            (Lie::Withhold, message @ (Message::Vote(_) | Message::Proposal(..) | Message::Bundle(_))) => {
                 let mut few: Vec<NodeId> = others.collect();
                 let count = few.len();
                 few.rotate_left(usize::try_from(tip.height % count.max(1) as u64).unwrap_or(0));
                 few.truncate(judge.config.quorum() - 1 - usize::from(tip.height.is_multiple_of(3)));
-                few.into_iter()
-                    .map(|node| (To::One(node), message.clone()))
-                    .collect()
+                few.into_iter().map(|node| (To::One(node), message.clone())).collect()
             }
             (Lie::Forge, Message::Vote(signed))
-                if signed.slot().step == Step::Precommit
-                    && self.for_swapped(signed.vote).is_none() =>
+                if signed.slot().step == Step::Precommit && self.for_swapped(signed.vote).is_none() =>
             {
-                let forged =
-                    (0..2).flat_map(|more| Liar::in_the_name_of_the_next(signed, more, judge));
-                [(to, Message::Vote(signed))]
-                    .into_iter()
-                    .chain(forged)
-                    .collect()
+                let forged = (0..2).flat_map(|more| Liar::in_the_name_of_the_next(signed, more, judge));
+                [(to, Message::Vote(signed))].into_iter().chain(forged).collect()
             }
-            (Lie::Forge, Message::Status(status)) => vec![(
-                to,
-                Message::Status(Status {
-                    height: status.height + 1,
-                    ..status
-                }),
-            )],
+            (Lie::Forge, Message::Status(status)) => {
+                vec![(to, Message::Status(Status { height: status.height + 1, ..status }))]
+            }
             (Lie::Forge, Message::Blocks(from, Some(blocks))) => {
                 vec![(to, Message::Blocks(from, Some(self.forged(blocks, judge))))]
             }
@@ -243,33 +199,20 @@ impl Liar {
             (Lie::Ahead, Message::Height(number, _)) => {
                 vec![(to, Message::Height(number, u64::MAX))]
             }
-            (Lie::Ahead, Message::Status(status)) => vec![(
-                to,
-                Message::Status(Status {
-                    height: u64::MAX,
-                    entries: u64::MAX,
-                    ..status
-                }),
-            )],
+            (Lie::Ahead, Message::Status(status)) => {
+                vec![(to, Message::Status(Status { height: u64::MAX, entries: u64::MAX, ..status }))]
+            }
             (Lie::Ahead, Message::Snapshot(height, Offered::Ready(handle, mut offer))) => {
                 offer.tip.time_ms = u64::MAX;
                 vec![(to, Message::Snapshot(height, Offered::Ready(handle, offer)))]
             }
-            (Lie::Flood, message @ Message::Status(_)) => self
-                .flood(judge)
-                .chain([message])
-                .map(|it| (to, it))
-                .collect(),
+            (Lie::Flood, message @ Message::Status(_)) => {
+                self.flood(judge).chain([message]).map(|it| (to, it)).collect()
+            }
             (Lie::Replay, Message::Vote(signed)) => {
                 self.old_votes.push_back(signed);
-                let old = (self.old_votes.len() > OVERHEARD_MAX)
-                    .then(|| self.old_votes.pop_front())
-                    .flatten();
-                [signed]
-                    .into_iter()
-                    .chain(old)
-                    .map(|it| (to, Message::Vote(it)))
-                    .collect()
+                let old = (self.old_votes.len() > OVERHEARD_MAX).then(|| self.old_votes.pop_front()).flatten();
+                [signed].into_iter().chain(old).map(|it| (to, Message::Vote(it))).collect()
             }
             (_, Message::Proposal(signed, block))
                 if signed.slot().validator == self.me && signed.vote.valid_round.is_none() =>
@@ -277,13 +220,9 @@ impl Liar {
                 let block = self.spoiled(*block, judge);
                 vec![(to, self.proposal_of(signed, block, judge))]
             }
-            (_, Message::Vote(signed)) => vec![(
-                to,
-                Message::Vote(
-                    self.for_swapped(signed.vote)
-                        .map_or(signed, |vote| vote.signed(judge.keys)),
-                ),
-            )],
+            (_, Message::Vote(signed)) => {
+                vec![(to, Message::Vote(self.for_swapped(signed.vote).map_or(signed, |vote| vote.signed(judge.keys))))]
+            }
             (_, message) => vec![(to, message)],
         }
     }
@@ -291,62 +230,26 @@ impl Liar {
     fn proposal_of(&mut self, honest: SignedVote, block: Block, judge: Judge<'_>) -> Message {
         let id = block.header.id();
         self.swapped = honest.vote.block.zip(Some(id));
-        Message::Proposal(
-            Vote {
-                block: Some(id),
-                ..honest.vote
-            }
-            .signed(judge.keys),
-            Box::new(block),
-        )
+        Message::Proposal(Vote { block: Some(id), ..honest.vote }.signed(judge.keys), Box::new(block))
     }
 
     /// A proposal for the height after this vote, sent to who proposes there in that one's own name.
-    fn in_the_name_of_the_next(
-        signed: SignedVote,
-        time_ms: u64,
-        judge: Judge<'_>,
-    ) -> Option<(To, Message)> {
+    fn in_the_name_of_the_next(signed: SignedVote, time_ms: u64, judge: Judge<'_>) -> Option<(To, Message)> {
         let height = signed.slot().height + 1;
-        let validator = *Tip {
-            height: height - 1,
-            ..judge.tip.clone()
-        }
-        .proposers(judge.config)
-        .first()?;
-        let block = Block {
-            header: Header {
-                height,
-                time_ms,
-                ..Header::default()
-            },
-            bodies: Vec::new(),
-        };
+        let validator = *Tip { height: height - 1, ..judge.tip.clone() }.proposers(judge.config).first()?;
+        let block = Block { header: Header { height, time_ms, ..Header::default() }, bodies: Vec::new() };
         let vote = Vote {
-            slot: Slot {
-                height,
-                round: 0,
-                step: Step::Propose,
-                validator,
-            },
+            slot: Slot { height, round: 0, step: Step::Propose, validator },
             block: Some(block.header.id()),
             valid_round: None,
         };
-        Some((
-            To::One(validator),
-            Message::Proposal(vote.signed(judge.keys), Box::new(block)),
-        ))
+        Some((To::One(validator), Message::Proposal(vote.signed(judge.keys), Box::new(block))))
     }
 
     /// The same vote for the block that it has proposed in the place of the honest one.
     fn for_swapped(&self, vote: Vote) -> Option<Vote> {
-        let (_, other) = self
-            .swapped
-            .filter(|(honest, _)| vote.block == Some(*honest))?;
-        Some(Vote {
-            block: Some(other),
-            ..vote
-        })
+        let (_, other) = self.swapped.filter(|(honest, _)| vote.block == Some(*honest))?;
+        Some(Vote { block: Some(other), ..vote })
     }
 
     /// A proposal of another valid block, or a vote for something else.
@@ -358,10 +261,7 @@ impl Liar {
                 self.proposal_of(*signed, block, judge)
             }
             Message::Vote(SignedVote { vote, .. }) => {
-                let other = Vote {
-                    block: vote.block.xor(Some([7; 32])),
-                    ..*vote
-                };
+                let other = Vote { block: vote.block.xor(Some([7; 32])), ..*vote };
                 Message::Vote(self.for_swapped(*vote).unwrap_or(other).signed(judge.keys))
             }
             other => other.clone(),
@@ -369,13 +269,7 @@ impl Liar {
     }
 
     /// A bundle in the name of an author, signed with the liar's key.
-    fn bundle(
-        author: NodeId,
-        number: u64,
-        time_ms: u64,
-        commands: &[Bytes],
-        judge: Judge<'_>,
-    ) -> Bundle {
+    fn bundle(author: NodeId, number: u64, time_ms: u64, commands: &[Bytes], judge: Judge<'_>) -> Bundle {
         let body = Body::of(commands.iter().map(|command| &command[..]));
         let commands = u32::try_from(commands.len()).expect("a few");
         let head = BundleHead {
@@ -386,45 +280,22 @@ impl Liar {
             commands,
             body: body.hash(),
         };
-        Bundle {
-            signed: head.signed(judge.keys),
-            body,
-        }
+        Bundle { signed: head.signed(judge.keys), body }
     }
 
     /// Commands that open a session of a node, and write in it.
     fn write_as(node: NodeId, idempotency: Option<IdempotencyKey>, txn: Txn) -> Vec<Bytes> {
         let session = RandomId::draw().owned_by(node);
-        let origin = SessionRef {
-            session,
-            sequence: 1,
-            low_water: 1,
-        };
-        let commands = [
-            Command::OpenSession { session, node },
-            Command::Write {
-                origin,
-                epoch: 1,
-                idempotency,
-                txn,
-            },
-        ];
+        let origin = SessionRef { session, sequence: 1, low_water: 1 };
+        let commands = [Command::OpenSession { session, node }, Command::Write { origin, epoch: 1, idempotency, txn }];
         commands.iter().map(encode_command).collect()
     }
 
     /// The identities of the writes that it has overheard, the last one first.
     fn writes(&self) -> impl Iterator<Item = (SessionRef, Option<IdempotencyKey>)> {
-        let commands = self
-            .overheard
-            .iter()
-            .rev()
-            .flat_map(|bundle| bundle.body.commands().flatten());
+        let commands = self.overheard.iter().rev().flat_map(|bundle| bundle.body.commands().flatten());
         commands.filter_map(|command| match decode_record(&command) {
-            Ok(Command::Write {
-                origin,
-                idempotency,
-                ..
-            }) => Some((origin, idempotency)),
+            Ok(Command::Write { origin, idempotency, .. }) => Some((origin, idempotency)),
             _ => None,
         })
     }
@@ -432,19 +303,11 @@ impl Liar {
     /// Its own block with the lie in it.
     fn spoiled(&self, mut block: Block, judge: Judge<'_>) -> Block {
         let (me, time_ms) = (self.me, block.header.time_ms);
-        let victim = judge
-            .config
-            .validators()
-            .find(|node| *node != me)
-            .unwrap_or(me);
+        let victim = judge.config.validators().find(|node| *node != me).unwrap_or(me);
         let (author, commands) = match self.lie {
             Lie::Future => {
                 return Block {
-                    header: Header {
-                        time_ms: time_ms + 3_600_000,
-                        bundles: Vec::new(),
-                        ..block.header
-                    },
+                    header: Header { time_ms: time_ms + 3_600_000, bundles: Vec::new(), ..block.header },
                     bodies: Vec::new(),
                 };
             }
@@ -452,9 +315,7 @@ impl Liar {
                 for old in self
                     .old
                     .iter()
-                    .filter(|old| {
-                        old.signed.head.number <= judge.tip.number_of(old.signed.head.author)
-                    })
+                    .filter(|old| old.signed.head.number <= judge.tip.number_of(old.signed.head.author))
                     .take(2)
                 {
                     block.header.bundles.push(old.signed);
@@ -465,62 +326,31 @@ impl Liar {
             Lie::Forge => (victim, Liar::write_as(victim, None, put(INVENTED))),
             Lie::Garbage => (me, vec![Bytes::from_static(b"\x01 no command")]),
             Lie::Hijack => {
-                let next = |(origin, _): (SessionRef, _)| SessionRef {
-                    sequence: origin.sequence + 1,
-                    ..origin
-                };
+                let next = |(origin, _): (SessionRef, _)| SessionRef { sequence: origin.sequence + 1, ..origin };
                 let write = |origin| {
-                    encode_command(&Command::Write {
-                        origin,
-                        epoch: 1,
-                        idempotency: None,
-                        txn: put(INVENTED),
-                    })
+                    encode_command(&Command::Write { origin, epoch: 1, idempotency: None, txn: put(INVENTED) })
                 };
                 (me, self.writes().map(next).map(write).take(4).collect())
             }
             Lie::Squat => {
                 let keys = self.writes().filter_map(|(_, key)| key).take(4);
-                (
-                    me,
-                    keys.flat_map(|key| Liar::write_as(me, Some(key), put(SQUATTED)))
-                        .collect(),
-                )
+                (me, keys.flat_map(|key| Liar::write_as(me, Some(key), put(SQUATTED))).collect())
             }
             _ => (me, Vec::new()),
         };
         if commands.is_empty() {
             return block;
         }
-        let bundle = Liar::bundle(
-            author,
-            judge.tip.number_of(author) + 1,
-            time_ms,
-            &commands,
-            judge,
-        );
-        let others = block
-            .bundles()
-            .filter(|(signed, _)| signed.head.author != author);
-        let all = [(bundle.signed, bundle.body)]
-            .into_iter()
-            .chain(others.map(|(signed, body)| (*signed, body.clone())));
+        let bundle = Liar::bundle(author, judge.tip.number_of(author) + 1, time_ms, &commands, judge);
+        let others = block.bundles().filter(|(signed, _)| signed.head.author != author);
+        let all =
+            [(bundle.signed, bundle.body)].into_iter().chain(others.map(|(signed, body)| (*signed, body.clone())));
         let (bundles, bodies): (Vec<SignedHead>, Vec<Body>) = all.unzip();
-        Block {
-            header: Header {
-                bundles,
-                ..block.header
-            },
-            bodies,
-        }
+        Block { header: Header { bundles, ..block.header }, bodies }
     }
 
     /// In the place of the first of these blocks one that it has made up, with its own precommit and invented ones of others.
-    fn forged(
-        &self,
-        mut blocks: Vec<(Block, Certificate)>,
-        judge: Judge<'_>,
-    ) -> Vec<(Block, Certificate)> {
+    fn forged(&self, mut blocks: Vec<(Block, Certificate)>, judge: Judge<'_>) -> Vec<(Block, Certificate)> {
         blocks.truncate(1);
         for (block, certificate) in &mut blocks {
             *block = self.spoiled(block.clone(), judge);
@@ -530,22 +360,8 @@ impl Liar {
                 step: Step::Precommit,
                 validator: self.me,
             };
-            let own = Vote {
-                slot,
-                block: Some(block.header.id()),
-                valid_round: None,
-            }
-            .signed(judge.keys);
-            let signature = |node| {
-                (
-                    node,
-                    if node == self.me {
-                        own.signature
-                    } else {
-                        Signature::default()
-                    },
-                )
-            };
+            let own = Vote { slot, block: Some(block.header.id()), valid_round: None }.signed(judge.keys);
+            let signature = |node| (node, if node == self.me { own.signature } else { Signature::default() });
             certificate.precommits = Signatures(judge.config.validators().map(signature).collect());
         }
         blocks
@@ -556,39 +372,14 @@ impl Liar {
         let (me, tip) = (self.me, judge.tip);
         (1..=FLOOD).flat_map(move |more| {
             let vote = |height, round| {
-                let slot = Slot {
-                    height,
-                    round,
-                    step: Step::Prevote,
-                    validator: me,
-                };
-                Message::Vote(
-                    Vote {
-                        slot,
-                        block: None,
-                        valid_round: None,
-                    }
-                    .signed(judge.keys),
-                )
+                let slot = Slot { height, round, step: Step::Prevote, validator: me };
+                Message::Vote(Vote { slot, block: None, valid_round: None }.signed(judge.keys))
             };
             // Its time is over before any proposer takes it.
-            let open = encode_command(&Command::OpenSession {
-                session: RandomId(0).owned_by(me),
-                node: me,
-            });
-            let mut bundle = Liar::bundle(
-                me,
-                tip.number_of(me) + 1_000 + more,
-                tip.time_ms,
-                &[open],
-                judge,
-            );
-            bundle.signed = BundleHead {
-                from_ms: tip.time_ms + 1,
-                until_ms: tip.time_ms,
-                ..bundle.signed.head
-            }
-            .signed(judge.keys);
+            let open = encode_command(&Command::OpenSession { session: RandomId(0).owned_by(me), node: me });
+            let mut bundle = Liar::bundle(me, tip.number_of(me) + 1_000 + more, tip.time_ms, &[open], judge);
+            bundle.signed =
+                BundleHead { from_ms: tip.time_ms + 1, until_ms: tip.time_ms, ..bundle.signed.head }.signed(judge.keys);
             let far_round = u32::try_from(1_000 * more).unwrap_or(u32::MAX);
             let seldom = (more == 1).then(|| {
                 [
@@ -597,13 +388,9 @@ impl Liar {
                     Message::WantSnapshot(tip.height),
                 ]
             });
-            [
-                vote(tip.height + 1, far_round),
-                vote(tip.height + 1_000 * more, 0),
-                Message::Bundle(Box::new(bundle)),
-            ]
-            .into_iter()
-            .chain(seldom.into_iter().flatten())
+            [vote(tip.height + 1, far_round), vote(tip.height + 1_000 * more, 0), Message::Bundle(Box::new(bundle))]
+                .into_iter()
+                .chain(seldom.into_iter().flatten())
         })
     }
 }

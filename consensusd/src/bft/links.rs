@@ -33,10 +33,7 @@ impl LinkKeys {
             let key = sha256(&[b"maree-db/bft/link\n", agreed.as_bytes()]);
             (*node, hmac::Key::new(hmac::HMAC_SHA256, &key))
         });
-        LinkKeys {
-            me,
-            shared: shared.collect(),
-        }
+        LinkKeys { me, shared: shared.collect() }
     }
 
     /// The code of a frame with this SHA-256 hash. `None`: the node has no key.

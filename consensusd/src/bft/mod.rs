@@ -78,12 +78,7 @@ impl Io {
     /// The route of a request between two nodes.
     fn route(&self, from: NodeId, to: NodeId) -> Route {
         let replica = |node| InitialCluster::replica(GROUP, node);
-        Route {
-            cluster: self.cluster,
-            group: GROUP,
-            from: replica(from),
-            to: replica(to),
-        }
+        Route { cluster: self.cluster, group: GROUP, from: replica(from), to: replica(to) }
     }
 }
 

@@ -46,21 +46,11 @@ pub(super) type Hashed = Option<(RandomId, Box<Offer>)>;
 
 impl Offers {
     pub(super) fn new(link: Arc<LogLink>) -> Offers {
-        Offers {
-            link,
-            wishes: BTreeMap::new(),
-            paused_until: BTreeMap::new(),
-        }
+        Offers { link, wishes: BTreeMap::new(), paused_until: BTreeMap::new() }
     }
 
     /// Takes a wish, and says how far it is. `None`: it waits for its height, or the member has to ask again.
-    pub(super) fn wanted(
-        &mut self,
-        by: NodeId,
-        height: u64,
-        tip: &Tip,
-        now: u64,
-    ) -> Option<Offered> {
+    pub(super) fn wanted(&mut self, by: NodeId, height: u64, tip: &Tip, now: u64) -> Option<Offered> {
         match self.wishes.get_mut(&by) {
             Some(wish) if wish.height == height => {
                 wish.asked_at = now;
@@ -70,10 +60,7 @@ impl Offers {
                     State::Ready(handle, offer) => Some(Offered::Ready(*handle, offer.clone())),
                 };
             }
-            Some(Wish {
-                state: State::Hashing(..),
-                ..
-            }) => return Some(Offered::Hashing),
+            Some(Wish { state: State::Hashing(..), .. }) => return Some(Offered::Hashing),
             _ if self.paused_until.get(&by).is_some_and(|until| now < *until) => {
                 return Some(Offered::Hashing);
             }
@@ -83,33 +70,19 @@ impl Offers {
         if !(tip.height.max(1)..=tip.height + AHEAD_MAX).contains(&height) {
             return Some(Offered::No);
         }
-        self.wishes.insert(
-            by,
-            Wish {
-                height,
-                state: State::Waiting,
-                asked_at: now,
-            },
-        );
+        self.wishes.insert(by, Wish { height, state: State::Waiting, asked_at: now });
         None
     }
 
     fn close(&mut self, of: NodeId) {
-        if let Some(Wish {
-            state: State::Ready(snapshot, _),
-            ..
-        }) = self.wishes.remove(&of)
-        {
-            self.link
-                .request_later(StorageRequest::CloseSnapshot { snapshot });
+        if let Some(Wish { state: State::Ready(snapshot, _), .. }) = self.wishes.remove(&of) {
+            self.link.request_later(StorageRequest::CloseSnapshot { snapshot });
         }
     }
 
     /// Whether a member waits for a height that is not decided.
     pub(super) fn awaits_blocks(&self) -> bool {
-        self.wishes
-            .values()
-            .any(|wish| matches!(wish.state, State::Waiting))
+        self.wishes.values().any(|wish| matches!(wish.state, State::Waiting))
     }
 
     /// The first entry that the log has to keep for who gets a snapshot.
@@ -130,11 +103,10 @@ impl Offers {
         storage: &Storage,
         now: u64,
     ) -> Option<(NodeId, impl Future<Output = Hashed> + use<>)> {
-        self.wishes
-            .retain(|_, wish| wish.height >= tip.height || !matches!(wish.state, State::Waiting));
+        self.wishes.retain(|_, wish| wish.height >= tip.height || !matches!(wish.state, State::Waiting));
         let mut wishes = self.wishes.iter_mut();
-        let (node, wish) = wishes
-            .find(|(_, wish)| wish.height == tip.height && matches!(wish.state, State::Waiting))?;
+        let (node, wish) =
+            wishes.find(|(_, wish)| wish.height == tip.height && matches!(wish.state, State::Waiting))?;
         wish.state = State::Hashing(now, tip.entries);
         let opened = storage.between_blocks(StorageRequest::OpenSealed { group: GROUP });
         let (link, tip, config) = (self.link.clone(), tip.clone(), config.clone());
@@ -144,20 +116,10 @@ impl Offers {
             };
             // A storaged that has just started is not that far.
             while meta.last_applied == tip.last()
-                && let StorageAnswer::Hashed(hashed) = link
-                    .request(StorageRequest::HashSnapshot { snapshot })
-                    .await
+                && let StorageAnswer::Hashed(hashed) = link.request(StorageRequest::HashSnapshot { snapshot }).await
             {
                 if let Some((seal, bytes)) = hashed {
-                    return Some((
-                        snapshot,
-                        Box::new(Offer {
-                            tip,
-                            config,
-                            seal,
-                            bytes,
-                        }),
-                    ));
+                    return Some((snapshot, Box::new(Offer { tip, config, seal, bytes })));
                 }
             }
             link.request_later(StorageRequest::CloseSnapshot { snapshot });
@@ -167,18 +129,12 @@ impl Offers {
     }
 
     /// Takes the result of that task. Returns the height and the answer for the member.
-    pub(super) fn hashed(
-        &mut self,
-        node: NodeId,
-        hashed: Hashed,
-        now: u64,
-    ) -> Option<(u64, Offered)> {
+    pub(super) fn hashed(&mut self, node: NodeId, hashed: Hashed, now: u64) -> Option<(u64, Offered)> {
         let wish = self.wishes.get_mut(&node)?;
         let State::Hashing(since, _) = wish.state else {
             return None;
         };
-        self.paused_until
-            .insert(node, now + PAUSE_MS.max(2 * (now - since)));
+        self.paused_until.insert(node, now + PAUSE_MS.max(2 * (now - since)));
         let height = wish.height;
         let Some((handle, offer)) = hashed else {
             self.close(node);
@@ -190,9 +146,7 @@ impl Offers {
 
     /// Closes what nobody asks for any more.
     pub(super) fn expire(&mut self, now: u64) {
-        let is_over = |wish: &Wish| {
-            now > wish.asked_at + KEPT_MS && !matches!(wish.state, State::Hashing(..))
-        };
+        let is_over = |wish: &Wish| now > wish.asked_at + KEPT_MS && !matches!(wish.state, State::Hashing(..));
         while let Some((node, _)) = self.wishes.iter().find(|(_, wish)| is_over(wish)) {
             self.close(*node);
         }

@@ -32,9 +32,7 @@ pub(super) struct Peer {
 impl Peer {
     /// Its status, if that is fresh.
     pub(super) fn status(&self, now: u64) -> Option<Status> {
-        self.status
-            .filter(|(_, at)| now < at + FRESH_MS)
-            .map(|(status, _)| status)
+        self.status.filter(|(_, at)| now < at + FRESH_MS).map(|(status, _)| status)
     }
 
     pub(super) fn set_status(&mut self, status: Status, now: u64) {
@@ -43,26 +41,18 @@ impl Peer {
 
     /// Takes a vote that it has signed itself.
     pub(super) fn voted(&mut self, signed: SignedVote) {
-        if self
-            .last_vote
-            .is_none_or(|last| last.slot() < signed.slot())
-        {
+        if self.last_vote.is_none_or(|last| last.slot() < signed.slot()) {
             self.last_vote = Some(signed);
         }
     }
 
     pub(super) fn is_muted(&self, now: u64) -> bool {
-        self.fault
-            .as_ref()
-            .is_some_and(|(_, at)| now < at + MUTED_MS)
+        self.fault.as_ref().is_some_and(|(_, at)| now < at + MUTED_MS)
     }
 
     /// What it has sent lately that no honest node does.
     pub(super) fn fault(&self, now: u64) -> Option<&str> {
-        self.fault
-            .as_ref()
-            .filter(|(_, at)| now < at + SHOWN_MS)
-            .map(|(what, _)| what.as_str())
+        self.fault.as_ref().filter(|(_, at)| now < at + SHOWN_MS).map(|(what, _)| what.as_str())
     }
 
     pub(super) fn set_fault(&mut self, what: String, now: u64) {
@@ -91,9 +81,7 @@ impl Peers {
 
     /// The highest height that more validators claim than can lie: an honest one has decided it.
     pub(super) fn certain_height(&self, config: &ClusterConfig, now: u64) -> u64 {
-        let validators = self
-            .heard(now)
-            .filter(|(node, ..)| config.is_validator(*node));
+        let validators = self.heard(now).filter(|(node, ..)| config.is_validator(*node));
         let mut heights: Vec<u64> = validators.map(|(_, peer, _)| peer.height).collect();
         heights.sort_unstable_by(|a, b| b.cmp(a));
         heights.get(config.tolerance()).copied().unwrap_or(0)

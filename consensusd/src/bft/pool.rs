@@ -29,14 +29,12 @@ impl Pool {
     }
 
     fn of(&self, author: NodeId) -> impl Iterator<Item = &Bundle> + Clone {
-        self.bundles()
-            .filter(move |bundle| bundle.signed.head.author == author)
+        self.bundles().filter(move |bundle| bundle.signed.head.author == author)
     }
 
     /// Whether it has this bundle.
     pub(super) fn has(&self, signed: &SignedHead, body: &Body) -> bool {
-        self.bundles()
-            .any(|bundle| bundle.signed == *signed && bundle.body == *body)
+        self.bundles().any(|bundle| bundle.signed == *signed && bundle.body == *body)
     }
 
     /// Whether a bundle is worth checking: it is new, and its author has room.
@@ -47,9 +45,7 @@ impl Pool {
         let is_open = head.number > tip.number_of(head.author) && head.until_ms >= tip.time_ms;
         is_open
             && (has_room || failpoint(Failpoint::FloodKept))
-            && own
-                .into_iter()
-                .all(|bundle| bundle.signed.head.number != head.number)
+            && own.into_iter().all(|bundle| bundle.signed.head.number != head.number)
     }
 
     pub(super) fn add(&mut self, bundle: Bundle, now: u64) {
@@ -58,41 +54,20 @@ impl Pool {
 
     /// The bundles for a block of this time with so much room. The authors take turns, from the proposer on, so that none can keep another one
     /// out (BFT-14).
-    pub(super) fn choose(
-        &self,
-        proposer: NodeId,
-        tip: &Tip,
-        time_ms: u64,
-        room: usize,
-    ) -> Vec<&Bundle> {
-        let is_due = |bundle: &&Bundle| {
-            is_due(
-                &bundle.signed.head,
-                tip.number_of(bundle.signed.head.author),
-                time_ms,
-            )
-        };
+    pub(super) fn choose(&self, proposer: NodeId, tip: &Tip, time_ms: u64, room: usize) -> Vec<&Bundle> {
+        let is_due = |bundle: &&Bundle| is_due(&bundle.signed.head, tip.number_of(bundle.signed.head.author), time_ms);
         let mut due: Vec<&Bundle> = self.bundles().filter(is_due).collect();
         due.sort_by_cached_key(|bundle| {
             let BundleHead { author, number, .. } = bundle.signed.head;
-            let earlier = self
-                .of(author)
-                .filter(|other| other.signed.head.number < number);
+            let earlier = self.of(author).filter(|other| other.signed.head.number < number);
             (earlier.count(), author < proposer, author)
         });
         let (mut bytes, mut commands, mut left_out) = (0, 0, Vec::new());
         due.retain(|bundle| {
             let head = &bundle.signed.head;
-            let more = (
-                bytes + head.bytes(&bundle.body),
-                commands + head.commands as usize,
-            );
+            let more = (bytes + head.bytes(&bundle.body), commands + head.commands as usize);
             // A later bundle of its author would end it.
-            if bytes >= BLOCK_BYTES
-                || more.0 > room
-                || more.1 > COMMANDS_MAX
-                || left_out.contains(&head.author)
-            {
+            if bytes >= BLOCK_BYTES || more.0 > room || more.1 > COMMANDS_MAX || left_out.contains(&head.author) {
                 left_out.push(head.author);
                 return false;
             }
@@ -107,9 +82,7 @@ impl Pool {
     pub(super) fn advance(&mut self, tip: &Tip, now: u64) {
         self.0.retain(|(Bundle { signed, .. }, at)| {
             let head = &signed.head;
-            head.number > tip.number_of(head.author)
-                && head.until_ms >= tip.time_ms
-                && now < at + KEPT_MS
+            head.number > tip.number_of(head.author) && head.until_ms >= tip.time_ms && now < at + KEPT_MS
         });
     }
 

@@ -39,11 +39,7 @@ impl Reads {
     pub(super) fn new() -> Reads {
         // Far from the numbers of the previous run, whose answers may still come.
         let last_number = u64::try_from(RandomId::draw().0 >> 65).expect("63 bits");
-        Reads {
-            waiting: Vec::new(),
-            questions: Vec::new(),
-            last_number,
-        }
+        Reads { waiting: Vec::new(), questions: Vec::new(), last_number }
     }
 
     pub(super) fn add(&mut self, reader: Reader) {
@@ -59,19 +55,10 @@ impl Reads {
         {
             self.last_number += 1;
             let (number, readers) = (self.last_number, std::mem::take(&mut self.waiting));
-            self.questions.push(Question {
-                number,
-                readers,
-                heights: BTreeMap::new(),
-                asked_at: now,
-                sent_at: now,
-            });
+            self.questions.push(Question { number, readers, heights: BTreeMap::new(), asked_at: now, sent_at: now });
             return Some(number);
         }
-        let unanswered = self
-            .questions
-            .iter_mut()
-            .find(|it| now >= it.sent_at + RESEND_MS)?;
+        let unanswered = self.questions.iter_mut().find(|it| now >= it.sent_at + RESEND_MS)?;
         unanswered.sent_at = now;
         Some(unanswered.number)
     }
@@ -87,15 +74,9 @@ impl Reads {
     pub(super) fn serve(&mut self, config: &ClusterConfig, tip: &Tip, now: u64) {
         self.questions.retain_mut(|question| {
             // A block that changes the validators is decided by those before it: they name it, and then the new ones count.
-            let reached = question
-                .heights
-                .iter()
-                .filter(|(node, height)| config.is_validator(**node) && **height <= tip.height);
-            let needed = if failpoint(Failpoint::ReadsAskFew) {
-                config.tolerance() + 1
-            } else {
-                config.quorum()
-            };
+            let reached =
+                question.heights.iter().filter(|(node, height)| config.is_validator(**node) && **height <= tip.height);
+            let needed = if failpoint(Failpoint::ReadsAskFew) { config.tolerance() + 1 } else { config.quorum() };
             let result = match tip.last().filter(|_| reached.count() >= needed) {
                 Some(last) => Ok(last.index),
                 None if now > question.asked_at + LIMIT_MS => Err(ConsensusError::NoQuorum),

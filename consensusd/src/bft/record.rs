@@ -31,22 +31,12 @@ pub struct Anchors {
 impl Anchors {
     /// Those of a node that has no block yet.
     pub fn first(config: ClusterConfig) -> Anchors {
-        let tip = Tip {
-            config: config.hash(),
-            ..Tip::default()
-        };
-        Anchors {
-            configs: vec![config],
-            tips: vec![tip],
-            abstains_until: 0,
-        }
+        let tip = Tip { config: config.hash(), ..Tip::default() };
+        Anchors { configs: vec![config], tips: vec![tip], abstains_until: 0 }
     }
 
     pub(super) fn save(&self) -> ToStorage {
-        let record = NodeRecord {
-            name: ANCHORS.into(),
-            value: encode(self).into(),
-        };
+        let record = NodeRecord { name: ANCHORS.into(), value: encode(self).into() };
         ToStorage::SaveNodeRecord { record }
     }
 }
@@ -86,20 +76,10 @@ fn after(position: Option<LogPosition>) -> u64 {
 
 impl Start {
     /// The indexes of a log's entries, and its last position. It is created if there is none.
-    async fn open(
-        &self,
-        group: GroupId,
-        state: Option<&ReplicaState>,
-    ) -> (std::ops::Range<u64>, Option<LogPosition>) {
+    async fn open(&self, group: GroupId, state: Option<&ReplicaState>) -> (std::ops::Range<u64>, Option<LogPosition>) {
         let Some(state) = state else {
             let (replica, range) = (InitialCluster::replica(GROUP, self.me), KeyRange::whole());
-            self.link
-                .send_durably(&ToStorage::CreateReplica {
-                    group,
-                    replica,
-                    range,
-                })
-                .await;
+            self.link.send_durably(&ToStorage::CreateReplica { group, replica, range }).await;
             return (0..0, None);
         };
         (after(state.purged)..after(state.last), state.last)
@@ -117,18 +97,12 @@ impl Start {
         let (journal, journal_last) = self.open(JOURNAL, self.journal.as_ref()).await;
         let tip = if let (None, Some(genesis)) = (last, &self.genesis) {
             let first = first_block(&genesis.config, genesis.time_ms);
-            self.link
-                .send_durably(&ToStorage::Append {
-                    group: GROUP,
-                    entries: first.entries,
-                })
-                .await;
+            self.link.send_durably(&ToStorage::Append { group: GROUP, entries: first.entries }).await;
             first.tip
         } else {
             // A seal may follow the end of a block.
             let ends = entries.start.max(entries.end.saturating_sub(2))..entries.end;
-            let logged =
-                block_end(&read_log(&self.link, GROUP, ends, usize::MAX).await).map(|end| end.tip);
+            let logged = block_end(&read_log(&self.link, GROUP, ends, usize::MAX).await).map(|end| end.tip);
             let mut tips = logged.into_iter().chain(self.anchors.tips);
             tips.find(|tip| tip.last() == last)
                 .ok_or_else(|| format!("no block ends where the log does, at {last:?}"))?

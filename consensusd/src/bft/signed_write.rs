@@ -6,12 +6,7 @@ use mareedb_ipc::wire::lasting::expiry::Life;
 use mareedb_trust::signed_write::{Branch, Operand, Operator, SignedText};
 
 /// The text that a client signs for this write. `None`: it has something that the text cannot say.
-pub(super) fn text(
-    cluster: RandomId,
-    idempotency_key: &str,
-    txn: &Txn,
-    expires_unix_ms: u64,
-) -> Option<SignedText> {
+pub(super) fn text(cluster: RandomId, idempotency_key: &str, txn: &Txn, expires_unix_ms: u64) -> Option<SignedText> {
     let mut text = SignedText::new(&cluster.to_string(), idempotency_key, expires_unix_ms);
     for compare in &txn.compare {
         let operator = match compare.op {
@@ -29,22 +24,14 @@ pub(super) fn text(
         };
         text.compare(&compare.key, operator, operand);
     }
-    for (branch, ops) in [
-        (Branch::Success, &txn.success),
-        (Branch::Failure, &txn.failure),
-    ] {
+    for (branch, ops) in [(Branch::Success, &txn.success), (Branch::Failure, &txn.failure)] {
         for op in ops {
             match op {
                 Op::Put { key, value } => text.put(branch, key, value),
                 Op::Delete { key } => text.delete(branch, key),
                 Op::Get { key } => text.get(branch, key),
                 Op::Range { start, end, limit } => text.range(branch, start, end, *limit),
-                Op::PutExpiring {
-                    key,
-                    value,
-                    life: Life::Ttl(ttl_ms),
-                    on_expiry: None,
-                } => {
+                Op::PutExpiring { key, value, life: Life::Ttl(ttl_ms), on_expiry: None } => {
                     text.put(branch, key, value);
                     text.ttl(branch, *ttl_ms);
                 }
@@ -55,12 +42,7 @@ pub(super) fn text(
     Some(text)
 }
 
-pub(super) fn is_signed(
-    cluster: RandomId,
-    idempotency_key: &str,
-    txn: &Txn,
-    signature: &ClientSignature,
-) -> bool {
+pub(super) fn is_signed(cluster: RandomId, idempotency_key: &str, txn: &Txn, signature: &ClientSignature) -> bool {
     let text = text(cluster, idempotency_key, txn, signature.expires_unix_ms);
     text.is_some_and(|text| text.is_signed_by(&signature.public_key, &signature.signature))
 }

@@ -50,10 +50,7 @@ pub(super) struct Storage {
 
 /// Bytes of entries, about.
 pub(super) fn entry_bytes(entries: &[LogEntry]) -> usize {
-    entries
-        .iter()
-        .map(|entry| entry.body.payload_bytes() + EXTRA_BYTES)
-        .sum()
+    entries.iter().map(|entry| entry.body.payload_bytes() + EXTRA_BYTES).sum()
 }
 
 impl Storage {
@@ -70,12 +67,7 @@ impl Storage {
             applied: Arc::default(),
         };
         rt::spawn(write(io.link.clone(), to_write, storage.durable.clone()));
-        rt::spawn(apply(
-            io.link.clone(),
-            io.replies.clone(),
-            to_apply,
-            storage.applied.clone(),
-        ));
+        rt::spawn(apply(io.link.clone(), io.replies.clone(), to_apply, storage.applied.clone()));
         storage
     }
 
@@ -134,12 +126,7 @@ impl Storage {
     }
 
     /// Reads the group's log from an index on, with what is queued now. At least one entry, if the log has that index.
-    pub(super) fn read(
-        &self,
-        from: u64,
-        to: u64,
-        max_bytes: usize,
-    ) -> impl Future<Output = Vec<LogEntry>> + use<> {
+    pub(super) fn read(&self, from: u64, to: u64, max_bytes: usize) -> impl Future<Output = Vec<LogEntry>> + use<> {
         let (reply, is_in_ring) = oneshot::channel();
         self.then(move || {
             let _ = reply.send(());
@@ -162,19 +149,11 @@ pub(super) async fn read_log(
     let (mut all, mut left) = (Vec::new(), bytes);
     while !range.is_empty() && left > 0 {
         let max_bytes = u32::try_from(left.min(link.message_max() / 2)).unwrap_or(u32::MAX);
-        let request = StorageRequest::ReadLog {
-            group,
-            from: range.start,
-            to: range.end,
-            max_bytes,
-        };
+        let request = StorageRequest::ReadLog { group, from: range.start, to: range.end, max_bytes };
         let StorageAnswer::Log { entries } = link.request(request).await else {
             break;
         };
-        if entries
-            .first()
-            .is_none_or(|first| first.position.index != range.start)
-        {
+        if entries.first().is_none_or(|first| first.position.index != range.start) {
             break;
         }
         range.start += entries.len() as u64;
@@ -184,18 +163,13 @@ pub(super) async fn read_log(
     all
 }
 
-async fn write(
-    link: Arc<LogLink>,
-    mut writes: mpsc::UnboundedReceiver<Write>,
-    durable: Arc<AtomicU64>,
-) {
+async fn write(link: Arc<LogLink>, mut writes: mpsc::UnboundedReceiver<Write>, durable: Arc<AtomicU64>) {
     while let Some(write) = writes.recv().await {
         match write {
             Write::Operation(operation, end) => {
                 let durable = durable.clone();
                 let passed = move || durable.store(end, Ordering::Relaxed);
-                link.send(&operation, OnDurable::Call(Box::new(passed)))
-                    .await;
+                link.send(&operation, OnDurable::Call(Box::new(passed))).await;
             }
             Write::Then(call) => call(),
         }

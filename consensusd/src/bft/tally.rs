@@ -62,31 +62,19 @@ impl Tally {
             self.decisions.record(took);
             self.heights.entry(height).or_default().is_counted = true;
         }
-        if let Some(settled) = self
-            .heights
-            .get(&height.saturating_sub(LATE_HEIGHTS))
-            .filter(|it| it.is_counted)
-        {
+        if let Some(settled) = self.heights.get(&height.saturating_sub(LATE_HEIGHTS)).filter(|it| it.is_counted) {
             for node in validators.filter(|node| !settled.voters.contains(node)) {
                 *self.missed.entry(node).or_default() += 1;
             }
         }
-        while self
-            .heights
-            .first_key_value()
-            .is_some_and(|(first, _)| first + HEIGHTS <= height)
-        {
+        while self.heights.first_key_value().is_some_and(|(first, _)| first + HEIGHTS <= height) {
             self.heights.pop_first();
         }
     }
 
     /// Notes when a height was reached.
     pub(super) fn reached(&mut self, height: u64, now: u64) {
-        if self
-            .times
-            .back()
-            .is_none_or(|(_, at)| now >= at + SAMPLE_MS)
-        {
+        if self.times.back().is_none_or(|(_, at)| now >= at + SAMPLE_MS) {
             self.times.push_back((height, now));
         }
         if self.times.len() > SAMPLES_MAX {
@@ -102,11 +90,7 @@ impl Tally {
 
     /// Whether a validator has voted at each height that this node took part in, the newest first.
     pub(super) fn of(&self, node: NodeId) -> impl Iterator<Item = bool> + Clone {
-        let counted = self
-            .heights
-            .values()
-            .rev()
-            .filter(|height| height.is_counted);
+        let counted = self.heights.values().rev().filter(|height| height.is_counted);
         counted.map(move |height| height.voters.contains(&node))
     }
 }

@@ -85,36 +85,16 @@ pub struct Logged {
 }
 
 fn lead(config: &ClusterConfig) -> Command {
-    Command::Lead {
-        node: NodeId(0),
-        cause: Cause::NoLeader,
-        rules: config.settings.rules.clone(),
-    }
+    Command::Lead { node: NodeId(0), cause: Cause::NoLeader, rules: config.settings.rules.clone() }
 }
 
 /// The first block, which every member makes from the genesis: it begins the chain, and logs the settings.
 pub fn first_block(config: &ClusterConfig, time_ms: u64) -> Logged {
-    let header = Header {
-        height: 1,
-        parent: config.genesis,
-        time_ms,
-        ..Header::default()
-    };
-    let tip = Tip {
-        height: 1,
-        block: header.id(),
-        time_ms,
-        config: config.hash(),
-        ..Tip::default()
-    };
-    let commands =
-        [Command::Raise { level: FIRST_LEVEL }, lead(config)].map(|it| encode_command(&it));
+    let header = Header { height: 1, parent: config.genesis, time_ms, ..Header::default() };
+    let tip = Tip { height: 1, block: header.id(), time_ms, config: config.hash(), ..Tip::default() };
+    let commands = [Command::Raise { level: FIRST_LEVEL }, lead(config)].map(|it| encode_command(&it));
     let (tip, entries) = entries(tip, commands.into_iter(), header, Certificate::default());
-    Logged {
-        tip,
-        config: None,
-        entries,
-    }
+    Logged { tip, config: None, entries }
 }
 
 /// The entries of a block, and `tip` with them counted.
@@ -128,34 +108,16 @@ fn entries(
     let revision = Revision::from_unix_ms(header.time_ms);
     let mut stamped = |command: &[u8]| {
         let elapsed_ms = u32::try_from(std::mem::take(&mut tip.unlogged_ms)).unwrap_or(u32::MAX);
-        EntryBody::Normal(
-            Stamp {
-                revision,
-                elapsed_ms,
-            }
-            .on(command),
-        )
+        EntryBody::Normal(Stamp { revision, elapsed_ms }.on(command))
     };
     let mut bodies: Vec<EntryBody> = commands.map(|command| stamped(&command)).collect();
-    let seal = header
-        .seals
-        .then(|| stamped(&encode_command(&Command::Seal)));
+    let seal = header.seals.then(|| stamped(&encode_command(&Command::Seal)));
     tip.entries += bodies.len() as u64 + 1 + u64::from(header.seals);
-    let end = BlockEnd {
-        tip,
-        header,
-        certificate,
-    };
+    let end = BlockEnd { tip, header, certificate };
     bodies.push(EntryBody::Block(encode(&end).into()));
     bodies.extend(seal);
-    let entry = |(body, index)| LogEntry {
-        position: LogPosition { term, index },
-        body,
-    };
-    (
-        end.tip,
-        bodies.into_iter().zip(first..).map(entry).collect(),
-    )
+    let entry = |(body, index)| LogEntry { position: LogPosition { term, index }, body };
+    (end.tip, bodies.into_iter().zip(first..).map(entry).collect())
 }
 
 /// The blocks among entries that begin with one. The last one may lack entries, and is left out then.
@@ -172,13 +134,7 @@ pub fn blocks_of(entries: &[LogEntry]) -> Vec<(Block, Certificate)> {
             let own = rest.split_off(..signed.head.commands as usize)?;
             bodies.push(Body::of(own.iter().copied()));
         }
-        Some((
-            Block {
-                header: end.header,
-                bodies,
-            },
-            end.certificate,
-        ))
+        Some((Block { header: end.header, bodies }, end.certificate))
     };
     let heights = entries.chunk_by(|one, next| one.position.term == next.position.term);
     heights.map_while(block).collect()
@@ -201,10 +157,7 @@ impl Tip {
     /// The last entry of the last block.
     pub fn last(&self) -> Option<LogPosition> {
         let index = self.entries.checked_sub(1)?;
-        Some(LogPosition {
-            term: self.height,
-            index,
-        })
+        Some(LogPosition { term: self.height, index })
     }
 
     /// The number of an author's last bundle.
@@ -214,27 +167,20 @@ impl Tip {
 
     /// Whether a validator is passed over as a proposer of the next height.
     pub fn is_passed_over(&self, node: NodeId) -> bool {
-        self.failures
-            .get(&node)
-            .is_some_and(|failure| failure.until > self.height)
+        self.failures.get(&node).is_some_and(|failure| failure.until > self.height)
     }
 
     /// Whether evidence is of a later height than all against its validator so far.
     pub fn lacks(&self, evidence: &Evidence) -> bool {
-        let (slot, known) = (
-            evidence.slot(),
-            self.offences.get(&evidence.slot().validator),
-        );
-        slot.height <= self.height
-            && known.is_none_or(|known| known.last.slot().height < slot.height)
+        let (slot, known) = (evidence.slot(), self.offences.get(&evidence.slot().validator));
+        slot.height <= self.height && known.is_none_or(|known| known.last.slot().height < slot.height)
     }
 
     /// The proposers of the next height's rounds, which begin again after the last one. They take turns by height; those that are passed over
     /// come last, or a dead node would cost a round every seventh height.
     pub fn proposers(&self, config: &ClusterConfig) -> Vec<NodeId> {
-        let (passed, mut order): (Vec<NodeId>, Vec<NodeId>) = config
-            .validators()
-            .partition(|node| self.is_passed_over(*node));
+        let (passed, mut order): (Vec<NodeId>, Vec<NodeId>) =
+            config.validators().partition(|node| self.is_passed_over(*node));
         let turn = self.height.checked_rem(order.len() as u64).unwrap_or(0);
         order.rotate_left(usize::try_from(turn).expect("less than a length"));
         order.extend(passed);
@@ -248,34 +194,20 @@ impl Tip {
     pub fn log(&self, config: &ClusterConfig, block: Block, certificate: Certificate) -> Logged {
         let Block { header, bodies } = block;
         let change = header.change.as_ref().map(|approved| &approved.change);
-        let changed = change.map(|change| {
-            config
-                .changed(change)
-                .expect("a decided change is possible")
-        });
+        let changed = change.map(|change| config.changed(change).expect("a decided change is possible"));
         let mut tip = self.clone();
         tip.note_failures(config, header.round);
-        tip.unlogged_ms += header
-            .time_ms
-            .saturating_sub(self.time_ms)
-            .min(ELAPSED_MS_MAX);
+        tip.unlogged_ms += header.time_ms.saturating_sub(self.time_ms).min(ELAPSED_MS_MAX);
         (tip.height, tip.block, tip.time_ms) = (header.height, header.id(), header.time_ms);
         if header.seals {
             tip.sealed_ms = header.time_ms;
         }
         let heads = header.bundles.iter().map(|signed| signed.head);
-        tip.numbers
-            .extend(heads.map(|head| (head.author, head.number)));
+        tip.numbers.extend(heads.map(|head| (head.author, head.number)));
         if let Some(evidence) = &header.evidence {
             let node = evidence.slot().validator;
             let count = tip.offences.get(&node).map_or(0, |known| known.count) + 1;
-            tip.offences.insert(
-                node,
-                Offence {
-                    count,
-                    last: (**evidence).clone(),
-                },
-            );
+            tip.offences.insert(node, Offence { count, last: (**evidence).clone() });
         }
         if let Some(next) = &changed {
             tip.config = next.hash();
@@ -283,17 +215,11 @@ impl Tip {
             tip.failures.retain(|node, _| next.is_validator(*node));
             tip.offences.retain(|node, _| next.is_validator(*node));
         }
-        let settings = changed
-            .as_ref()
-            .filter(|_| matches!(change, Some(Change::Settings(_))));
+        let settings = changed.as_ref().filter(|_| matches!(change, Some(Change::Settings(_))));
         let commands = bodies.iter().flat_map(Body::commands).flatten();
         let commands = commands.chain(settings.map(|next| encode_command(&lead(next))));
         let (tip, entries) = entries(tip, commands, header, certificate);
-        Logged {
-            tip,
-            config: changed,
-            entries,
-        }
+        Logged { tip, config: changed, entries }
     }
 
     /// Passes over the proposers before the one of this round, but never more than may lie.
@@ -301,16 +227,13 @@ impl Tip {
         let (proposers, round) = (self.proposers(config), round as usize);
         for failed in proposers.iter().take(round) {
             let failure = self.failures.entry(*failed).or_default();
-            failure.until =
-                self.height + 1 + (PASSED_OVER_HEIGHTS << failure.count.min(DOUBLINGS_MAX));
+            failure.until = self.height + 1 + (PASSED_OVER_HEIGHTS << failure.count.min(DOUBLINGS_MAX));
             failure.count = failure.count.saturating_add(1);
         }
         self.failures.remove(&proposers[round % proposers.len()]);
         let has_just_failed = |node: &NodeId| proposers.iter().take(round).any(|it| it == node);
         let mut passed: Vec<_> = self.failures.iter_mut().collect();
-        passed.sort_by_key(|(node, failure)| {
-            std::cmp::Reverse((has_just_failed(node), failure.until))
-        });
+        passed.sort_by_key(|(node, failure)| std::cmp::Reverse((has_just_failed(node), failure.until)));
         for (_, failure) in passed.into_iter().skip(config.tolerance()) {
             failure.until = 0;
         }

@@ -76,27 +76,17 @@ pub(super) struct Transfer {
 
 impl Transfer {
     /// The height to send a wish for now. `height`: one that is decided, and as new as is known. `is_moving`: blocks are decided.
-    pub(super) fn wish(
-        &mut self,
-        height: u64,
-        is_moving: bool,
-        config: &ClusterConfig,
-        now: u64,
-    ) -> Option<u64> {
+    pub(super) fn wish(&mut self, height: u64, is_moving: bool, config: &ClusterConfig, now: u64) -> Option<u64> {
         self.offers.retain(|_, (_, at)| now < *at + LIMIT_MS);
         let seen = std::mem::replace(&mut self.seen, height);
         if seen < height {
             self.grown_at = now;
         }
         if let Some((wished, since)) = self.wish.filter(|_| self.receiving.is_none()) {
-            let count = |which: fn(&Offered) -> bool| {
-                self.offers.values().filter(|(it, _)| which(it)).count()
-            };
-            let is_refused = count(|it| *it == Offered::No)
-                > config.validators().count() - config.tolerance() - 2;
+            let count = |which: fn(&Offered) -> bool| self.offers.values().filter(|(it, _)| which(it)).count();
+            let is_refused = count(|it| *it == Offered::No) > config.validators().count() - config.tolerance() - 2;
             // Liars alone cannot keep it waiting.
-            let is_under_way = count(|it| *it == Offered::Hashing) > config.tolerance()
-                || seen < height.min(wished);
+            let is_under_way = count(|it| *it == Offered::Hashing) > config.tolerance() || seen < height.min(wished);
             if is_under_way {
                 self.wish = self.wish.map(|(height, _)| (height, now));
             } else if is_refused {
@@ -118,9 +108,7 @@ impl Transfer {
             self.offers.clear();
             self.failed.clear();
         }
-        let (height, _) = self
-            .wish
-            .filter(|_| self.sent_at == 0 || now >= self.sent_at + RESEND_MS)?;
+        let (height, _) = self.wish.filter(|_| self.sent_at == 0 || now >= self.sent_at + RESEND_MS)?;
         self.sent_at = now.max(1);
         Some(height)
     }
@@ -139,28 +127,19 @@ impl Transfer {
         config: &ClusterConfig,
         io: &Io,
     ) -> Option<impl Future<Output = Result<(), String>> + use<>> {
-        let ready = self
-            .offers
-            .iter()
-            .filter_map(|(node, (offered, _))| match offered {
-                Offered::Ready(handle, offer) => Some((*node, *handle, offer)),
-                Offered::No | Offered::Hashing => None,
-            });
-        let is_believed = |offer| {
-            ready.clone().filter(|(.., other)| *other == offer).count() > config.tolerance()
-        };
-        let senders = ready.clone().filter(|(node, _, offer)| {
-            self.receiving.is_none() && !self.failed.contains(node) && is_believed(*offer)
+        let ready = self.offers.iter().filter_map(|(node, (offered, _))| match offered {
+            Offered::Ready(handle, offer) => Some((*node, *handle, offer)),
+            Offered::No | Offered::Hashing => None,
         });
+        let is_believed = |offer| ready.clone().filter(|(.., other)| *other == offer).count() > config.tolerance();
+        let senders = ready
+            .clone()
+            .filter(|(node, _, offer)| self.receiving.is_none() && !self.failed.contains(node) && is_believed(*offer));
         let failures = |node: &NodeId| self.failures.get(node).copied().unwrap_or(0);
         let (from, handle, offer) = senders.min_by_key(|(node, ..)| failures(node))?;
         let failures = failures(&from);
-        let receiving = Arc::new(Receiving {
-            from,
-            install: RandomId::draw(),
-            offer: (**offer).clone(),
-            bytes: AtomicU64::new(0),
-        });
+        let receiving =
+            Arc::new(Receiving { from, install: RandomId::draw(), offer: (**offer).clone(), bytes: AtomicU64::new(0) });
         self.receiving = Some(receiving.clone());
         let (route, io) = (io.route(me, from), io.clone());
         Some(async move { receiving.receive(&io, route, handle, failures).await })
@@ -183,33 +162,18 @@ impl Transfer {
 }
 
 impl Receiving {
-    async fn receive(
-        &self,
-        io: &Io,
-        route: Route,
-        handle: RandomId,
-        failures: u64,
-    ) -> Result<(), String> {
+    async fn receive(&self, io: &Io, route: Route, handle: RandomId, failures: u64) -> Result<(), String> {
         let store = async |request| match io.link.request(request).await {
             StorageAnswer::Failed { message } => Err(message),
             _ => Ok(()),
         };
         let (install, began) = (self.install, rt::now());
-        store(StorageRequest::BeginSealed {
-            group: GROUP,
-            install,
-            seal: self.offer.seal,
-        })
-        .await?;
+        store(StorageRequest::BeginSealed { group: GROUP, install, seal: self.offer.seal }).await?;
         let bytes_max = self.offer.bytes + CHAIN_BYTES_PER_ENTRY * (self.offer.tip.entries + 1);
         let (mut cursor, mut number) = (Some(Bytes::new()), 0);
         while let Some(next) = cursor {
             let chunk = self.read_part(io, route, handle, next).await?;
-            let more: usize = chunk
-                .entries
-                .iter()
-                .map(|(key, value)| key.len() + value.len())
-                .sum();
+            let more: usize = chunk.entries.iter().map(|(key, value)| key.len() + value.len()).sum();
             let bytes = self.bytes.fetch_add(more as u64, Ordering::Relaxed) + more as u64;
             if bytes > bytes_max {
                 return Err("it is larger than the validators have said".into());
@@ -218,36 +182,17 @@ impl Receiving {
                 return Err("its sender is too slow".into());
             }
             cursor = chunk.next.clone();
-            store(StorageRequest::InstallChunk {
-                install,
-                number,
-                chunk,
-            })
-            .await?;
+            store(StorageRequest::InstallChunk { install, number, chunk }).await?;
             number += 1;
         }
         Ok(())
     }
 
-    async fn read_part(
-        &self,
-        io: &Io,
-        route: Route,
-        copy: RandomId,
-        cursor: Bytes,
-    ) -> Result<SnapshotChunk, String> {
+    async fn read_part(&self, io: &Io, route: Route, copy: RandomId, cursor: Bytes) -> Result<SnapshotChunk, String> {
         let addr = io.rpc.addresses().get(self.from).unwrap_or_default();
         for limit in PART_LIMITS {
-            let request = Request::Chain(ChainRequest::ReadCopy {
-                copy,
-                cursor: cursor.clone(),
-            });
-            match rt::timeout(
-                limit,
-                io.rpc.call(io.rpc.bulk_way(&addr), &addr, route, request),
-            )
-            .await
-            {
+            let request = Request::Chain(ChainRequest::ReadCopy { copy, cursor: cursor.clone() });
+            match rt::timeout(limit, io.rpc.call(io.rpc.bulk_way(&addr), &addr, route, request)).await {
                 Ok(Ok(Response::Chain(ChainResponse::Part(chunk)))) => return Ok(chunk),
                 Ok(Ok(_)) => return Err("its sender answers something else".into()),
                 Ok(Err(error)) => return Err(error.to_string()),

@@ -1,9 +1,6 @@
 //! What an honest validator votes for. Nothing that a proposer or an author claims reaches the state machine unchecked.
 
-use super::block::{
-    BUNDLE_COMMANDS_MAX, BUNDLES_MAX, Block, Body, BundleHead, COMMANDS_MAX, Header, SignedHead,
-    room,
-};
+use super::block::{BUNDLE_COMMANDS_MAX, BUNDLES_MAX, Block, Body, BundleHead, COMMANDS_MAX, Header, SignedHead, room};
 use super::config::ClusterConfig;
 use super::guards;
 use super::keys::{Keys, Purpose};
@@ -55,10 +52,7 @@ fn check_session(session: RandomId, author: NodeId) -> Result<(), Refusal> {
 
 fn check_origin(origin: SessionRef, author: NodeId) -> Result<(), Refusal> {
     check_session(origin.session, author)?;
-    require(
-        origin.sequence.saturating_sub(origin.low_water) <= OPEN_NUMBERS_MAX,
-        "too many open requests",
-    )
+    require(origin.sequence.saturating_sub(origin.low_water) <= OPEN_NUMBERS_MAX, "too many open requests")
 }
 
 impl Judge<'_> {
@@ -66,12 +60,7 @@ impl Judge<'_> {
     ///
     /// # Errors
     /// Why it gets into no block.
-    pub fn command(
-        &self,
-        command: &Bytes,
-        author: NodeId,
-        times: RangeInclusive<u64>,
-    ) -> Result<(), Refusal> {
+    pub fn command(&self, command: &Bytes, author: NodeId, times: RangeInclusive<u64>) -> Result<(), Refusal> {
         match decode_record(command) {
             Ok(Command::OpenSession { session, node }) => {
                 check_session(session, author)?;
@@ -81,23 +70,14 @@ impl Judge<'_> {
                 check_origin(origin, author)?;
                 guards::check(self.config, &txn, None)
             }
-            Ok(Command::Signed {
-                origin,
-                idempotency_key,
-                txn,
-                signature,
-                ..
-            }) => {
+            Ok(Command::Signed { origin, idempotency_key, txn, signature, .. }) => {
                 check_origin(origin, author)?;
                 self.client_signature(&idempotency_key, &txn, &signature, times)?;
                 guards::check(self.config, &txn, Some(&signature.public_key))
             }
             Ok(_) => Err(Refusal::Malformed("a command that no gateway sends")),
             // BFT-9: in the log it would end storaged on every node, again and again.
-            Err(_) => require(
-                failpoint(Failpoint::CommandsUnread),
-                "a command that cannot be decoded",
-            ),
+            Err(_) => require(failpoint(Failpoint::CommandsUnread), "a command that cannot be decoded"),
         }
     }
 
@@ -109,10 +89,7 @@ impl Judge<'_> {
         signature: &ClientSignature,
         times: RangeInclusive<u64>,
     ) -> Result<(), Refusal> {
-        let (expires, kept_ms) = (
-            signature.expires_unix_ms,
-            self.config.settings.rules.idempotency_ttl_ms,
-        );
+        let (expires, kept_ms) = (signature.expires_unix_ms, self.config.settings.rules.idempotency_ttl_ms);
         let why = if expires < *times.end() {
             "the signature has expired, or does within two seconds. An earlier attempt may have taken effect: sign the write again, with the same idempotency key".to_owned()
         } else if expires > times.start().saturating_add(kept_ms) {
@@ -133,29 +110,14 @@ impl Judge<'_> {
     /// Why it gets into no block.
     pub fn bundle(&self, signed: &SignedHead, body: &Body) -> Result<(), Refusal> {
         let head = &signed.head;
-        require(
-            self.config.is_validator(head.author),
-            "a bundle of a node that is no validator",
-        )?;
-        let is_small =
-            head.commands as usize <= BUNDLE_COMMANDS_MAX && head.bytes(body) <= room(self.config);
-        require(
-            is_small && head.commands > 0,
-            "a bundle that is empty or too large",
-        )?;
-        let is_signed = self
-            .keys
-            .is_signed(head.author, Purpose::Bundle, head, &signed.signature);
-        require(
-            is_signed || failpoint(Failpoint::BundlesUnsigned),
-            "a bundle that its author has not signed",
-        )?;
+        require(self.config.is_validator(head.author), "a bundle of a node that is no validator")?;
+        let is_small = head.commands as usize <= BUNDLE_COMMANDS_MAX && head.bytes(body) <= room(self.config);
+        require(is_small && head.commands > 0, "a bundle that is empty or too large")?;
+        let is_signed = self.keys.is_signed(head.author, Purpose::Bundle, head, &signed.signature);
+        require(is_signed || failpoint(Failpoint::BundlesUnsigned), "a bundle that its author has not signed")?;
         let mut commands = body.commands();
         for _ in 0..head.commands {
-            let command = commands
-                .next()
-                .flatten()
-                .ok_or(Refusal::Malformed("a bundle with too few commands"))?;
+            let command = commands.next().flatten().ok_or(Refusal::Malformed("a bundle with too few commands"))?;
             self.command(&command, head.author, head.from_ms..=head.until_ms)?;
         }
         require(commands.next().is_none(), "a bundle with too many commands")
@@ -166,28 +128,16 @@ impl Judge<'_> {
     ///
     /// # Errors
     /// Why it is invalid.
-    pub fn block(
-        &self,
-        block: &Block,
-        is_known: impl Fn(&SignedHead, &Body) -> bool,
-    ) -> Result<(), Refusal> {
+    pub fn block(&self, block: &Block, is_known: impl Fn(&SignedHead, &Body) -> bool) -> Result<(), Refusal> {
         let header = &block.header;
         self.header(header)?;
-        let bytes: usize = block
-            .bundles()
-            .map(|(signed, body)| signed.head.bytes(body))
-            .sum();
-        let is_small =
-            header.bundles.len() <= BUNDLES_MAX && header.commands() <= COMMANDS_MAX as u64;
-        require(
-            is_small && bytes <= room(self.config),
-            "a block that is too large",
-        )?;
+        let bytes: usize = block.bundles().map(|(signed, body)| signed.head.bytes(body)).sum();
+        let is_small = header.bundles.len() <= BUNDLES_MAX && header.commands() <= COMMANDS_MAX as u64;
+        require(is_small && bytes <= room(self.config), "a block that is too large")?;
         let mut numbers = self.tip.numbers.clone();
         for (signed, body) in block.bundles() {
             let last = numbers.entry(signed.head.author).or_default();
-            let is_due = is_due(&signed.head, *last, header.time_ms)
-                || failpoint(Failpoint::BundlesRepeated);
+            let is_due = is_due(&signed.head, *last, header.time_ms) || failpoint(Failpoint::BundlesRepeated);
             require(is_due, "a bundle that is repeated, or out of its time")?;
             *last = signed.head.number;
             if !is_known(signed, body) {
@@ -199,40 +149,19 @@ impl Judge<'_> {
 
     fn header(&self, header: &Header) -> Result<(), Refusal> {
         let (tip, config) = (self.tip, self.config);
-        require(
-            header.height == tip.height + 1 && header.parent == tip.hash(),
-            "a block of another parent",
-        )?;
-        require(
-            header.time_ms >= tip.time_ms,
-            "a block that is older than its parent",
-        )?;
-        require(
-            !header.seals || header.time_ms >= tip.sealed_ms + SEAL_GAP_MS,
-            "a seal too soon after the last one",
-        )?;
+        require(header.height == tip.height + 1 && header.parent == tip.hash(), "a block of another parent")?;
+        require(header.time_ms >= tip.time_ms, "a block that is older than its parent")?;
+        require(!header.seals || header.time_ms >= tip.sealed_ms + SEAL_GAP_MS, "a seal too soon after the last one")?;
         if let Some(evidence) = &header.evidence {
             let is_new = config.is_validator(evidence.slot().validator) && tip.lacks(evidence);
-            require(
-                is_new && evidence.is_proof(self.keys),
-                "evidence that proves nothing new",
-            )?;
+            require(is_new && evidence.is_proof(self.keys), "evidence that proves nothing new")?;
         }
         if let Some(approved) = &header.change {
             // BFT-20
             let content = (config.number, &approved.change);
-            let is_right = |node, signature| {
-                self.keys
-                    .is_signed(node, Purpose::Approval, &content, &signature)
-            };
-            require(
-                approved.approvals.are_quorum(config, is_right),
-                "a change that no quorum has approved",
-            )?;
-            require(
-                config.changed(&approved.change).is_ok(),
-                "a change that is not possible",
-            )?;
+            let is_right = |node, signature| self.keys.is_signed(node, Purpose::Approval, &content, &signature);
+            require(approved.approvals.are_quorum(config, is_right), "a change that no quorum has approved")?;
+            require(config.changed(&approved.change).is_ok(), "a change that is not possible")?;
             require(header.bundles.is_empty(), "a change beside commands")?;
         }
         Ok(())

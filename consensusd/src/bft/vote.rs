@@ -54,10 +54,7 @@ pub struct SignedVote {
 impl Vote {
     /// Signs it with this node's key.
     pub fn signed(self, keys: &Keys) -> SignedVote {
-        SignedVote {
-            vote: self,
-            signature: keys.sign(Purpose::Vote, &self),
-        }
+        SignedVote { vote: self, signature: keys.sign(Purpose::Vote, &self) }
     }
 }
 
@@ -69,12 +66,7 @@ impl SignedVote {
 
     /// Whether its validator has signed it.
     pub fn is_signed(&self, keys: &Keys) -> bool {
-        keys.is_signed(
-            self.slot().validator,
-            Purpose::Vote,
-            &self.vote,
-            &self.signature,
-        )
+        keys.is_signed(self.slot().validator, Purpose::Vote, &self.vote, &self.signature)
     }
 }
 
@@ -84,16 +76,11 @@ pub struct Signatures(pub Vec<(NodeId, Signature)>);
 
 impl Signatures {
     /// Whether they are those of a quorum, and each one `is_right`.
-    pub fn are_quorum(
-        &self,
-        config: &ClusterConfig,
-        mut is_right: impl FnMut(NodeId, Signature) -> bool,
-    ) -> bool {
+    pub fn are_quorum(&self, config: &ClusterConfig, mut is_right: impl FnMut(NodeId, Signature) -> bool) -> bool {
         let mut all = self.0.iter();
         self.0.len() >= config.quorum()
             && self.0.is_sorted_by(|one, next| one.0 < next.0)
-            && all
-                .all(|(node, signature)| config.is_validator(*node) && is_right(*node, *signature))
+            && all.all(|(node, signature)| config.is_validator(*node) && is_right(*node, *signature))
     }
 }
 
@@ -116,17 +103,8 @@ impl Certificate {
     ) -> bool {
         let (round, step) = (self.round, Step::Precommit);
         let is_right = |validator, signature| {
-            let slot = Slot {
-                height,
-                round,
-                step,
-                validator,
-            };
-            let vote = Vote {
-                slot,
-                block: Some(block),
-                valid_round: None,
-            };
+            let slot = Slot { height, round, step, validator };
+            let vote = Vote { slot, block: Some(block), valid_round: None };
             is_signed(&SignedVote { vote, signature })
         };
         self.precommits.are_quorum(config, is_right) || failpoint(Failpoint::CertificateBelieved)
@@ -146,9 +124,6 @@ impl Evidence {
     /// Whether the votes contradict each other, and both are signed.
     pub fn is_proof(&self, keys: &Keys) -> bool {
         let Evidence(one, other) = self;
-        one.slot() == other.slot()
-            && one.vote != other.vote
-            && one.is_signed(keys)
-            && other.is_signed(keys)
+        one.slot() == other.slot() && one.vote != other.vote && one.is_signed(keys) && other.is_signed(keys)
     }
 }

@@ -16,10 +16,7 @@ impl Welcomes {
     /// Takes a welcome that `sender` has signed. Anybody can pass one on: also an older one, or one for another node than `me`. These are dropped.
     pub fn take(&mut self, me: RandomId, sender: RandomId, welcome: Welcome) {
         let config = &welcome.1;
-        let is_older = self
-            .0
-            .get(&sender)
-            .is_some_and(|known| known.1.number > config.number);
+        let is_older = self.0.get(&sender).is_some_and(|known| known.1.number > config.number);
         if !is_older && config.nodes.values().any(|row| row.facts.incarnation == me) {
             self.0.insert(sender, welcome);
         }

@@ -29,54 +29,30 @@ pub(super) struct Witness {
 }
 
 fn first_slot(height: u64) -> Slot {
-    Slot {
-        height,
-        round: 0,
-        step: Step::Propose,
-        validator: NodeId(0),
-    }
+    Slot { height, round: 0, step: Step::Propose, validator: NodeId(0) }
 }
 
 impl Witness {
     /// Whether it has this very vote, whatever its signature.
     pub(super) fn has(&self, vote: &Vote) -> bool {
-        self.votes
-            .get(&vote.slot)
-            .is_some_and(|kept| kept.signed.vote == *vote)
+        self.votes.get(&vote.slot).is_some_and(|kept| kept.signed.vote == *vote)
     }
 
     /// The votes that it has of a round.
     pub(super) fn of_round(&self, height: u64, round: u32) -> impl Iterator<Item = &SignedVote> {
-        let from = self.votes.range(
-            Slot {
-                round,
-                ..first_slot(height)
-            }..,
-        );
-        from.take_while(move |(slot, _)| (slot.height, slot.round) == (height, round))
-            .map(|(_, kept)| &kept.signed)
+        let from = self.votes.range(Slot { round, ..first_slot(height) }..);
+        from.take_while(move |(slot, _)| (slot.height, slot.round) == (height, round)).map(|(_, kept)| &kept.signed)
     }
 
     /// Keeps a vote whose signature is right.
     pub(super) fn keep(&mut self, signed: SignedVote, keys: &Keys) {
-        let verified = Kept {
-            signed,
-            is_verified: true,
-        };
+        let verified = Kept { signed, is_verified: true };
         let Some(before) = self.votes.insert(signed.slot(), verified) else {
             return;
         };
-        if before.signed.vote != signed.vote
-            && (before.is_verified || before.signed.is_signed(keys))
-        {
+        if before.signed.vote != signed.vote && (before.is_verified || before.signed.is_signed(keys)) {
             self.accuse(Evidence(before.signed, signed));
-            self.votes.insert(
-                signed.slot(),
-                Kept {
-                    is_verified: true,
-                    ..before
-                },
-            );
+            self.votes.insert(signed.slot(), Kept { is_verified: true, ..before });
         }
     }
 
@@ -88,11 +64,7 @@ impl Witness {
 
     /// Whether a vote's signature is right.
     pub(super) fn verify(&mut self, signed: &SignedVote, keys: &Keys) -> bool {
-        if self
-            .votes
-            .get(&signed.slot())
-            .is_some_and(|kept| kept.is_verified && kept.signed == *signed)
-        {
+        if self.votes.get(&signed.slot()).is_some_and(|kept| kept.is_verified && kept.signed == *signed) {
             return true;
         }
         let is_signed = signed.is_signed(keys);
@@ -105,46 +77,24 @@ impl Witness {
     /// Takes a vote that its validator has sent. Most that come late are never verified. `false`: its signature is wrong.
     pub(super) fn note(&mut self, signed: SignedVote, tip: &Tip, keys: &Keys) -> bool {
         let Slot { height, round, .. } = signed.slot();
-        if (tip.height.saturating_sub(HEIGHTS_KEPT)..=tip.height + 1).contains(&height)
-            && round < UNVERIFIED_ROUNDS
-        {
-            self.votes.entry(signed.slot()).or_insert(Kept {
-                signed,
-                is_verified: false,
-            });
+        if (tip.height.saturating_sub(HEIGHTS_KEPT)..=tip.height + 1).contains(&height) && round < UNVERIFIED_ROUNDS {
+            self.votes.entry(signed.slot()).or_insert(Kept { signed, is_verified: false });
         }
         self.compare(&signed, keys)
     }
 
     /// Compares a vote with the one that it has for the slot. `false`: they differ, and its signature is wrong.
     pub(super) fn compare(&mut self, signed: &SignedVote, keys: &Keys) -> bool {
-        let differs = self
-            .votes
-            .get(&signed.slot())
-            .is_some_and(|kept| kept.signed.vote != signed.vote);
-        !differs
-            || self.evidence.contains_key(&signed.slot().validator)
-            || self.verify(signed, keys)
+        let differs = self.votes.get(&signed.slot()).is_some_and(|kept| kept.signed.vote != signed.vote);
+        !differs || self.evidence.contains_key(&signed.slot().validator) || self.verify(signed, keys)
     }
 
     /// Others' votes of the deciding round that were not for the block. A liar tells two things to different nodes, and none of them sees both
     /// unless they show each other.
-    pub(super) fn dissent(
-        &self,
-        (height, round): (u64, u32),
-        block: Hash,
-        me: NodeId,
-        keys: &Keys,
-    ) -> Vec<SignedVote> {
-        let votes = self
-            .of_round(height, round)
-            .filter(|it| it.vote.block != Some(block) && it.slot().validator != me);
+    pub(super) fn dissent(&self, (height, round): (u64, u32), block: Hash, me: NodeId, keys: &Keys) -> Vec<SignedVote> {
+        let votes = self.of_round(height, round).filter(|it| it.vote.block != Some(block) && it.slot().validator != me);
         // Verified, or this node would be blamed for passing a forgery on.
-        votes
-            .take(DISSENT_MAX)
-            .filter(|it| it.is_signed(keys))
-            .copied()
-            .collect()
+        votes.take(DISSENT_MAX).filter(|it| it.is_signed(keys)).copied().collect()
     }
 
     /// Evidence that is in no block yet.
@@ -154,11 +104,8 @@ impl Witness {
 
     /// Forgets what is old at this tip.
     pub(super) fn advance(&mut self, tip: &Tip, is_validator: impl Fn(NodeId) -> bool) {
-        self.votes = self
-            .votes
-            .split_off(&first_slot(tip.height.saturating_sub(HEIGHTS_KEPT)));
-        self.evidence
-            .retain(|node, evidence| is_validator(*node) && tip.lacks(evidence));
+        self.votes = self.votes.split_off(&first_slot(tip.height.saturating_sub(HEIGHTS_KEPT)));
+        self.evidence.retain(|node, evidence| is_validator(*node) && tip.lacks(evidence));
     }
 }
 
@@ -175,24 +122,14 @@ pub(super) struct Signing<'a> {
 
 impl<'a> Signing<'a> {
     pub(super) fn new(me: NodeId, keys: &'a Keys, witness: &'a mut Witness) -> Signing<'a> {
-        Signing {
-            me,
-            keys,
-            witness,
-            has_forgery: false,
-            has_foreign_vote: false,
-        }
+        Signing { me, keys, witness, has_forgery: false, has_foreign_vote: false }
     }
 }
 
 impl Signer for Signing<'_> {
     fn sign(&mut self, vote: Vote) -> SignedVote {
         if let Some(kept) = self.witness.votes.get(&vote.slot) {
-            assert!(
-                kept.signed.vote == vote,
-                "BFT-1: {vote:?} is to be signed after {:?}",
-                kept.signed.vote
-            );
+            assert!(kept.signed.vote == vote, "BFT-1: {vote:?} is to be signed after {:?}", kept.signed.vote);
             return kept.signed;
         }
         let signed = vote.signed(self.keys);

@@ -4,10 +4,7 @@
 //! may accept another one. So a member that prefers another cluster stores durably that it never accepts this one, and reports that. ADR 27 shows
 //! why this is safe in every order of messages and crashes.
 
-use super::{
-    ACCEPTED, Action, Bootstrap, Facts, IDENTITY, InitialCluster, Member, Message, Pending,
-    REJECTED,
-};
+use super::{ACCEPTED, Action, Bootstrap, Facts, IDENTITY, InitialCluster, Member, Message, Pending, REJECTED};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, encode};
@@ -25,22 +22,15 @@ impl Bootstrap {
     /// Whether this node is free to accept a cluster.
     pub(super) fn may_accept(&self) -> bool {
         let writes = |name: &str| self.pending.contains_key(name);
-        self.viable_cluster().is_none()
-            && self.identity.formed.is_none()
-            && !writes(ACCEPTED)
-            && !writes(IDENTITY)
+        self.viable_cluster().is_none() && self.identity.formed.is_none() && !writes(ACCEPTED) && !writes(IDENTITY)
     }
 
     pub(super) fn accept(&mut self, proposal: InitialCluster, answer_to: Option<String>) -> Action {
         assert!(self.may_accept(), "FORM-1: a second acceptance");
-        let record = NodeRecord {
-            name: ACCEPTED.into(),
-            value: Bytes::from(encode(&proposal)),
-        };
+        let record = NodeRecord { name: ACCEPTED.into(), value: Bytes::from(encode(&proposal)) };
         self.accepted = Some(proposal);
         self.acceptances.clear();
-        self.pending
-            .insert(ACCEPTED.into(), Pending::Acceptance { answer_to });
+        self.pending.insert(ACCEPTED.into(), Pending::Acceptance { answer_to });
         Action::Save(record)
     }
 
@@ -116,11 +106,7 @@ impl Bootstrap {
         let answer = |message| vec![Action::Send(addr.to_owned(), message)];
         if self.rejected.contains(&cluster) {
             // FORM-1: this rejection may not be durable yet.
-            return if self.pending.contains_key(REJECTED) {
-                Vec::new()
-            } else {
-                answer(Message::Rejected(cluster))
-            };
+            return if self.pending.contains_key(REJECTED) { Vec::new() } else { answer(Message::Rejected(cluster)) };
         }
         if let Some(accepted) = &self.accepted
             && accepted.cluster == cluster
@@ -144,10 +130,7 @@ impl Bootstrap {
         if self.may_accept() && self.left_out().is_some() {
             return self.reject(cluster, addr);
         }
-        if self
-            .misfit(proposal.members.iter().map(|member| &member.facts))
-            .is_some()
-        {
+        if self.misfit(proposal.members.iter().map(|member| &member.facts)).is_some() {
             return Vec::new();
         }
         if self.may_accept() {
@@ -169,17 +152,14 @@ impl Bootstrap {
         let answer_to = addr.to_owned();
         let pending = Pending::Rejection { cluster, answer_to };
         self.pending.insert(REJECTED.into(), pending);
-        vec![Action::Save(NodeRecord {
-            name: REJECTED.into(),
-            value: Bytes::from(encode(&self.rejected)),
-        })]
+        vec![Action::Save(NodeRecord { name: REJECTED.into(), value: Bytes::from(encode(&self.rejected)) })]
     }
 
     /// Whether an answer counts: this node has accepted that cluster, and the sender is a member of it.
     fn is_members_answer(&self, incarnation: RandomId, cluster: RandomId) -> bool {
-        self.accepted.as_ref().is_some_and(|accepted| {
-            accepted.cluster == cluster && accepted.member(incarnation).is_some()
-        })
+        self.accepted
+            .as_ref()
+            .is_some_and(|accepted| accepted.cluster == cluster && accepted.member(incarnation).is_some())
     }
 
     pub(super) fn accepted_by(&mut self, incarnation: RandomId, cluster: RandomId) {

@@ -60,8 +60,7 @@ impl Bootstrap {
     pub fn set_found(&mut self, found: &[String], elsewhere: &[String]) {
         if let Some(discovery) = &mut self.discovery {
             discovery.elsewhere = elsewhere.iter().cloned().collect();
-            self.hellos
-                .retain(|addr, _| !discovery.elsewhere.contains(addr));
+            self.hellos.retain(|addr, _| !discovery.elsewhere.contains(addr));
             let mut once = BTreeSet::new();
             let known = discovery.configured.iter().chain(found);
             let known = known.filter(|addr| once.insert(*addr));
@@ -83,19 +82,14 @@ impl Bootstrap {
     /// Notes the cluster that is there now without this node, if any.
     pub(super) fn note_left_out(&mut self, cluster: Option<RandomId>, now: u64) -> Option<Action> {
         let discovery = self.discovery.as_mut()?;
-        let before = discovery
-            .seen
-            .filter(|(before, _)| Some(*before) == cluster);
+        let before = discovery.seen.filter(|(before, _)| Some(*before) == cluster);
         discovery.seen = before.or_else(|| Some((cluster?, now)));
         let (cluster, since) = discovery.seen?;
         if discovery.left_out.is_some() || now.saturating_sub(since) < REMEMBER_MS {
             return None;
         }
         discovery.left_out = Some(cluster);
-        Some(Action::Save(NodeRecord {
-            name: LEFT_OUT.into(),
-            value: encode(&(&discovery.name, cluster)).into(),
-        }))
+        Some(Action::Save(NodeRecord { name: LEFT_OUT.into(), value: encode(&(&discovery.name, cluster)).into() }))
     }
 
     /// Notes a node that has sent a hello.

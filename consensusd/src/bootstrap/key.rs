@@ -27,10 +27,7 @@ impl NodeKey {
         let mut secret = [0; 32];
         secret[..16].copy_from_slice(&draw().0.to_le_bytes());
         secret[16..].copy_from_slice(&draw().0.to_le_bytes());
-        NodeKey {
-            secret,
-            first_level,
-        }
+        NodeKey { secret, first_level }
     }
 
     pub(super) fn signing_key(&self) -> Arc<SigningKey> {
@@ -40,9 +37,7 @@ impl NodeKey {
 
 /// The id of a data directory in BFT mode. It follows from its key, so that a node that is dialled vouches for that.
 pub fn incarnation_of(public_key: &[u8; 32]) -> RandomId {
-    RandomId(u128::from_be_bytes(
-        *sha256(&[public_key]).first_chunk().expect("32 bytes"),
-    ))
+    RandomId(u128::from_be_bytes(*sha256(&[public_key]).first_chunk().expect("32 bytes")))
 }
 
 /// The record `identity`: behind the identity the level, unless that is 0. Release 0.1 refuses a directory with a level by the name of this
@@ -94,8 +89,7 @@ impl Bootstrap {
             return None;
         }
         let before = std::mem::replace(&mut self.level, level);
-        self.pending
-            .insert(IDENTITY.into(), Pending::Level { before });
+        self.pending.insert(IDENTITY.into(), Pending::Level { before });
         Some(self.save_identity())
     }
 
@@ -104,10 +98,7 @@ impl Bootstrap {
             return None;
         }
         self.pending.insert(KEY.into(), Pending::Key);
-        Some(Action::Save(NodeRecord {
-            name: KEY.into(),
-            value: encode(&self.key).into(),
-        }))
+        Some(Action::Save(NodeRecord { name: KEY.into(), value: encode(&self.key).into() }))
     }
 }
 
@@ -118,20 +109,13 @@ mod tests {
 
     #[test]
     fn an_identity_has_its_level_behind_it_unless_that_is_0() {
-        let identity = Identity {
-            incarnation: RandomId(8),
-            name: "n".into(),
-            formed: Some(formed()),
-        };
+        let identity = Identity { incarnation: RandomId(8), name: "n".into(), formed: Some(formed()) };
         let old = encode_identity(&identity, 0);
         assert_eq!(decode::<Identity>(&old).unwrap(), identity);
         assert_eq!(decode_identity(&old).unwrap(), (identity.clone(), 0));
         let raised = encode_identity(&identity, 1);
         assert_eq!(decode_identity(&raised).unwrap(), (identity, 1));
-        assert!(
-            decode::<Identity>(&raised).is_err(),
-            "release 0.1 refuses it"
-        );
+        assert!(decode::<Identity>(&raised).is_err(), "release 0.1 refuses it");
         assert!(decode_identity(&[&raised[..], &[1]].concat()).is_err());
     }
 

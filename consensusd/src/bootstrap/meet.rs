@@ -12,10 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What bootstrap waits for, if that is no node at a known address.
 fn waiting(message: String) -> Forming {
-    Forming {
-        message,
-        awaited: Vec::new(),
-    }
+    Forming { message, awaited: Vec::new() }
 }
 
 fn not_a_member(cluster: RandomId, node: &Facts, is_bft: bool) -> Reason {
@@ -50,10 +47,7 @@ impl Bootstrap {
     pub(super) fn is_met(&self, addr: &str) -> bool {
         let by_dialling = self.dialled.get(addr).is_some_and(|node| {
             node.incarnation == self.me.incarnation
-                || self
-                    .hellos
-                    .values()
-                    .any(|hello| hello.facts.incarnation == node.incarnation)
+                || self.hellos.values().any(|hello| hello.facts.incarnation == node.incarnation)
         });
         by_dialling || addr == self.me.addr || self.hellos.contains_key(addr)
     }
@@ -80,9 +74,7 @@ impl Bootstrap {
     pub(super) fn left_out_reason(&self, node: &Facts) -> Option<Reason> {
         let present = self.left_out_of();
         let absent = || Some(absent_cluster(self.left_out()?, &self.me));
-        present
-            .map(|cluster| not_a_member(cluster, node, self.is_bft))
-            .or_else(absent)
+        present.map(|cluster| not_a_member(cluster, node, self.is_bft)).or_else(absent)
     }
 
     /// What bootstrap waits for; `None`: the cluster is formed.
@@ -203,21 +195,14 @@ impl Bootstrap {
         let others = self.hellos.values();
         let others = others.map(|hello| (hello.at_least, hello.facts.name.as_str()));
         let own = (self.at_least, self.me.name.as_str());
-        let (at_least, name) =
-            others.fold(own, |most, one| if one.0 > most.0 { one } else { most });
+        let (at_least, name) = others.fold(own, |most, one| if one.0 > most.0 { one } else { most });
         if members.len() < at_least as usize {
             let count = match members.len() {
                 1 => "1 node is".to_owned(),
                 count => format!("{count} nodes are"),
             };
-            let setting = if self.is_bft {
-                "bft_mode"
-            } else {
-                "replication_factor"
-            };
-            return Err(waiting(format!(
-                "{count} there, and cluster.{setting} of {name} asks for {at_least}"
-            )));
+            let setting = if self.is_bft { "bft_mode" } else { "replication_factor" };
+            return Err(waiting(format!("{count} there, and cluster.{setting} of {name} asks for {at_least}")));
         }
         if let Some(why) = self.misfit(members.iter()) {
             return Err(waiting(why));
@@ -228,9 +213,7 @@ impl Bootstrap {
                 let message = format!("{sender} belongs to cluster {cluster} already");
                 return Err(waiting(message));
             }
-            let unmet = members
-                .iter()
-                .find(|facts| !hello.met.contains(&facts.incarnation));
+            let unmet = members.iter().find(|facts| !hello.met.contains(&facts.incarnation));
             if let Some(unmet) = unmet {
                 let message = format!("waiting until {sender} has met {}", label(unmet));
                 return Err(waiting(message));
@@ -241,11 +224,7 @@ impl Bootstrap {
             }
         }
         match members.windows(2).find(|two| two[0].name == two[1].name) {
-            Some(two) => Err(waiting(format!(
-                "{} and {} have one cluster.node_id",
-                label(&two[0]),
-                label(&two[1])
-            ))),
+            Some(two) => Err(waiting(format!("{} and {} have one cluster.node_id", label(&two[0]), label(&two[1])))),
             None => match self.awaits_newcomers(&members) {
                 Some(waits) => Err(waits),
                 None => Ok(members),
@@ -256,9 +235,8 @@ impl Bootstrap {
     /// Two nodes name the same address, where only one of them can be reached.
     fn set_addr_conflict(&mut self, one: &str, other: &str, addr: &str, now: u64) {
         let (one, other) = (one.min(other), one.max(other));
-        let message = format!(
-            "{one} and {other} both say that they are at {addr}: correct server.advertise_addr of one of them"
-        );
+        let message =
+            format!("{one} and {other} both say that they are at {addr}: correct server.advertise_addr of one of them");
         self.addr_conflict = Some((message, now));
     }
 
@@ -285,18 +263,15 @@ impl Bootstrap {
         let refuse = |reason| vec![Action::Send(facts.addr.clone(), Message::Refuse(reason))];
         if let Some(formed) = self.formed() {
             let rows = self.rows.clone().unwrap_or_else(|| Rows::of(formed));
-            let is_ours = hello
-                .cluster
-                .is_none_or(|cluster| cluster == formed.cluster);
+            let is_ours = hello.cluster.is_none_or(|cluster| cluster == formed.cluster);
             let directory = rows.with_directory(facts.incarnation).filter(|_| is_ours);
             if let Some((id, row)) = directory {
                 let answer = match row.state {
                     NodeState::Removed => Message::Removed(formed.cluster),
                     _ if hello.cluster.is_some() => return Vec::new(),
-                    NodeState::Joining => Message::Join {
-                        cluster: rows.invitation(formed.cluster, id),
-                        level: rows.cluster.level,
-                    },
+                    NodeState::Joining => {
+                        Message::Join { cluster: rows.invitation(formed.cluster, id), level: rows.cluster.level }
+                    }
                     _ => Message::Formed(formed.clone()),
                 };
                 return vec![Action::Send(facts.addr.clone(), answer)];
@@ -336,9 +311,10 @@ impl Bootstrap {
             return reason.map_or_else(Vec::new, refuse);
         }
         if facts.name == self.me.name
-            || self.hellos.values().any(|other| {
-                other.facts.name == facts.name && other.facts.incarnation != facts.incarnation
-            })
+            || self
+                .hellos
+                .values()
+                .any(|other| other.facts.name == facts.name && other.facts.incarnation != facts.incarnation)
         {
             self.refused = Some((
                 Reason {
@@ -387,9 +363,7 @@ impl Bootstrap {
     }
 
     pub(super) fn is_configured(&self, facts: &Facts) -> bool {
-        self.peers
-            .iter()
-            .any(|peer| *peer == facts.addr || self.answers_at(peer, facts))
+        self.peers.iter().any(|peer| *peer == facts.addr || self.answers_at(peer, facts))
     }
 
     /// Whether the hello of one more node can be kept. A configured node takes the place of one that is not.

@@ -17,8 +17,8 @@ pub mod recovery;
 pub use key::{KEY, NodeKey, decode_identity, encode_identity, incarnation_of};
 pub use mode::{BFT_MODE, modes_differ};
 pub use records::{
-    ACCEPTED, Facts, IDENTITY, Identity, InitialCluster, MEMBERS, Member, RECOVERED_WITHOUT,
-    REJECTED, REMOVED, record_damaged, recovered_without, removed,
+    ACCEPTED, Facts, IDENTITY, Identity, InitialCluster, MEMBERS, Member, RECOVERED_WITHOUT, REJECTED, REMOVED,
+    record_damaged, recovered_without, removed,
 };
 
 use crate::members::Rows;
@@ -76,10 +76,7 @@ pub enum Message {
 impl Message {
     /// Whether nodes of releases before 0.2 know this message.
     pub fn is_old(&self) -> bool {
-        !matches!(
-            self,
-            Message::Rejected(_) | Message::Join { .. } | Message::Removed(_)
-        )
+        !matches!(self, Message::Rejected(_) | Message::Join { .. } | Message::Removed(_))
     }
 }
 
@@ -161,10 +158,7 @@ enum Pending {
     /// An acceptance is being written, then reported to this address.
     Acceptance { answer_to: Option<String> },
     /// The rejection of a cluster is being written, then reported to this address.
-    Rejection {
-        cluster: RandomId,
-        answer_to: String,
-    },
+    Rejection { cluster: RandomId, answer_to: String },
 }
 
 impl Bootstrap {
@@ -199,8 +193,7 @@ impl Bootstrap {
         let is_new = record(IDENTITY).is_none();
         let (mut identity, mut unwritten) = match record(IDENTITY) {
             Some(record) => {
-                let (mut identity, saved_level) =
-                    decode_identity(&record.value).map_err(|_| damaged(IDENTITY))?;
+                let (mut identity, saved_level) = decode_identity(&record.value).map_err(|_| damaged(IDENTITY))?;
                 level = saved_level;
                 let settled = accepted.is_some() || identity.formed.is_some();
                 // A container that was recreated has another host name.
@@ -221,14 +214,7 @@ impl Bootstrap {
                 }
                 (identity, renamed)
             }
-            None => (
-                Identity {
-                    incarnation: draw(),
-                    name: name.to_owned(),
-                    formed: None,
-                },
-                true,
-            ),
+            None => (Identity { incarnation: draw(), name: name.to_owned(), formed: None }, true),
         };
         if let Some(record) = record(REMOVED) {
             let cluster = decode(&record.value).map_err(|_| damaged(REMOVED))?;
@@ -239,8 +225,7 @@ impl Bootstrap {
             unwritten |= recovery.begin(&mut identity);
         }
         if let Some(record) = record(RECOVERED_WITHOUT) {
-            let (cluster, by): (RandomId, String) =
-                decode(&record.value).map_err(|_| damaged(RECOVERED_WITHOUT))?;
+            let (cluster, by): (RandomId, String) = decode(&record.value).map_err(|_| damaged(RECOVERED_WITHOUT))?;
             // REC-1: the others that are lost may be a majority of it.
             if identity.formed.as_ref().map(|formed| formed.cluster) == Some(cluster) {
                 return Err(recovered_without(&by));
@@ -271,11 +256,7 @@ impl Bootstrap {
         let alone = !config.cluster.enabled;
         let discovers = config.cluster.auto_discover && !alone;
         let mut bootstrap = Bootstrap {
-            peers: if alone {
-                Vec::new()
-            } else {
-                config.cluster.peers.clone()
-            },
+            peers: if alone { Vec::new() } else { config.cluster.peers.clone() },
             discovery: discovers.then(|| Discovery::new(&config.cluster, records)),
             at_least: mode::members_min(&config.cluster),
             is_bft,
@@ -303,9 +284,7 @@ impl Bootstrap {
             bootstrap.pending.insert(KEY.into(), Pending::Unwritten);
         }
         if unwritten {
-            bootstrap
-                .pending
-                .insert(IDENTITY.into(), Pending::Unwritten);
+            bootstrap.pending.insert(IDENTITY.into(), Pending::Unwritten);
         }
         Ok(bootstrap)
     }
@@ -344,17 +323,14 @@ impl Bootstrap {
 
     /// This node's id; `None`: the cluster is not formed yet.
     pub fn my_id(&self) -> Option<NodeId> {
-        self.formed()?
-            .member(self.me.incarnation)
-            .map(|member| member.id)
+        self.formed()?.member(self.me.incarnation).map(|member| member.id)
     }
 
     /// MEM-7: whether this node was there when the cluster formed, and begins the logs of its groups. One that was added gets them from the
     /// others: it would be a quorum of its own. It has accepted no proposal of this cluster.
     pub fn is_first_member(&self) -> bool {
         let accepted = self.accepted.as_ref().map(|accepted| accepted.cluster);
-        self.formed()
-            .is_some_and(|formed| accepted == Some(formed.cluster))
+        self.formed().is_some_and(|formed| accepted == Some(formed.cluster))
     }
 
     /// Whether this node proposed the cluster, and campaigns at once in new groups.
@@ -372,10 +348,8 @@ impl Bootstrap {
             let addrs = members.map(|member| member.facts.addr);
             return addrs.filter(|addr| *addr != self.me.addr).collect();
         }
-        let (configured, others): (Vec<&LastHello>, Vec<&LastHello>) = self
-            .hellos
-            .values()
-            .partition(|hello| self.is_configured(&hello.facts));
+        let (configured, others): (Vec<&LastHello>, Vec<&LastHello>) =
+            self.hellos.values().partition(|hello| self.is_configured(&hello.facts));
         let hellos = configured.into_iter().chain(others);
         let named = hellos.flat_map(|hello| [&hello.facts.addr].into_iter().chain(&hello.peers));
         // Before its restart this node may have known some of them from others' hellos only.
@@ -394,10 +368,7 @@ impl Bootstrap {
 
     /// To be called when a node has answered at a dialled address. `cluster`: the one that it belongs to.
     pub fn connected(&mut self, addr: &str, incarnation: RandomId, cluster: Option<RandomId>) {
-        let node = DialledNode {
-            incarnation,
-            cluster,
-        };
+        let node = DialledNode { incarnation, cluster };
         self.dialled.insert(addr.to_owned(), node);
         if let Some(cluster) = cluster {
             self.set_cluster_of(incarnation, cluster);
@@ -418,18 +389,13 @@ impl Bootstrap {
     }
 
     fn save_identity(&self) -> Action {
-        Action::Save(NodeRecord {
-            name: IDENTITY.into(),
-            value: encode_identity(&self.identity, self.level),
-        })
+        Action::Save(NodeRecord { name: IDENTITY.into(), value: encode_identity(&self.identity, self.level) })
     }
 
     /// To be called when the record of this name is durable.
     pub fn saved(&mut self, name: &str) -> Vec<Action> {
         match self.pending.remove(name) {
-            Some(Pending::Acceptance {
-                answer_to: Some(addr),
-            }) => match &self.accepted {
+            Some(Pending::Acceptance { answer_to: Some(addr) }) => match &self.accepted {
                 // FORM-1: only once it is durable.
                 Some(accepted) => vec![Action::Send(addr, Message::Accepted(accepted.cluster))],
                 None => Vec::new(),
@@ -453,18 +419,10 @@ impl Bootstrap {
         if let Some(discovery) = &mut self.discovery {
             discovery.tick(now);
         }
-        if self
-            .refused
-            .as_ref()
-            .is_some_and(|(_, at)| now.saturating_sub(*at) > 3 * SILENCE_MS)
-        {
+        if self.refused.as_ref().is_some_and(|(_, at)| now.saturating_sub(*at) > 3 * SILENCE_MS) {
             self.refused = None;
         }
-        if self
-            .addr_conflict
-            .as_ref()
-            .is_some_and(|(_, at)| now.saturating_sub(*at) > SILENCE_MS)
-        {
+        if self.addr_conflict.as_ref().is_some_and(|(_, at)| now.saturating_sub(*at) > SILENCE_MS) {
             self.addr_conflict = None;
         }
         // The log keeps the order: who has accepted a cluster has its mode and its key on disk.
@@ -480,8 +438,7 @@ impl Bootstrap {
             Some(Pending::Identity) => return actions,
             _ => {}
         }
-        self.hellos
-            .retain(|_, hello| now.saturating_sub(hello.at) <= SILENCE_MS);
+        self.hellos.retain(|_, hello| now.saturating_sub(hello.at) <= SILENCE_MS);
         let targets = self.targets();
         self.dialled.retain(|addr, _| targets.contains(addr));
         let hello = self.hello();
@@ -503,14 +460,7 @@ impl Bootstrap {
         {
             let proposal = InitialCluster {
                 cluster: (self.draw)(),
-                members: members
-                    .into_iter()
-                    .zip(1..)
-                    .map(|(facts, id)| Member {
-                        id: NodeId(id),
-                        facts,
-                    })
-                    .collect(),
+                members: members.into_iter().zip(1..).map(|(facts, id)| Member { id: NodeId(id), facts }).collect(),
             };
             actions.push(self.accept(proposal, None));
             return actions;
@@ -520,35 +470,14 @@ impl Bootstrap {
     }
 
     /// Handles a message of the node with this address and incarnation.
-    pub fn message(
-        &mut self,
-        addr: &str,
-        incarnation: RandomId,
-        message: Message,
-        now: u64,
-    ) -> Vec<Action> {
+    pub fn message(&mut self, addr: &str, incarnation: RandomId, message: Message, now: u64) -> Vec<Action> {
         if self.alone && self.formed().is_none() || self.mode_record.is_some() {
             return Vec::new();
         }
         match message {
-            Message::Hello {
-                facts,
-                met,
-                peers,
-                cluster,
-                at_least,
-            } => self.hello_received(
-                LastHello {
-                    facts,
-                    met,
-                    peers,
-                    cluster,
-                    at_least,
-                    at: now,
-                    previous: None,
-                },
-                now,
-            ),
+            Message::Hello { facts, met, peers, cluster, at_least } => {
+                self.hello_received(LastHello { facts, met, peers, cluster, at_least, at: now, previous: None }, now)
+            }
             Message::Propose(proposal) => self.proposal_received(addr, incarnation, proposal),
             Message::Accepted(cluster) => {
                 self.accepted_by(incarnation, cluster);
@@ -559,8 +488,7 @@ impl Bootstrap {
                 Vec::new()
             }
             Message::Formed(proposal) => {
-                let mine = self.accepted.as_ref() == Some(&proposal)
-                    && !self.pending.contains_key(ACCEPTED);
+                let mine = self.accepted.as_ref() == Some(&proposal) && !self.pending.contains_key(ACCEPTED);
                 if mine && self.identity.formed.is_none() && !self.pending.contains_key(IDENTITY) {
                     vec![self.form(proposal)]
                 } else {

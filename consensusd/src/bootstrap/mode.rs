@@ -27,25 +27,15 @@ fn name(is_bft: bool) -> &'static str {
 
 /// Where an operator runs a command that changes the members.
 pub(super) fn deciders(is_bft: bool) -> &'static str {
-    if is_bft {
-        "a quorum of the members"
-    } else {
-        "any member"
-    }
+    if is_bft { "a quorum of the members" } else { "any member" }
 }
 
 /// Returns the record to save, if the mode is another one than the directory's. `is_settled`: it has accepted a cluster.
 ///
 /// # Errors
 /// Then it is too late to change the mode.
-pub(super) fn check(
-    records: &[NodeRecord],
-    is_bft: bool,
-    is_settled: bool,
-) -> Result<Option<NodeRecord>, Reason> {
-    let was_bft = records
-        .iter()
-        .any(|record| record.name == BFT_MODE && record.value[..] == [1]);
+pub(super) fn check(records: &[NodeRecord], is_bft: bool, is_settled: bool) -> Result<Option<NodeRecord>, Reason> {
+    let was_bft = records.iter().any(|record| record.name == BFT_MODE && record.value[..] == [1]);
     if was_bft == is_bft {
         return Ok(None);
     }
@@ -60,10 +50,7 @@ pub(super) fn check(
             ),
         });
     }
-    Ok(Some(NodeRecord {
-        name: BFT_MODE.into(),
-        value: Bytes::from(vec![u8::from(is_bft)]),
-    }))
+    Ok(Some(NodeRecord { name: BFT_MODE.into(), value: Bytes::from(vec![u8::from(is_bft)]) }))
 }
 
 /// Why this node forms no cluster with another one. `is_bft`: this node's mode.
@@ -83,40 +70,23 @@ pub fn modes_differ(other: &NodeIdentity, is_bft: bool) -> Reason {
 impl Bootstrap {
     /// Whether the node with this data directory has answered at one of `cluster.peers`.
     pub fn is_peer(&self, incarnation: RandomId) -> bool {
-        self.peers
-            .iter()
-            .filter_map(|addr| self.dialled.get(addr))
-            .any(|node| node.incarnation == incarnation)
+        self.peers.iter().filter_map(|addr| self.dialled.get(addr)).any(|node| node.incarnation == incarnation)
     }
 
     /// FORM-5: why these nodes are no cluster in BFT mode by this node's file. Else one node could make up as many members as it likes. A seventh
     /// one need not be listed, as in the guide.
-    pub(super) fn misfit<'a>(
-        &self,
-        members: impl Iterator<Item = &'a Facts> + Clone,
-    ) -> Option<String> {
+    pub(super) fn misfit<'a>(&self, members: impl Iterator<Item = &'a Facts> + Clone) -> Option<String> {
         let is_member = |addr: &String| {
             let dialled = self.dialled.get(addr);
             *addr == self.me.addr
-                || dialled.is_some_and(|node| {
-                    members
-                        .clone()
-                        .any(|member| member.incarnation == node.incarnation)
-                })
+                || dialled.is_some_and(|node| members.clone().any(|member| member.incarnation == node.incarnation))
         };
-        if let Some(addr) = self
-            .peers
-            .iter()
-            .find(|addr| self.is_bft && !is_member(addr))
-        {
-            return Some(format!(
-                "waiting for {addr} (in cluster.peers of {})",
-                self.me.name
-            ));
+        if let Some(addr) = self.peers.iter().find(|addr| self.is_bft && !is_member(addr)) {
+            return Some(format!("waiting for {addr} (in cluster.peers of {})", self.me.name));
         }
-        let unlisted = members.clone().filter(|member| {
-            member.incarnation != self.me.incarnation && !self.is_peer(member.incarnation)
-        });
+        let unlisted = members
+            .clone()
+            .filter(|member| member.incarnation != self.me.incarnation && !self.is_peer(member.incarnation));
         let unlisted: Vec<&str> = unlisted.map(|member| member.addr.as_str()).collect();
         let allowed = usize::from(members.count() <= BFT_VALIDATORS_MIN);
         (self.is_bft && unlisted.len() > allowed).then(|| {

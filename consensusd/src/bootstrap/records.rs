@@ -90,10 +90,7 @@ impl InitialCluster {
     }
     /// The groups of a new cluster.
     pub fn groups() -> [(GroupId, KeyRange); 2] {
-        [
-            (META_GROUP, KeyRange::whole()),
-            (FIRST_DATA_GROUP, KeyRange::whole()),
-        ]
+        [(META_GROUP, KeyRange::whole()), (FIRST_DATA_GROUP, KeyRange::whole())]
     }
     /// Whether this cluster wins over one that shares a member: the larger one does.
     pub(super) fn outranks(&self, other: &InitialCluster) -> bool {
@@ -101,9 +98,7 @@ impl InitialCluster {
     }
     /// The member with this incarnation.
     pub fn member(&self, incarnation: RandomId) -> Option<&Member> {
-        self.members
-            .iter()
-            .find(|member| member.facts.incarnation == incarnation)
+        self.members.iter().find(|member| member.facts.incarnation == incarnation)
     }
 }
 

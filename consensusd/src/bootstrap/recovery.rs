@@ -44,14 +44,8 @@ impl Recovery {
         let is_ours = |request: &Request| [request.before, request.cluster].contains(&cluster);
         let begun = wanted.filter(|wanted| is_ours(wanted) && done != Some(*wanted));
         match (begun, done) {
-            (Some(request), _) => Some(Recovery {
-                request,
-                is_done: false,
-            }),
-            (None, done) => done.filter(is_ours).map(|request| Recovery {
-                request,
-                is_done: true,
-            }),
+            (Some(request), _) => Some(Recovery { request, is_done: false }),
+            (None, done) => done.filter(is_ours).map(|request| Recovery { request, is_done: true }),
         }
     }
 
@@ -61,10 +55,7 @@ impl Recovery {
             return false;
         };
         let me = formed.member(identity.incarnation).cloned();
-        let alone = InitialCluster {
-            cluster: self.request.cluster,
-            members: me.into_iter().collect(),
-        };
+        let alone = InitialCluster { cluster: self.request.cluster, members: me.into_iter().collect() };
         if self.is_done || *formed == alone || alone.members.is_empty() {
             return false;
         }
@@ -87,10 +78,7 @@ impl Bootstrap {
     /// The record that ends a recovery. To be saved once all groups have their new member.
     pub fn recovery_done(&self) -> Option<NodeRecord> {
         let recovery = self.recovery.filter(|recovery| !recovery.is_done)?;
-        Some(NodeRecord {
-            name: DONE.into(),
-            value: encode(&recovery.request).into(),
-        })
+        Some(NodeRecord { name: DONE.into(), value: encode(&recovery.request).into() })
     }
 
     pub(super) fn recovery_saved(&mut self) {

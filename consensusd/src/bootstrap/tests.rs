@@ -34,21 +34,9 @@ fn exactly_one_cluster_is_formed_whatever_crashes() {
         let mut world = after_faults(seed, &all_know_all(3));
         assert!(world.settle(), "seed {seed}: no cluster");
         assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
-        let ids: Vec<_> = world
-            .nodes
-            .iter()
-            .map(|node| node.bootstrap.as_ref().unwrap().my_id())
-            .collect();
-        assert_eq!(
-            ids,
-            [Some(NodeId(1)), Some(NodeId(2)), Some(NodeId(3))],
-            "seed {seed}"
-        );
-        let founders = world
-            .nodes
-            .iter()
-            .filter(|node| node.bootstrap.as_ref().unwrap().is_founder())
-            .count();
+        let ids: Vec<_> = world.nodes.iter().map(|node| node.bootstrap.as_ref().unwrap().my_id()).collect();
+        assert_eq!(ids, [Some(NodeId(1)), Some(NodeId(2)), Some(NodeId(3))], "seed {seed}");
+        let founders = world.nodes.iter().filter(|node| node.bootstrap.as_ref().unwrap().is_founder()).count();
         assert_eq!(founders, 1);
     }
 }
@@ -124,10 +112,7 @@ fn an_answer_before_its_record_is_durable_would_be_found() {
             !world.faults.is_empty()
         };
         let found = RIVAL_SEEDS.rev().find(breaks);
-        assert!(
-            found.is_some(),
-            "no broken promise in {record} is found: look for other seeds"
-        );
+        assert!(found.is_some(), "no broken promise in {record} is found: look for other seeds");
     }
 }
 
@@ -157,26 +142,12 @@ fn a_cluster_is_formed_without_the_one_that_proposed_it() {
 #[test]
 fn incomplete_lists_of_peers_are_completed_by_hellos() {
     // node1 and node3 know only node2; node2 knows node1, itself and node3.
-    let peers = vec![
-        vec![addr(2)],
-        vec![addr(1), addr(2), addr(3)],
-        vec![addr(2)],
-    ];
+    let peers = vec![vec![addr(2)], vec![addr(1), addr(2), addr(3)], vec![addr(2)]];
     for seed in 1..=50 {
         let mut world = after_faults(seed, &peers);
         assert!(world.settle(), "seed {seed}: no cluster");
         assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
-        assert_eq!(
-            world.nodes[0]
-                .bootstrap
-                .as_ref()
-                .unwrap()
-                .formed()
-                .unwrap()
-                .members
-                .len(),
-            3
-        );
+        assert_eq!(world.nodes[0].bootstrap.as_ref().unwrap().formed().unwrap().members.len(), 3);
     }
 }
 
@@ -196,12 +167,7 @@ fn a_wrong_address_is_corrected_before_a_cluster_forms() {
         assert!(world.settle(), "node{} is corrected", wrong + 1);
         let formed = world.formed.values().next().unwrap();
         assert_eq!(formed.members.len(), 3);
-        assert!(
-            formed
-                .members
-                .iter()
-                .all(|member| member.facts.addr != addr(9))
-        );
+        assert!(formed.members.iter().all(|member| member.facts.addr != addr(9)));
     }
 }
 
@@ -258,10 +224,7 @@ fn nodes_with_copies_of_one_directory_form_no_cluster() {
     assert!(world.formed.is_empty());
     let forming = world.nodes[0].bootstrap.as_ref().unwrap().forming();
     let message = forming.expect("it waits").message;
-    assert!(
-        message.contains("run on copies of one data directory"),
-        "{message}"
-    );
+    assert!(message.contains("run on copies of one data directory"), "{message}");
     world.crash(2);
     world.nodes[2].records.clear();
     assert!(world.settle());
@@ -283,11 +246,7 @@ fn a_name_may_be_corrected_until_a_cluster_is_accepted() {
     assert!(world.settle());
     assert_eq!(world.incarnation(2), before);
     let formed = world.formed.values().next().unwrap();
-    let names: Vec<&str> = formed
-        .members
-        .iter()
-        .map(|member| member.facts.name.as_str())
-        .collect();
+    let names: Vec<&str> = formed.members.iter().map(|member| member.facts.name.as_str()).collect();
     assert_eq!(names, ["node1", "node2", "node3"]);
 }
 
@@ -297,10 +256,7 @@ fn nobody_accepts_twice() {
     let mut world = World::new(1, &all_know_all(3), 3);
     assert!(world.settle());
     let bootstrap = world.nodes[0].bootstrap.as_mut().unwrap();
-    let other = InitialCluster {
-        cluster: RandomId(9),
-        members: Vec::new(),
-    };
+    let other = InitialCluster { cluster: RandomId(9), members: Vec::new() };
     bootstrap.accept(other, None);
 }
 
@@ -322,12 +278,7 @@ fn a_node_without_cluster_mode_ignores_others_until_it_has_formed() {
     // Its first record is being written while another node, which has it among its peers, sends one hello after the other.
     let other = RandomId(99);
     let hello = |met: BTreeSet<RandomId>| Message::Hello {
-        facts: Facts {
-            name: "other".into(),
-            incarnation: other,
-            addr: addr(2),
-            rest_addr: "10.0.0.2:8080".into(),
-        },
+        facts: Facts { name: "other".into(), incarnation: other, addr: addr(2), rest_addr: "10.0.0.2:8080".into() },
         met,
         peers: vec![addr(1)],
         cluster: None,
@@ -353,10 +304,7 @@ fn a_node_without_cluster_mode_ignores_others_until_it_has_formed() {
     assert_eq!(alone.formed().unwrap().members.len(), 1);
     // From then on it answers: there is a cluster without the other.
     let answers = alone.message(&addr(2), other, hello(BTreeSet::from([other])), now);
-    assert!(matches!(
-        &answers[..],
-        [Action::Send(_, Message::Refuse(_))]
-    ));
+    assert!(matches!(&answers[..], [Action::Send(_, Message::Refuse(_))]));
 }
 
 /// FORM-1: a cluster is formed here when its record is durable, whatever ends before.
@@ -372,20 +320,14 @@ fn only_the_record_of_the_cluster_completes_it() {
     };
     // However long the first write takes, there is one.
     let writes: usize = (0..5).map(|turn| saves(bootstrap.tick(turn * 100))).sum();
-    assert_eq!(
-        writes, 1,
-        "the end of a second one would complete a later write"
-    );
+    assert_eq!(writes, 1, "the end of a second one would complete a later write");
     bootstrap.saved(IDENTITY);
     assert_eq!(saves(bootstrap.tick(500)), 1, "it accepts its own proposal");
     bootstrap.saved(ACCEPTED);
     assert_eq!(saves(bootstrap.tick(600)), 1, "all have accepted");
     assert!(bootstrap.formed().is_none(), "nothing of it is durable");
     // A member that has not heard yet that this node was added.
-    let reason = Reason {
-        code: "WAITING_FOR_ADD_NODE".into(),
-        message: String::new(),
-    };
+    let reason = Reason { code: "WAITING_FOR_ADD_NODE".into(), message: String::new() };
     bootstrap.message("b", RandomId(2), Message::Refuse(reason), 650);
     bootstrap.saved(IDENTITY);
     assert!(bootstrap.formed().is_some());
@@ -413,11 +355,7 @@ fn the_level_of_a_data_directory_never_goes_down() {
 /// Before there is a cluster anybody may send hellos that name any addresses.
 #[test]
 fn a_bounded_number_of_strangers_is_remembered_beside_configured_nodes() {
-    let own = [
-        "node2:7001".to_owned(),
-        "node3:7001".to_owned(),
-        "node4:7001".to_owned(),
-    ];
+    let own = ["node2:7001".to_owned(), "node3:7001".to_owned(), "node4:7001".to_owned()];
     let mut config = Config::default();
     config.cluster.enabled = true;
     config.cluster.peers = own.to_vec();
@@ -426,12 +364,7 @@ fn a_bounded_number_of_strangers_is_remembered_beside_configured_nodes() {
     bootstrap.tick(0);
     bootstrap.saved(IDENTITY);
     let hello = |addr: &str, incarnation: RandomId, peers: Vec<String>| Message::Hello {
-        facts: Facts {
-            name: addr.to_owned(),
-            incarnation,
-            addr: addr.to_owned(),
-            rest_addr: String::new(),
-        },
+        facts: Facts { name: addr.to_owned(), incarnation, addr: addr.to_owned(), rest_addr: String::new() },
         met: BTreeSet::new(),
         peers,
         cluster: None,
@@ -460,10 +393,7 @@ fn a_bounded_number_of_strangers_is_remembered_beside_configured_nodes() {
     let targets = bootstrap.targets();
     assert_eq!(targets.len(), PEERS_MAX);
     assert!(own.iter().all(|addr| targets.contains(addr)));
-    assert!(
-        targets.contains("10.9.9.9:7001"),
-        "an address that they name"
-    );
+    assert!(targets.contains("10.9.9.9:7001"), "an address that they name");
     assert_eq!(bootstrap.hellos.len(), PEERS_MAX);
     assert!(bootstrap.dialled.len() <= PEERS_MAX);
 }
@@ -506,35 +436,10 @@ fn in_bft_mode_one_node_that_no_file_lists_takes_part_and_two_do_not() {
     let first = crowded.nodes[0].bootstrap.as_mut().unwrap();
     let why = first.forming().unwrap().message;
     assert!(why.contains("lacks 10.0.0.7:7001, 10.0.0.8:7001"), "{why}");
-    let all = first
-        .hellos
-        .values()
-        .map(|hello| hello.facts.clone())
-        .chain([first.me.clone()]);
-    let members: Vec<Member> = all
-        .zip(1..)
-        .map(|(facts, id)| Member {
-            id: NodeId(id),
-            facts,
-        })
-        .collect();
-    let (sender, cluster) = (
-        members[0].facts.clone(),
-        InitialCluster {
-            cluster: RandomId(1),
-            members,
-        },
-    );
-    for message in [
-        Message::Propose(cluster.clone()),
-        Message::Join {
-            cluster,
-            level: LEVEL,
-        },
-    ] {
-        assert_eq!(
-            first.message(&sender.addr, sender.incarnation, message, 0),
-            []
-        );
+    let all = first.hellos.values().map(|hello| hello.facts.clone()).chain([first.me.clone()]);
+    let members: Vec<Member> = all.zip(1..).map(|(facts, id)| Member { id: NodeId(id), facts }).collect();
+    let (sender, cluster) = (members[0].facts.clone(), InitialCluster { cluster: RandomId(1), members });
+    for message in [Message::Propose(cluster.clone()), Message::Join { cluster, level: LEVEL }] {
+        assert_eq!(first.message(&sender.addr, sender.incarnation, message, 0), []);
     }
 }

@@ -40,10 +40,7 @@ fn level_is_awaited(rows: &Rows, seen: &AllSeen) -> MembersError {
     if missing.is_empty() {
         return not_ready("the cluster has just formed");
     }
-    let why = format!(
-        "the cluster waits for {}, to use what its release can store",
-        missing.join(", ")
-    );
+    let why = format!("the cluster waits for {}, to use what its release can store", missing.join(", "));
     let is_away = |name: &&&str| {
         let id = rows.named(name).map(|(id, _)| id);
         let seen = id.and_then(|id| seen.get(&id));
@@ -53,9 +50,7 @@ fn level_is_awaited(rows: &Rows, seen: &AllSeen) -> MembersError {
         Some(name) => MembersError::new(
             RefusalKind::NotReady,
             why,
-            format!(
-                "Start it. If it is gone for good: maree-db-cli cluster remove-node {name} --force."
-            ),
+            format!("Start it. If it is gone for good: maree-db-cli cluster remove-node {name} --force."),
         ),
         None => not_ready(&why),
     }
@@ -133,10 +128,7 @@ impl Host {
                     if !std::mem::replace(&mut waiting.is_logged, true) {
                         tracing::info!(by = waiting.request.by, action = %waiting.request.action, "an operator changes the cluster");
                     }
-                    let act = Act {
-                        by: waiting.request.by.clone(),
-                        what: waiting.request.action.to_string(),
-                    };
+                    let act = Act { by: waiting.request.by.clone(), what: waiting.request.action.to_string() };
                     changes = Some((next.change_by(rows, &act), waiting.call));
                     left.push(waiting);
                 }
@@ -174,10 +166,7 @@ impl Host {
         let voters = self.voters();
         let action = &waiting.request.action;
         // A new cluster does so in its first second; nobody has to finish an upgrade.
-        let waits = matches!(
-            action,
-            MembersAction::Add { .. } | MembersAction::Remove { force: false, .. }
-        );
+        let waits = matches!(action, MembersAction::Add { .. } | MembersAction::Remove { force: false, .. });
         if waits && rows.cluster.level < next_level(rows, seen) {
             if now < waiting.until {
                 return Found::Wait;
@@ -186,51 +175,32 @@ impl Host {
         }
         let changed = match action {
             MembersAction::Jobs => return Found::Reply(Ok(())),
-            MembersAction::Add {
-                addr,
-                replaces,
-                reads_only,
-            } => {
+            MembersAction::Add { addr, replaces, reads_only } => {
                 let newcomer = match self.newcomer(addr, rows, waiting.since) {
                     Ok(newcomer) => newcomer,
                     Err(_) if now < waiting.until => return Found::Wait,
                     Err(why) => return Found::Reply(Err(why)),
                 };
-                let add = Add {
-                    addr,
-                    replaces,
-                    reads_only: *reads_only,
-                };
+                let add = Add { addr, replaces, reads_only: *reads_only };
                 let Some(formed) = self.cluster.formed() else {
                     return Found::Wait;
                 };
                 let data_bytes = self.storage_board.get(Gauge::DataBytes);
                 add.apply(rows, &newcomer, formed.cluster, data_bytes)
             }
-            MembersAction::Remove { name, force } => {
-                requests::remove(rows, seen, &voters, name, *force)
-            }
+            MembersAction::Remove { name, force } => requests::remove(rows, seen, &voters, name, *force),
             MembersAction::Cancel { name } => requests::cancel(rows, &voters, name).map(Some),
-            MembersAction::Guard { .. } => Err(MembersError::new(
-                RefusalKind::Precondition,
-                "guards need BFT mode",
-                "See docs/bft.md.",
-            )),
-            MembersAction::Finalize => requests::finalize(rows, seen),
-            MembersAction::SetPolicy {
-                replaces, policy, ..
-            } => {
-                let next = || Rows {
-                    policy: policy.clone().into(),
-                    ..rows.clone()
-                };
-                requests::is_next_policy(&rows.policy, replaces, policy)
-                    .map(|is_next| is_next.then(next))
+            MembersAction::Guard { .. } => {
+                Err(MembersError::new(RefusalKind::Precondition, "guards need BFT mode", "See docs/bft.md."))
             }
-            MembersAction::InstallLicence { text } => Ok((rows.licence != *text).then(|| Rows {
-                licence: text.clone(),
-                ..rows.clone()
-            })),
+            MembersAction::Finalize => requests::finalize(rows, seen),
+            MembersAction::SetPolicy { replaces, policy, .. } => {
+                let next = || Rows { policy: policy.clone().into(), ..rows.clone() };
+                requests::is_next_policy(&rows.policy, replaces, policy).map(|is_next| is_next.then(next))
+            }
+            MembersAction::InstallLicence { text } => {
+                Ok((rows.licence != *text).then(|| Rows { licence: text.clone(), ..rows.clone() }))
+            }
         };
         match changed {
             Ok(Some(next)) => Found::Write(next),
@@ -241,22 +211,10 @@ impl Host {
 
     /// The node at an address, once it has answered and reported its state since then: before, another one may have been there. One that cannot be
     /// added reports nothing, and is refused for what it is.
-    pub(super) fn newcomer(
-        &self,
-        addr: &str,
-        rows: &Rows,
-        since: u64,
-    ) -> Result<Newcomer, MembersError> {
+    pub(super) fn newcomer(&self, addr: &str, rows: &Rows, since: u64) -> Result<Newcomer, MembersError> {
         if addr == self.cluster.addr() {
-            let what = format!(
-                "the node at {addr} is a member already: {}",
-                self.cluster.identity().name
-            );
-            return Err(MembersError::new(
-                RefusalKind::IsMember,
-                what,
-                "There is nothing to do.",
-            ));
+            let what = format!("the node at {addr} is a member already: {}", self.cluster.identity().name);
+            return Err(MembersError::new(RefusalKind::IsMember, what, "There is nothing to do."));
         }
         let peer = self.peers.get(addr);
         if peer.is_some_and(|peer| peer.down_reason == Some(DownReason::Rejected)) {
@@ -267,22 +225,16 @@ impl Host {
             return Err(MembersError::new(RefusalKind::Precondition, what, remedy));
         }
         let remedy = "Start the node, and see there: maree-db-cli cluster status. One that was removed answers nobody until its data directory is emptied.";
-        let hello = peer
-            .filter(|peer| peer.up)
-            .and_then(|peer| peer.hello.clone());
+        let hello = peer.filter(|peer| peer.up).and_then(|peer| peer.hello.clone());
         let Some(hello) = hello else {
             let why = match peer.and_then(|peer| peer.down_reason) {
                 Some(DownReason::Tls) => {
-                    "TLS fails between them, and maree-db-cli node status says why on each"
-                        .to_owned()
+                    "TLS fails between them, and maree-db-cli node status says why on each".to_owned()
                 }
                 Some(why) => format!("{why:?}").to_lowercase(),
                 None => "no answer".to_owned(),
             };
-            let what = format!(
-                "{} cannot reach a node at {addr}: {why}",
-                self.cluster.identity().name
-            );
+            let what = format!("{} cannot reach a node at {addr}: {why}", self.cluster.identity().name);
             return Err(MembersError::new(RefusalKind::Precondition, what, remedy));
         };
         let named = &hello.identity.addr;
@@ -300,21 +252,13 @@ impl Host {
         let node = &hello.identity;
         let is_new = node.cluster.is_none() && rows.with_directory(node.incarnation).is_none();
         if report.is_none() && is_new && hello.has_release(0, 2) {
-            let what =
-                format!("the node at {addr} has not reported its state: it cannot reach this one");
+            let what = format!("the node at {addr} has not reported its state: it cannot reach this one");
             let remedy = "Check the network and its firewall in both directions.";
             return Err(MembersError::new(RefusalKind::Precondition, what, remedy));
         }
-        if report
-            .as_ref()
-            .is_some_and(|report| report.is_bft != self.bft.is_some())
-        {
+        if report.as_ref().is_some_and(|report| report.is_bft != self.bft.is_some()) {
             let what = format!("the node at {addr} has another cluster.bft_mode than this cluster");
-            return Err(MembersError::new(
-                RefusalKind::Precondition,
-                what,
-                "Correct its file, and restart it.",
-            ));
+            return Err(MembersError::new(RefusalKind::Precondition, what, "Correct its file, and restart it."));
         }
         Ok(Newcomer { hello, report })
     }
@@ -360,9 +304,8 @@ impl Host {
                 format!("room on its disk, which has {free} MiB free: {left} MiB are to come")
             })
         };
-        let under_way = rows.there().filter(|(id, row)| {
-            row.state != NodeState::Member || self.is_settling(**id, rows, seen)
-        });
+        let under_way =
+            rows.there().filter(|(id, row)| row.state != NodeState::Member || self.is_settling(**id, rows, seen));
         let mut jobs: Vec<Job> = under_way
             .map(|(id, row)| Job {
                 kind: match row.state {
@@ -374,9 +317,7 @@ impl Host {
                 addr: row.facts.addr.clone(),
                 waits_for: match self.coordinator.waits_for() {
                     "" if row.state == NodeState::Leaving && voters.contains(id) => late.clone(),
-                    "" if row.state == NodeState::Joining => {
-                        lacks_room(id, self.sent_bytes(*id)).unwrap_or_default()
-                    }
+                    "" if row.state == NodeState::Joining => lacks_room(id, self.sent_bytes(*id)).unwrap_or_default(),
                     other => other.to_owned(),
                 },
                 done_bytes: self.sent_bytes(*id).min(total_bytes),

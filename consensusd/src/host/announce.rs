@@ -81,21 +81,14 @@ impl Host {
         let now = self.now();
         let meta = self.groups.get(META_GROUP);
         let leads_meta = meta.and_then(|replica| replica.raft().leading_term());
-        let report = leads_meta.map(|term| LeaderReport {
-            term,
-            lags: lags(self.groups.by_id(), self.groups.ages(), now),
-        });
+        let report =
+            leads_meta.map(|term| LeaderReport { term, lags: lags(self.groups.by_id(), self.groups.ages(), now) });
         if let Some(report) = &report {
             self.peers.set_report(report.term, report.lags.clone(), now);
         }
-        let ping = Frame::Ping {
-            run: self.announcer.run,
-            report,
-        };
-        let limits = Frame::Limits {
-            leadership: self.takes_leadership(),
-            command_bytes: self.rpc.command_limit().own() as u64,
-        };
+        let ping = Frame::Ping { run: self.announcer.run, report };
+        let limits =
+            Frame::Limits { leadership: self.takes_leadership(), command_bytes: self.rpc.command_limit().own() as u64 };
         let report = self.report().map(|report| Frame::Report(report.encode()));
         for addr in self.member_addrs() {
             let hello = self.peers.get(&addr).and_then(|peer| peer.hello.as_ref());
@@ -180,19 +173,12 @@ impl Host {
             waiting: self.waiting_nodes(),
             moved: self.moved_members(now),
             members: self.cluster.members(),
-            refused: self
-                .cluster
-                .refused()
-                .or(rejected.as_ref())
-                .or(apart.as_ref()),
+            refused: self.cluster.refused().or(rejected.as_ref()).or(apart.as_ref()),
             replicas: self.groups.by_id(),
             peers: &self.peers,
             ages: self.groups.ages(),
             ready: self.groups.are_complete() && !self.awaits_first_leaf(),
-            quarantine: self
-                .tamperlock
-                .any_quarantine()
-                .map(|it| it.cause.to_string()),
+            quarantine: self.tamperlock.any_quarantine().map(|it| it.cause.to_string()),
             round_trips: self.clocks.round_trips(),
             heartbeat_ms: self.config.cluster.heartbeat_interval_ms(),
             lease_ms: self.config.cluster.election_timeout_max_ms,
@@ -225,8 +211,7 @@ impl Host {
                 announcer.ping_at_once();
             }
             announcer.view.start(now, VIEW_MS);
-            self.replies
-                .send(&FromConsensus::View(Box::new(view.clone())));
+            self.replies.send(&FromConsensus::View(Box::new(view.clone())));
             announcer.sent_view = Some(view);
         }
     }
@@ -237,16 +222,8 @@ impl Host {
         }
         let targets = self.targets(now).into_iter();
         let target = |(addr, node): (String, _)| {
-            let member = self
-                .cluster
-                .others()
-                .filter(|member| member.facts.addr == addr)
-                .last();
-            Target {
-                member: member.map(|it| (it.facts.name.clone(), it.facts.incarnation)),
-                addr,
-                node,
-            }
+            let member = self.cluster.others().filter(|member| member.facts.addr == addr).last();
+            Target { member: member.map(|it| (it.facts.name.clone(), it.facts.incarnation)), addr, node }
         };
         let targets: Vec<Target> = targets.map(target).collect();
         let current = (self.cluster.identity(), targets);

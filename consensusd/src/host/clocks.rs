@@ -36,10 +36,7 @@ pub(super) struct ClockWatch {
 impl ClockWatch {
     /// `ahead_ms`: what the previous run knew. It holds until a majority of clocks disproves it.
     pub(super) fn restored(ahead_ms: Option<u64>) -> ClockWatch {
-        ClockWatch {
-            ahead_ms,
-            ..ClockWatch::default()
-        }
+        ClockWatch { ahead_ms, ..ClockWatch::default() }
     }
 
     pub(super) fn is_ahead(&self) -> bool {
@@ -79,8 +76,7 @@ impl Host {
         self.board.set(Gauge::ClockHeldMs, held_ms);
         // A leader whose clock is ahead is better than none: revisions do not follow that clock.
         let has_leader = |replica: &Replica| {
-            replica.raft().leading_term().is_some()
-                || replica.leader_silence_ms() < u128::from(LEADERLESS_MS)
+            replica.raft().leading_term().is_some() || replica.leader_silence_ms() < u128::from(LEADERLESS_MS)
         };
         let is_reluctant = ahead.is_some() || self.is_reluctant();
         let bars_campaigns = is_reluctant && self.groups.all().all(has_leader);
@@ -96,26 +92,14 @@ impl Host {
         if ahead.is_some() && now.saturating_sub(self.clocks.leading_since) > SETTLE_MS {
             self.hand_over_if_leading("the clock is ahead", TransferReason::Unfit, now);
         }
-        let pause_ms = if is_reluctant {
-            CHECK_AHEAD_MS
-        } else {
-            CHECK_MS
-        };
+        let pause_ms = if is_reluctant { CHECK_AHEAD_MS } else { CHECK_MS };
         self.clocks.check.start(now, pause_ms);
     }
 
     /// Whether this node's clock is so far behind that the others' blocks wait for longer than a round lasts, in BFT mode.
     pub(super) fn is_clock_behind(&self) -> bool {
-        let (others, limit_ms) = (
-            self.member_addrs(),
-            2 * self.config.cluster.max_clock_offset_ms,
-        );
-        self.clocks.offsets.is_behind(
-            others.iter().map(String::as_str),
-            self.clock.time_ms(),
-            limit_ms,
-            self.now(),
-        )
+        let (others, limit_ms) = (self.member_addrs(), 2 * self.config.cluster.max_clock_offset_ms);
+        self.clocks.offsets.is_behind(others.iter().map(String::as_str), self.clock.time_ms(), limit_ms, self.now())
     }
 
     /// The new `ahead_ms`. Logs a change.
@@ -125,10 +109,7 @@ impl Host {
         let known = self.clocks.ahead_ms;
         // With one limit for both, leadership would go back and forth.
         let limit = if known.is_some() { limit / 2 } else { limit };
-        let standing = self
-            .clocks
-            .offsets
-            .standing(others.iter().map(String::as_str), limit, now);
+        let standing = self.clocks.offsets.standing(others.iter().map(String::as_str), limit, now);
         let ahead = match standing {
             Standing::Ahead(ms) => Some(ms),
             Standing::Agrees if self.cluster.formed().is_some() => None,
@@ -155,11 +136,8 @@ impl Host {
         let wall_ms = self.clock.wall_ms();
         self.clocks.round_trips.sent(wall_ms, now);
         for addr in self.member_addrs() {
-            let frame = Frame::Clock {
-                wall_ms,
-                back: self.clocks.offsets.echo(&addr, now),
-                ahead: self.clocks.is_ahead(),
-            };
+            let frame =
+                Frame::Clock { wall_ms, back: self.clocks.offsets.echo(&addr, now), ahead: self.clocks.is_ahead() };
             self.rpc.send(&addr, &frame);
         }
     }

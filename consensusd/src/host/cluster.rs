@@ -3,8 +3,8 @@
 use super::Host;
 use super::events::Event;
 use crate::bootstrap::{
-    Action, Bootstrap, InitialCluster, MEMBERS, Member, Message, RECOVERED_WITHOUT, REMOVED,
-    modes_differ, record_damaged, removed,
+    Action, Bootstrap, InitialCluster, MEMBERS, Member, Message, RECOVERED_WITHOUT, REMOVED, modes_differ,
+    record_damaged, removed,
 };
 use crate::failpoint::{Failpoint, failpoint};
 use crate::members::Rows;
@@ -37,15 +37,8 @@ pub(super) struct Cluster {
 /// This node's address with a port. The supervisor has put the advertised one into the configuration.
 fn own_addr(config: &Config, port: u16) -> String {
     let server = &config.server;
-    let host = server
-        .advertise_addr
-        .as_deref()
-        .unwrap_or(&server.listen_addr);
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
+    let host = server.advertise_addr.as_deref().unwrap_or(&server.listen_addr);
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 impl Cluster {
@@ -69,14 +62,7 @@ impl Cluster {
         peers: &Peers,
         (found, elsewhere): (&[String], &[String]),
     ) {
-        match Bootstrap::new(
-            config,
-            &self.name,
-            &self.addr,
-            &self.rest_addr,
-            records,
-            Box::new(RandomId::draw),
-        ) {
+        match Bootstrap::new(config, &self.name, &self.addr, &self.rest_addr, records, Box::new(RandomId::draw)) {
             Ok(mut bootstrap) => {
                 // gatewayd may have reported connections before the records came.
                 for (addr, incarnation) in peers.connected() {
@@ -97,9 +83,7 @@ impl Cluster {
     pub(super) fn identity(&self) -> NodeIdentity {
         let bootstrap = self.bootstrap();
         NodeIdentity {
-            name: bootstrap
-                .map_or(self.name.as_str(), Bootstrap::name)
-                .to_owned(),
+            name: bootstrap.map_or(self.name.as_str(), Bootstrap::name).to_owned(),
             id: self.my_id(),
             incarnation: bootstrap.map_or(RandomId(0), Bootstrap::incarnation),
             cluster: self.formed().map(|formed| formed.cluster),
@@ -191,9 +175,7 @@ impl Cluster {
         };
         let known = self.members().iter().find(|member| member.id == id);
         let removed = self.rows.as_ref().is_some_and(|rows| rows.is_removed(id));
-        let is_same = |known: &Member| {
-            known.facts.incarnation == node.incarnation && known.facts.name == node.name
-        };
+        let is_same = |known: &Member| known.facts.incarnation == node.incarnation && known.facts.name == node.name;
         let counts = match known {
             Some(known) => is_same(known),
             None => !failpoint(Failpoint::StrangersRefused),
@@ -223,8 +205,7 @@ impl Host {
     pub(super) fn start_bootstrap(&mut self, records: &[NodeRecord]) {
         let found = self.reach.found();
         if self.cluster.refused.is_none() {
-            self.cluster
-                .start(&self.config, records, &self.peers, found);
+            self.cluster.start(&self.config, records, &self.peers, found);
         }
         self.board.set(Gauge::Ready, 1);
         // Existing replicas are started in this very turn.
@@ -253,10 +234,7 @@ impl Host {
         let formed = self.cluster.formed().map(|formed| formed.cluster);
         if formed == Some(cluster) && !std::mem::replace(&mut self.cluster.is_removed, true) {
             let value = encode(&cluster).into();
-            let record = NodeRecord {
-                name: REMOVED.into(),
-                value,
-            };
+            let record = NodeRecord { name: REMOVED.into(), value };
             self.carry_out(vec![Action::Save(record)]);
         }
     }
@@ -278,9 +256,7 @@ impl Host {
     /// Stores where the members answer clients.
     pub(super) fn save_members(&self) {
         let members = self.cluster.members().iter();
-        let addrs: Vec<&str> = members
-            .map(|member| member.facts.rest_addr.as_str())
-            .collect();
+        let addrs: Vec<&str> = members.map(|member| member.facts.rest_addr.as_str()).collect();
         let value = encode(&addrs).into();
         let name = MEMBERS.into();
         self.carry_out(vec![Action::Save(NodeRecord { name, value })]);
@@ -291,11 +267,7 @@ impl Host {
         let Some(formed) = self.cluster.formed() else {
             return;
         };
-        let reason = removed(
-            formed.cluster,
-            &self.cluster.identity().name,
-            self.bft.is_some(),
-        );
+        let reason = removed(formed.cluster, &self.cluster.identity().name, self.bft.is_some());
         tracing::warn!(code = reason.code, "{}", reason.message);
         self.cluster.refused = Some(reason);
         self.cluster.bootstrap = None;
@@ -318,19 +290,9 @@ impl Host {
     }
 
     /// `is_member`: whether a member has sent it.
-    pub(super) fn bootstrap_message(
-        &mut self,
-        from: &NodeIdentity,
-        is_member: bool,
-        message: Message,
-        now: u64,
-    ) {
+    pub(super) fn bootstrap_message(&mut self, from: &NodeIdentity, is_member: bool, message: Message, now: u64) {
         // SEC-4: that is saved, so the word of a node that is in no row here will not do.
-        let is_known = !self.requires_tls()
-            || self
-                .cluster
-                .others()
-                .any(|member| Some(member.id) == from.id);
+        let is_known = !self.requires_tls() || self.cluster.others().any(|member| Some(member.id) == from.id);
         if let (Message::Removed(cluster), true) = (&message, is_member && is_known) {
             return self.told_of_removal(*cluster);
         }
@@ -347,10 +309,7 @@ impl Host {
         }
     }
 
-    pub(super) fn save_in_bootstrap(
-        &mut self,
-        save: impl FnOnce(&mut Bootstrap) -> Option<Action>,
-    ) {
+    pub(super) fn save_in_bootstrap(&mut self, save: impl FnOnce(&mut Bootstrap) -> Option<Action>) {
         let action = self.cluster.bootstrap.as_mut().and_then(save);
         self.carry_out(action.into_iter().collect());
     }
@@ -393,8 +352,7 @@ impl Host {
                     let link = self.link.clone();
                     self.events.spawn(async move {
                         let name = record.name.clone();
-                        link.send_durably(&ToStorage::SaveNodeRecord { record })
-                            .await;
+                        link.send_durably(&ToStorage::SaveNodeRecord { record }).await;
                         Event::RecordSaved(name)
                     });
                 }

@@ -99,11 +99,7 @@ impl Host {
 
     /// What is known of a node.
     fn see(&self, id: NodeId, heard_at: u64, now: u64) -> Seen {
-        let mut seen = Seen {
-            is_close: true,
-            follows: true,
-            ..Seen::default()
-        };
+        let mut seen = Seen { is_close: true, follows: true, ..Seen::default() };
         for replica in self.groups.all() {
             let status = replica.status();
             let place = InitialCluster::replica(replica.group(), id);
@@ -134,14 +130,11 @@ impl Host {
         let peer = self.peers.get(&addr);
         let hello = peer.and_then(|peer| peer.hello.as_ref());
         // Others would not find it where this node cannot.
-        let is_reachable =
-            |hello: &&PeerHello| is_online && self.peers.is_run(&hello.identity.addr, hello.start);
+        let is_reachable = |hello: &&PeerHello| is_online && self.peers.is_run(&hello.identity.addr, hello.start);
         Seen {
             silence_ms: self.peers.silence(&addr, now).filter(|_| is_online),
             away_ms: now.saturating_sub(heard_at),
-            identity: hello
-                .filter(is_reachable)
-                .map(|hello| hello.identity.clone()),
+            identity: hello.filter(is_reachable).map(|hello| hello.identity.clone()),
             report: peer.and_then(|peer| peer.report.clone()),
             writes: !self.peers.is_disk_stalled(&addr, now),
             ..seen
@@ -237,10 +230,7 @@ impl Host {
                 if let Err(why) = &is_raised {
                     tracing::debug!(%group, %why, "the level is not raised");
                 }
-                Event::LevelRaised {
-                    group,
-                    is_raised: is_raised.is_ok(),
-                }
+                Event::LevelRaised { group, is_raised: is_raised.is_ok() }
             });
         }
     }
@@ -252,19 +242,9 @@ impl Host {
     }
 
     /// The nodes that are to vote. Before release 0.2 has all nodes, only those that are gone for good lose their votes.
-    pub(super) fn wanted_voters(
-        &self,
-        rows: &Rows,
-        seen: &AllSeen,
-        me: NodeId,
-    ) -> BTreeSet<NodeId> {
-        let meta = self
-            .groups
-            .get(META_GROUP)
-            .map(|meta| meta.raft().members());
-        let meta = meta
-            .map(|members| members.to_membership())
-            .unwrap_or_default();
+    pub(super) fn wanted_voters(&self, rows: &Rows, seen: &AllSeen, me: NodeId) -> BTreeSet<NodeId> {
+        let meta = self.groups.get(META_GROUP).map(|meta| meta.raft().members());
+        let meta = meta.map(|members| members.to_membership()).unwrap_or_default();
         let last = meta.voters.last().into_iter().flatten();
         let nodes = last.filter_map(|replica| meta.places.get(replica));
         let present: BTreeSet<NodeId> = nodes.map(|place| place.node).collect();
@@ -309,10 +289,8 @@ impl Host {
         let mut steps = Vec::new();
         let mut hands_over = false;
         // The meta group comes last: who leads it sees to the others.
-        let (meta, data): (Vec<&Replica>, Vec<&Replica>) = self
-            .groups
-            .led()
-            .partition(|replica| replica.group() == META_GROUP);
+        let (meta, data): (Vec<&Replica>, Vec<&Replica>) =
+            self.groups.led().partition(|replica| replica.group() == META_GROUP);
         let mut needed_elsewhere = BTreeSet::new();
         for replica in data.into_iter().chain(meta) {
             let status = replica.status();
@@ -326,11 +304,7 @@ impl Host {
                 members: &members,
                 me,
                 voters: &voters,
-                needed_elsewhere: if is_meta {
-                    std::mem::take(&mut needed_elsewhere)
-                } else {
-                    BTreeSet::new()
-                },
+                needed_elsewhere: if is_meta { std::mem::take(&mut needed_elsewhere) } else { BTreeSet::new() },
             };
             match group.next(rows, seen) {
                 Step::Nothing => {}
@@ -376,10 +350,7 @@ impl Host {
             if let Err(why) = &changed {
                 tracing::info!(%group, why, "the members have not changed");
             }
-            Event::MembersChanged {
-                group,
-                has_changed: changed.is_ok(),
-            }
+            Event::MembersChanged { group, has_changed: changed.is_ok() }
         });
     }
 
@@ -390,10 +361,7 @@ impl Host {
 
     /// Bytes of snapshots that a node has got.
     pub(super) fn sent_bytes(&self, node: NodeId) -> u64 {
-        let data = self
-            .groups
-            .led()
-            .filter(|replica| replica.group() != META_GROUP);
+        let data = self.groups.led().filter(|replica| replica.group() != META_GROUP);
         let sent = data.map(|replica| {
             let id = InitialCluster::replica(replica.group(), node);
             replica.catching_up().sent_bytes(id)

@@ -58,9 +58,7 @@ impl DiskWatch {
             self.served_at = Some(now);
         }
         // A storaged that starts over a stalled disk cannot report the stall; and no leader can do without storaged for long.
-        let is_away = self
-            .served_at
-            .is_some_and(|at| now.saturating_sub(at) > STORAGE_AWAY_MS);
+        let is_away = self.served_at.is_some_and(|at| now.saturating_sub(at) > STORAGE_AWAY_MS);
         // Before storaged has served this node leads nothing.
         let serves = (is_ready && !is_away) || self.served_at.is_none();
         // Over a full disk storaged waits for space before it serves.
@@ -69,9 +67,7 @@ impl DiskWatch {
             self.stalled_at = Some(now);
         }
         // One completed write does not end a stall: leadership would go back and forth.
-        let is_stalled = self
-            .stalled_at
-            .is_some_and(|at| now.saturating_sub(at) < CALM_MS);
+        let is_stalled = self.stalled_at.is_some_and(|at| now.saturating_sub(at) < CALM_MS);
         (
             std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled,
             std::mem::replace(&mut self.storage_serves, serves) != serves,
@@ -93,9 +89,7 @@ impl Host {
         if stall_changed {
             self.update_candidacy();
             if self.disk.is_stalled {
-                tracing::warn!(
-                    "the disk stalls: leadership is handed over until a write completes"
-                );
+                tracing::warn!("the disk stalls: leadership is handed over until a write completes");
             } else {
                 tracing::info!("the disk writes again");
             }

@@ -11,9 +11,7 @@ use std::collections::BTreeMap;
 
 impl Host {
     pub(super) fn hello_to_gateway(&self) {
-        self.replies.send(&FromConsensus::Hello {
-            attachment: self.rings.attachment(),
-        });
+        self.replies.send(&FromConsensus::Hello { attachment: self.rings.attachment() });
     }
 
     /// `true`: there are no more messages.
@@ -33,12 +31,7 @@ impl Host {
                     tracing::info!(attachment, "gatewayd is up");
                     self.gateway_started();
                 }
-                ToConsensus::Propose {
-                    call,
-                    group,
-                    command,
-                    until,
-                } => {
+                ToConsensus::Propose { call, group, command, until } => {
                     let call = self.replies.call(call);
                     if serves && self.takes_proposals(group) {
                         proposals.entry(group).or_default().push(Proposal {
@@ -71,14 +64,10 @@ impl Host {
                 ToConsensus::Members { call, request } => {
                     self.members_requested(self.replies.call(call), request);
                 }
-                ToConsensus::Chain {
-                    call,
-                    group,
-                    request,
-                } => self.chain_called(self.replies.call(call), group, request),
-                ToConsensus::Attest { call, key, nonce } => {
-                    self.attest(self.replies.call(call), key, nonce)
+                ToConsensus::Chain { call, group, request } => {
+                    self.chain_called(self.replies.call(call), group, request)
                 }
+                ToConsensus::Attest { call, key, nonce } => self.attest(self.replies.call(call), key, nonce),
                 ToConsensus::Found { addrs, elsewhere } => self.nodes_found(addrs, elsewhere),
             }
         }
@@ -92,9 +81,7 @@ impl Host {
 
     /// Not while the group's replica is in quarantine, where it has no outcomes: it hands leadership over.
     fn takes_proposals(&self, group: GroupId) -> bool {
-        self.group(group).is_some()
-            && self.tamperlock.quarantine(group).is_none()
-            && !self.awaits_first_leaf()
+        self.group(group).is_some() && self.tamperlock.quarantine(group).is_none() && !self.awaits_first_leaf()
     }
 
     fn gateway_started(&mut self) {

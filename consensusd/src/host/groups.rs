@@ -214,12 +214,7 @@ impl Host {
         let files = self.storage_board.get(Gauge::LogFileBytes);
         let data = self.storage_board.get(Gauge::DataBytes);
         let free = self.storage_board.get(Gauge::FreeBytes);
-        is_full(
-            files,
-            size,
-            entries,
-            waiting_size_max(retain, data, files, free),
-        )
+        is_full(files, size, entries, waiting_size_max(retain, data, files, free))
     }
 
     /// Purges logs that are larger than their share of `storage.log_retain_bytes`, or have too many entries, once a snapshot covers those. The
@@ -254,12 +249,8 @@ impl Host {
             let needed = needed.filter(|_| !is_full);
             let (snapshot, applied) = (index(status.snapshot), index(status.applied));
             let upto = beyond.map(|beyond| beyond.min(needed.unwrap_or(beyond)));
-            let purge = upto
-                .and_then(|upto| purgeable(upto, snapshot, applied))
-                .filter(|upto| Some(*upto) > purged);
-            replica
-                .catching_up()
-                .give_up_below(purge.filter(|_| is_full).unwrap_or(0));
+            let purge = upto.and_then(|upto| purgeable(upto, snapshot, applied)).filter(|upto| Some(*upto) > purged);
+            replica.catching_up().give_up_below(purge.filter(|_| is_full).unwrap_or(0));
             let needs_snapshot = needs_snapshot(upto, snapshot, applied);
             if purge.is_none() && !needs_snapshot {
                 continue;
@@ -289,10 +280,7 @@ impl Host {
         {
             return;
         }
-        let is_first_member = self
-            .cluster
-            .bootstrap()
-            .is_some_and(Bootstrap::is_first_member);
+        let is_first_member = self.cluster.bootstrap().is_some_and(Bootstrap::is_first_member);
         if is_first_member && matches!(self.recovery.state_of(FIRST_DATA_GROUP), Some((_, None))) {
             self.tamperlock.await_first_leaf(self.now());
         }
@@ -323,10 +311,7 @@ impl Host {
         let (Some(formed), Some(me)) = (bootstrap.formed(), bootstrap.my_id()) else {
             return;
         };
-        let Some((_, range)) = InitialCluster::groups()
-            .into_iter()
-            .find(|(known, _)| *known == group)
-        else {
+        let Some((_, range)) = InitialCluster::groups().into_iter().find(|(known, _)| *known == group) else {
             return;
         };
         let start = Start {
@@ -339,8 +324,7 @@ impl Host {
             founder: bootstrap.is_founder(),
             state,
             generation,
-            sound: self.storage_board.get(Gauge::IoErrors) == 0
-                && !self.groups.doubtful.contains(&group),
+            sound: self.storage_board.get(Gauge::IoErrors) == 0 && !self.groups.doubtful.contains(&group),
             config: self.config.clone(),
             link: self.link.clone(),
             rpc: self.rpc.clone(),
@@ -348,9 +332,7 @@ impl Host {
         let (replies, clock, rules) = (self.replies.clone(), self.clock.clone(), self.rules());
         self.events.spawn(async move {
             match start_replica(start).await {
-                Ok(started) => {
-                    Event::ReplicaStarted(Replica::new(started, replies, clock, me, rules))
-                }
+                Ok(started) => Event::ReplicaStarted(Replica::new(started, replies, clock, me, rules)),
                 Err(why) => Event::StartFailed(why),
             }
         });

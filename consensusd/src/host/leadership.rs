@@ -65,20 +65,13 @@ type Candidates = BTreeMap<NodeId, Candidate>;
 /// The best node among those that could take over each of these groups.
 fn one_for_all<'a>(groups: impl Iterator<Item = &'a Candidates> + Clone) -> Option<NodeId> {
     let first = groups.clone().next()?;
-    let of = |node: &NodeId| -> Option<Vec<&Candidate>> {
-        groups
-            .clone()
-            .map(|candidates| candidates.get(node))
-            .collect()
-    };
+    let of =
+        |node: &NodeId| -> Option<Vec<&Candidate>> { groups.clone().map(|candidates| candidates.get(node)).collect() };
     let able = first.keys().filter_map(|node| {
         let candidates = of(node)?;
         let are_close = candidates.iter().all(|candidate| candidate.is_close);
         let have_right_clock = candidates.iter().all(|candidate| candidate.has_right_clock);
-        let matched: u64 = candidates
-            .iter()
-            .filter_map(|candidate| candidate.matched)
-            .sum();
+        let matched: u64 = candidates.iter().filter_map(|candidate| candidate.matched).sum();
         Some((are_close, have_right_clock, matched, *node))
     });
     able.max().map(|(.., node)| node)
@@ -133,9 +126,8 @@ impl Host {
     /// A node with a replica in quarantine campaigns only when no other one wins: its log may be the longest. Then it hands over.
     fn quarantine_bars_campaigns(&self) -> bool {
         let patience = u128::from(QUARANTINED_AFTER * self.config.cluster.election_timeout_max_ms);
-        let is_leaderless = |replica: &Replica| {
-            replica.raft().leading_term().is_none() && replica.leader_silence_ms() > patience
-        };
+        let is_leaderless =
+            |replica: &Replica| replica.raft().leading_term().is_none() && replica.leader_silence_ms() > patience;
         self.tamperlock.any_quarantine().is_some() && !self.groups.all().any(is_leaderless)
     }
 
@@ -197,13 +189,7 @@ impl Host {
 
     /// Whether a replica that has `matched` entries of a group that this node leads lacks next to nothing. A transfer succeeds only with the whole
     /// log, and a leader that has begun one that fails does nothing more.
-    pub(super) fn is_close(
-        &self,
-        group: GroupId,
-        matched: Option<u64>,
-        last: Option<u64>,
-        now: u64,
-    ) -> bool {
+    pub(super) fn is_close(&self, group: GroupId, matched: Option<u64>, last: Option<u64>, now: u64) -> bool {
         let lag = self.groups.ages().known_lag(group, matched, now);
         let few = matched.map(|index| index + CANDIDATE_LAG_ENTRIES_MAX) >= last;
         let new = lag.is_some_and(|lag| lag < CANDIDATE_LAG_MS_MAX);
@@ -211,13 +197,7 @@ impl Host {
     }
 
     /// The replicas that can take over a group that this node leads.
-    fn candidates(
-        &self,
-        replica: &Replica,
-        to: Option<NodeId>,
-        reason: TransferReason,
-        now: u64,
-    ) -> Candidates {
+    fn candidates(&self, replica: &Replica, to: Option<NodeId>, reason: TransferReason, now: u64) -> Candidates {
         let status = replica.status();
         let voters = status.members.voters();
         let others = status.matched.iter();
@@ -239,13 +219,8 @@ impl Host {
                 let matched = *matched;
                 let is_close = self.is_close(replica.group(), matched, status.last, now);
                 let is_fit = reason == TransferReason::Leaving || (clock_is_fine && is_close);
-                let candidate = Candidate {
-                    is_close,
-                    has_right_clock,
-                    matched,
-                    replica: *id,
-                    name: place.name.clone(),
-                };
+                let candidate =
+                    Candidate { is_close, has_right_clock, matched, replica: *id, name: place.name.clone() };
                 (is_wanted && takes_it && is_fit).then_some((place.node, candidate))
             })
             .collect()
@@ -253,17 +228,10 @@ impl Host {
 
     /// Returns the names of the nodes that take over: one, unless this node gives up what it
     /// can.
-    fn transfer(
-        &self,
-        to: Option<NodeId>,
-        reason: TransferReason,
-    ) -> Result<String, ConsensusError> {
+    fn transfer(&self, to: Option<NodeId>, reason: TransferReason) -> Result<String, ConsensusError> {
         let now = self.now();
-        let led: Vec<(&Replica, Candidates)> = self
-            .groups
-            .led()
-            .map(|replica| (replica, self.candidates(replica, to, reason, now)))
-            .collect();
+        let led: Vec<(&Replica, Candidates)> =
+            self.groups.led().map(|replica| (replica, self.candidates(replica, to, reason, now))).collect();
         if led.is_empty() {
             return Err(ConsensusError::NotLeader { leader: None });
         }
@@ -273,9 +241,7 @@ impl Host {
             let candidate = match one {
                 Some(node) => candidates.get(&node),
                 None if reason == TransferReason::Requested => None,
-                None => {
-                    one_for_all(std::iter::once(candidates)).and_then(|node| candidates.get(&node))
-                }
+                None => one_for_all(std::iter::once(candidates)).and_then(|node| candidates.get(&node)),
             };
             let Some(candidate) = candidate else { continue };
             names.insert(candidate.name.clone());
@@ -339,9 +305,7 @@ impl Host {
             let target = status.members.all().find(|(id, place)| {
                 place.node == *meta
                     && voters.contains(id)
-                    && self
-                        .peers
-                        .is_fit_to_lead(&self.rpc.addresses().of(place), now)
+                    && self.peers.is_fit_to_lead(&self.rpc.addresses().of(place), now)
                     && self.is_close(replica.group(), matched(*id), status.last, now)
             });
             if let Some((target, _)) = target {
@@ -353,10 +317,7 @@ impl Host {
 
     fn follow_data(&self, now: u64) {
         let leaders = self.groups.all().map(Replica::leader_node);
-        let Some(other) = leaders
-            .flatten()
-            .find(|node| Some(*node) != self.cluster.my_id())
-        else {
+        let Some(other) = leaders.flatten().find(|node| Some(*node) != self.cluster.my_id()) else {
             return;
         };
         for replica in self.groups.led() {
@@ -418,9 +379,7 @@ impl Host {
     }
 
     fn is_only_voter(&self) -> bool {
-        self.groups
-            .all()
-            .all(|replica| replica.raft().members().voters().len() <= 1)
+        self.groups.all().all(|replica| replica.raft().members().voters().len() <= 1)
     }
 }
 

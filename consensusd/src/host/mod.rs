@@ -121,11 +121,7 @@ impl Host {
         #[cfg(not(feature = "faults"))]
         let clock = HybridClock::new(config.cluster.max_clock_offset_ms, held_ms);
         #[cfg(feature = "faults")]
-        let clock = HybridClock::set_by(
-            &config.server.data_dir,
-            config.cluster.max_clock_offset_ms,
-            held_ms,
-        );
+        let clock = HybridClock::set_by(&config.server.data_dir, config.cluster.max_clock_offset_ms, held_ms);
         Host {
             cluster: Cluster::new(&config, name),
             bft: config.cluster.bft_mode.then(|| Bft::new(wake.clone())),

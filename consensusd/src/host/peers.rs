@@ -78,10 +78,7 @@ impl Host {
         }
         // In BFT mode there is no recovery, and any node could claim one.
         if why == DownReason::Recovered && self.recovered_without.is_none() && self.bft.is_none() {
-            tracing::warn!(
-                by = addr,
-                "this node's cluster was recovered without it: it serves nothing any more"
-            );
+            tracing::warn!(by = addr, "this node's cluster was recovered without it: it serves nothing any more");
             self.recovered_without = Some(addr.to_owned());
             self.cluster_was_recovered(addr);
         }
@@ -96,13 +93,7 @@ impl Host {
     }
 
     /// `member`: the address of the member that has sent it; `None`: nobody who counts has.
-    pub(super) fn frame_received(
-        &mut self,
-        from: &PeerHello,
-        member: Option<String>,
-        frame: Frame,
-        now: u64,
-    ) {
+    pub(super) fn frame_received(&mut self, from: &PeerHello, member: Option<String>, frame: Frame, now: u64) {
         let is_member = member.is_some();
         let addr = member.as_deref().unwrap_or(&from.identity.addr);
         // Before the cluster is formed any sender counts, and is shown as it presents itself.
@@ -135,18 +126,11 @@ impl Host {
                 }
             }
             Frame::DiskStalled => self.peers.set_disk_stalled(addr, now),
-            Frame::Clock {
-                wall_ms,
-                back,
-                ahead,
-            } => {
+            Frame::Clock { wall_ms, back, ahead } => {
                 self.clocks.received(addr, wall_ms, back, now);
                 self.peers.set_clock_ahead(addr, ahead);
             }
-            Frame::Limits {
-                leadership,
-                command_bytes,
-            } => {
+            Frame::Limits { leadership, command_bytes } => {
                 self.peers.set_declines(addr, !leadership);
                 let limit = self.rpc.command_limit();
                 limit.set_member_limit(addr, &from.identity.name, command_bytes);
@@ -165,37 +149,21 @@ impl Host {
                 }
             }
             Frame::Bootstrap(_) if self.bft.is_some() => self.other_mode_heard(&from.identity, now),
-            Frame::BftBootstrap(_) if self.bft.is_none() => {
-                self.other_mode_heard(&from.identity, now)
-            }
-            Frame::Bootstrap(bytes) | Frame::BftBootstrap(bytes) => match decode::<Message>(&bytes)
-            {
+            Frame::BftBootstrap(_) if self.bft.is_none() => self.other_mode_heard(&from.identity, now),
+            Frame::Bootstrap(bytes) | Frame::BftBootstrap(bytes) => match decode::<Message>(&bytes) {
                 Ok(message) => {
                     self.bootstrap_message(&from.identity, is_member, message, now);
                 }
                 Err(_) => tracing::warn!(addr, "a bootstrap message is dropped"),
             },
-            Frame::Request {
-                route,
-                call,
-                request,
-            } => self.request_received(from, member.as_deref(), route, call, request),
-            Frame::Response {
-                route,
-                call,
-                response,
-            } => self.rpc.response_received(route, call, response),
+            Frame::Request { route, call, request } => {
+                self.request_received(from, member.as_deref(), route, call, request)
+            }
+            Frame::Response { route, call, response } => self.rpc.response_received(route, call, response),
         }
     }
 
-    fn request_received(
-        &mut self,
-        from: &PeerHello,
-        member: Option<&str>,
-        route: Route,
-        call: u64,
-        request: Request,
-    ) {
+    fn request_received(&mut self, from: &PeerHello, member: Option<&str>, route: Route, call: u64, request: Request) {
         // FORM-2: the sender's hello counts as much as the frame.
         let cluster = from.identity.cluster;
         let is_foreign = cluster.is_some_and(|cluster| cluster != route.cluster);
@@ -208,9 +176,7 @@ impl Host {
         }
         let why = match (self.groups.get(route.group), member) {
             // Whoever has not heard of it yet finds no quorum.
-            _ if self.recovered_without.is_some() => {
-                "the cluster was recovered without these nodes"
-            }
+            _ if self.recovered_without.is_some() => "the cluster was recovered without these nodes",
             (Some(replica), Some(addr)) if !is_foreign => {
                 replica.on_request(from, addr, route, call, request);
                 return;
@@ -220,11 +186,7 @@ impl Host {
             (None, _) => "the group is not ready",
         };
         let addr = member.unwrap_or(&from.identity.addr);
-        let refusal = Frame::Response {
-            route: route.back(),
-            call,
-            response: Response::Refused(why.into()),
-        };
+        let refusal = Frame::Response { route: route.back(), call, response: Response::Refused(why.into()) };
         self.rpc.send(addr, &refusal);
     }
 
@@ -232,9 +194,7 @@ impl Host {
     fn resume_replication(&self, addr: &str) {
         for replica in self.groups.led() {
             let members = replica.raft().members();
-            let there = members
-                .all()
-                .filter(|(_, place)| self.rpc.addresses().of(place) == addr);
+            let there = members.all().filter(|(_, place)| self.rpc.addresses().of(place) == addr);
             let there = there.map(|(id, _)| id).collect();
             let raft = replica.raft().clone();
             rt::spawn(async move {

@@ -71,13 +71,9 @@ impl Host {
     pub(super) fn find_members(&mut self, now: u64) {
         let known_addrs: Vec<String> = self.known_addrs().cloned().collect();
         let reach = &mut self.reach;
-        reach
-            .callers
-            .retain(|_, at| now.saturating_sub(*at) < CALLER_MS);
+        reach.callers.retain(|_, at| now.saturating_sub(*at) < CALLER_MS);
         let others: Vec<_> = self.cluster.others().collect();
-        reach
-            .silent
-            .retain(|node, _| others.iter().any(|member| member.id == *node));
+        reach.silent.retain(|node, _| others.iter().any(|member| member.id == *node));
         let mut addresses = BTreeMap::new();
         for member in others {
             let answers = |addr: &&String| self.peers.answers(addr, member.facts.incarnation);
@@ -203,18 +199,14 @@ impl Host {
         }
         let callers = self.callers();
         let waiting = callers.filter(|node| node.cluster.is_none());
-        waiting
-            .map(|node| (node.name.clone(), node.addr.clone()))
-            .collect()
+        waiting.map(|node| (node.name.clone(), node.addr.clone())).collect()
     }
 
     /// The nodes that have called lately and do not count, as they answer when they are dialled.
     fn callers(&self) -> impl Iterator<Item = &NodeIdentity> {
         let callers = self.reach.callers.keys();
         let peers = callers.filter_map(|addr| self.peers.get(addr));
-        let hellos = peers
-            .filter(|peer| peer.up)
-            .filter_map(|peer| peer.hello.as_ref());
+        let hellos = peers.filter(|peer| peer.up).filter_map(|peer| peer.hello.as_ref());
         hellos.map(|hello| &hello.identity)
     }
 
@@ -226,9 +218,7 @@ impl Host {
         let is_elsewhere = mine.is_some_and(|mine| mine.facts.addr != self.cluster.addr());
         let meta = self.groups.get(META_GROUP);
         // The others need as long to find it.
-        let is_silent = |meta: &Replica| {
-            !meta.is_in_touch() && meta.leader_silence_ms() >= u128::from(SILENT_MS)
-        };
+        let is_silent = |meta: &Replica| !meta.is_in_touch() && meta.leader_silence_ms() >= u128::from(SILENT_MS);
         is_elsewhere && self.cluster.others().next().is_some() && meta.is_some_and(is_silent)
     }
 
@@ -238,16 +228,12 @@ impl Host {
         let has_moved = self.has_moved();
         let is_lost = |node: &&NodeIdentity| {
             let mut others = self.cluster.others();
-            others.any(|member| {
-                member.facts.incarnation == node.incarnation && self.reach.is_lost(member.id, now)
-            })
+            others.any(|member| member.facts.incarnation == node.incarnation && self.reach.is_lost(member.id, now))
         };
         let others = self.callers().filter(is_lost);
         let others = others.filter(|node| !self.known_addrs().any(|addr| *addr == node.addr));
         let moved = others.chain(has_moved.then_some(&own));
-        moved
-            .map(|node| (node.name.clone(), node.addr.clone()))
-            .collect()
+        moved.map(|node| (node.name.clone(), node.addr.clone())).collect()
     }
 
     /// Notes a frame that does not count: its sender is dialled, so that it can be told why.
@@ -285,15 +271,8 @@ mod tests {
     fn node1(node: &NodeInProcess, peer: &str) -> Host {
         let mut host = host(node, "node1");
         host.config.cluster.peers = vec![peer.to_owned()];
-        let identity = Identity {
-            incarnation: RandomId(1),
-            name: "node1".into(),
-            formed: Some(formed()),
-        };
-        host.start_bootstrap(&[NodeRecord {
-            name: IDENTITY.into(),
-            value: encode(&identity).into(),
-        }]);
+        let identity = Identity { incarnation: RandomId(1), name: "node1".into(), formed: Some(formed()) };
+        host.start_bootstrap(&[NodeRecord { name: IDENTITY.into(), value: encode(&identity).into() }]);
         host.find_members(0);
         host
     }
@@ -315,14 +294,9 @@ mod tests {
         }
         assert_eq!(host.moved_members(2 * SILENT_MS), [], "it is there");
         // The member has moved, and the file has its new address.
-        host.peers
-            .down(known, mareedb_ipc::wire::peer::DownReason::Refused);
+        host.peers.down(known, mareedb_ipc::wire::peer::DownReason::Refused);
         host.find_members(3 * SILENT_MS);
-        assert_eq!(
-            host.sender_addr(&cloned),
-            None,
-            "it may be back in a moment"
-        );
+        assert_eq!(host.sender_addr(&cloned), None, "it may be back in a moment");
         host.find_members(4 * SILENT_MS);
         assert_eq!(host.sender_addr(&cloned).as_deref(), Some(copy));
         assert_eq!(host.moved_members(4 * SILENT_MS), [], "it is known there");
@@ -367,10 +341,7 @@ mod tests {
         // Who calls again keeps its place, and the others give theirs up.
         host.called_by(&stranger(0), CALLER_MS - 1);
         host.find_members(CALLER_MS);
-        assert_eq!(
-            host.reach.callers.keys().collect::<Vec<_>>(),
-            ["10.1.0.1:0"]
-        );
+        assert_eq!(host.reach.callers.keys().collect::<Vec<_>>(), ["10.1.0.1:0"]);
     }
 
     /// It applies the log from its beginning, when another node had the address of a member.

@@ -62,17 +62,10 @@ impl Host {
                 return Ok(true);
             };
             match self.link.receive(message) {
-                Some(FromStorage::Recovered {
-                    attachment,
-                    number,
-                    generation,
-                    replicas,
-                    records,
-                }) if attachment == self.link.attachment() => {
-                    let recovered = Recovered {
-                        generation,
-                        replicas,
-                    };
+                Some(FromStorage::Recovered { attachment, number, generation, replicas, records })
+                    if attachment == self.link.attachment() =>
+                {
+                    let recovered = Recovered { generation, replicas };
                     self.storage_recovered(number, recovered, &records);
                 }
                 Some(FromStorage::Up { .. }) => {
@@ -94,21 +87,14 @@ impl Host {
     }
 
     fn storage_recovered(&mut self, number: u64, recovered: Recovered, records: &[NodeRecord]) {
-        tracing::info!(
-            after_ms = self.now(),
-            groups = recovered.replicas.len(),
-            "storaged has reported what it holds"
-        );
+        tracing::info!(after_ms = self.now(), groups = recovered.replicas.len(), "storaged has reported what it holds");
         if self.recovery.recovered.replace(recovered).is_none() {
             self.read_bft_records(records);
             self.start_bootstrap(records);
             return;
         }
         let waiting = &mut self.recovery.ended;
-        let due: Vec<GroupId> = waiting
-            .extract_if(.., |_, hello| *hello <= number)
-            .map(|(group, _)| group)
-            .collect();
+        let due: Vec<GroupId> = waiting.extract_if(.., |_, hello| *hello <= number).map(|(group, _)| group).collect();
         for group in due {
             self.start_replica(group);
         }

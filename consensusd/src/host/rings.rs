@@ -56,12 +56,7 @@ impl Rings {
             let wake = wake.clone();
             Outbox::before(sender, move || wake.notify_one())
         };
-        Rings {
-            client: outbox(&lanes.to_client),
-            peer: outbox(&lanes.to_peer),
-            bulk: outbox(&lanes.to_bulk),
-            lanes,
-        }
+        Rings { client: outbox(&lanes.to_client), peer: outbox(&lanes.to_peer), bulk: outbox(&lanes.to_bulk), lanes }
     }
 
     pub(super) fn client(&self) -> &Arc<Outbox> {

@@ -49,15 +49,9 @@ async fn known_entries_are_applied_again_when_replicas_start() {
     let mut storage = node.attach(Role::Storage);
     let mut receiver = storage.receiver(Role::Consensus, Lane::Log(0));
     let mut sender = storage.sender(Role::Consensus, Lane::Log(0));
-    let identity = Identity {
-        incarnation: RandomId(testing::ME.0.into()),
-        name: "node2".into(),
-        formed: Some(testing::formed()),
-    };
-    let record = NodeRecord {
-        name: IDENTITY.into(),
-        value: encode(&identity).into(),
-    };
+    let identity =
+        Identity { incarnation: RandomId(testing::ME.0.into()), name: "node2".into(), formed: Some(testing::formed()) };
+    let record = NodeRecord { name: IDENTITY.into(), value: encode(&identity).into() };
     host.hello();
     let mut applied = Vec::new();
     let deadline = rt::now() + PATIENCE;
@@ -77,17 +71,11 @@ async fn known_entries_are_applied_again_when_replicas_start() {
                         replicas: [META_GROUP, FIRST_DATA_GROUP].map(testing::state).into(),
                         records: vec![record.clone()],
                     },
-                    FromStorage::Up {
-                        attachment: sender.attachment(),
-                    },
+                    FromStorage::Up { attachment: sender.attachment() },
                 ],
                 ToStorage::Request { request, body } => {
                     let group = match body {
-                        StorageRequest::Apply {
-                            group,
-                            results_from,
-                            upto,
-                        } => {
+                        StorageRequest::Apply { group, results_from, upto } => {
                             applied.push((group, results_from, upto));
                             group
                         }

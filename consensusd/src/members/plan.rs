@@ -13,10 +13,7 @@ const JOIN_MS: u64 = 600_000;
 /// What is known of a node by the rows.
 fn update(row: &mut NodeRow, seen: &Seen) {
     let leads_elsewhere = |identity: &&NodeIdentity| {
-        let is_here = |addr: &str| {
-            addr.rsplit_once(':')
-                .is_some_and(|(host, _)| is_loopback(host))
-        };
+        let is_here = |addr: &str| addr.rsplit_once(':').is_some_and(|(host, _)| is_loopback(host));
         // There each of the others would find itself.
         is_here(&identity.addr) && !is_here(&row.facts.addr)
     };
@@ -107,11 +104,7 @@ pub fn who_has_not_saved<'a>(rows: &'a Rows, seen: &'a AllSeen) -> impl Iterator
 pub fn next_level(rows: &Rows, seen: &AllSeen) -> u32 {
     let first_level = |(id, _): (&NodeId, &NodeRow)| {
         let report = seen.get(id).and_then(|seen| seen.report.as_ref());
-        let unknown = if failpoint(Failpoint::LevelAssumed) {
-            LEVEL
-        } else {
-            0
-        };
+        let unknown = if failpoint(Failpoint::LevelAssumed) { LEVEL } else { 0 };
         report.map_or(unknown, |report| report.first_level)
     };
     let known = rows.there().map(first_level).min().unwrap_or(0);
@@ -158,11 +151,7 @@ mod tests {
         let reader = rows.nodes.get_mut(&NodeId(2)).unwrap();
         (reader.reads_only, reader.replaces) = (true, Some(NodeId(1)));
         let found = next(&rows, &seen_of(&rows)).expect("nobody else votes");
-        assert_eq!(
-            found.nodes[&NodeId(2)].replaces,
-            None,
-            "its job would never end"
-        );
+        assert_eq!(found.nodes[&NodeId(2)].replaces, None, "its job would never end");
     }
 
     fn joining(rows: &mut Rows, id: u64) -> &mut NodeRow {
@@ -179,10 +168,7 @@ mod tests {
         seen.get_mut(&NodeId(4)).unwrap().is_close = false;
         assert_eq!(next(&rows, &seen), None);
         seen.insert(NodeId(4), heard());
-        let late = NodeReport {
-            newest_node: Some(NodeId(3)),
-            ..heard().report.unwrap()
-        };
+        let late = NodeReport { newest_node: Some(NodeId(3)), ..heard().report.unwrap() };
         seen.get_mut(&NodeId(2)).unwrap().report = Some(late);
         assert_eq!(next(&rows, &seen), None, "node 2 would not take its frames");
         // A node that is away cannot be waited for: it learns of the new one from its frames.
@@ -196,13 +182,7 @@ mod tests {
         let mut rows = rows_of(4);
         joining(&mut rows, 4).replaces = Some(NodeId(3));
         let mut seen = seen_of(&rows);
-        seen.insert(
-            NodeId(3),
-            Seen {
-                has_replicas: true,
-                ..Seen::default()
-            },
-        );
+        seen.insert(NodeId(3), Seen { has_replicas: true, ..Seen::default() });
         let found = next(&rows, &seen).unwrap();
         let old = &found.nodes[&NodeId(3)];
         assert!(old.state == NodeState::Leaving && old.is_lost);
@@ -222,11 +202,7 @@ mod tests {
         let mut rows = rows_of(3);
         (rows.cluster.level, rows.cluster.next_level) = (0, 0);
         let mut seen = seen_of(&rows);
-        let report = |saved_level, first_level| NodeReport {
-            saved_level,
-            first_level,
-            ..heard().report.unwrap()
-        };
+        let report = |saved_level, first_level| NodeReport { saved_level, first_level, ..heard().report.unwrap() };
         let mut set = |id, saved_level, first_level| {
             let report = Some(report(saved_level, first_level));
             seen.insert(NodeId(id), Seen { report, ..heard() });
@@ -255,10 +231,7 @@ mod tests {
         let mut seen = seen_of(&rows);
         let mut identity = crate::testing::hello("10.0.1.2:7001", "0.2.0").identity;
         identity.rest_addr = "10.0.1.2:8080".into();
-        let mut node = Seen {
-            identity: Some(identity),
-            ..heard()
-        };
+        let mut node = Seen { identity: Some(identity), ..heard() };
         node.report.as_mut().unwrap().public_key = bytes::Bytes::from_static(b"key");
         seen.insert(NodeId(2), node.clone());
         let found = next(&rows, &seen).unwrap();

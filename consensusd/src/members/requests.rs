@@ -97,10 +97,7 @@ impl Add<'_> {
         let known_level = report.map_or(0, |report| report.known_level);
         if known_level < rows.cluster.level {
             return Err(refused(
-                format!(
-                    "the node at {addr} runs {}, which is older than what this cluster has stored",
-                    node.version
-                ),
+                format!("the node at {addr} runs {}, which is older than what this cluster has stored", node.version),
                 "Install the version that the members run.",
             ));
         }
@@ -110,8 +107,7 @@ impl Add<'_> {
         };
         let replaced = replaced.map(|(id, _)| id);
         // Its directory was emptied while it was being added: that one is given up.
-        let is_given_up =
-            |row: &NodeRow| row.state == NodeState::Joining && row.facts.addr == node.addr;
+        let is_given_up = |row: &NodeRow| row.state == NodeState::Joining && row.facts.addr == node.addr;
         let called = rows.there().filter(|(_, row)| row.facts.name == *name);
         let mut holders = called.filter(|(id, row)| replaced != Some(**id) && !is_given_up(row));
         if let Some((_, holder)) = holders.next() {
@@ -164,22 +160,14 @@ impl Add<'_> {
             addr: node.addr.clone(),
             rest_addr: node.rest_addr.clone(),
         };
-        let row = NodeRow {
-            reads_only: self.reads_only,
-            replaces: replaced,
-            ..NodeRow::new(facts, NodeState::Joining)
-        };
+        let row =
+            NodeRow { reads_only: self.reads_only, replaces: replaced, ..NodeRow::new(facts, NodeState::Joining) };
         next.nodes.insert(id, row);
         Ok(Some(next))
     }
 
     /// The answer for a node whose data directory has a row.
-    fn is_known(
-        &self,
-        rows: &Rows,
-        id: NodeId,
-        row: &NodeRow,
-    ) -> Result<Option<Rows>, MembersError> {
+    fn is_known(&self, rows: &Rows, id: NodeId, row: &NodeRow) -> Result<Option<Rows>, MembersError> {
         let (name, addr) = (&row.facts.name, self.addr);
         let replaces = rows.named(self.replaces).map(|(id, _)| id);
         // The lost member may have been removed since, and has no name any more.
@@ -238,16 +226,11 @@ pub fn remove(
     let stays = |(other, _): (&NodeId, &NodeRow)| *other != id && rows.stays_voter(*other);
     if !rows.there().any(stays) {
         return Err(refused(
-            format!(
-                "{name} is the last member that may vote: without it the cluster would be gone"
-            ),
+            format!("{name} is the last member that may vote: without it the cluster would be gone"),
             "To give the cluster up, stop the node and delete its data directory.",
         ));
     }
-    let is_heard = |id: &NodeId| {
-        seen.get(id)
-            .is_some_and(|seen| seen.is_heard() && seen.writes)
-    };
+    let is_heard = |id: &NodeId| seen.get(id).is_some_and(|seen| seen.is_heard() && seen.writes);
     if force && is_heard(&id) {
         return Err(refused(
             format!("{name} is online, and can hand over what it has"),
@@ -271,18 +254,11 @@ pub fn remove(
     if !left.is_empty() && lacks {
         let names: Vec<String> = away
             .iter()
-            .map(|id| {
-                rows.nodes
-                    .get(id)
-                    .map_or_else(|| id.to_string(), |row| row.facts.name.clone())
-            })
+            .map(|id| rows.nodes.get(id).map_or_else(|| id.to_string(), |row| row.facts.name.clone()))
             .collect();
         return Err(MembersError::new(
             RefusalKind::NoQuorum,
-            format!(
-                "without {name} there would be no quorum: {} not online",
-                names.join(", ")
-            ),
+            format!("without {name} there would be no quorum: {} not online", names.join(", ")),
             "Start them first. If most members are lost for good: maree-db-server recover, see docs/runbooks/lost-majority.md.",
         ));
     }
@@ -300,22 +276,13 @@ pub fn remove(
 /// # Errors
 /// Nothing is, or it cannot be taken back.
 pub fn cancel(rows: &Rows, voters: &BTreeSet<NodeId>, name: &str) -> Result<Rows, MembersError> {
-    let joining =
-        |(_, row): &(&NodeId, &NodeRow)| row.facts.name == name && row.state != NodeState::Member;
+    let joining = |(_, row): &(&NodeId, &NodeRow)| row.facts.name == name && row.state != NodeState::Member;
     let mut under_way = rows.there().filter(joining);
-    let (id, state) = under_way
-        .next()
-        .map(|(id, row)| (*id, row.state))
-        .ok_or_else(|| {
-            refused(
-                format!("nothing is under way with '{name}'"),
-                "maree-db-cli cluster jobs shows what is.",
-            )
-        })?;
+    let (id, state) = under_way.next().map(|(id, row)| (*id, row.state)).ok_or_else(|| {
+        refused(format!("nothing is under way with '{name}'"), "maree-db-cli cluster jobs shows what is.")
+    })?;
     let mut members = rows.nodes.values();
-    if let Some(new) =
-        members.find(|row| row.state == NodeState::Member && row.replaces == Some(id))
-    {
+    if let Some(new) = members.find(|row| row.state == NodeState::Member && row.replaces == Some(id)) {
         return Err(refused(
             format!("{} has taken the place of {name} already", new.facts.name),
             "maree-db-cli cluster remove-node removes it again.",
@@ -348,16 +315,9 @@ pub fn cancel(rows: &Rows, voters: &BTreeSet<NodeId>, name: &str) -> Result<Rows
 ///
 /// # Errors
 /// Somebody has changed it meanwhile.
-pub fn is_next_policy(
-    present: &[u8],
-    replaces: &[u8; 32],
-    policy: &[u8],
-) -> Result<bool, MembersError> {
+pub fn is_next_policy(present: &[u8], replaces: &[u8; 32], policy: &[u8]) -> Result<bool, MembersError> {
     if present != policy && mareedb_trust::hash::sha256(&[present]) != *replaces {
-        return Err(refused(
-            "somebody else has changed the users meanwhile",
-            "Try again.",
-        ));
+        return Err(refused("somebody else has changed the users meanwhile", "Try again."));
     }
     Ok(present != policy)
 }
@@ -373,10 +333,7 @@ pub fn finalize(rows: &Rows, seen: &AllSeen) -> Result<Option<Rows>, MembersErro
     let missing = who_lacks_level(rows, seen, LEVEL);
     if !missing.is_empty() {
         return Err(refused(
-            format!(
-                "{} not online with this release: from then on no older one starts there",
-                missing.join(", ")
-            ),
+            format!("{} not online with this release: from then on no older one starts there", missing.join(", ")),
             "Upgrade and start all nodes first. One that is gone for good: maree-db-cli cluster remove-node NAME --force.",
         ));
     }

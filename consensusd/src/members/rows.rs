@@ -58,14 +58,7 @@ pub struct NodeRow {
 impl NodeRow {
     /// A node that belongs to the cluster from now on, or is about to.
     pub fn new(facts: Facts, state: NodeState) -> NodeRow {
-        NodeRow {
-            facts,
-            state,
-            public_key: Bytes::new(),
-            reads_only: false,
-            replaces: None,
-            is_lost: false,
-        }
+        NodeRow { facts, state, public_key: Bytes::new(), reads_only: false, replaces: None, is_lost: false }
     }
 
     /// Whether it may vote now.
@@ -112,12 +105,7 @@ fn parse<T: DeserializeOwned>(value: &[u8]) -> Result<T, WireError> {
 impl Rows {
     /// Rows with these nodes, and nothing else.
     pub fn new(cluster: ClusterRow, nodes: BTreeMap<NodeId, NodeRow>) -> Rows {
-        Rows {
-            cluster,
-            nodes,
-            licence: String::new(),
-            policy: Bytes::new(),
-        }
+        Rows { cluster, nodes, licence: String::new(), policy: Bytes::new() }
     }
 
     /// The rows of a cluster that has just formed, or that has formed before there were rows.
@@ -133,11 +121,7 @@ impl Rows {
                 next_group: u32::try_from(InitialCluster::groups().len()).expect("a few"),
                 next_replica: FIRST_REPLICA_NUMBER,
             },
-            nodes: formed
-                .members
-                .iter()
-                .map(|member| (member.id, row(member)))
-                .collect(),
+            nodes: formed.members.iter().map(|member| (member.id, row(member))).collect(),
             licence: String::new(),
             policy: Bytes::new(),
         }
@@ -147,9 +131,7 @@ impl Rows {
     ///
     /// # Errors
     /// A row cannot be read.
-    pub fn read<'a>(
-        items: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
-    ) -> Result<Option<Rows>, WireError> {
+    pub fn read<'a>(items: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result<Option<Rows>, WireError> {
         let (mut cluster, mut policy) = (None, Bytes::new());
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
         for (key, value) in items {
@@ -167,12 +149,7 @@ impl Rows {
                 nodes.insert(NodeId(id), parse(value)?);
             }
         }
-        Ok(cluster.map(|cluster| Rows {
-            cluster,
-            nodes,
-            licence,
-            policy,
-        }))
+        Ok(cluster.map(|cluster| Rows { cluster, nodes, licence, policy }))
     }
 
     /// The transaction that writes all rows, unless there are some.
@@ -188,10 +165,7 @@ impl Rows {
         let is_changed = |id: &NodeId, row: &NodeRow| before.nodes.get(id) != Some(row);
         let mut txn = self.write(compared, is_changed, is_licensed);
         if self.policy != before.policy {
-            txn.success.push(Op::Put {
-                key: POLICY_ROW.into(),
-                value: value(&self.policy),
-            });
+            txn.success.push(Op::Put { key: POLICY_ROW.into(), value: value(&self.policy) });
         }
         if failpoint(Failpoint::RowsUncompared) {
             txn.compare.clear();
@@ -203,31 +177,16 @@ impl Rows {
     pub fn change_by(self, before: &Rows, act: &Act) -> Txn {
         let key = format!("{ACT_ROWS}{:04}", before.cluster.changes % ACTS).into();
         let mut txn = self.change(before);
-        txn.success.push(Op::Put {
-            key,
-            value: value(act),
-        });
+        txn.success.push(Op::Put { key, value: value(act) });
         txn
     }
 
-    fn write(
-        &self,
-        compared: CompareTarget,
-        is_written: impl Fn(&NodeId, &NodeRow) -> bool,
-        is_licensed: bool,
-    ) -> Txn {
-        let put = |key: String, value| Op::Put {
-            key: key.into(),
-            value,
-        };
+    fn write(&self, compared: CompareTarget, is_written: impl Fn(&NodeId, &NodeRow) -> bool, is_licensed: bool) -> Txn {
+        let put = |key: String, value| Op::Put { key: key.into(), value };
         let nodes = self.nodes.iter().filter(|(id, row)| is_written(id, row));
         let nodes = nodes.map(|(NodeId(id), row)| put(format!("{NODE}{id}"), value(row)));
         Txn {
-            compare: vec![Compare {
-                key: CLUSTER.into(),
-                target: compared,
-                op: CompareOp::Equal,
-            }],
+            compare: vec![Compare { key: CLUSTER.into(), target: compared, op: CompareOp::Equal }],
             success: nodes
                 .chain(is_licensed.then(|| put(LICENCE.to_owned(), value(&self.licence))))
                 .chain([put(CLUSTER.to_owned(), value(&self.cluster))])
@@ -239,17 +198,13 @@ impl Rows {
     /// The node that has this name and is not removed. A node that is to take another one's place has its name, too, and comes second.
     pub fn named(&self, name: &str) -> Option<(NodeId, &NodeRow)> {
         let mut there = self.there();
-        there
-            .find(|(_, row)| row.facts.name == name)
-            .map(|(id, row)| (*id, row))
+        there.find(|(_, row)| row.facts.name == name).map(|(id, row)| (*id, row))
     }
 
     /// The node with this data directory, removed ones included.
     pub fn with_directory(&self, incarnation: RandomId) -> Option<(NodeId, &NodeRow)> {
         let mut nodes = self.nodes.iter();
-        nodes
-            .find(|(_, row)| row.facts.incarnation == incarnation)
-            .map(|(id, row)| (*id, row))
+        nodes.find(|(_, row)| row.facts.incarnation == incarnation).map(|(id, row)| (*id, row))
     }
 
     /// The nodes that are not removed.
@@ -260,10 +215,8 @@ impl Rows {
 
     /// The cluster as a node gets it that joins: itself comes last, since the first one has founded the cluster.
     pub fn invitation(&self, cluster: RandomId, to: NodeId) -> InitialCluster {
-        let (me, mut members): (Vec<Member>, Vec<Member>) = self
-            .members()
-            .into_iter()
-            .partition(|member| member.id == to);
+        let (me, mut members): (Vec<Member>, Vec<Member>) =
+            self.members().into_iter().partition(|member| member.id == to);
         members.extend(me);
         InitialCluster { cluster, members }
     }
@@ -284,12 +237,7 @@ impl Rows {
 
     /// The nodes that belong to the cluster, in the order of their ids.
     pub fn members(&self) -> Vec<Member> {
-        self.there()
-            .map(|(id, row)| Member {
-                id: *id,
-                facts: row.facts.clone(),
-            })
-            .collect()
+        self.there().map(|(id, row)| Member { id: *id, facts: row.facts.clone() }).collect()
     }
 }
 

@@ -47,10 +47,7 @@ impl Group<'_> {
     }
 
     fn with_voters(&self, voters: Vec<BTreeSet<ReplicaId>>) -> Membership {
-        Membership {
-            voters,
-            places: self.members.places.clone(),
-        }
+        Membership { voters, places: self.members.places.clone() }
     }
 
     /// MEM-5: who lacks for a change from or to these voters; `None`: a majority could commit it now. The consensus library counts by the new voters as soon
@@ -61,8 +58,7 @@ impl Group<'_> {
             let seen = self.node(*replica).and_then(|node| seen.get(&node));
             seen.is_some_and(Seen::could_vote)
         };
-        let (there, away): (Vec<&ReplicaId>, Vec<&ReplicaId>) =
-            voters.iter().partition(|replica| is_there(replica));
+        let (there, away): (Vec<&ReplicaId>, Vec<&ReplicaId>) = voters.iter().partition(|replica| is_there(replica));
         let name = |replica: &ReplicaId| {
             let place = self.members.places.get(replica);
             place.map_or_else(|| replica.to_string(), |place| place.name.clone())
@@ -79,10 +75,9 @@ impl Group<'_> {
         let all = before.into_iter().chain(&voters);
         let mut missing = all.filter_map(|voters| self.missing(voters, seen));
         match missing.next() {
-            Some(names) if !failpoint(Failpoint::VotersUnready) => Step::Wait(format!(
-                "{} to be online with all of the data",
-                names.join(", ")
-            )),
+            Some(names) if !failpoint(Failpoint::VotersUnready) => {
+                Step::Wait(format!("{} to be online with all of the data", names.join(", ")))
+            }
             _ => Step::Change(self.with_voters(voters)),
         }
     }
@@ -97,14 +92,9 @@ impl Group<'_> {
             return Step::Nothing;
         }
         if self.members.voters.len() > 1 {
-            return if last.contains(&me) {
-                self.change_voters(vec![last.clone()], seen)
-            } else {
-                Step::HandOver
-            };
+            return if last.contains(&me) { self.change_voters(vec![last.clone()], seen) } else { Step::HandOver };
         }
-        let mut wanted: BTreeSet<ReplicaId> =
-            self.voters.iter().map(|node| self.replica(*node)).collect();
+        let mut wanted: BTreeSet<ReplicaId> = self.voters.iter().map(|node| self.replica(*node)).collect();
         if wanted.is_empty() {
             return Step::Nothing;
         }
@@ -136,32 +126,22 @@ impl Group<'_> {
         }
         if wanted != *last {
             // With one voter more or less, each majority of the old ones has a node in common with each of the new ones.
-            let voters = if last.symmetric_difference(&wanted).count() > 1 {
-                vec![last.clone(), wanted]
-            } else {
-                vec![wanted]
-            };
+            let voters =
+                if last.symmetric_difference(&wanted).count() > 1 { vec![last.clone(), wanted] } else { vec![wanted] };
             return self.change_voters(voters, seen);
         }
         // A node that is removed learns so from its replica, if it can.
         let leaves = |place: &Place| {
             let row = rows.nodes.get(&place.node);
-            let stays = row
-                .is_some_and(|row| !matches!(row.state, NodeState::Leaving | NodeState::Removed));
+            let stays = row.is_some_and(|row| !matches!(row.state, NodeState::Leaving | NodeState::Removed));
             let seen = seen.get(&place.node);
             !stays
                 && !self.needed_elsewhere.contains(&place.node)
                 && (row.is_some_and(|row| row.is_lost)
                     || seen.is_none_or(|seen| !seen.is_heard() || !seen.writes || seen.follows))
         };
-        members
-            .places
-            .retain(|replica, place| last.contains(replica) || !leaves(place));
-        if members == *self.members {
-            Step::Nothing
-        } else {
-            Step::Change(members)
-        }
+        members.places.retain(|replica, place| last.contains(replica) || !leaves(place));
+        if members == *self.members { Step::Nothing } else { Step::Change(members) }
     }
 }
 
@@ -175,9 +155,7 @@ mod tests {
 
     fn replicas(nodes: &[u64]) -> BTreeSet<ReplicaId> {
         let nodes = nodes.iter().copied().map(NodeId);
-        nodes
-            .map(|node| InitialCluster::replica(GROUP, node))
-            .collect()
+        nodes.map(|node| InitialCluster::replica(GROUP, node)).collect()
     }
 
     /// A group with these members, the first of which vote.
@@ -190,9 +168,7 @@ mod tests {
         };
         Membership {
             voters: voters.iter().map(|voters| replicas(voters)).collect(),
-            places: (1..=nodes)
-                .map(|node| (InitialCluster::replica(GROUP, NodeId(node)), place(node)))
-                .collect(),
+            places: (1..=nodes).map(|node| (InitialCluster::replica(GROUP, NodeId(node)), place(node))).collect(),
         }
     }
 
@@ -213,10 +189,7 @@ mod tests {
         let seen = seen_of(&rows);
         let three = members(3, &[&[1, 2, 3]]);
         let five = members(5, &[&[1, 2, 3]]);
-        assert_eq!(
-            next(&three, &[1, 2, 3], &rows, &seen),
-            Step::Change(five.clone())
-        );
+        assert_eq!(next(&three, &[1, 2, 3], &rows, &seen), Step::Change(five.clone()));
         let all = [1, 2, 3, 4, 5];
         let joint = members(5, &[&[1, 2, 3], &all]);
         assert_eq!(next(&five, &all, &rows, &seen), Step::Change(joint.clone()));
@@ -226,15 +199,9 @@ mod tests {
         for lost in [2, 3] {
             alone.insert(NodeId(lost), Seen::default());
         }
-        assert_eq!(
-            next(&joint, &all, &rows, &alone),
-            Step::Change(members(5, &[&all]))
-        );
+        assert_eq!(next(&joint, &all, &rows, &alone), Step::Change(members(5, &[&all])));
         // MEM-4: whatever is wanted meanwhile.
-        assert_eq!(
-            next(&joint, &[1, 2, 3], &rows, &seen),
-            Step::Change(uniform.clone())
-        );
+        assert_eq!(next(&joint, &[1, 2, 3], &rows, &seen), Step::Change(uniform.clone()));
         assert_eq!(next(&uniform, &all, &rows, &seen), Step::Nothing);
     }
 
@@ -245,15 +212,9 @@ mod tests {
         let mut seen = seen_of(&rows);
         let all = members(3, &[&[1, 2, 3]]);
         let learner = members(3, &[&[1, 2]]);
-        assert_eq!(
-            next(&all, &[1, 2], &rows, &seen),
-            Step::Change(learner.clone())
-        );
+        assert_eq!(next(&all, &[1, 2], &rows, &seen), Step::Change(learner.clone()));
         let gone = members(2, &[&[1, 2]]);
-        assert_eq!(
-            next(&learner, &[1, 2], &rows, &seen),
-            Step::Change(gone.clone())
-        );
+        assert_eq!(next(&learner, &[1, 2], &rows, &seen), Step::Change(gone.clone()));
         // It has not heard yet that it votes no longer.
         seen.get_mut(&NodeId(3)).unwrap().follows = false;
         assert_eq!(next(&learner, &[1, 2], &rows, &seen), Step::Nothing);
@@ -297,23 +258,10 @@ mod tests {
         rows.nodes.get_mut(&NodeId(3)).unwrap().state = NodeState::Leaving;
         let mut seen = seen_of(&rows);
         let all = members(3, &[&[1, 2, 3]]);
-        for away in [
-            Seen::default(),
-            Seen {
-                writes: false,
-                ..heard()
-            },
-            Seen {
-                is_close: false,
-                ..heard()
-            },
-        ] {
+        for away in [Seen::default(), Seen { writes: false, ..heard() }, Seen { is_close: false, ..heard() }] {
             seen.insert(NodeId(2), away);
             let step = next(&all, &[1, 2], &rows, &seen);
-            assert_eq!(
-                step,
-                Step::Wait("node2 to be online with all of the data".into())
-            );
+            assert_eq!(step, Step::Wait("node2 to be online with all of the data".into()));
         }
     }
 }

@@ -57,12 +57,7 @@ pub fn catching_up<'a>(
 }
 
 /// The nodes that are to vote, if `present` vote now and `me` leads.
-pub fn wanted(
-    present: &BTreeSet<NodeId>,
-    me: NodeId,
-    rows: &Rows,
-    seen: &AllSeen,
-) -> BTreeSet<NodeId> {
+pub fn wanted(present: &BTreeSet<NodeId>, me: NodeId, rows: &Rows, seen: &AllSeen) -> BTreeSet<NodeId> {
     let all_seen = seen;
     let nothing = Seen::default();
     let seen = |id: &NodeId| seen.get(id).unwrap_or(&nothing);
@@ -88,8 +83,7 @@ pub fn wanted(
     // Nor does one that is there leave fewer behind, while the node that was to take its place is away.
     let mut successors = able.filter(|(id, _)| !next.contains(id));
     let is_early = successors.any(|(_, row)| {
-        row.replaces
-            .is_some_and(|old| present.contains(&old) && leaves(&old) && seen(&old).could_vote())
+        row.replaces.is_some_and(|old| present.contains(&old) && leaves(&old) && seen(&old).could_vote())
     });
     if next.len() < present.len() && is_early {
         return present.clone();
@@ -143,10 +137,7 @@ mod tests {
         // Its disk is slow for a moment, or it restarts.
         let mut stalls = seen.clone();
         for unable_ms in [0, AWAY_MS - 1, AWAY_MS] {
-            let away = Seen {
-                unable_ms,
-                ..Seen::default()
-            };
+            let away = Seen { unable_ms, ..Seen::default() };
             stalls.insert(NodeId(3), away);
             let waits = catching_up(&ids(&[1, 2]), &rows, &stalls).count();
             assert_eq!(waits, usize::from(unable_ms < AWAY_MS));
@@ -168,10 +159,7 @@ mod tests {
         let mut seen = seen_of(&rows);
         assert_eq!(wanted(&present, NodeId(1), &rows, &seen), ids(&[1, 3]));
         for unable_ms in [0, AWAY_MS] {
-            let away = Seen {
-                unable_ms,
-                ..Seen::default()
-            };
+            let away = Seen { unable_ms, ..Seen::default() };
             seen.insert(NodeId(3), away);
             assert_eq!(wanted(&present, NodeId(1), &rows, &seen), present);
         }
@@ -194,10 +182,7 @@ mod tests {
     fn a_learner_takes_the_place_of_a_voter_that_is_away_for_long() {
         let rows = rows_of(4);
         let mut seen = seen_of(&rows);
-        let away = |unable_ms| Seen {
-            unable_ms,
-            ..Seen::default()
-        };
+        let away = |unable_ms| Seen { unable_ms, ..Seen::default() };
         seen.insert(NodeId(2), away(AWAY_MS - 1));
         let present = ids(&[1, 2, 3]);
         assert_eq!(wanted(&present, NodeId(1), &rows, &seen), present);
@@ -209,13 +194,7 @@ mod tests {
         assert_eq!(wanted(&replaced, NodeId(1), &rows, &seen), replaced);
         // Nobody can take the place.
         seen.insert(NodeId(2), away(AWAY_MS));
-        seen.insert(
-            NodeId(4),
-            Seen {
-                is_close: false,
-                ..heard()
-            },
-        );
+        seen.insert(NodeId(4), Seen { is_close: false, ..heard() });
         assert_eq!(wanted(&present, NodeId(1), &rows, &seen), present);
     }
 

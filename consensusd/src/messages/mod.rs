@@ -111,11 +111,7 @@ pub struct Route {
 impl Route {
     /// The route of the response.
     pub fn back(self) -> Route {
-        Route {
-            from: self.to,
-            to: self.from,
-            ..self
-        }
+        Route { from: self.to, to: self.from, ..self }
     }
 }
 

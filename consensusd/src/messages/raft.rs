@@ -23,12 +23,7 @@ pub struct Place {
 /// A made-up node, for tests.
 impl Default for Place {
     fn default() -> Self {
-        Place {
-            node: NodeId(0),
-            name: String::new(),
-            addr: String::new(),
-            rest_addr: String::new(),
-        }
+        Place { node: NodeId(0), name: String::new(), addr: String::new(), rest_addr: String::new() }
     }
 }
 
@@ -44,10 +39,7 @@ pub struct Membership {
 impl Membership {
     /// A group in which all of these vote.
     pub fn of_voters(places: BTreeMap<ReplicaId, Place>) -> Membership {
-        Membership {
-            voters: vec![places.keys().copied().collect()],
-            places,
-        }
+        Membership { voters: vec![places.keys().copied().collect()], places }
     }
 }
 
@@ -123,15 +115,7 @@ pub struct VoteRequest {
 impl VoteRequest {
     /// Asks for votes for `candidate` in `term`. `last`: the last entry of its log.
     pub fn campaign(term: u64, candidate: ReplicaId, last: Option<LogPosition>) -> VoteRequest {
-        VoteRequest {
-            vote: Vote {
-                term,
-                voted_for: Some(candidate),
-                committed: false,
-            },
-            last,
-            past_lease: false,
-        }
+        VoteRequest { vote: Vote { term, voted_for: Some(candidate), committed: false }, last, past_lease: false }
     }
 }
 

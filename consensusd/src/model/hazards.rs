@@ -19,9 +19,9 @@ fn last_of(cluster: &Cluster, node: usize) -> u64 {
 
 /// Waits for the entry by which a new cluster raises its level: later it would pass for a test's write.
 fn await_level(cluster: &Cluster) {
-    cluster.disk(0).wait("the level is raised", |content| {
-        (content.groups[&FIRST_DATA_GROUP].state.level == LEVEL).then_some(())
-    });
+    cluster
+        .disk(0)
+        .wait("the level is raised", |content| (content.groups[&FIRST_DATA_GROUP].state.level == LEVEL).then_some(()));
 }
 
 /// Kills a leader with an entry that its followers have and its own disk lacks. Returns the leader and its term.
@@ -34,22 +34,14 @@ fn lose_an_entry(cluster: &mut Cluster, replace_link: bool) -> (usize, u64) {
     let before = last_of(cluster, leader);
     cluster.begin_write(leader, "unflushed", "x");
     for follower in (0..3).filter(|node| *node != leader) {
-        cluster
-            .disk(follower)
-            .wait("the entry is replicated", |content| {
-                let log = &content.groups[&FIRST_DATA_GROUP].log;
-                log.last_key_value()
-                    .filter(|(index, _)| **index > before)
-                    .map(drop)
-            });
+        cluster.disk(follower).wait("the entry is replicated", |content| {
+            let log = &content.groups[&FIRST_DATA_GROUP].log;
+            log.last_key_value().filter(|(index, _)| **index > before).map(drop)
+        });
     }
     cluster.kill_consensus(leader);
     cluster.kill_storage(leader);
-    assert_eq!(
-        last_of(cluster, leader),
-        before,
-        "its own disk lacks the entry"
-    );
+    assert_eq!(last_of(cluster, leader), before, "its own disk lacks the entry");
     if replace_link {
         cluster.renew_links(leader);
     }
@@ -65,14 +57,8 @@ fn a_leader_with_a_lost_log_tail_does_not_go_on_without_an_election() {
     let (leader, term) = lose_an_entry(&mut cluster, true);
     cluster.write(&[leader, (leader + 1) % 3, (leader + 2) % 3], "after", "2");
     let map = cluster.settle(&[0, 1, 2]);
-    assert_eq!(
-        map.get("unflushed".as_bytes()).map(|v| &v[..]),
-        Some(&b"x"[..])
-    );
-    assert!(
-        cluster.term(leader) > term,
-        "it went on without an election"
-    );
+    assert_eq!(map.get("unflushed".as_bytes()).map(|v| &v[..]), Some(&b"x"[..]));
+    assert!(cluster.term(leader) > term, "it went on without an election");
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
@@ -85,10 +71,7 @@ fn a_leader_that_is_restored_with_a_lost_log_tail_diverges() {
         let mut cluster = Cluster::form(&DEFAULT, planted);
         let (leader, _) = lose_an_entry(&mut cluster, true);
         // The write may fail: raft may notice that its log contradicts itself.
-        while cluster
-            .try_write(leader, "after", "2")
-            .is_err_and(|why| why.contains("NotReady"))
-        {
+        while cluster.try_write(leader, "after", "2").is_err_and(|why| why.contains("NotReady")) {
             std::thread::yield_now();
         }
         found = cluster.violations();
@@ -96,10 +79,7 @@ fn a_leader_that_is_restored_with_a_lost_log_tail_diverges() {
             break;
         }
     }
-    assert!(
-        !found.is_empty(),
-        "the lost log tail is not noticed: does another rule prevent it, too?"
-    );
+    assert!(!found.is_empty(), "the lost log tail is not noticed: does another rule prevent it, too?");
 }
 
 /// RAFT-6: a ring that survives has all replicated entries that the disk lacks, so that the leader goes on in its term.
@@ -109,10 +89,7 @@ fn a_leader_whose_ring_survives_goes_on_in_its_term() {
     let (leader, term) = lose_an_entry(&mut cluster, false);
     assert_eq!(cluster.write(&[leader], "after", "2"), leader);
     assert_eq!(cluster.term(leader), term);
-    assert_eq!(
-        cluster.read(leader, "unflushed").unwrap().as_deref(),
-        Some("x")
-    );
+    assert_eq!(cluster.read(leader, "unflushed").unwrap().as_deref(), Some("x"));
     // consensusd alone, storage alone.
     cluster.kill_consensus(leader);
     cluster.start_consensus(leader);
@@ -123,25 +100,14 @@ fn a_leader_whose_ring_survives_goes_on_in_its_term() {
     assert_eq!(cluster.write(&[leader], "at last", "5"), leader);
     assert_eq!(cluster.term(leader), term);
     let map = cluster.settle(&[0, 1, 2]);
-    for key in [
-        "before",
-        "unflushed",
-        "after",
-        "again",
-        "meanwhile",
-        "at last",
-    ] {
+    for key in ["before", "unflushed", "after", "again", "meanwhile", "at last"] {
         assert!(map.contains_key(key.as_bytes()), "{key} is lost");
     }
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
 /// Leases much longer than election timeouts, so that another leader can be elected during the old one's lease.
-const LONG_LEASE: Timing = Timing {
-    heartbeat_ms: 50,
-    min_ms: 200,
-    max_ms: 1500,
-};
+const LONG_LEASE: Timing = Timing { heartbeat_ms: 50, min_ms: 200, max_ms: 1500 };
 
 /// Lets a voter forget the lease by a restart, and elect another leader while the old one is cut off. Returns what the old leader answers to a read
 /// that begins after the new one has acknowledged a write.
@@ -152,12 +118,10 @@ fn read_at_a_deposed_leader(cluster: &mut Cluster, round: u32) -> Result<Option<
     cluster.settle(&[0, 1, 2]);
     // The rival campaigns without success, since the other voter keeps to the leader's lease.
     cluster.network().cut(old, rival);
-    cluster
-        .network()
-        .wait("the rival misses its leader", |views| {
-            let group = super::data(views.get(&rival)?)?;
-            group.leader.is_none().then_some(())
-        });
+    cluster.network().wait("the rival misses its leader", |views| {
+        let group = super::data(views.get(&rival)?)?;
+        group.leader.is_none().then_some(())
+    });
     let until = std::time::Instant::now() + std::time::Duration::from_millis(2 * LONG_LEASE.max_ms);
     while std::time::Instant::now() < until {
         std::thread::sleep(std::time::Duration::from_millis(50));
@@ -200,29 +164,23 @@ fn with_lease_reads_a_deposed_leader_answers_stale_reads() {
 /// The last entry that a follower acknowledges with this frame on a stream.
 fn acknowledges(frame: &Frame) -> Option<u64> {
     match frame {
-        Frame::Response {
-            route,
-            response: Response::Numbered { result, .. },
-            ..
-        } if route.group == FIRST_DATA_GROUP => result.as_ref().ok()?.as_ref().map(|at| at.index),
+        Frame::Response { route, response: Response::Numbered { result, .. }, .. }
+            if route.group == FIRST_DATA_GROUP =>
+        {
+            result.as_ref().ok()?.as_ref().map(|at| at.index)
+        }
         _ => None,
     }
 }
 
 /// An election takes up to twice the longest timeout, and a leader ends a silent stream after four times the shortest: a second is left between.
-const ROOMY: Timing = Timing {
-    heartbeat_ms: 100,
-    min_ms: 1000,
-    max_ms: 1500,
-};
+const ROOMY: Timing = Timing { heartbeat_ms: 100, min_ms: 1000, max_ms: 1500 };
 
 /// Two followers have responded to an append of a leader, and their responses are on their way while it is deposed. They arrive after a read has begun
 /// at the old leader. Returns what that read shows.
 fn read_while_old_responses_arrive(planted: Option<Failpoint>) -> Result<Option<String>, String> {
     let attempt = |_| try_old_responses(&mut Cluster::form(&ROOMY, planted));
-    (0..8)
-        .find_map(attempt)
-        .expect("an election that is in time")
+    (0..8).find_map(attempt).expect("an election that is in time")
 }
 
 /// `None`: votes were split, and the election has taken so long that the old leader may have ended its streams, and with them the responses.

@@ -7,9 +7,7 @@ use crate::messages::raft::Membership;
 use crate::messages::{Frame, Request};
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
-use mareedb_ipc::wire::lasting::members::{
-    MembersAction, MembersReply, MembersRequest, RefusalKind,
-};
+use mareedb_ipc::wire::lasting::members::{MembersAction, MembersReply, MembersRequest, RefusalKind};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, decode};
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -18,26 +16,18 @@ use std::time::Instant;
 fn form(planted: Option<Failpoint>) -> Cluster {
     let cluster = Cluster::form(&DEFAULT, planted);
     for node in 0..3 {
-        cluster
-            .disk(node)
-            .wait("the level of the release", |content| {
-                let rows = Rows::read(content.groups.get(&META_GROUP)?.state.map.iter());
-                let rows = rows.expect("whole rows")?;
-                (rows.cluster.level > 0).then_some(())
-            });
+        cluster.disk(node).wait("the level of the release", |content| {
+            let rows = Rows::read(content.groups.get(&META_GROUP)?.state.map.iter());
+            let rows = rows.expect("whole rows")?;
+            (rows.cluster.level > 0).then_some(())
+        });
     }
     cluster
 }
 
 fn ask(cluster: &Cluster, node: usize, action: MembersAction) -> MembersReply {
-    let request = MembersRequest {
-        by: String::new(),
-        wait_ms: 2_000,
-        action,
-    };
-    let replies = cluster
-        .network()
-        .call(node, |call| ToConsensus::Members { call, request });
+    let request = MembersRequest { by: String::new(), wait_ms: 2_000, action };
+    let replies = cluster.network().call(node, |call| ToConsensus::Members { call, request });
     match replies.recv_timeout(super::PATIENCE).expect("a reply") {
         FromConsensus::Members { reply, .. } => reply,
         other => panic!("{other:?}"),
@@ -55,20 +45,12 @@ fn begin(cluster: &Cluster, leader: usize, action: &MembersAction) {
 
 fn remove(cluster: &Cluster, leader: usize, node: usize) {
     let name = format!("node{}", node + 1);
-    begin(
-        cluster,
-        leader,
-        &MembersAction::Remove { name, force: false },
-    );
+    begin(cluster, leader, &MembersAction::Remove { name, force: false });
 }
 
 /// Adds the spare node.
 fn add_spare(cluster: &mut Cluster, leader: usize) {
-    let add = MembersAction::Add {
-        addr: cluster.start_spare(),
-        replaces: String::new(),
-        reads_only: false,
-    };
+    let add = MembersAction::Add { addr: cluster.start_spare(), replaces: String::new(), reads_only: false };
     begin(cluster, leader, &add);
 }
 
@@ -107,8 +89,7 @@ fn writes_go_on_while_a_removal_waits_for_a_voter_that_lacks_data() {
         let deadline = Instant::now() + super::PATIENCE;
         let has_begun = || {
             let jobs = ask(&cluster, leader, MembersAction::Jobs).expect("it coordinates");
-            jobs.iter().any(|job| job.waits_for.contains(&name))
-                || last_members(&cluster, leader).voters[0].len() < 3
+            jobs.iter().any(|job| job.waits_for.contains(&name)) || last_members(&cluster, leader).voters[0].len() < 3
         };
         while !has_begun() {
             assert!(Instant::now() < deadline, "the removal does not begin");
@@ -143,12 +124,10 @@ fn a_leader_with_old_rows_changes_no_members() {
         let coordinates = ask(&cluster, new, MembersAction::Jobs);
         assert_eq!(coordinates.is_ok(), planted.is_some(), "{coordinates:?}");
         if planted.is_some() {
-            cluster
-                .disk(new)
-                .wait("the new node is removed", |content| {
-                    let log = &content.groups[&FIRST_DATA_GROUP].log;
-                    (members_in(log).places.len() == 3).then_some(())
-                });
+            cluster.disk(new).wait("the new node is removed", |content| {
+                let log = &content.groups[&FIRST_DATA_GROUP].log;
+                (members_in(log).places.len() == 3).then_some(())
+            });
             continue;
         }
         cluster.apply_late(new, false);
@@ -170,10 +149,7 @@ fn is_campaign(frame: &Frame) -> bool {
     let Frame::Request { request, .. } = frame else {
         return false;
     };
-    matches!(
-        request,
-        Request::Vote(_) | Request::PreVote(_) | Request::FastVote(_)
-    )
+    matches!(request, Request::Vote(_) | Request::PreVote(_) | Request::FastVote(_))
 }
 
 /// MEM-8: a node leads the data, and does not hear that another one leads the meta group by now, and has added a node. Without the rule it removes that one.
@@ -207,9 +183,7 @@ fn a_leader_that_is_cut_off_from_the_rows_changes_no_members() {
         cluster.network().slow(old, |_, frame| is_of_meta(frame));
         for other in others.into_iter().chain([SPARE]) {
             let there = there.clone();
-            let holds = move |to: &str, frame: &Frame| {
-                to == there && is_of_meta(frame) || is_campaign(frame)
-            };
+            let holds = move |to: &str, frame: &Frame| to == there && is_of_meta(frame) || is_campaign(frame);
             cluster.network().slow(other, holds);
         }
         cluster.network().end_cuts();
@@ -218,16 +192,12 @@ fn a_leader_that_is_cut_off_from_the_rows_changes_no_members() {
             (members_in(log).places.len() == 4).then_some(())
         });
         cluster.kill_consensus(new);
-        cluster.network().wait("it leads the data", |views| {
-            super::leads(views.get(&old)?).then_some(())
-        });
+        cluster.network().wait("it leads the data", |views| super::leads(views.get(&old)?).then_some(()));
         if planted.is_some() {
-            cluster
-                .disk(old)
-                .wait("the new node is removed", |content| {
-                    let log = &content.groups[&FIRST_DATA_GROUP].log;
-                    (members_in(log).places.len() == 3).then_some(())
-                });
+            cluster.disk(old).wait("the new node is removed", |content| {
+                let log = &content.groups[&FIRST_DATA_GROUP].log;
+                (members_in(log).places.len() == 3).then_some(())
+            });
             continue;
         }
         // It takes itself for the leader of all. The second answer comes once the look of the first one has ended.

@@ -59,10 +59,7 @@ impl Daemon {
         let config = serde_json::from_str(inheritance.config_json()).expect("a configuration");
         let thread = std::thread::spawn(move || {
             plant(planted);
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .expect("a runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             runtime.block_on(async move {
                 tokio::select! {
                     biased;
@@ -75,10 +72,7 @@ impl Daemon {
             // Its tasks are dropped, as when the process is killed.
             runtime.shutdown_background();
         });
-        Daemon {
-            kill: Some(kill),
-            thread: Some(thread),
-        }
+        Daemon { kill: Some(kill), thread: Some(thread) }
     }
 }
 
@@ -120,11 +114,7 @@ pub struct Timing {
     pub max_ms: u64,
 }
 
-pub const DEFAULT: Timing = Timing {
-    heartbeat_ms: 100,
-    min_ms: 500,
-    max_ms: 1000,
-};
+pub const DEFAULT: Timing = Timing { heartbeat_ms: 100, min_ms: 500, max_ms: 1000 };
 
 fn config(node: usize, timing: &Timing, change: &impl Fn(&mut Config)) -> Config {
     let host = |node: usize| format!("127.0.0.{}", node + 1);
@@ -147,11 +137,7 @@ impl Cluster {
     }
 
     /// [`Cluster::form`] with other settings.
-    pub fn form_with(
-        timing: &Timing,
-        planted: Option<Failpoint>,
-        change: impl Fn(&mut Config),
-    ) -> Cluster {
+    pub fn form_with(timing: &Timing, planted: Option<Failpoint>, change: impl Fn(&mut Config)) -> Cluster {
         Cluster::form_over(timing, planted, change, [1 << 20; 3])
     }
 
@@ -178,31 +164,14 @@ impl Cluster {
         let mut nodes = Vec::new();
         let mut ports = Vec::new();
         for (number, ring) in rings.into_iter().chain([1 << 20]).enumerate() {
-            let topology = Topology {
-                shards: 1,
-                readers: 1,
-                sizes: RingSizes::each(ring),
-            };
+            let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(ring) };
             let config = config(number, timing, &change);
             let json = serde_json::to_string(&config).expect("configuration");
             let memory = NodeInProcess::new(topology, &json);
-            ports.push((
-                format!("127.0.0.{}:7001", number + 1),
-                memory.attach(Role::Gateway),
-            ));
-            nodes.push(Node {
-                memory,
-                disk: Arc::new(Disk::default()),
-                storage: None,
-                daemon: None,
-            });
+            ports.push((format!("127.0.0.{}:7001", number + 1), memory.attach(Role::Gateway)));
+            nodes.push(Node { memory, disk: Arc::new(Disk::default()), storage: None, daemon: None });
         }
-        let mut cluster = Cluster {
-            nodes,
-            network: Network::start(ports),
-            planted,
-            sequence: 0,
-        };
+        let mut cluster = Cluster { nodes, network: Network::start(ports), planted, sequence: 0 };
         for number in 0..3 {
             cluster.start_storage(number);
             cluster.start_consensus(number);
@@ -242,10 +211,7 @@ impl Cluster {
 
     /// Replaces the links between a node's consensusd and storage; both are dead.
     pub fn renew_links(&mut self, node: usize) {
-        self.nodes[node]
-            .memory
-            .renew_links(Role::Consensus, Role::Storage)
-            .expect("memory for links");
+        self.nodes[node].memory.renew_links(Role::Consensus, Role::Storage).expect("memory for links");
     }
 
     /// Makes all writes on this node wait, or go on.
@@ -308,20 +274,11 @@ impl Cluster {
     /// The term of a node's durable vote in the data group.
     pub fn term(&self, node: usize) -> u64 {
         self.disk(node)
-            .look(|content| {
-                content.groups[&FIRST_DATA_GROUP]
-                    .vote
-                    .map(|(vote, _)| vote.term)
-            })
+            .look(|content| content.groups[&FIRST_DATA_GROUP].vote.map(|(vote, _)| vote.term))
             .expect("a vote")
     }
 
-    fn propose(
-        &mut self,
-        node: usize,
-        key: &str,
-        value: &str,
-    ) -> std::sync::mpsc::Receiver<FromConsensus> {
+    fn propose(&mut self, node: usize, key: &str, value: &str) -> std::sync::mpsc::Receiver<FromConsensus> {
         self.propose_until(node, key, value, Until(u64::MAX))
     }
 
@@ -334,37 +291,22 @@ impl Cluster {
     ) -> std::sync::mpsc::Receiver<FromConsensus> {
         self.sequence += 1;
         let command = encode_command(&Command::Write {
-            origin: SessionRef {
-                session: RandomId(1),
-                sequence: self.sequence,
-                low_water: 0,
-            },
+            origin: SessionRef { session: RandomId(1), sequence: self.sequence, low_water: 0 },
             epoch: 1,
             idempotency: None,
             txn: Txn {
-                success: vec![Op::Put {
-                    key: key.to_owned().into(),
-                    value: value.to_owned().into(),
-                }],
+                success: vec![Op::Put { key: key.to_owned().into(), value: value.to_owned().into() }],
                 ..Txn::default()
             },
         });
-        self.network.call(node, |call| ToConsensus::Propose {
-            call,
-            group: FIRST_DATA_GROUP,
-            command,
-            until,
-        })
+        self.network.call(node, |call| ToConsensus::Propose { call, group: FIRST_DATA_GROUP, command, until })
     }
 
     pub fn transfer(&self, leader: usize, to: usize) -> Result<String, ConsensusError> {
-        let to = self
+        let to = self.network().wait("an id", |views| views.get(&to).map(|view| view.me.id));
+        let answers = self
             .network()
-            .wait("an id", |views| views.get(&to).map(|view| view.me.id));
-        let answers = self.network().call(leader, |call| ToConsensus::Admin {
-            call,
-            request: AdminRequest::TransferLeadership { to },
-        });
+            .call(leader, |call| ToConsensus::Admin { call, request: AdminRequest::TransferLeadership { to } });
         match answers.recv_timeout(PATIENCE).unwrap() {
             FromConsensus::Admin { result, .. } => result,
             other => panic!("{other:?}"),
@@ -382,17 +324,8 @@ impl Cluster {
     }
 
     /// [`Cluster::try_write`] with a deadline.
-    pub fn write_until(
-        &mut self,
-        node: usize,
-        key: &str,
-        value: &str,
-        until: Until,
-    ) -> Result<(), String> {
-        match self
-            .propose_until(node, key, value, until)
-            .recv_timeout(Duration::from_secs(5))
-        {
+    pub fn write_until(&mut self, node: usize, key: &str, value: &str, until: Until) -> Result<(), String> {
+        match self.propose_until(node, key, value, until).recv_timeout(Duration::from_secs(5)) {
             Ok(FromConsensus::Proposed { result: Ok(_), .. }) => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -420,10 +353,7 @@ impl Cluster {
     }
 
     pub fn begin_read(&self, node: usize) -> std::sync::mpsc::Receiver<FromConsensus> {
-        self.network.call(node, |call| ToConsensus::ReadIndex {
-            call,
-            group: FIRST_DATA_GROUP,
-        })
+        self.network.call(node, |call| ToConsensus::ReadIndex { call, group: FIRST_DATA_GROUP })
     }
 
     /// Waits for the read index, and reads a key there.
@@ -434,37 +364,23 @@ impl Cluster {
         answers: &std::sync::mpsc::Receiver<FromConsensus>,
     ) -> Result<Option<String>, String> {
         let index = match answers.recv_timeout(Duration::from_secs(3)) {
-            Ok(FromConsensus::ReadIndex {
-                result: Ok(index), ..
-            }) => index,
-            Ok(FromConsensus::ReadIndex {
-                result: Err(ConsensusError::NotLeader { .. }),
-                ..
-            }) => return Err("not the leader".into()),
+            Ok(FromConsensus::ReadIndex { result: Ok(index), .. }) => index,
+            Ok(FromConsensus::ReadIndex { result: Err(ConsensusError::NotLeader { .. }), .. }) => {
+                return Err("not the leader".into());
+            }
             other => return Err(format!("{other:?}")),
         };
         let key = bytes::Bytes::from(key.to_owned());
-        Ok(self
-            .disk(node)
-            .wait("the read index is applied", |content| {
-                let state = &content.groups[&FIRST_DATA_GROUP].state;
-                let applied = state.meta.last_applied.is_some_and(|at| at.index >= index);
-                applied.then(|| {
-                    state
-                        .map
-                        .get(&key)
-                        .map(|value| String::from_utf8_lossy(value).into_owned())
-                })
-            }))
+        Ok(self.disk(node).wait("the read index is applied", |content| {
+            let state = &content.groups[&FIRST_DATA_GROUP].state;
+            let applied = state.meta.last_applied.is_some_and(|at| at.index >= index);
+            applied.then(|| state.map.get(&key).map(|value| String::from_utf8_lossy(value).into_owned()))
+        }))
     }
 
     /// Violations that the disks show: of RAFT-2 (two entries at one position) and of DET-1.
     pub fn violations(&self) -> Vec<String> {
-        let disks: Vec<_> = self
-            .nodes
-            .iter()
-            .map(|node| node.disk.look(|content| content.groups.clone()))
-            .collect();
+        let disks: Vec<_> = self.nodes.iter().map(|node| node.disk.look(|content| content.groups.clone())).collect();
         let mut found = Vec::new();
         for (a, left) in disks.iter().enumerate() {
             for (b, right) in disks.iter().enumerate().skip(a + 1) {
@@ -489,24 +405,15 @@ impl Cluster {
     }
 
     /// Waits until these nodes have applied the same entries, and returns the keys of the data group.
-    pub fn settle(
-        &self,
-        nodes: &[usize],
-    ) -> std::collections::BTreeMap<bytes::Bytes, bytes::Bytes> {
+    pub fn settle(&self, nodes: &[usize]) -> std::collections::BTreeMap<bytes::Bytes, bytes::Bytes> {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let states: Vec<_> = nodes
                 .iter()
-                .map(|node| {
-                    self.disk(*node)
-                        .look(|content| content.groups[&FIRST_DATA_GROUP].state.clone())
-                })
+                .map(|node| self.disk(*node).look(|content| content.groups[&FIRST_DATA_GROUP].state.clone()))
                 .collect();
             let applied = states[0].meta.last_applied;
-            if states
-                .iter()
-                .all(|state| state.meta.last_applied == applied)
-            {
+            if states.iter().all(|state| state.meta.last_applied == applied) {
                 return states[0].map.clone();
             }
             assert!(Instant::now() < deadline, "replicas do not catch up");
@@ -524,7 +431,5 @@ fn data(view: &ClusterView) -> Option<&GroupView> {
 }
 
 fn leads(view: &ClusterView) -> bool {
-    data(view)
-        .and_then(|group| group.local.as_ref())
-        .is_some_and(|local| local.role == "leader")
+    data(view).and_then(|group| group.local.as_ref()).is_some_and(|local| local.role == "leader")
 }

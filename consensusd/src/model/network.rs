@@ -95,18 +95,10 @@ impl Network {
                 turn(&mut ports, &own);
             }
         });
-        Network {
-            shared,
-            end,
-            thread: Some(thread),
-        }
+        Network { shared, end, thread: Some(thread) }
     }
 
-    pub fn call(
-        &self,
-        node: usize,
-        make: impl FnOnce(u64) -> ToConsensus,
-    ) -> ReplyReceiver<FromConsensus> {
+    pub fn call(&self, node: usize, make: impl FnOnce(u64) -> ToConsensus) -> ReplyReceiver<FromConsensus> {
         let (reply, replies) = channel();
         let mut state = lock(&self.shared.state);
         state.next_call += 1;
@@ -134,10 +126,7 @@ impl Network {
     /// Holds back the frames of a node for which `which` holds, by address and content, until they are let pass or the network heals. The other
     /// frames overtake them.
     pub fn slow(&self, from: usize, which: impl Fn(&str, &Frame) -> bool + Send + 'static) {
-        let slow = Slow {
-            which: Box::new(which),
-            pass: false,
-        };
+        let slow = Slow { which: Box::new(which), pass: false };
         lock(&self.shared.state).slow.insert(from, slow);
     }
 
@@ -161,28 +150,15 @@ impl Network {
     }
 
     /// Waits until the views show something.
-    pub fn wait<T>(
-        &self,
-        what: &str,
-        mut look: impl FnMut(&BTreeMap<usize, ClusterView>) -> Option<T>,
-    ) -> T {
+    pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&BTreeMap<usize, ClusterView>) -> Option<T>) -> T {
         let deadline = Instant::now() + super::PATIENCE;
         let mut state = lock(&self.shared.state);
         loop {
             if let Some(found) = look(&state.views) {
                 return found;
             }
-            assert!(
-                Instant::now() < deadline,
-                "{what}: never; {:#?}",
-                state.views
-            );
-            state = self
-                .shared
-                .changed
-                .wait_timeout(state, Duration::from_millis(100))
-                .expect("no poison")
-                .0;
+            assert!(Instant::now() < deadline, "{what}: never; {:#?}", state.views);
+            state = self.shared.changed.wait_timeout(state, Duration::from_millis(100)).expect("no poison").0;
         }
     }
 }
@@ -197,12 +173,7 @@ impl Drop for Network {
 }
 
 fn port((addr, mut inheritance): (String, Inheritance)) -> Port {
-    let mut lane = |lane| {
-        (
-            inheritance.sender(Role::Consensus, lane),
-            inheritance.receiver(Role::Consensus, lane),
-        )
-    };
+    let mut lane = |lane| (inheritance.sender(Role::Consensus, lane), inheritance.receiver(Role::Consensus, lane));
     let (client, peer, bulk) = (lane(Lane::Client), lane(Lane::Peer), lane(Lane::Bulk));
     let attachment = client.0.attachment();
     let port = Port {
@@ -212,11 +183,7 @@ fn port((addr, mut inheritance): (String, Inheritance)) -> Port {
         me: None,
         targets: Vec::new(),
         up: BTreeSet::new(),
-        client: (
-            client.0,
-            client.1,
-            VecDeque::from([ToConsensus::Hello { attachment }]),
-        ),
+        client: (client.0, client.1, VecDeque::from([ToConsensus::Hello { attachment }])),
         peer: (peer.0, peer.1, VecDeque::new()),
         bulk: (bulk.0, bulk.1, VecDeque::new()),
         waiting: [VecDeque::new(), VecDeque::new()],
@@ -275,10 +242,8 @@ fn turn(ports: &mut [Port], shared: &Shared) {
         }
     }
     if quiet {
-        let mut bells: Vec<PollFd<'_>> = ports
-            .iter()
-            .map(|port| PollFd::new(port.bell.as_fd(), PollFlags::POLLIN))
-            .collect();
+        let mut bells: Vec<PollFd<'_>> =
+            ports.iter().map(|port| PollFd::new(port.bell.as_fd(), PollFlags::POLLIN)).collect();
         poll(&mut bells, PollTimeout::from(2u8)).expect("poll");
         for port in ports.iter() {
             port.bell.drain();
@@ -287,12 +252,7 @@ fn turn(ports: &mut [Port], shared: &Shared) {
 }
 
 fn take_client(node: usize, port: &mut Port, shared: &Shared) {
-    while let Some((message, end)) = port
-        .client
-        .1
-        .try_recv::<FromConsensus>()
-        .expect("a sound ring")
-    {
+    while let Some((message, end)) = port.client.1.try_recv::<FromConsensus>().expect("a sound ring") {
         port.client.1.release(end);
         let call = match &message {
             // A restarted consensusd has to be told of all connections again.
@@ -327,12 +287,7 @@ fn take_client(node: usize, port: &mut Port, shared: &Shared) {
 }
 
 fn hello(port: &Port, identity: &NodeIdentity) -> Box<PeerHello> {
-    Box::new(PeerHello {
-        protocol: PEER_PROTOCOL,
-        start: port.start,
-        identity: identity.clone(),
-        expected: None,
-    })
+    Box::new(PeerHello { protocol: PEER_PROTOCOL, start: port.start, identity: identity.clone(), expected: None })
 }
 
 fn connect(ports: &mut [Port], from: usize, cut: &BTreeSet<(usize, usize)>) {
@@ -382,13 +337,7 @@ fn next_sent(port: &mut Port, from: usize, way: Way, shared: &Shared) -> Option<
     }
 }
 
-fn carry(
-    ports: &mut [Port],
-    from: usize,
-    way: Way,
-    cut: &BTreeSet<(usize, usize)>,
-    shared: &Shared,
-) {
+fn carry(ports: &mut [Port], from: usize, way: Way, cut: &BTreeSet<(usize, usize)>, shared: &Shared) {
     loop {
         let port = &mut ports[from];
         let Some(PeerOut::Frame { addr, frame }) = next_sent(port, from, way, shared) else {

@@ -17,18 +17,14 @@ use std::time::Instant;
 #[test]
 fn a_cluster_serves_without_the_node_that_proposed_it() {
     let mut cluster = Cluster::begin(&DEFAULT, None, |_| {}, [1 << 20; 3]);
-    cluster.disk(1).wait("it has accepted", |content| {
-        content.records.get(ACCEPTED).map(drop)
-    });
+    cluster.disk(1).wait("it has accepted", |content| content.records.get(ACCEPTED).map(drop));
     // The one with the smallest name proposes.
     cluster.kill_consensus(0);
     cluster.kill_storage(0);
     cluster.write(&[1, 2], "without it", "1");
     cluster.start_storage(0);
     cluster.start_consensus(0);
-    cluster.disk(0).wait("it is a member", |content| {
-        content.groups.get(&FIRST_DATA_GROUP).map(drop)
-    });
+    cluster.disk(0).wait("it is a member", |content| content.groups.get(&FIRST_DATA_GROUP).map(drop));
     cluster.write(&[0, 1, 2], "with it", "2");
     assert_eq!(cluster.settle(&[0, 1, 2]).len(), 2);
     assert_eq!(cluster.violations(), Vec::<String>::new());
@@ -138,17 +134,12 @@ fn a_slow_follower_does_not_keep_the_log_from_being_purged() {
         })
     };
     let purged = |cluster: &Cluster| {
-        let purged = cluster
-            .disk(leader)
-            .look(|content| content.groups[&FIRST_DATA_GROUP].purged);
+        let purged = cluster.disk(leader).look(|content| content.groups[&FIRST_DATA_GROUP].purged);
         purged.map_or(0, |at| at.index)
     };
     let began_at = end(&cluster);
     cluster.network().slow(slow, |_, frame| {
-        let Frame::Response {
-            route, response, ..
-        } = frame
-        else {
+        let Frame::Response { route, response, .. } = frame else {
             return false;
         };
         route.group == FIRST_DATA_GROUP && matches!(response, Response::Numbered { .. })
@@ -185,16 +176,11 @@ fn leadership_moves_on_request() {
 fn many_proposals_get_one_outcome_each() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader();
-    let open: Vec<_> = (0..200)
-        .map(|number| cluster.propose(leader, &format!("{number}"), "v"))
-        .collect();
+    let open: Vec<_> = (0..200).map(|number| cluster.propose(leader, &format!("{number}"), "v")).collect();
     let mut revisions = std::collections::BTreeSet::new();
     for answers in open {
         match answers.recv_timeout(super::PATIENCE).unwrap() {
-            FromConsensus::Proposed {
-                result: Ok(outcome),
-                ..
-            } => {
+            FromConsensus::Proposed { result: Ok(outcome), .. } => {
                 assert!(revisions.insert(outcome), "two writes of one revision");
             }
             other => panic!("{other:?}"),
@@ -212,26 +198,18 @@ fn proposals_wait_while_the_disk_stalls() {
         cluster.pause_storage(node, true);
     }
     let value = "v".repeat(50 << 10);
-    let open: Vec<_> = (0..60)
-        .map(|number| cluster.propose(leader, &format!("{number}"), &value))
-        .collect();
+    let open: Vec<_> = (0..60).map(|number| cluster.propose(leader, &format!("{number}"), &value)).collect();
     // Calls are looked at in order, and one that fits into no entry is refused at once. So the answer to it comes after all refusals.
     let too_large = "v".repeat(255 << 10);
     let answer = cluster.propose(leader, "last", &too_large);
     let answer = answer.recv_timeout(super::PATIENCE).unwrap();
-    assert!(
-        matches!(answer, FromConsensus::Proposed { result: Err(_), .. }),
-        "{answer:?}"
-    );
+    assert!(matches!(answer, FromConsensus::Proposed { result: Err(_), .. }), "{answer:?}");
     let mut refused = 0;
     let mut waiting = Vec::new();
     for answers in open {
         match answers.try_recv() {
             Ok(FromConsensus::Proposed { result, .. }) => {
-                assert!(
-                    matches!(result, Err(ConsensusError::Overloaded)),
-                    "{result:?}"
-                );
+                assert!(matches!(result, Err(ConsensusError::Overloaded)), "{result:?}");
                 refused += 1;
             }
             Ok(other) => panic!("{other:?}"),
@@ -239,19 +217,13 @@ fn proposals_wait_while_the_disk_stalls() {
         }
     }
     assert!(!waiting.is_empty(), "none waits for the disk");
-    assert!(
-        refused > 0,
-        "nothing was refused: 3 MB went into a log ring of 1 MB"
-    );
+    assert!(refused > 0, "nothing was refused: 3 MB went into a log ring of 1 MB");
     for node in 0..3 {
         cluster.pause_storage(node, false);
     }
     for answers in waiting {
         let answer = answers.recv_timeout(super::PATIENCE).unwrap();
-        assert!(
-            matches!(answer, FromConsensus::Proposed { .. }),
-            "{answer:?}"
-        );
+        assert!(matches!(answer, FromConsensus::Proposed { .. }), "{answer:?}");
     }
     let now = [leader, (leader + 1) % 3, (leader + 2) % 3];
     cluster.write(&now, "after", "1");
@@ -273,21 +245,13 @@ fn frames_of_strangers_do_not_reach_raft() {
     let (own, other, id, member) = cluster.network().wait("views", |views| {
         let view = views.get(&leader)?;
         let group = data(view)?;
-        let other = group
-            .replicas
-            .iter()
-            .find(|(_, node, _)| Some(*node) != view.me.id)?;
+        let other = group.replicas.iter().find(|(_, node, _)| Some(*node) != view.me.id)?;
         let member = views.values().find(|view| view.me.id == Some(other.1))?;
         let own = group.local.clone()?.replica;
         Some((own, other.0, view.me.cluster?, member.me.clone()))
     });
     let ask = |cluster: RandomId, from: ReplicaId, to: ReplicaId| Frame::Request {
-        route: Route {
-            cluster,
-            group: FIRST_DATA_GROUP,
-            from,
-            to,
-        },
+        route: Route { cluster, group: FIRST_DATA_GROUP, from, to },
         call: 1,
         // A vote of a far later term would depose the leader.
         request: Request::Vote(VoteRequest::campaign(term + 100, from, None)),
@@ -298,12 +262,7 @@ fn frames_of_strangers_do_not_reach_raft() {
         honest(&ask(id, other, ReplicaId(own.0 + 999))),
         honest(&ask(id, own, own)),
         honest(&Frame::Response {
-            route: Route {
-                cluster: id,
-                group: FIRST_DATA_GROUP,
-                from: other,
-                to: own,
-            },
+            route: Route { cluster: id, group: FIRST_DATA_GROUP, from: other, to: own },
             call: 1,
             response: Response::Taken,
         }),
@@ -313,18 +272,9 @@ fn frames_of_strangers_do_not_reach_raft() {
         cluster.network().inject(leader, (leader + 1) % 3, frame);
     }
     // A node at a member's address that is not that member any more, since its data directory was wiped.
-    let wiped = NodeIdentity {
-        id: None,
-        cluster: None,
-        ..member
-    };
+    let wiped = NodeIdentity { id: None, cluster: None, ..member };
     let deposes = Frame::Request {
-        route: Route {
-            cluster: id,
-            group: FIRST_DATA_GROUP,
-            from: other,
-            to: own,
-        },
+        route: Route { cluster: id, group: FIRST_DATA_GROUP, from: other, to: own },
         call: 1,
         request: Request::Append(AppendRequest {
             vote: leaders_vote(term + 100, other),
@@ -335,11 +285,7 @@ fn frames_of_strangers_do_not_reach_raft() {
     };
     cluster.network().inject_of(leader, wiped, honest(&deposes));
     cluster.write(&[leader], "still", "1");
-    assert_eq!(
-        cluster.term(leader),
-        term,
-        "a stranger has changed the term"
-    );
+    assert_eq!(cluster.term(leader), term, "a stranger has changed the term");
 }
 
 /// Frames of another node at a dead member's address do not make the member look alive.
@@ -348,23 +294,14 @@ fn a_stranger_at_a_members_address_is_not_the_member() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader();
     let dead = (leader + 1) % 3;
-    let who = cluster
-        .network()
-        .wait("views", |views| Some(views.get(&dead)?.me.clone()));
+    let who = cluster.network().wait("views", |views| Some(views.get(&dead)?.me.clone()));
     let (id, run) = (who.id, 7);
     cluster.kill_consensus(dead);
     let strangers = [
         // Its data directory was wiped.
-        NodeIdentity {
-            id: None,
-            cluster: None,
-            ..who.clone()
-        },
+        NodeIdentity { id: None, cluster: None, ..who.clone() },
         // Another member with a copied configuration.
-        NodeIdentity {
-            id: id.map(|id| mareedb_ipc::wire::NodeId(id.0 % 3 + 1)),
-            ..who.clone()
-        },
+        NodeIdentity { id: id.map(|id| mareedb_ipc::wire::NodeId(id.0 % 3 + 1)), ..who.clone() },
     ];
     let began = std::time::Instant::now();
     let seen = loop {
@@ -467,9 +404,7 @@ fn leadership_is_not_handed_to_a_node_that_lacks_many_entries() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader_of_all();
     let away = (leader + 1) % 3;
-    let to = cluster
-        .network()
-        .wait("an id", |views| views.get(&away).map(|view| view.me.id));
+    let to = cluster.network().wait("an id", |views| views.get(&away).map(|view| view.me.id));
     let term = cluster.term(leader);
     cluster.pause_storage(away, true);
     for number in 0..1_200 {
@@ -482,10 +417,7 @@ fn leadership_is_not_handed_to_a_node_that_lacks_many_entries() {
         member.lag_ms.filter(|lag| *lag > 400).map(drop)
     });
     let refused = cluster.transfer(leader, away);
-    assert!(
-        matches!(refused, Err(ConsensusError::Refused(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(ConsensusError::Refused(_))), "{refused:?}");
     cluster.write(&[leader], "still", "1");
     assert_eq!(cluster.term(leader), term);
     cluster.pause_storage(away, false);
@@ -502,11 +434,7 @@ fn leadership_is_not_handed_to_a_node_that_lacks_many_entries() {
 /// Only a node that leads all groups can change the members. Here the meta group's leader never gets the data, so that it cannot lead all.
 #[test]
 fn the_meta_group_follows_the_data_if_its_leader_lacks_that() {
-    const QUICK: Timing = Timing {
-        heartbeat_ms: 50,
-        min_ms: 200,
-        max_ms: 400,
-    };
+    const QUICK: Timing = Timing { heartbeat_ms: 50, min_ms: 200, max_ms: 400 };
     let mut cluster = Cluster::form(&QUICK, None);
     let first = cluster.leader_of_all();
     let (meta, other) = ((first + 1) % 3, (first + 2) % 3);
@@ -518,10 +446,7 @@ fn the_meta_group_follows_the_data_if_its_leader_lacks_that() {
                 let Frame::Request { route, request, .. } = frame else {
                     return false;
                 };
-                let campaigns = matches!(
-                    request,
-                    Request::Vote(_) | Request::PreVote(_) | Request::FastVote(_)
-                );
+                let campaigns = matches!(request, Request::Vote(_) | Request::PreVote(_) | Request::FastVote(_));
                 route.group == FIRST_DATA_GROUP && addr == to_meta
                     || route.group == META_GROUP && campaigns && holds_votes
             });
@@ -561,9 +486,7 @@ fn a_leader_that_only_the_hint_names_is_shown_while_a_majority_can_follow_it() {
     let third = 3 - stalled - successor;
     cluster.kill_consensus(third);
     cluster.kill_storage(third);
-    cluster.network().wait("nobody can follow it", |views| {
-        shown(views).is_none().then_some(())
-    });
+    cluster.network().wait("nobody can follow it", |views| shown(views).is_none().then_some(()));
 }
 
 /// A command that one member's rings do not carry is refused with that member's name, and stops nothing. Smaller ones reach it in requests that its
@@ -581,10 +504,7 @@ fn a_command_that_one_member_cannot_receive_is_refused() {
     }
     let large = "v".repeat(100 << 10);
     let refused = cluster.try_write(leader, "large", &large).unwrap_err();
-    assert!(
-        refused.contains("TooLarge") && refused.contains("'node1' takes at most"),
-        "{refused}"
-    );
+    assert!(refused.contains("TooLarge") && refused.contains("'node1' takes at most"), "{refused}");
     cluster.write(&[leader], "after", "2");
     cluster.kill_consensus(small);
     let value = "v".repeat(40 << 10);

@@ -9,17 +9,11 @@ use mareedb_ipc::wire::lasting::command::{
     Command, Compare, CompareTarget, Item, Op, Outcome, Txn, TxnResult, unstamp,
 };
 use mareedb_ipc::wire::lasting::forwarded::ReadResponse;
-use mareedb_ipc::wire::lasting::log::{
-    EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta,
-};
+use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::{Head, SealMark, Standing};
-use mareedb_ipc::wire::storage::{
-    FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage,
-};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::wire::tamperlock::{ChainState, ChainStatus};
-use mareedb_ipc::wire::{
-    GroupId, LogPosition, OperationId, RandomId, ReplicaId, Revision, Vote, encode,
-};
+use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, RandomId, ReplicaId, Revision, Vote, encode};
 use mareedb_ipc::{BoardWriter, Inheritance, Lane, Role, Sender, Waiter};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -53,19 +47,11 @@ pub struct State {
     outcomes: BTreeMap<u64, Bytes>,
 }
 
-const NOTHING: SnapshotMeta = SnapshotMeta {
-    last_applied: None,
-    membership: None,
-};
+const NOTHING: SnapshotMeta = SnapshotMeta { last_applied: None, membership: None };
 
 impl Default for State {
     fn default() -> Self {
-        State {
-            meta: NOTHING,
-            map: BTreeMap::new(),
-            level: 0,
-            outcomes: BTreeMap::new(),
-        }
+        State { meta: NOTHING, map: BTreeMap::new(), level: 0, outcomes: BTreeMap::new() }
     }
 }
 
@@ -97,11 +83,7 @@ impl Disk {
                 return found;
             }
             assert!(Instant::now() < deadline, "the disk never shows: {what}");
-            content = self
-                .changed
-                .wait_timeout(content, Duration::from_millis(100))
-                .expect("no poison")
-                .0;
+            content = self.changed.wait_timeout(content, Duration::from_millis(100)).expect("no poison").0;
         }
     }
 }
@@ -129,11 +111,7 @@ impl Storage {
         let asked = switches.clone();
         let board = inheritance.board();
         let thread = std::thread::spawn(move || run(inheritance, &disk, &asked));
-        Storage {
-            switches,
-            board,
-            thread: Some(thread),
-        }
+        Storage { switches, board, thread: Some(thread) }
     }
 }
 
@@ -199,12 +177,7 @@ fn run(mut inheritance: Inheritance, disk: &Disk, switches: &Switches) {
             disk.changed.notify_all();
         }
         while let Some(answer) = running.answers.front() {
-            if running
-                .sender
-                .try_send(answer)
-                .expect("a sound ring")
-                .is_none()
-            {
+            if running.sender.try_send(answer).expect("a sound ring").is_none() {
                 break;
             }
             running.answers.pop_front();
@@ -221,8 +194,7 @@ impl Running<'_> {
     fn apply_late(&mut self) {
         for (request, body) in std::mem::take(&mut self.late) {
             let body = self.answer(&mut lock(&self.disk.content), body);
-            self.answers
-                .push_back(FromStorage::Answer { request, body });
+            self.answers.push_back(FromStorage::Answer { request, body });
         }
     }
 
@@ -230,11 +202,7 @@ impl Running<'_> {
         let disk = self.disk;
         let mut content = lock(&disk.content);
         let group = |content: &mut Content, group: GroupId| -> Group {
-            content
-                .groups
-                .get(&group)
-                .expect("the replica exists")
-                .clone()
+            content.groups.get(&group).expect("the replica exists").clone()
         };
         match message {
             ToStorage::Hello { attachment, number } => {
@@ -243,14 +211,9 @@ impl Running<'_> {
             }
             ToStorage::Request { request, body } => {
                 let body = self.answer(&mut content, body);
-                self.answers
-                    .push_back(FromStorage::Answer { request, body });
+                self.answers.push_back(FromStorage::Answer { request, body });
             }
-            ToStorage::CreateReplica {
-                group,
-                replica,
-                range,
-            } => {
+            ToStorage::CreateReplica { group, replica, range } => {
                 content.groups.entry(group).or_insert(Group {
                     replica,
                     range,
@@ -270,13 +233,7 @@ impl Running<'_> {
             ToStorage::SaveVote { group: id, vote } => {
                 let mut changed = group(&mut content, id);
                 let generation = self.generation;
-                changed.vote = Some((
-                    vote,
-                    OperationId {
-                        generation,
-                        position,
-                    },
-                ));
+                changed.vote = Some((vote, OperationId { generation, position }));
                 content.groups.insert(id, changed);
             }
             ToStorage::Append { group: id, entries } => {
@@ -294,27 +251,15 @@ impl Running<'_> {
             }
             ToStorage::Truncate { group: id, last } => {
                 let changed = content.groups.get_mut(&id).expect("the replica exists");
-                changed
-                    .log
-                    .split_off(&last.map_or(0, |last| last.index + 1));
+                changed.log.split_off(&last.map_or(0, |last| last.index + 1));
             }
             ToStorage::Purge { group: id, upto } => {
                 let changed = content.groups.get_mut(&id).expect("the replica exists");
-                assert!(
-                    changed
-                        .state
-                        .meta
-                        .last_applied
-                        .is_some_and(|at| at.index >= upto.index),
-                    "STO-PURGE"
-                );
+                assert!(changed.state.meta.last_applied.is_some_and(|at| at.index >= upto.index), "STO-PURGE");
                 changed.log = changed.log.split_off(&(upto.index + 1));
                 changed.purged = Some(upto);
             }
-            ToStorage::SaveCommitted {
-                group: id,
-                committed,
-            } => {
+            ToStorage::SaveCommitted { group: id, committed } => {
                 let changed = content.groups.get_mut(&id).expect("the replica exists");
                 changed.committed = committed;
             }
@@ -323,22 +268,12 @@ impl Running<'_> {
 
     fn answer(&mut self, content: &mut Content, request: StorageRequest) -> StorageAnswer {
         match request {
-            StorageRequest::Apply {
-                group,
-                results_from,
-                upto,
-            } => {
+            StorageRequest::Apply { group, results_from, upto } => {
                 let group = content.groups.get_mut(&group).expect("the replica exists");
                 apply(group, upto, results_from)
             }
-            StorageRequest::ReadLog {
-                group, from, to, ..
-            } => StorageAnswer::Log {
-                entries: content.groups[&group]
-                    .log
-                    .range(from..to)
-                    .map(|(_, entry)| entry.clone())
-                    .collect(),
+            StorageRequest::ReadLog { group, from, to, .. } => StorageAnswer::Log {
+                entries: content.groups[&group].log.range(from..to).map(|(_, entry)| entry.clone()).collect(),
             },
             StorageRequest::Read(request) => {
                 let state = &content.groups[&request.group].state;
@@ -357,17 +292,12 @@ impl Running<'_> {
                 self.open.insert(snapshot, state);
                 StorageAnswer::Opened { snapshot, meta }
             }
-            StorageRequest::ReadSnapshot {
-                snapshot, cursor, ..
-            } => match self.open.get(&snapshot) {
+            StorageRequest::ReadSnapshot { snapshot, cursor, .. } => match self.open.get(&snapshot) {
                 None => failed("no such snapshot"),
                 Some(state) => {
                     let mut rest = state.map.range(cursor..);
-                    let entries: Vec<(Bytes, Bytes)> = rest
-                        .by_ref()
-                        .take(2)
-                        .map(|(key, value)| (key.clone(), value.clone()))
-                        .collect();
+                    let entries: Vec<(Bytes, Bytes)> =
+                        rest.by_ref().take(2).map(|(key, value)| (key.clone(), value.clone())).collect();
                     let next = rest.next().map(|(key, _)| key.clone());
                     StorageAnswer::Chunk(SnapshotChunk { entries, next })
                 }
@@ -380,30 +310,20 @@ impl Running<'_> {
                 self.receiving.insert(install, BTreeMap::new());
                 StorageAnswer::Done
             }
-            StorageRequest::InstallChunk { install, chunk, .. } => {
-                match self.receiving.get_mut(&install) {
-                    None => failed("no such transfer"),
-                    Some(map) => {
-                        map.extend(chunk.entries);
-                        StorageAnswer::Done
-                    }
+            StorageRequest::InstallChunk { install, chunk, .. } => match self.receiving.get_mut(&install) {
+                None => failed("no such transfer"),
+                Some(map) => {
+                    map.extend(chunk.entries);
+                    StorageAnswer::Done
                 }
-            }
-            StorageRequest::FinishInstall {
-                group,
-                install,
-                meta,
-            } => match self.receiving.remove(&install) {
+            },
+            StorageRequest::FinishInstall { group, install, meta } => match self.receiving.remove(&install) {
                 None => failed("no such transfer"),
                 Some(map) => {
                     content.installed += 1;
                     let group = content.groups.get_mut(&group).expect("the replica exists");
-                    group.state = State {
-                        level: group.state.level,
-                        meta: meta.clone(),
-                        map,
-                        outcomes: BTreeMap::new(),
-                    };
+                    group.state =
+                        State { level: group.state.level, meta: meta.clone(), map, outcomes: BTreeMap::new() };
                     StorageAnswer::Snapshot(meta)
                 }
             },
@@ -422,29 +342,13 @@ impl Running<'_> {
 
 /// The model computes no chain: each replica reports the same one, which is sealed for good. The simulation has real ones.
 fn sealed_chain() -> ChainStatus {
-    let head = Head {
-        size: 1,
-        root: [0; 32],
-    };
-    let seal = SealMark {
-        size: 1,
-        revision: Revision(u64::MAX),
-        previous: 0,
-    };
+    let head = Head { size: 1, root: [0; 32] };
+    let seal = SealMark { size: 1, revision: Revision(u64::MAX), previous: 0 };
     ChainStatus {
         tree: 0,
-        chain: Some(ChainState {
-            first_index: 0,
-            since: Revision(0),
-            head,
-            oldest_leaf: 0,
-            seal: Some(seal),
-        }),
+        chain: Some(ChainState { first_index: 0, since: Revision(0), head, oldest_leaf: 0, seal: Some(seal) }),
         is_sealing: false,
-        standing: Standing {
-            seal: Some(head),
-            ..Standing::default()
-        },
+        standing: Standing { seal: Some(head), ..Standing::default() },
     }
 }
 
@@ -469,9 +373,7 @@ fn read_all(state: &State) -> ReadResponse {
 }
 
 fn failed(why: &str) -> StorageAnswer {
-    StorageAnswer::Failed {
-        message: why.into(),
-    }
+    StorageAnswer::Failed { message: why.into() }
 }
 
 fn recovered(content: &Content, attachment: u64, number: u64, generation: RandomId) -> FromStorage {
@@ -484,11 +386,7 @@ fn recovered(content: &Content, attachment: u64, number: u64, generation: Random
             range: group.range.clone(),
             vote: group.vote,
             purged: group.purged,
-            last: group
-                .log
-                .last_key_value()
-                .map(|(_, entry)| entry.position)
-                .or(group.purged),
+            last: group.log.last_key_value().map(|(_, entry)| entry.position).or(group.purged),
             committed: group.committed,
             applied: group.state.meta.clone(),
             persisted: group.state.meta.clone(),
@@ -538,18 +436,13 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
                 let outcome = match command {
                     Command::Write { txn, .. } => {
                         let succeeded = carry_out(&mut state.map, txn);
-                        Outcome::Done(TxnResult {
-                            succeeded,
-                            revision: stamp.revision,
-                            results: Vec::new(),
-                        })
+                        Outcome::Done(TxnResult { succeeded, revision: stamp.revision, results: Vec::new() })
                     }
                     Command::OpenSession { .. } => Outcome::SessionOpen,
                     Command::Tick => Outcome::Ticked,
-                    Command::Split { .. }
-                    | Command::Seal
-                    | Command::Signed { .. }
-                    | Command::WriteBy { .. } => Outcome::Unsupported,
+                    Command::Split { .. } | Command::Seal | Command::Signed { .. } | Command::WriteBy { .. } => {
+                        Outcome::Unsupported
+                    }
                     Command::Lead { .. } => Outcome::Led,
                     Command::Raise { level } => {
                         state.level = level;
@@ -572,8 +465,5 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
             .map(|(index, outcome)| (*index, outcome.clone()))
             .collect()
     };
-    StorageAnswer::Applied {
-        applied: upto,
-        outcomes,
-    }
+    StorageAnswer::Applied { applied: upto, outcomes }
 }

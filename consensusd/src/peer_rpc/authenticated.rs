@@ -17,8 +17,7 @@ impl PeerRpc {
     /// BFT-18: whether this node has sent an encoded frame.
     pub fn is_from(&self, node: NodeId, frame: &[u8], code: &Hash) -> bool {
         let keys = self.link_keys.lock();
-        keys.as_ref()
-            .is_some_and(|keys| keys.is_from(node, frame, code))
+        keys.as_ref().is_some_and(|keys| keys.is_from(node, frame, code))
     }
 
     /// Sends an authenticated frame to some members. It is encoded and hashed once, and a full outbox drops it for all or for none.
@@ -42,26 +41,11 @@ impl PeerRpc {
         let hash = sha256(&[&frame]);
         let mut is_first = true;
         for (node, addr) in to {
-            let Some(code) = self
-                .link_keys
-                .lock()
-                .as_ref()
-                .and_then(|keys| keys.code(node, &hash))
-            else {
+            let Some(code) = self.link_keys.lock().as_ref().and_then(|keys| keys.code(node, &hash)) else {
                 continue;
             };
-            let message = envelope(
-                &addr,
-                &Frame::Authenticated {
-                    code,
-                    frame: frame.clone(),
-                },
-            );
-            let outbox = self.outbox(if way == Way::Bulk {
-                self.bulk_way(&addr)
-            } else {
-                way
-            });
+            let message = envelope(&addr, &Frame::Authenticated { code, frame: frame.clone() });
+            let outbox = self.outbox(if way == Way::Bulk { self.bulk_way(&addr) } else { way });
             if std::mem::take(&mut is_first) {
                 outbox.try_push_encoded(message)?;
             } else {

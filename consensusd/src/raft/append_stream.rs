@@ -99,10 +99,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
             if self.ended || is_done {
                 return None;
             }
-            if self
-                .matched
-                .is_some_and(|at| self.catching_up.is_given_up(at))
-            {
+            if self.matched.is_some_and(|at| self.catching_up.is_given_up(at)) {
                 // openraft purges no entry that a stream has still to send. Once this one ends it sends a snapshot.
                 return Some(Err(broken("the log does not wait for it any longer")));
             }
@@ -111,30 +108,17 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
             }
             // LIVE-5
             let has_quorum = self.contact.has_quorum();
-            if has_quorum
-                && self
-                    .held
-                    .as_ref()
-                    .is_some_and(|(held, _)| !held.entries.is_empty())
-            {
+            if has_quorum && self.held.as_ref().is_some_and(|(held, _)| !held.entries.is_empty()) {
                 if let Err(error) = self.send_held() {
                     return Some(Err(from_rpc_error(error)));
                 }
                 continue;
             }
             let has_room = self.unanswered.len() < UNANSWERED_MAX
-                && self
-                    .unanswered
-                    .iter()
-                    .map(|(bytes, _)| bytes)
-                    .sum::<usize>()
-                    < UNANSWERED_BYTES_MAX;
+                && self.unanswered.iter().map(|(bytes, _)| bytes).sum::<usize>() < UNANSWERED_BYTES_MAX;
             let may_send = has_quorum && has_room;
             let patience_ends = self.quiet_since + self.patience();
-            let held_until = self
-                .held
-                .as_ref()
-                .map_or(patience_ends, |(_, until)| *until);
+            let held_until = self.held.as_ref().map_or(patience_ends, |(_, until)| *until);
             tokio::select! {
                 biased;
                 response = self.responses.recv() => {
@@ -215,8 +199,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
             self.matched = Some(at.index);
             let sent = request.filter(|(bytes, _)| *bytes > 0);
             let took = sent.map(|(_, sent)| now.saturating_duration_since(sent));
-            self.timeline
-                .acknowledged(self.call.receiver(), at.index, now, took);
+            self.timeline.acknowledged(self.call.receiver(), at.index, now, took);
         }
         Some(to_appended(&result).map_err(invalid))
     }
@@ -257,11 +240,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
         if self.sent == 0 {
             self.matched = Some(request.prev_log_id.map_or(0, |at| at.index));
         }
-        let request = Request::Stream {
-            stream: self.call.id(),
-            sequence: self.sent,
-            request: from_append(request),
-        };
+        let request = Request::Stream { stream: self.call.id(), sequence: self.sent, request: from_append(request) };
         let now = rt::now();
         if self.unanswered.is_empty() {
             self.quiet_since = now;
@@ -276,10 +255,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
     /// of them is on its way any more.
     fn ask_progress(&mut self) -> Result<(), RpcError> {
         self.quiet_since = rt::now();
-        self.call.send(Request::Progress {
-            stream: self.call.id(),
-            sent: self.sent,
-        })
+        self.call.send(Request::Progress { stream: self.call.id(), sent: self.sent })
     }
 }
 

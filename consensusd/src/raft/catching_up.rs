@@ -56,32 +56,17 @@ impl CatchingUp {
     /// To be called when a snapshot up to `last` is sent to a member. It replaces an earlier one.
     pub(super) fn begin_snapshot(&self, replica: ReplicaId, last: u64) -> SendingSnapshot {
         let mut members = self.0.members.lock();
-        members
-            .receivers
-            .retain(|_, receiver| receiver.replica != replica);
+        members.receivers.retain(|_, receiver| receiver.replica != replica);
         let number = members.next;
         members.next += 1;
-        let receiver = Receiver {
-            replica,
-            snapshot: last,
-            matched: None,
-            until: None,
-            bytes: 0,
-        };
+        let receiver = Receiver { replica, snapshot: last, matched: None, until: None, bytes: 0 };
         members.receivers.insert(number, receiver);
-        SendingSnapshot {
-            catching_up: self.clone(),
-            number,
-        }
+        SendingSnapshot { catching_up: self.clone(), number }
     }
 
     /// The last entry that all of them have, up to which the log may be purged; `None`: no member is catching up. `matched`: the last entry that a
     /// member has acknowledged. A member that lacks entries up to `purged` is left out: it needs another snapshot in any case.
-    pub fn common_entry(
-        &self,
-        purged: Option<u64>,
-        matched: impl Fn(ReplicaId) -> Option<u64>,
-    ) -> Option<u64> {
+    pub fn common_entry(&self, purged: Option<u64>, matched: impl Fn(ReplicaId) -> Option<u64>) -> Option<u64> {
         let mut members = self.0.members.lock();
         members.common_entry(rt::now(), purged, matched)
     }
@@ -138,11 +123,7 @@ impl Members {
             receiver.until.is_none_or(|until| now < until)
         });
         let last = |receiver: &Receiver| Some(receiver.snapshot).max(matched(receiver.replica));
-        self.receivers
-            .values()
-            .filter_map(last)
-            .filter(|last| Some(*last) >= purged)
-            .min()
+        self.receivers.values().filter_map(last).filter(|last| Some(*last) >= purged).min()
     }
 }
 
@@ -159,9 +140,7 @@ impl Drop for SendingSnapshot {
     fn drop(&mut self) {
         let number = self.number;
         let mut members = self.catching_up.0.members.lock();
-        members
-            .receivers
-            .retain(|at, receiver| *at != number || receiver.until.is_some());
+        members.receivers.retain(|at, receiver| *at != number || receiver.until.is_some());
     }
 }
 
@@ -177,11 +156,7 @@ mod tests {
         assert_eq!(catching_up.common_entry(None, NOBODY), None);
         let sending = catching_up.begin_snapshot(ReplicaId(2), 10);
         assert_eq!(catching_up.common_entry(Some(10), NOBODY), Some(10));
-        assert_eq!(
-            catching_up.common_entry(Some(11), NOBODY),
-            None,
-            "it comes too late"
-        );
+        assert_eq!(catching_up.common_entry(Some(11), NOBODY), None, "it comes too late");
         // Another attempt begins with a later snapshot.
         assert!(catching_up.gets_snapshot(ReplicaId(2)));
         drop(sending);
@@ -217,11 +192,7 @@ mod tests {
             members.common_entry(now, None, |_| Some(matched))
         };
         assert_eq!(common_entry(20, 15), Some(15));
-        assert_eq!(
-            common_entry(40, 15),
-            Some(15),
-            "it has made progress since the delivery"
-        );
+        assert_eq!(common_entry(40, 15), Some(15), "it has made progress since the delivery");
         assert_eq!(common_entry(50, 15), None, "it has made none since");
     }
 

@@ -31,13 +31,9 @@ struct Breaks {
 impl Breaks {
     /// Adds a break at `now`. After a long time without any it begins a new series.
     fn another(before: Option<Breaks>, now: Instant, patience: Duration) -> Breaks {
-        let goes_on = |breaks: &Breaks| {
-            now.saturating_duration_since(breaks.last) < patience * (STUCK_AFTER + STUCK_FOR)
-        };
-        Breaks {
-            first: before.filter(goes_on).map_or(now, |breaks| breaks.first),
-            last: now,
-        }
+        let goes_on =
+            |breaks: &Breaks| now.saturating_duration_since(breaks.last) < patience * (STUCK_AFTER + STUCK_FOR);
+        Breaks { first: before.filter(goes_on).map_or(now, |breaks| breaks.first), last: now }
     }
 
     /// Whether entries do not get through. A single break shows nothing, however long ago it was: there may have been nothing to send since.
@@ -190,10 +186,7 @@ mod tests {
         assert!(again_and_again(3_000) && again_and_again(4_900) && !again_and_again(5_000));
         assert!(!after(&[0, 1_500])(3_100), "not yet");
         assert!(!after(&[0])(3_500), "once, and nothing was sent since");
-        assert!(
-            !after(&[0, 5_000])(5_100),
-            "two breaks that are too far apart for a series"
-        );
+        assert!(!after(&[0, 5_000])(5_100), "two breaks that are too far apart for a series");
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use super::{C, Payload};
 use crate::messages::raft::{
-    AppendError, AppendRequest, AppendResponse, Appended, Body, Entry, Membership, TransferError,
-    VoteRequest, VoteResponse,
+    AppendError, AppendRequest, AppendResponse, Appended, Body, Entry, Membership, TransferError, VoteRequest,
+    VoteResponse,
 };
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry, SnapshotMeta};
@@ -11,8 +11,8 @@ use mareedb_ipc::wire::{self, LogPosition, ReplicaId, Vote};
 use openraft::EntryPayload;
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderResponse,
+    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
+    TransferLeaderResponse,
 };
 use openraft::vote::RaftVote;
 use std::collections::BTreeSet;
@@ -21,10 +21,7 @@ use std::io;
 type OpenMembership = openraft::Membership<u64, crate::messages::raft::Place>;
 
 pub(super) fn position(id: &LogIdOf<C>) -> LogPosition {
-    LogPosition {
-        term: id.leader_id.term,
-        index: id.index,
-    }
+    LogPosition { term: id.leader_id.term, index: id.index }
 }
 
 pub(super) fn log_id(position: LogPosition) -> LogIdOf<C> {
@@ -33,11 +30,7 @@ pub(super) fn log_id(position: LogPosition) -> LogIdOf<C> {
 
 pub(super) fn from_vote(vote: &VoteOf<C>) -> Vote {
     let leader = RaftVote::leader_id(vote);
-    Vote {
-        term: leader.term,
-        voted_for: Some(ReplicaId(leader.voted_for)),
-        committed: RaftVote::is_committed(vote),
-    }
+    Vote { term: leader.term, voted_for: Some(ReplicaId(leader.voted_for)), committed: RaftVote::is_committed(vote) }
 }
 
 /// Fails for a vote that names no candidate: openraft has no such votes.
@@ -56,10 +49,7 @@ pub(super) fn from_membership(membership: &OpenMembership) -> Membership {
     let replicas = |voters: &BTreeSet<u64>| voters.iter().copied().map(ReplicaId).collect();
     Membership {
         voters: membership.get_joint_config().iter().map(replicas).collect(),
-        places: membership
-            .nodes()
-            .map(|(replica, place)| (ReplicaId(*replica), place.clone()))
-            .collect(),
+        places: membership.nodes().map(|(replica, place)| (ReplicaId(*replica), place.clone())).collect(),
     }
 }
 
@@ -68,8 +58,7 @@ pub(super) fn to_membership(membership: Membership) -> io::Result<OpenMembership
     let ids = |voters: BTreeSet<ReplicaId>| voters.into_iter().map(|replica| replica.0).collect();
     let voters = membership.voters.into_iter().map(ids).collect();
     let places = membership.places.into_iter();
-    let places: std::collections::BTreeMap<u64, _> =
-        places.map(|(replica, place)| (replica.0, place)).collect();
+    let places: std::collections::BTreeMap<u64, _> = places.map(|(replica, place)| (replica.0, place)).collect();
     OpenMembership::new(voters, places).map_err(io::Error::other)
 }
 
@@ -85,14 +74,9 @@ pub(super) fn from_entry(entry: &EntryOf<C>) -> LogEntry {
     let body = match &entry.payload {
         EntryPayload::Blank => EntryBody::Blank,
         EntryPayload::Normal(payload) => EntryBody::Normal(payload.0.clone()),
-        EntryPayload::Membership(membership) => {
-            EntryBody::Membership(encode_membership(membership))
-        }
+        EntryPayload::Membership(membership) => EntryBody::Membership(encode_membership(membership)),
     };
-    LogEntry {
-        position: position(&entry.log_id),
-        body,
-    }
+    LogEntry { position: position(&entry.log_id), body }
 }
 
 pub(super) fn to_entry(entry: LogEntry) -> io::Result<EntryOf<C>> {
@@ -102,23 +86,15 @@ pub(super) fn to_entry(entry: LogEntry) -> io::Result<EntryOf<C>> {
         EntryBody::Membership(bytes) => EntryPayload::Membership(decode_membership(&bytes)?),
         EntryBody::Block(_) => return Err(io::Error::other("a log of BFT mode")),
     };
-    Ok(openraft::Entry {
-        log_id: log_id(entry.position),
-        payload,
-    })
+    Ok(openraft::Entry { log_id: log_id(entry.position), payload })
 }
 
 pub(super) fn to_snapshot_meta(meta: &SnapshotMeta) -> io::Result<SnapshotMetaOf<C>> {
     let last_membership = match &meta.membership {
         None => StoredMembershipOf::<C>::default(),
-        Some((at, bytes)) => {
-            StoredMembershipOf::<C>::new(Some(log_id(*at)), decode_membership(bytes)?)
-        }
+        Some((at, bytes)) => StoredMembershipOf::<C>::new(Some(log_id(*at)), decode_membership(bytes)?),
     };
-    Ok(SnapshotMetaOf::<C> {
-        last_log_id: meta.last_applied.map(log_id),
-        last_membership,
-    })
+    Ok(SnapshotMetaOf::<C> { last_log_id: meta.last_applied.map(log_id), last_membership })
 }
 
 pub(super) fn from_snapshot_meta(meta: &SnapshotMetaOf<C>) -> SnapshotMeta {
@@ -160,11 +136,7 @@ pub(super) fn to_append(request: AppendRequest) -> io::Result<AppendEntriesReque
     Ok(AppendEntriesRequest {
         vote: to_vote(&request.vote)?,
         prev_log_id: request.previous.map(log_id),
-        entries: request
-            .entries
-            .into_iter()
-            .map(entry)
-            .collect::<io::Result<_>>()?,
+        entries: request.entries.into_iter().map(entry).collect::<io::Result<_>>()?,
         leader_commit: request.committed.map(log_id),
     })
 }
@@ -172,22 +144,16 @@ pub(super) fn to_append(request: AppendRequest) -> io::Result<AppendEntriesReque
 pub(super) fn from_append_response(response: AppendEntriesResponse<C>) -> AppendResponse {
     match response {
         AppendEntriesResponse::Success => AppendResponse::Success,
-        AppendEntriesResponse::PartialSuccess(last) => {
-            AppendResponse::PartialSuccess(last.as_ref().map(position))
-        }
+        AppendEntriesResponse::PartialSuccess(last) => AppendResponse::PartialSuccess(last.as_ref().map(position)),
         AppendEntriesResponse::Conflict => AppendResponse::Conflict,
         AppendEntriesResponse::HigherVote(vote) => AppendResponse::HigherVote(from_vote(&vote)),
     }
 }
 
-pub(super) fn to_append_response(
-    response: &AppendResponse,
-) -> io::Result<AppendEntriesResponse<C>> {
+pub(super) fn to_append_response(response: &AppendResponse) -> io::Result<AppendEntriesResponse<C>> {
     Ok(match response {
         AppendResponse::Success => AppendEntriesResponse::Success,
-        AppendResponse::PartialSuccess(last) => {
-            AppendEntriesResponse::PartialSuccess(last.map(log_id))
-        }
+        AppendResponse::PartialSuccess(last) => AppendEntriesResponse::PartialSuccess(last.map(log_id)),
         AppendResponse::Conflict => AppendEntriesResponse::Conflict,
         AppendResponse::HigherVote(vote) => AppendEntriesResponse::HigherVote(to_vote(vote)?),
     })
@@ -232,26 +198,17 @@ pub(super) fn from_vote_response(response: &openraft::raft::VoteResponse<C>) -> 
     }
 }
 
-pub(super) fn to_vote_response(
-    response: &VoteResponse,
-) -> io::Result<openraft::raft::VoteResponse<C>> {
+pub(super) fn to_vote_response(response: &VoteResponse) -> io::Result<openraft::raft::VoteResponse<C>> {
     let last = response.last.map(log_id);
     let vote = to_vote(&response.vote)?;
-    Ok(openraft::raft::VoteResponse::new(
-        vote,
-        last,
-        response.granted,
-    ))
+    Ok(openraft::raft::VoteResponse::new(vote, last, response.granted))
 }
 
-pub(super) fn from_transfer_response(
-    response: TransferLeaderResponse<C>,
-) -> Result<(), TransferError> {
+pub(super) fn from_transfer_response(response: TransferLeaderResponse<C>) -> Result<(), TransferError> {
     response.map_err(|error| match error {
-        TransferLeaderError::VoteChanged { expected, actual } => TransferError::VoteChanged {
-            expected: from_vote(&expected),
-            actual: from_vote(&actual),
-        },
+        TransferLeaderError::VoteChanged { expected, actual } => {
+            TransferError::VoteChanged { expected: from_vote(&expected), actual: from_vote(&actual) }
+        }
         TransferLeaderError::LogNotFlushed { expected, actual } => TransferError::LogNotFlushed {
             expected: expected.as_ref().map(position),
             actual: actual.as_ref().map(position),
@@ -259,21 +216,17 @@ pub(super) fn from_transfer_response(
     })
 }
 
-pub(super) fn to_transfer_response(
-    response: &Result<(), TransferError>,
-) -> io::Result<TransferLeaderResponse<C>> {
+pub(super) fn to_transfer_response(response: &Result<(), TransferError>) -> io::Result<TransferLeaderResponse<C>> {
     let Err(error) = response else {
         return Ok(Ok(()));
     };
     Ok(Err(match error {
-        TransferError::VoteChanged { expected, actual } => TransferLeaderError::VoteChanged {
-            expected: to_vote(expected)?,
-            actual: to_vote(actual)?,
-        },
-        TransferError::LogNotFlushed { expected, actual } => TransferLeaderError::LogNotFlushed {
-            expected: expected.map(log_id),
-            actual: actual.map(log_id),
-        },
+        TransferError::VoteChanged { expected, actual } => {
+            TransferLeaderError::VoteChanged { expected: to_vote(expected)?, actual: to_vote(actual)? }
+        }
+        TransferError::LogNotFlushed { expected, actual } => {
+            TransferLeaderError::LogNotFlushed { expected: expected.map(log_id), actual: actual.map(log_id) }
+        }
     }))
 }
 
@@ -287,11 +240,7 @@ mod tests {
     const AT: LogPosition = LogPosition { term: 2, index: 9 };
 
     fn vote(committed: bool) -> Vote {
-        Vote {
-            term: 300,
-            voted_for: Some(ReplicaId(1 << 32 | 7)),
-            committed,
-        }
+        Vote { term: 300, voted_for: Some(ReplicaId(1 << 32 | 7)), committed }
     }
 
     fn membership() -> Membership {
@@ -340,37 +289,19 @@ mod tests {
             ] {
                 same(&response, &to_append_response(&response).unwrap());
             }
-            for result in [
-                Ok(last),
-                Err(AppendError::Conflict(AT)),
-                Err(AppendError::HigherVote(vote)),
-            ] {
+            for result in [Ok(last), Err(AppendError::Conflict(AT)), Err(AppendError::HigherVote(vote))] {
                 same(&result, &to_appended(&result).unwrap());
             }
             for past_lease in [false, true] {
-                let request = VoteRequest {
-                    vote,
-                    last,
-                    past_lease,
-                };
+                let request = VoteRequest { vote, last, past_lease };
                 same(&request, &to_vote_request(&request).unwrap());
             }
-            let response = VoteResponse {
-                vote,
-                granted: true,
-                last,
-            };
+            let response = VoteResponse { vote, granted: true, last };
             same(&response, &to_vote_response(&response).unwrap());
             for response in [
                 Ok(()),
-                Err(TransferError::VoteChanged {
-                    expected: vote,
-                    actual: vote,
-                }),
-                Err(TransferError::LogNotFlushed {
-                    expected: last,
-                    actual: None,
-                }),
+                Err(TransferError::VoteChanged { expected: vote, actual: vote }),
+                Err(TransferError::LogNotFlushed { expected: last, actual: None }),
             ] {
                 same(&response, &to_transfer_response(&response).unwrap());
             }
@@ -384,10 +315,7 @@ mod tests {
         for entry in to_append(request).unwrap().entries {
             assert_eq!(to_entry(from_entry(&entry)).unwrap(), entry);
         }
-        let meta = SnapshotMeta {
-            last_applied: Some(AT),
-            membership: Some((AT, encode(&membership()).into())),
-        };
+        let meta = SnapshotMeta { last_applied: Some(AT), membership: Some((AT, encode(&membership()).into())) };
         assert_eq!(from_snapshot_meta(&to_snapshot_meta(&meta).unwrap()), meta);
         let vote = vote(false);
         assert_eq!(from_vote(&to_vote(&vote).unwrap()), vote);
@@ -396,10 +324,7 @@ mod tests {
     /// A faulty peer or a damaged log may hold such values.
     #[test]
     fn values_that_openraft_cannot_have_are_errors() {
-        let nobody = Vote {
-            voted_for: None,
-            ..vote(true)
-        };
+        let nobody = Vote { voted_for: None, ..vote(true) };
         assert!(to_vote(&nobody).is_err());
         let mut without_node = membership();
         without_node.places.remove(&ReplicaId(300));

@@ -1,8 +1,8 @@
 //! A group's raft instance: the operations of openraft that the rest of consensusd uses.
 
 use super::convert::{
-    from_append_response, from_appended, from_transfer_response, from_vote, from_vote_response,
-    log_id, position, to_append, to_membership, to_snapshot_meta, to_vote, to_vote_request,
+    from_append_response, from_appended, from_transfer_response, from_vote, from_vote_response, log_id, position,
+    to_append, to_membership, to_snapshot_meta, to_vote, to_vote_request,
 };
 use super::log_store::{LogStore, request_bytes};
 use super::network::Factory;
@@ -89,11 +89,7 @@ impl Append {
 }
 
 /// openraft's settings. `restores`: whether a leader may go on leading after a restart.
-fn settings(
-    config: &Config,
-    cluster: RandomId,
-    restores: bool,
-) -> Result<openraft::Config, String> {
+fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openraft::Config, String> {
     let times = &config.cluster;
     let raft = openraft::Config {
         cluster_name: cluster.to_string(),
@@ -128,10 +124,7 @@ fn linearizer_option() -> LinearizerOption {
 
 fn proposed(result: Result<WriteResult<C>, Fatal<C>>) -> Proposed {
     let written = result.as_ref().ok().and_then(|result| result.as_ref().ok());
-    Proposed {
-        index: written.map(|response| response.log_id.index),
-        result: proposal_result(result),
-    }
+    Proposed { index: written.map(|response| response.log_id.index), result: proposal_result(result) }
 }
 
 fn proposal_result(result: Result<WriteResult<C>, Fatal<C>>) -> ProposalResult {
@@ -140,10 +133,9 @@ fn proposal_result(result: Result<WriteResult<C>, Fatal<C>>) -> ProposalResult {
         Ok(Ok(response)) if response.response.0.is_empty() => Err(ConsensusError::Uncertain),
         Ok(Ok(response)) => Ok(response.response.0),
         // It is not in the log: openraft does not allow what it asks for.
-        Ok(Err(
-            refused @ (ClientWriteError::ChangeMembershipError(_)
-            | ClientWriteError::PreconditionFailed(_)),
-        )) => Err(ConsensusError::Refused(refused.to_string())),
+        Ok(Err(refused @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)))) => {
+            Err(ConsensusError::Refused(refused.to_string()))
+        }
         // ONCE-1: it is not in the log. openraft 0.10.0-alpha.37 returns this for a client's write only where it checks that this replica leads,
         // may write and keeps leadership, before it appends anything of the batch (`write_entries` and the check of `expected_leader`, in
         // raft_core.rs). At an upgrade, check every place that makes a `ForwardToLeader`.
@@ -179,12 +171,7 @@ impl Raft {
         let raft = openraft::Raft::new(own.0, Arc::new(settings), network, log, machine).await;
         let inner = raft.map_err(|error| text(&error))?;
         contact.set_metrics(inner.metrics());
-        Ok(Raft {
-            inner,
-            restored,
-            own,
-            timeline,
-        })
+        Ok(Raft { inner, restored, own, timeline })
     }
 
     /// When entries of the log came how far.
@@ -204,13 +191,7 @@ impl Raft {
 
     /// The group's present members.
     pub fn members(&self) -> Members {
-        Members(
-            self.inner
-                .metrics()
-                .borrow_watched()
-                .membership_config
-                .clone(),
-        )
+        Members(self.inner.metrics().borrow_watched().membership_config.clone())
     }
 
     /// Leader and term, cheaper than [`Raft::status`].
@@ -280,16 +261,12 @@ impl Raft {
     /// This replica does not lead, or no majority has responded lately.
     pub async fn read_index(&self) -> Result<LogPosition, ConsensusError> {
         match self.inner.get_read_linearizer(linearizer_option()).await {
-            Ok(linearizer) => {
-                Ok(self.not_before_restart(position(linearizer.read_log_id().log_id())))
-            }
+            Ok(linearizer) => Ok(self.not_before_restart(position(linearizer.read_log_id().log_id()))),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(elsewhere))) => {
                 let leader = elsewhere.leader_node.as_ref().map(|place| place.node);
                 Err(ConsensusError::NotLeader { leader })
             }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                Err(ConsensusError::NoQuorum)
-            }
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ConsensusError::NoQuorum),
             Err(error) => {
                 tracing::warn!(%error, "read index");
                 Err(ConsensusError::NotReady)
@@ -317,9 +294,7 @@ impl Raft {
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse, String> {
         let request = to_append(request).map_err(|error| text(&error))?;
         let taken = self.inner.append_entries(request).await;
-        taken
-            .map(from_append_response)
-            .map_err(|error| text(&error))
+        taken.map(from_append_response).map_err(|error| text(&error))
     }
 
     /// Handles a peer's stream of appends. Results come in the order of the requests; the first error is the last result.
@@ -368,9 +343,7 @@ impl Raft {
         let from = to_vote(from).map_err(|error| text(&error))?;
         let request = TransferLeaderRequest::new(from, to.0, last.map(log_id));
         let taken = self.inner.handle_transfer_leader(request).await;
-        taken
-            .map(from_transfer_response)
-            .map_err(|fatal| text(&fatal))
+        taken.map(from_transfer_response).map_err(|fatal| text(&fatal))
     }
 
     /// Installs a snapshot that storaged has received whole. Returns this replica's vote.
@@ -400,13 +373,8 @@ impl Raft {
     /// node in common with each majority of the new ones.
     pub async fn change_members(&self, before: &Members, after: Membership) -> Result<(), String> {
         let after = to_membership(after).map_err(|error| text(&error))?;
-        let unchanged = Precondition::LastMembershipLogId {
-            last_membership_log_id: *before.0.log_id(),
-        };
-        let changed = self
-            .inner
-            .append_membership(after, EntryPayload::Blank, [unchanged])
-            .await;
+        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *before.0.log_id() };
+        let changed = self.inner.append_membership(after, EntryPayload::Blank, [unchanged]).await;
         changed.map(drop).map_err(|error| text(&error))
     }
 
@@ -462,10 +430,7 @@ impl Raft {
         if replicas.is_empty() {
             return Ok(());
         }
-        let replicas = replicas
-            .into_iter()
-            .map(|replica| replica.0)
-            .collect::<Vec<_>>();
+        let replicas = replicas.into_iter().map(|replica| replica.0).collect::<Vec<_>>();
         let begun = self.inner.trigger().reset_backoff(replicas).await;
         begun.map_err(|fatal| text(&fatal))
     }
@@ -496,25 +461,13 @@ mod tests {
     #[test]
     fn the_outcome_of_a_discarded_entry_is_uncertain() {
         let elsewhere = ForwardToLeader::<C>::empty();
-        let place = Place {
-            node: NodeId(7),
-            ..Place::default()
-        };
+        let place = Place { node: NodeId(7), ..Place::default() };
         let there = ForwardToLeader::<C>::new(3, place);
         let leader = Some(NodeId(7));
         for (result, expected) in [
-            (
-                Ok(Err(ClientWriteError::ForwardToLeader(there))),
-                ConsensusError::NotLeader { leader },
-            ),
-            (
-                Ok(Err(ClientWriteError::ForwardToLeader(elsewhere.clone()))),
-                ConsensusError::NotLeader { leader: None },
-            ),
-            (
-                Ok(Err(ClientWriteError::LogEntryDiscarded(elsewhere))),
-                ConsensusError::Uncertain,
-            ),
+            (Ok(Err(ClientWriteError::ForwardToLeader(there))), ConsensusError::NotLeader { leader }),
+            (Ok(Err(ClientWriteError::ForwardToLeader(elsewhere.clone()))), ConsensusError::NotLeader { leader: None }),
+            (Ok(Err(ClientWriteError::LogEntryDiscarded(elsewhere))), ConsensusError::Uncertain),
             (Err(Fatal::Stopped), ConsensusError::Uncertain),
         ] {
             assert_eq!(proposal_result(result), Err(expected));

@@ -6,9 +6,7 @@
 //! - Only `save_vote` waits for the disk. Callbacks of appends stay open while storaged is down, which is no storage error to openraft.
 
 use super::C;
-use super::convert::{
-    encode_membership, from_entry, from_vote, log_id, position, to_entry, to_vote,
-};
+use super::convert::{encode_membership, from_entry, from_vote, log_id, position, to_entry, to_vote};
 use super::marks::Marks;
 use super::timeline::Timeline;
 use crate::failpoint::{Failpoint, failpoint};
@@ -76,9 +74,7 @@ impl LogStore {
         LogStore {
             group: state.group,
             // Half of a message: entries are counted with fewer bytes than they take in it.
-            batch_bytes_max: BATCH_BYTES_MAX
-                .min(link.message_max() / 2)
-                .min(peer_message_max / 2),
+            batch_bytes_max: BATCH_BYTES_MAX.min(link.message_max() / 2).min(peer_message_max / 2),
             link,
             inner: Arc::new(Mutex::new(Inner {
                 purged: state.purged.map(log_id),
@@ -103,18 +99,12 @@ impl LogStore {
 
     /// Bounds requests to peers by the command limit of all members, too.
     pub fn within_limit_of(self, rpc: Arc<PeerRpc>) -> LogStore {
-        LogStore {
-            rpc: Some(rpc),
-            ..self
-        }
+        LogStore { rpc: Some(rpc), ..self }
     }
 
     /// Bytes of entries that go to a peer in one request, unless one entry alone is larger.
     fn sent_bytes_max(&self) -> usize {
-        let largest = self
-            .rpc
-            .as_ref()
-            .map(|all| all.command_limit().largest().bytes);
+        let largest = self.rpc.as_ref().map(|all| all.command_limit().largest().bytes);
         // Half of it, as for a batch.
         let carried = largest.map_or(usize::MAX, |bytes| bytes / 2);
         self.batch_bytes_max.min(carried)
@@ -194,10 +184,7 @@ impl Inner {
 
     /// Index of the first cached entry; one past the last when none is cached.
     fn cached_from(&self) -> u64 {
-        self.tail.front().map_or_else(
-            || self.last.map_or(0, |last| last.index + 1),
-            |(entry, _)| entry.log_id.index,
-        )
+        self.tail.front().map_or_else(|| self.last.map_or(0, |last| last.index + 1), |(entry, _)| entry.log_id.index)
     }
 
     fn cached_with_sizes(&self, from: u64, to: u64) -> impl Iterator<Item = &(EntryOf<C>, usize)> {
@@ -208,9 +195,7 @@ impl Inner {
     }
 
     fn cached(&self, from: u64, to: u64) -> Vec<EntryOf<C>> {
-        self.cached_with_sizes(from, to)
-            .map(|(entry, _)| entry.clone())
-            .collect()
+        self.cached_with_sizes(from, to).map(|(entry, _)| entry.clone()).collect()
     }
 
     /// Adds an entry that is in the ring to the tail cache, so that it is visible to readers.
@@ -285,10 +270,7 @@ impl LogStore {
                 other => return Err(io::Error::other(format!("unexpected answer {other:?}"))),
             };
             if read.is_empty() {
-                return Err(io::Error::other(format!(
-                    "{}: entries {next}..{end} are not in the log",
-                    self.group
-                )));
+                return Err(io::Error::other(format!("{}: entries {next}..{end} are not in the log", self.group)));
             }
             for entry in read {
                 let size = wire_cost(&entry);
@@ -332,11 +314,7 @@ impl RaftLogReader<C> for LogStore {
         self.read(from, to, usize::MAX).await
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<EntryOf<C>>, io::Error> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<EntryOf<C>>, io::Error> {
         // These entries go to a peer, and have to fit a frame.
         self.read(start, end, self.sent_bytes_max()).await
     }
@@ -351,10 +329,7 @@ impl RaftLogStorage<C> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<C>, io::Error> {
         let inner = self.inner.lock();
-        Ok(LogState {
-            last_purged_log_id: inner.purged,
-            last_log_id: inner.last,
-        })
+        Ok(LogState { last_purged_log_id: inner.purged, last_log_id: inner.last })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -362,10 +337,7 @@ impl RaftLogStorage<C> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &VoteOf<C>) -> Result<(), io::Error> {
-        let operation = ToStorage::SaveVote {
-            group: self.group,
-            vote: from_vote(vote),
-        };
+        let operation = ToStorage::SaveVote { group: self.group, vote: from_vote(vote) };
         if failpoint(Failpoint::VoteNotAwaited) {
             self.link.send(&operation, OnDurable::Nothing).await;
         } else {
@@ -380,10 +352,7 @@ impl RaftLogStorage<C> for LogStore {
             self.timeline.committed(committed.index);
         }
         self.inner.lock().committed = committed;
-        let operation = ToStorage::SaveCommitted {
-            group: self.group,
-            committed: committed.as_ref().map(position),
-        };
+        let operation = ToStorage::SaveCommitted { group: self.group, committed: committed.as_ref().map(position) };
         self.link.send(&operation, OnDurable::Nothing).await;
         Ok(())
     }
@@ -440,10 +409,7 @@ impl RaftLogStorage<C> for LogStore {
                     OnDurable::Nothing
                 }
             };
-            let operation = ToStorage::Append {
-                group: self.group,
-                entries: batch,
-            };
+            let operation = ToStorage::Append { group: self.group, entries: batch };
             self.link.send(&operation, on_durable).await;
             if let Some(next) = next {
                 self.timeline.logged(next - 1);
@@ -470,21 +436,14 @@ impl RaftLogStorage<C> for LogStore {
             "RAFT-7: {} is cut after {last:?}, {committed:?} is committed",
             self.group
         );
-        let operation = ToStorage::Truncate {
-            group: self.group,
-            last: last.as_ref().map(position),
-        };
+        let operation = ToStorage::Truncate { group: self.group, last: last.as_ref().map(position) };
         if !failpoint(Failpoint::TruncationIgnored) {
             self.link.send(&operation, OnDurable::Nothing).await;
         }
         self.timeline.truncated(last.map(|last| last.index));
         let mut inner = self.inner.lock();
         let keep = last.map_or(0, |last| last.index + 1);
-        while inner
-            .tail
-            .back()
-            .is_some_and(|(entry, _)| entry.log_id.index >= keep)
-        {
+        while inner.tail.back().is_some_and(|(entry, _)| entry.log_id.index >= keep) {
             let dropped = inner.tail.pop_back().map_or(0, |(_, size)| size);
             inner.tail_bytes -= dropped;
         }
@@ -496,17 +455,10 @@ impl RaftLogStorage<C> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogIdOf<C>) -> Result<(), io::Error> {
-        let operation = ToStorage::Purge {
-            group: self.group,
-            upto: position(&upto),
-        };
+        let operation = ToStorage::Purge { group: self.group, upto: position(&upto) };
         self.link.send(&operation, OnDurable::Nothing).await;
         let mut inner = self.inner.lock();
-        while inner
-            .tail
-            .front()
-            .is_some_and(|(entry, _)| entry.log_id.index <= upto.index)
-        {
+        while inner.tail.front().is_some_and(|(entry, _)| entry.log_id.index <= upto.index) {
             let dropped = inner.tail.pop_front().map_or(0, |(_, size)| size);
             inner.tail_bytes -= dropped;
         }
@@ -541,10 +493,7 @@ mod tests {
 
     /// Entries up to 5, of which those up to 3 are committed.
     fn recovered(sender: Sender) -> LogStore {
-        let nothing = SnapshotMeta {
-            last_applied: None,
-            membership: None,
-        };
+        let nothing = SnapshotMeta { last_applied: None, membership: None };
         let state = ReplicaState {
             group: FIRST_DATA_GROUP,
             replica: ReplicaId(1),
@@ -566,20 +515,12 @@ mod tests {
         let mut consensus = node.attach(Role::Consensus);
         let log = recovered(consensus.sender(Role::Storage, Lane::Log(0)));
         for (term, index) in [(1, 6), (3, 7), (3, 8)] {
-            let entry = EntryOf::<C> {
-                log_id: log_id(LogPosition { term, index }),
-                payload: EntryPayload::Blank,
-            };
+            let entry = EntryOf::<C> { log_id: log_id(LogPosition { term, index }), payload: EntryPayload::Blank };
             log.inner.lock().add(log.group, entry, 1, 1 << 20);
         }
-        for (term, index, expected) in [
-            (1, 6, false),
-            (3, 8, false),
-            (3, 9, false),
-            (4, 7, false),
-            (2, 7, true),
-            (2, 9, true),
-        ] {
+        for (term, index, expected) in
+            [(1, 6, false), (3, 8, false), (3, 9, false), (4, 7, false), (2, 7, true), (2, 9, true)]
+        {
             let found = log.bypasses(LogPosition { term, index }).await;
             assert_eq!(found.unwrap(), expected, "{index}@{term}");
         }

@@ -29,11 +29,7 @@ impl Marks {
     }
 
     pub(super) fn append(&mut self, index: u64, bytes: u64) {
-        if self
-            .marks
-            .back()
-            .is_none_or(|(_, before)| self.written - before >= MARK_BYTES)
-        {
+        if self.marks.back().is_none_or(|(_, before)| self.written - before >= MARK_BYTES) {
             self.marks.push_back((index, self.written));
         }
         self.written += bytes;
@@ -79,13 +75,7 @@ mod tests {
         assert_eq!(marks.front(), Some(&(10, 0)));
         assert_eq!(marks.back(), Some(&(1_010, 1_000 * RECOVERED_ENTRY_BYTES)));
         let apart = |(a, b): (&(u64, u64), &(u64, u64))| b.1 - a.1;
-        assert!(
-            marks
-                .iter()
-                .zip(marks.iter().skip(1))
-                .map(apart)
-                .all(|bytes| bytes <= MARK_BYTES)
-        );
+        assert!(marks.iter().zip(marks.iter().skip(1)).map(apart).all(|bytes| bytes <= MARK_BYTES));
         assert_eq!(Marks::recovered(5, 5).marks, VecDeque::from([(5, 0)]));
     }
 }

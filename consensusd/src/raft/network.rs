@@ -5,8 +5,8 @@ use super::append_stream::{AppendStream, SILENT};
 use super::catching_up::CatchingUp;
 use super::contact::Contact;
 use super::convert::{
-    from_append, from_vote, from_vote_request, position, to_append_response, to_snapshot_meta,
-    to_transfer_response, to_vote, to_vote_response,
+    from_append, from_vote, from_vote_request, position, to_append_response, to_snapshot_meta, to_transfer_response,
+    to_vote, to_vote_response,
 };
 use super::overlap::without_known_entries;
 use super::state_machine::SnapshotHandle;
@@ -29,8 +29,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use std::future::Future;
 use std::io;
@@ -102,12 +102,7 @@ impl RaftNetworkFactory<C> for Factory {
         Connection {
             rpc: self.rpc.clone(),
             link: self.link.clone(),
-            route: Route {
-                cluster: self.cluster,
-                group: self.group,
-                from: self.from,
-                to: ReplicaId(target),
-            },
+            route: Route { cluster: self.cluster, group: self.group, from: self.from, to: ReplicaId(target) },
             place: place.clone(),
             contact: self.contact.clone(),
             catching_up: self.catching_up.clone(),
@@ -128,9 +123,7 @@ pub(super) fn invalid(error: io::Error) -> RPCError<C> {
 }
 
 pub(super) fn unexpected<T>(response: &Response) -> Result<T, RPCError<C>> {
-    Err(RPCError::Network(NetworkError::from_string(format!(
-        "unexpected response {response:?}"
-    ))))
+    Err(RPCError::Network(NetworkError::from_string(format!("unexpected response {response:?}"))))
 }
 
 /// An opened snapshot, for which storaged keeps a version. Closed on drop, also when its sender is cancelled.
@@ -141,8 +134,7 @@ struct OpenSnapshot {
 impl Drop for OpenSnapshot {
     fn drop(&mut self) {
         let snapshot = self.snapshot;
-        self.link
-            .request_later(StorageRequest::CloseSnapshot { snapshot });
+        self.link.request_later(StorageRequest::CloseSnapshot { snapshot });
     }
 }
 
@@ -169,9 +161,7 @@ impl Connection {
         });
         match rt::timeout(option.hard_ttl(), receiver).await {
             Ok(Ok(response)) => response.map_err(from_rpc_error),
-            _ => Err(RPCError::Network(NetworkError::from_string(
-                "no response in time",
-            ))),
+            _ => Err(RPCError::Network(NetworkError::from_string("no response in time"))),
         }
     }
 
@@ -187,9 +177,7 @@ impl Connection {
         }
         let before = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id);
-        let response = self
-            .call(Request::Append(from_append(request)), option)
-            .await?;
+        let response = self.call(Request::Append(from_append(request)), option).await?;
         match (&response, before) {
             // Before the first entry there is none that the receiver could lack.
             (Response::Append(AppendResponse::Conflict), None) => unexpected(&response),
@@ -232,26 +220,19 @@ impl Connection {
                 let vote = to_vote(&response.vote).map_err(invalid)?;
                 Ok(Err(StreamAppendError::HigherVote(vote)))
             }
-            Response::Vote(_) => Err(RPCError::Network(NetworkError::from_string(
-                "no majority has responded lately",
-            ))),
+            Response::Vote(_) => Err(RPCError::Network(NetworkError::from_string("no majority has responded lately"))),
             other => unexpected(&other),
         }
     }
 
     async fn storage(&self, request: StorageRequest) -> Result<StorageAnswer, StreamingError<C>> {
         match self.link.request(request).await {
-            StorageAnswer::Failed { message } => {
-                Err(StreamingError::Network(NetworkError::from_string(message)))
-            }
+            StorageAnswer::Failed { message } => Err(StreamingError::Network(NetworkError::from_string(message))),
             answer => Ok(answer),
         }
     }
 
-    async fn send_snapshot(
-        &self,
-        vote: VoteOf<C>,
-    ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
+    async fn send_snapshot(&self, vote: VoteOf<C>) -> Result<SnapshotResponse<C>, StreamingError<C>> {
         let group = self.route.group;
         let (sender, opened) = oneshot::channel();
         let link = self.link.clone();
@@ -259,46 +240,27 @@ impl Connection {
         rt::spawn(async move {
             let answer = link.request(StorageRequest::OpenSnapshot { group }).await;
             let _ = sender.send(match answer {
-                StorageAnswer::Opened { snapshot, meta } => {
-                    Ok((OpenSnapshot { link, snapshot }, meta))
-                }
+                StorageAnswer::Opened { snapshot, meta } => Ok((OpenSnapshot { link, snapshot }, meta)),
                 StorageAnswer::Failed { message } => Err(message),
                 _ => Err("the snapshot does not open".into()),
             });
         });
-        let opened = opened
-            .await
-            .unwrap_or_else(|_| Err("the snapshot was not opened".into()));
-        let (open, meta) = opened
-            .map_err(|message| StreamingError::Network(NetworkError::from_string(message)))?;
+        let opened = opened.await.unwrap_or_else(|_| Err("the snapshot was not opened".into()));
+        let (open, meta) = opened.map_err(|message| StreamingError::Network(NetworkError::from_string(message)))?;
         self.send_parts(vote, open.snapshot, &meta).await
     }
 
-    async fn read_part(
-        &self,
-        snapshot: RandomId,
-        cursor: Bytes,
-    ) -> Result<SnapshotChunk, StreamingError<C>> {
-        let request = StorageRequest::ReadSnapshot {
-            snapshot,
-            cursor,
-            max_bytes: part_bytes(&self.rpc),
-        };
+    async fn read_part(&self, snapshot: RandomId, cursor: Bytes) -> Result<SnapshotChunk, StreamingError<C>> {
+        let request = StorageRequest::ReadSnapshot { snapshot, cursor, max_bytes: part_bytes(&self.rpc) };
         match self.storage(request).await? {
             StorageAnswer::Chunk(chunk) => Ok(chunk),
-            _ => Err(StreamingError::Network(NetworkError::from_string(
-                "the snapshot does not read",
-            ))),
+            _ => Err(StreamingError::Network(NetworkError::from_string("the snapshot does not read"))),
         }
     }
 
     /// Sends a part, which the receiver takes once, however often it comes: again while no answer comes or the connection is lost, since without it the
     /// whole copy would begin anew. `took`: how long the last part took, and then this one.
-    async fn send_part(
-        &self,
-        request: Request,
-        took: &mut Duration,
-    ) -> Result<Response, StreamingError<C>> {
+    async fn send_part(&self, request: Request, took: &mut Duration) -> Result<Response, StreamingError<C>> {
         let call = async || {
             let addr = self.addr();
             let way = self.rpc.bulk_way(&addr);
@@ -367,8 +329,7 @@ impl Connection {
             let (response, next) = futures::join!(call, read);
             match (response?, next?) {
                 (Response::Installed(vote), None) => {
-                    let vote =
-                        to_vote(&vote).map_err(|error| StreamingError::from(invalid(error)))?;
+                    let vote = to_vote(&vote).map_err(|error| StreamingError::from(invalid(error)))?;
                     return Ok(SnapshotResponse::new(vote));
                 }
                 (Response::Taken, Some(next)) => {
@@ -398,10 +359,7 @@ impl RaftNetworkV2<C> for Connection {
         request: AppendEntriesRequest<C>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
-        match self
-            .call(Request::Append(from_append(request)), &option)
-            .await?
-        {
+        match self.call(Request::Append(from_append(request)), &option).await? {
             Response::Append(response) => to_append_response(&response).map_err(invalid),
             other => unexpected(&other),
         }
@@ -417,8 +375,7 @@ impl RaftNetworkV2<C> for Connection {
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
         let (rpc, addr) = (self.rpc.clone(), self.addr());
-        let (route, contact, catching_up) =
-            (self.route, self.contact.clone(), self.catching_up.clone());
+        let (route, contact, catching_up) = (self.route, self.contact.clone(), self.catching_up.clone());
         let timeline = self.timeline.clone();
         let connection: &'s Connection = self;
         // openraft waits for the end of its back-off where the first request is taken from it: a stream that failed before that would be opened
@@ -450,11 +407,7 @@ impl RaftNetworkV2<C> for Connection {
         Box::pin(async move { Ok(stream) })
     }
 
-    async fn vote(
-        &mut self,
-        request: VoteRequest<C>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<C>, RPCError<C>> {
+    async fn vote(&mut self, request: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
         let request = from_vote_request(&request);
         let request = if self.rpc.gone_nodes().is_fast_election(self.route.group) {
             Request::FastVote(request)
@@ -467,11 +420,7 @@ impl RaftNetworkV2<C> for Connection {
         }
     }
 
-    async fn pre_vote(
-        &mut self,
-        request: VoteRequest<C>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<C>, RPCError<C>> {
+    async fn pre_vote(&mut self, request: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
         let request = Request::PreVote(from_vote_request(&request));
         match self.call(request, &option).await? {
             Response::Vote(response) => to_vote_response(&response).map_err(invalid),
@@ -558,29 +507,21 @@ mod tests {
             timeline: Timeline::default(),
         };
         let mut connection = factory.new_client(2, &Place::default()).await;
-        let nothing = SnapshotMeta {
-            last_applied: None,
-            membership: None,
-        };
+        let nothing = SnapshotMeta { last_applied: None, membership: None };
         let own = SnapshotOf::<C, SnapshotHandle> {
             meta: to_snapshot_meta(&nothing).unwrap(),
             snapshot: SnapshotHandle::Own,
         };
         let cancel = async { ReplicationClosed::new("the leader has changed") };
         let option = RPCOption::new(Duration::from_secs(1));
-        let sent = connection
-            .full_snapshot(VoteOf::<C>::new(1, 1), own, cancel, option)
-            .await;
+        let sent = connection.full_snapshot(VoteOf::<C>::new(1, 1), own, cancel, option).await;
         assert!(matches!(sent, Err(StreamingError::Closed(_))));
         tokio::task::yield_now().await;
         let Some((request, StorageRequest::OpenSnapshot { .. })) = taken(&mut receiver) else {
             panic!("it was not asked for");
         };
         let snapshot = RandomId(5);
-        let body = StorageAnswer::Opened {
-            snapshot,
-            meta: nothing,
-        };
+        let body = StorageAnswer::Opened { snapshot, meta: nothing };
         link.receive(FromStorage::Answer { request, body });
         tokio::task::yield_now().await;
         link.progress().unwrap();

@@ -113,11 +113,7 @@ mod tests {
             assert!(probes <= 18, "{probes} probes");
         }
         assert_eq!(sent_to(100 + ENTRIES).1, 1);
-        assert_eq!(
-            sent_to(99 + ENTRIES).1,
-            2,
-            "it lacks the leader's first entry"
-        );
+        assert_eq!(sent_to(99 + ENTRIES).1, 2, "it lacks the leader's first entry");
         let (sent, _) = sent_to(50);
         assert_eq!(sent.prev_log_id.map(|at| at.index), Some(100));
         assert!(sent.entries.is_empty(), "it lacks what is before");

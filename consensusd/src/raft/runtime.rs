@@ -6,8 +6,5 @@ pub use openraft_rt_tokio::TokioRuntime as Runtime;
 pub use switch::Runtime;
 
 #[cfg(feature = "simulation")]
-#[expect(
-    clippy::disallowed_methods,
-    reason = "outside of a simulation they are tokio's"
-)]
+#[expect(clippy::disallowed_methods, reason = "outside of a simulation they are tokio's")]
 mod switch;

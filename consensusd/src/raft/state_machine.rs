@@ -42,12 +42,7 @@ impl StateMachine {
         applied: SnapshotMeta,
         timeline: Timeline,
     ) -> StateMachine {
-        StateMachine {
-            group,
-            storage_session,
-            applied,
-            timeline,
-        }
+        StateMachine { group, storage_session, applied, timeline }
     }
 
     async fn request(&self, request: StorageRequest) -> io::Result<StorageAnswer> {
@@ -68,14 +63,10 @@ impl RaftSnapshotBuilder<C> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<C, SnapshotHandle>, io::Error> {
         // STO-PURGE: `meta` names what is *persisted*, since openraft purges the log up to there.
         let group = self.group;
-        match self
-            .request(StorageRequest::BuildSnapshot { group })
-            .await?
-        {
-            StorageAnswer::Snapshot(meta) => Ok(SnapshotOf::<C, SnapshotHandle> {
-                meta: to_snapshot_meta(&meta)?,
-                snapshot: SnapshotHandle::Own,
-            }),
+        match self.request(StorageRequest::BuildSnapshot { group }).await? {
+            StorageAnswer::Snapshot(meta) => {
+                Ok(SnapshotOf::<C, SnapshotHandle> { meta: to_snapshot_meta(&meta)?, snapshot: SnapshotHandle::Own })
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -85,9 +76,7 @@ impl RaftStateMachine<C> for StateMachine {
     type SnapshotData = SnapshotHandle;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogIdOf<C>>, StoredMembershipOf<C>), io::Error> {
+    async fn applied_state(&mut self) -> Result<(Option<LogIdOf<C>>, StoredMembershipOf<C>), io::Error> {
         let meta = to_snapshot_meta(&self.applied)?;
         Ok((meta.last_log_id, meta.last_membership))
     }
@@ -101,23 +90,14 @@ impl RaftStateMachine<C> for StateMachine {
         while let Some((entry, responder)) = entries.try_next().await? {
             upto = Some(position(&entry.log_id));
             match (responder, &entry.payload) {
-                (Some(responder), EntryPayload::Normal(_)) => {
-                    drop(waiting.insert(entry.log_id.index, responder))
-                }
+                (Some(responder), EntryPayload::Normal(_)) => drop(waiting.insert(entry.log_id.index, responder)),
                 (responder, _) => others.extend(responder),
             }
         }
         let Some(upto) = upto else { return Ok(()) };
         let mut answers = Vec::new();
         let answer = |responder: ApplyResponder<C>, outcome| answers.push((responder, outcome));
-        let applied = apply_upto(
-            &self.storage_session,
-            self.group,
-            upto,
-            &mut waiting,
-            answer,
-        )
-        .await;
+        let applied = apply_upto(&self.storage_session, self.group, upto, &mut waiting, answer).await;
         applied.map_err(io::Error::other)?;
         self.timeline.applied(upto.index);
         for (responder, outcome) in answers {
@@ -138,35 +118,20 @@ impl RaftStateMachine<C> for StateMachine {
         self.clone()
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMetaOf<C>,
-        snapshot: SnapshotHandle,
-    ) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<C>, snapshot: SnapshotHandle) -> Result<(), io::Error> {
         let SnapshotHandle::Received(install) = snapshot else {
-            return Err(io::Error::other(
-                "this node's own state is no received snapshot",
-            ));
+            return Err(io::Error::other("this node's own state is no received snapshot"));
         };
-        let request = StorageRequest::FinishInstall {
-            group: self.group,
-            install,
-            meta: from_snapshot_meta(meta),
-        };
+        let request = StorageRequest::FinishInstall { group: self.group, install, meta: from_snapshot_meta(meta) };
         match self.request(request).await? {
             StorageAnswer::Snapshot(_) => Ok(()),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<SnapshotOf<C, SnapshotHandle>>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<C, SnapshotHandle>>, io::Error> {
         let group = self.group;
-        match self
-            .request(StorageRequest::CurrentSnapshot { group })
-            .await?
-        {
+        match self.request(StorageRequest::CurrentSnapshot { group }).await? {
             StorageAnswer::MaybeSnapshot(None) => Ok(None),
             StorageAnswer::MaybeSnapshot(Some(meta)) => Ok(Some(SnapshotOf::<C, SnapshotHandle> {
                 meta: to_snapshot_meta(&meta)?,

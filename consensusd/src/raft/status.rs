@@ -102,14 +102,13 @@ impl Status {
             snapshot: at(&metrics.snapshot),
             purged: at(&metrics.purged),
             members: Members(metrics.membership_config.clone()),
-            matched: replication
-                .map(|(replica, id)| (ReplicaId(*replica), id.as_ref().map(|id| id.index)))
-                .collect(),
+            matched: replication.map(|(replica, id)| (ReplicaId(*replica), id.as_ref().map(|id| id.index))).collect(),
             quorum_age: metrics.last_quorum_acked.map(|at| at.elapsed()),
-            ended: metrics.running_state.as_ref().err().map(|fatal| Ended {
-                why: fatal.to_string(),
-                by_storage: matches!(fatal, Fatal::StorageError(_)),
-            }),
+            ended: metrics
+                .running_state
+                .as_ref()
+                .err()
+                .map(|fatal| Ended { why: fatal.to_string(), by_storage: matches!(fatal, Fatal::StorageError(_)) }),
         }
     }
 
@@ -158,10 +157,7 @@ impl Members {
 
 fn is_majority(configurations: &[BTreeSet<u64>], has: impl Fn(ReplicaId) -> bool) -> bool {
     let is_in = |voters: &BTreeSet<u64>| {
-        let having = voters
-            .iter()
-            .filter(|voter| has(ReplicaId(**voter)))
-            .count();
+        let having = voters.iter().filter(|voter| has(ReplicaId(**voter))).count();
         having > voters.len() / 2
     };
     configurations.iter().all(is_in)

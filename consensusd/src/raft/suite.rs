@@ -11,18 +11,14 @@ use futures::{Stream, TryStreamExt};
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotMeta};
-use mareedb_ipc::wire::storage::{
-    FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage,
-};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId};
 use mareedb_ipc::{Bell, ExitCode, Lane, Receiver, RingSizes, Role, Topology, Waiter};
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
-use openraft::{
-    EntryPayload, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder, StorageError,
-};
+use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Range, RangeBounds};
@@ -70,11 +66,7 @@ impl RaftLogReader<C> for Log {
     async fn read_vote(&mut self) -> Result<Option<VoteOf<C>>, io::Error> {
         self.store.read_vote().await
     }
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<EntryOf<C>>, io::Error> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<EntryOf<C>>, io::Error> {
         self.store.limited_get_log_entries(start, end).await
     }
 }
@@ -120,11 +112,7 @@ impl RaftLogStorage<C> for Log {
         let LogPosition { term, .. } = position(&upto);
         self.fill(term, next..upto.index + 1).await?;
         for request in [
-            StorageRequest::Apply {
-                group,
-                results_from: u64::MAX,
-                upto: position(&upto),
-            },
+            StorageRequest::Apply { group, results_from: u64::MAX, upto: position(&upto) },
             StorageRequest::BuildSnapshot { group },
         ] {
             if let StorageAnswer::Failed { message } = self.link.request(request).await {
@@ -145,10 +133,7 @@ impl RaftSnapshotBuilder<C> for Machine {
     type SnapshotData = ();
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<C, ()>, io::Error> {
         Ok(SnapshotOf::<C, ()> {
-            meta: SnapshotMetaOf::<C> {
-                last_log_id: self.applied,
-                last_membership: self.membership.clone(),
-            },
+            meta: SnapshotMetaOf::<C> { last_log_id: self.applied, last_membership: self.membership.clone() },
             snapshot: (),
         })
     }
@@ -157,9 +142,7 @@ impl RaftSnapshotBuilder<C> for Machine {
 impl RaftStateMachine<C> for Machine {
     type SnapshotData = ();
     type SnapshotBuilder = Self;
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogIdOf<C>>, StoredMembershipOf<C>), io::Error> {
+    async fn applied_state(&mut self) -> Result<(Option<LogIdOf<C>>, StoredMembershipOf<C>), io::Error> {
         Ok((self.applied, self.membership.clone()))
     }
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
@@ -180,11 +163,7 @@ impl RaftStateMachine<C> for Machine {
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMetaOf<C>,
-        _snapshot: (),
-    ) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<C>, _snapshot: ()) -> Result<(), io::Error> {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         Ok(())
@@ -209,16 +188,9 @@ impl StoreBuilder<C, Log, Machine> for Groups {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (group, replica) = (GroupId(number), ReplicaId(number.into()));
         let range = KeyRange::whole();
-        let create = ToStorage::CreateReplica {
-            group,
-            replica,
-            range: range.clone(),
-        };
+        let create = ToStorage::CreateReplica { group, replica, range: range.clone() };
         self.link.send_durably(&create).await;
-        let nothing = SnapshotMeta {
-            last_applied: None,
-            membership: None,
-        };
+        let nothing = SnapshotMeta { last_applied: None, membership: None };
         let state = ReplicaState {
             group,
             replica,
@@ -271,11 +243,7 @@ fn openrafts_log_suite_over_storaged() {
     config.server.data_dir = dir.path().to_str().unwrap().into();
     config.storage.segment_bytes = 2 << 20;
     let json = serde_json::to_string(&config).unwrap();
-    let topology = Topology {
-        shards: 1,
-        readers: 1,
-        sizes: RingSizes::each(4 << 20),
-    };
+    let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(4 << 20) };
     let node = NodeInProcess::new(topology, &json);
     let mut consensus = node.attach(Role::Consensus);
     let storage = node.attach(Role::Storage);
@@ -292,10 +260,7 @@ fn openrafts_log_suite_over_storaged() {
     std::thread::scope(|scope| {
         scope.spawn(|| pump(&link, receiver, &bell, &end));
         let _end = End(&end);
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let suite = async {
             tokio::spawn(async move {
                 loop {
@@ -306,11 +271,7 @@ fn openrafts_log_suite_over_storaged() {
             let next = Arc::new(AtomicU32::new(1));
             for cache_bytes in [1 << 20, 1] {
                 let link = link.clone();
-                let groups = Groups {
-                    link,
-                    cache_bytes,
-                    next: next.clone(),
-                };
+                let groups = Groups { link, cache_bytes, next: next.clone() };
                 Box::pin(Suite::test_all(groups)).await?;
             }
             Ok::<(), StorageError<C>>(())

@@ -93,10 +93,7 @@ impl Timeline {
         let inner = &mut *inner;
         let followers = inner.followers.values_mut();
         let followers = followers.map(|follower| &mut follower.acknowledged);
-        for marks in [&mut inner.logged, &mut inner.durable]
-            .into_iter()
-            .chain(followers)
-        {
+        for marks in [&mut inner.logged, &mut inner.durable].into_iter().chain(followers) {
             while marks.marks.back().map(|(upto, _)| *upto) > last {
                 marks.marks.pop_back();
             }
@@ -124,16 +121,9 @@ impl Timeline {
             return;
         };
         let inner = &mut *inner;
-        let own = [
-            &mut inner.logged,
-            &mut inner.durable,
-            &mut inner.committed,
-            &mut inner.applied,
-        ];
+        let own = [&mut inner.logged, &mut inner.durable, &mut inner.committed, &mut inner.applied];
         let followers = inner.followers.values_mut();
-        let all = own
-            .into_iter()
-            .chain(followers.map(|follower| &mut follower.acknowledged));
+        let all = own.into_iter().chain(followers.map(|follower| &mut follower.acknowledged));
         all.for_each(|marks| marks.forget(gone));
     }
 
@@ -178,9 +168,7 @@ impl Timeline {
     pub fn appends(&self) -> Vec<(ReplicaId, Counted)> {
         let inner = self.0.lock();
         let followers = inner.followers.iter();
-        followers
-            .map(|(replica, follower)| (*replica, follower.appends.counted()))
-            .collect()
+        followers.map(|(replica, follower)| (*replica, follower.appends.counted())).collect()
     }
 }
 
@@ -197,10 +185,7 @@ mod tests {
             marks.add(upto, at(ms));
         }
         let found = [1, 5, 6, 9, 10].map(|index| marks.of(index));
-        assert_eq!(
-            found,
-            [(5, 1), (5, 1), (9, 2), (9, 2), (10, 5)].map(|(upto, ms)| Some((upto, at(ms))))
-        );
+        assert_eq!(found, [(5, 1), (5, 1), (9, 2), (9, 2), (10, 5)].map(|(upto, ms)| Some((upto, at(ms)))));
         assert_eq!(marks.of(11), None);
         marks.forget(8);
         assert_eq!((marks.of(5), marks.of(6)), (None, Some((9, at(2)))));

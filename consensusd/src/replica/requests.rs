@@ -17,11 +17,7 @@ pub(super) const WAITING_MAX: usize = 1_024;
 
 /// Why no leader with this vote can have a snapshot up to `last`, for a replica with this `committed`. raft would panic on such
 /// a snapshot.
-fn contradiction(
-    vote: &Vote,
-    last: Option<LogPosition>,
-    committed: Option<LogPosition>,
-) -> Option<&'static str> {
+fn contradiction(vote: &Vote, last: Option<LogPosition>, committed: Option<LogPosition>) -> Option<&'static str> {
     if !vote.committed {
         return Some("its vote is no leader's");
     }
@@ -35,24 +31,14 @@ fn contradiction(
 
 impl Replica {
     /// Handles a request of a peer. The response goes to `addr`, over the connection that this node has dialled.
-    pub fn on_request(
-        &self,
-        from: &PeerHello,
-        addr: &str,
-        route: Route,
-        call: u64,
-        request: Request,
-    ) {
+    pub fn on_request(&self, from: &PeerHello, addr: &str, route: Route, call: u64, request: Request) {
         if let Some(why) = self.misroute(from.identity.id, route) {
             tracing::warn!(addr, ?route, why, "a peer's request is refused");
             self.respond(addr, route, call, Response::Refused(why));
             return;
         }
         if let Request::Append(request) | Request::Stream { request, .. } = &request {
-            self.0
-                .leader_hint
-                .lock()
-                .append_received(request.vote.term, route.from);
+            self.0.leader_hint.lock().append_received(request.vote.term, route.from);
         }
         if let Request::Snapshot { .. } = &request {
             self.0.leader_hint.lock().part_received(route.from);
@@ -62,11 +48,7 @@ impl Replica {
             return;
         }
         match request {
-            Request::Stream {
-                stream,
-                sequence,
-                request,
-            } => {
+            Request::Stream { stream, sequence, request } => {
                 let numbered = from.has_release(0, 2);
                 self.take_append(addr, route, stream, sequence, request, numbered);
             }
@@ -127,24 +109,16 @@ impl Replica {
         let lives = members.place(route.from).map(|place| place.node);
         match (lives, node) {
             // A replica that a later membership adds is not known yet.
-            (Some(lives), Some(node)) if lives != node => Some(format!(
-                "replica {} lives on {lives}, not on {node}",
-                route.from
-            )),
+            (Some(lives), Some(node)) if lives != node => {
+                Some(format!("replica {} lives on {lives}, not on {node}", route.from))
+            }
             _ => None,
         }
     }
 
     fn respond(&self, addr: &str, route: Route, call: u64, response: Response) {
         let route = route.back();
-        self.0.rpc.send(
-            addr,
-            &Frame::Response {
-                route,
-                call,
-                response,
-            },
-        );
+        self.0.rpc.send(addr, &Frame::Response { route, call, response });
     }
 
     async fn serve(&self, request: Request) -> Result<Response, String> {
@@ -177,15 +151,10 @@ impl Replica {
                 let taken = raft.take_leadership(&from, to, last).await;
                 taken.map(Response::Transfer)
             }
-            Request::Snapshot {
-                install,
-                number,
-                chunk,
-                finish,
-            } => self.take_snapshot(install, number, chunk, finish).await,
-            Request::Stream { .. } | Request::Progress { .. } => {
-                Err("it belongs to a stream".into())
+            Request::Snapshot { install, number, chunk, finish } => {
+                self.take_snapshot(install, number, chunk, finish).await
             }
+            Request::Stream { .. } | Request::Progress { .. } => Err("it belongs to a stream".into()),
             Request::Chain(_) | Request::Attest(_) => Err("it is not for raft".into()),
         }
     }
@@ -198,11 +167,7 @@ impl Replica {
         finish: Option<(Vote, SnapshotMeta)>,
     ) -> Result<Response, String> {
         // The first part of a snapshot replaces an unfinished one in storaged. raft panics if a whole one is replaced before it is installed.
-        let _one = if number == 0 || finish.is_some() {
-            Some(self.0.installing.lock().await)
-        } else {
-            None
-        };
+        let _one = if number == 0 || finish.is_some() { Some(self.0.installing.lock().await) } else { None };
         if let Some((vote, meta)) = &finish {
             let committed = self.status().committed;
             if let Some(why) = contradiction(vote, meta.last_applied, committed) {
@@ -210,9 +175,7 @@ impl Replica {
             }
         }
         // The answer was lost, and the last part comes again: raft says once more that all is installed.
-        let is_installed = finish
-            .as_ref()
-            .is_some_and(|(_, meta)| self.status().committed >= meta.last_applied);
+        let is_installed = finish.as_ref().is_some_and(|(_, meta)| self.status().committed >= meta.last_applied);
         if !is_installed {
             self.take_part(install, number, chunk).await?;
         }
@@ -223,23 +186,12 @@ impl Replica {
         installed.map(Response::Installed)
     }
 
-    async fn take_part(
-        &self,
-        install: RandomId,
-        number: u64,
-        chunk: SnapshotChunk,
-    ) -> Result<(), String> {
+    async fn take_part(&self, install: RandomId, number: u64, chunk: SnapshotChunk) -> Result<(), String> {
         let group = self.0.route.group;
         if number == 0 {
-            self.storage(StorageRequest::BeginInstall { group, install })
-                .await?;
+            self.storage(StorageRequest::BeginInstall { group, install }).await?;
         }
-        self.storage(StorageRequest::InstallChunk {
-            install,
-            number,
-            chunk,
-        })
-        .await
+        self.storage(StorageRequest::InstallChunk { install, number, chunk }).await
     }
 
     async fn storage(&self, request: StorageRequest) -> Result<(), String> {
@@ -267,8 +219,7 @@ impl Replica {
             let replica = self.clone();
             let addr = addr.to_owned();
             let respond = move |response| replica.respond(&addr, route, stream, response);
-            let incoming =
-                IncomingStream::open(stream, &self.0.raft, &self.0.link, numbered, respond);
+            let incoming = IncomingStream::open(stream, &self.0.raft, &self.0.link, numbered, respond);
             streams.insert(route.from, incoming);
         }
         let taken = streams
@@ -320,10 +271,7 @@ mod tests {
         Request::Snapshot {
             install: RandomId(install.into()),
             number,
-            chunk: SnapshotChunk {
-                entries: Vec::new(),
-                next: None,
-            },
+            chunk: SnapshotChunk { entries: Vec::new(), next: None },
             finish,
         }
     }
@@ -333,10 +281,7 @@ mod tests {
         let follower = Follower::start().await;
         let (replica, permits) = (&follower.replica, &follower.replica.0.request_permits);
         let from = InitialCluster::replica(FIRST_DATA_GROUP, LEADER);
-        let route = Route {
-            from,
-            ..replica.route()
-        };
+        let route = Route { from, ..replica.route() };
         let peer = testing::hello("10.0.0.1:7001", "0.2.0");
         for call in 0..2 * WAITING_MAX as u64 {
             let campaign = VoteRequest::campaign(END.term, from, None);
@@ -352,20 +297,13 @@ mod tests {
     async fn the_claim_in_a_fast_election_depends_on_the_candidacy() {
         let follower = Follower::start().await;
         let replica = &follower.replica;
-        for (candidacy, last, fits) in [
-            (Candidacy::Yes, Some(END), true),
-            (Candidacy::LastResort, Some(END), false),
-            (Candidacy::No, None, false),
-        ] {
+        for (candidacy, last, fits) in
+            [(Candidacy::Yes, Some(END), true), (Candidacy::LastResort, Some(END), false), (Candidacy::No, None, false)]
+        {
             replica.set_candidacy(candidacy);
             let (leader, term) = (ReplicaId(1), END.term);
             let response = replica.serve(Request::LeaderGone { leader, term }).await;
-            let Ok(Response::LeaderGone {
-                last: claim, fit, ..
-            }) = response
-            else {
-                panic!("{response:?}")
-            };
+            let Ok(Response::LeaderGone { last: claim, fit, .. }) = response else { panic!("{response:?}") };
             assert_eq!((claim, fit), (last, fits), "{candidacy:?}");
         }
     }
@@ -398,10 +336,7 @@ mod tests {
         let follower = Follower::start().await;
         follower.wait_for_leader().await;
         let meta = SnapshotMeta {
-            last_applied: Some(LogPosition {
-                term: END.term + 1,
-                index: END.index + 1,
-            }),
+            last_applied: Some(LogPosition { term: END.term + 1, index: END.index + 1 }),
             membership: None,
         };
         let leader = InitialCluster::replica(FIRST_DATA_GROUP, LEADER);
@@ -416,10 +351,7 @@ mod tests {
     fn end_of_newer() -> (Vote, SnapshotMeta) {
         let leader = InitialCluster::replica(FIRST_DATA_GROUP, LEADER);
         let meta = SnapshotMeta {
-            last_applied: Some(LogPosition {
-                index: END.index + 1,
-                ..END
-            }),
+            last_applied: Some(LogPosition { index: END.index + 1, ..END }),
             ..testing::state(FIRST_DATA_GROUP).applied
         };
         (testing::leaders_vote(END.term, leader), meta)
@@ -447,12 +379,8 @@ mod tests {
         assert!(matches!(another, Ok(Response::Taken)), "{another:?}");
         assert_eq!(replica.status().ended, None);
         let requests = storaged.lock().requests.clone();
-        let finished = requests
-            .iter()
-            .rposition(|request| matches!(request, StorageRequest::FinishInstall { .. }));
-        let begun = requests
-            .iter()
-            .rposition(|request| matches!(request, StorageRequest::BeginInstall { .. }));
+        let finished = requests.iter().rposition(|request| matches!(request, StorageRequest::FinishInstall { .. }));
+        let begun = requests.iter().rposition(|request| matches!(request, StorageRequest::BeginInstall { .. }));
         assert!(finished.is_some() && finished < begun, "{requests:?}");
     }
 
@@ -463,15 +391,10 @@ mod tests {
         for attempt in 0..3 {
             let whole = part(1, 0, Some(end_of_newer()));
             let answer = follower.replica.serve(whole).await;
-            assert!(
-                matches!(answer, Ok(Response::Installed(_))),
-                "{attempt}: {answer:?}"
-            );
+            assert!(matches!(answer, Ok(Response::Installed(_))), "{attempt}: {answer:?}");
         }
         let requests = follower.storaged.lock().requests.clone();
-        let written = requests
-            .iter()
-            .filter(|request| matches!(request, StorageRequest::BeginInstall { .. }));
+        let written = requests.iter().filter(|request| matches!(request, StorageRequest::BeginInstall { .. }));
         assert_eq!(written.count(), 1, "{requests:?}");
     }
 }

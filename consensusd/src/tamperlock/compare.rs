@@ -74,17 +74,8 @@ pub async fn compare(group: &Group, own: &ChainState, heads: &[(NodeId, Head)]) 
 }
 
 /// The verdict while the first leaf that differs is not known. It is never against `me`: a quarantine keeps its cause, so that has to name the leaf.
-fn mismatch_somewhere(
-    ballots: &[Ballot],
-    majority: usize,
-    me: NodeId,
-    first_index: u64,
-) -> Option<Mismatch> {
-    let difference = Difference::Chain {
-        leaf: 0,
-        index: first_index,
-        revision: None,
-    };
+fn mismatch_somewhere(ballots: &[Ballot], majority: usize, me: NodeId, first_index: u64) -> Option<Mismatch> {
+    let difference = Difference::Chain { leaf: 0, index: first_index, revision: None };
     let is_own = |it: &Mismatch| it.has_majority && it.nodes.contains(&me);
     vote::mismatch(ballots, majority, difference).filter(|it| !is_own(it))
 }
@@ -93,12 +84,7 @@ fn mismatch_somewhere(
 fn reported_ballot(group: &Group, member: &Member, head: Head) -> Option<(u64, Ballot)> {
     let signed = member.sound_report()?.head.as_ref()?;
     let is_signed = signed.head == head && group.is_signed(Tree::Chain, signed, &member.public_key);
-    let ballot = Ballot {
-        node: member.node,
-        root: head.root,
-        is_voter: member.is_voter,
-        is_unconfirmed: true,
-    };
+    let ballot = Ballot { node: member.node, root: head.root, is_voter: member.is_voter, is_unconfirmed: true };
     is_signed.then_some((head.size, ballot))
 }
 
@@ -121,11 +107,7 @@ async fn first_difference<F: Future<Output = Result<bool, NoRoot>>>(
         // Ends of tiles first: their roots are never pruned.
         let middle = equal.midpoint(different);
         let tile_end = whole_tiles(middle).max(whole_tiles(equal) + WIDTH);
-        let size = if tile_end < different {
-            tile_end
-        } else {
-            middle
-        };
+        let size = if tile_end < different { tile_end } else { middle };
         match differs(size).await {
             Ok(true) => different = size,
             Ok(false) => equal = size,
@@ -156,11 +138,7 @@ async fn difference(group: &Group, own: &ChainState, leaves: &Range<u64>) -> Dif
         Ok(ChainAnswer::Inclusion(found)) if size == leaf + 1 => Leaf::decode(&found.data),
         _ => None,
     };
-    Difference::Chain {
-        leaf,
-        index: own.first_index + leaf,
-        revision: revision.map(|leaf| Revision(leaf.revision)),
-    }
+    Difference::Chain { leaf, index: own.first_index + leaf, revision: revision.map(|leaf| Revision(leaf.revision)) }
 }
 
 #[cfg(test)]

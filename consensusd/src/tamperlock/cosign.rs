@@ -14,11 +14,7 @@ use std::time::Duration;
 /// No majority has this root.
 pub async fn cosign(group: &Group, head: Head, patience: Duration) -> Result<Cosigned, ChainError> {
     let voters = group.members.iter().filter(|member| member.is_voter);
-    let signer = |member: &Member| Signer {
-        node: member.node,
-        public_key: member.public_key.clone(),
-        signature: None,
-    };
+    let signer = |member: &Member| Signer { node: member.node, public_key: member.public_key.clone(), signature: None };
     let mut signers: Vec<Signer> = voters.clone().map(signer).collect();
     let ask = async |(at, member): (usize, &Member)| {
         let signature = if member.node == group.me {

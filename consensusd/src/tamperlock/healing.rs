@@ -30,15 +30,11 @@ pub fn sources(
     }
     let (needed, found) = (majority(members), sound.clone().count());
     if found < needed {
-        let is_copy = |it: &&Member| {
-            it.is_voter && it.sound_report().is_some() && it.witness_report().is_none()
-        };
-        let copies = others.clone().filter(is_copy).map(|member| {
-            format!(
-                "; {} only repeats what it has got from another node",
-                member.name
-            )
-        });
+        let is_copy = |it: &&Member| it.is_voter && it.sound_report().is_some() && it.witness_report().is_none();
+        let copies = others
+            .clone()
+            .filter(is_copy)
+            .map(|member| format!("; {} only repeats what it has got from another node", member.name));
         let copies: String = copies.collect();
         let silent = others.filter(|member| member.is_voter && member.report.is_none());
         let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
@@ -46,9 +42,7 @@ pub fn sources(
             Healing::Waiting("it has not heard from the other nodes".into())
         } else if found + silent.len() >= needed {
             let silent = silent.join(", ");
-            Healing::Waiting(format!(
-                "{needed} sound copies have to agree, and no word comes from {silent}"
-            ))
+            Healing::Waiting(format!("{needed} sound copies have to agree, and no word comes from {silent}"))
         } else {
             Healing::NeedsOperator(format!(
                 "no majority of the copies is known to be sound ({found}, of {needed} that have to agree){copies}"
@@ -81,11 +75,7 @@ pub fn sources(
 ///
 /// # Errors
 /// Why it waits for an operator.
-pub fn check_alone(
-    standing: &Standing,
-    quarantine: &Quarantine,
-    unix_ms: u64,
-) -> Result<(), Healing> {
+pub fn check_alone(standing: &Standing, quarantine: &Quarantine, unix_ms: u64) -> Result<(), Healing> {
     match quarantine.order {
         Some(_) => Ok(()),
         None => check_needs_no_operator(std::iter::empty(), standing, quarantine, unix_ms),
@@ -190,11 +180,8 @@ mod tests {
     #[test]
     fn a_rebuild_waits_while_the_others_differ_or_one_is_rebuilt() {
         let mut members = odd_first(5);
-        let mismatch = |node| Mismatch {
-            difference: Difference::Seal(SEAL),
-            nodes: vec![NodeId(node)],
-            has_majority: true,
-        };
+        let mismatch =
+            |node| Mismatch { difference: Difference::Seal(SEAL), nodes: vec![NodeId(node)], has_majority: true };
         change(&mut members, 2, |it| it.mismatch = Some(mismatch(1)));
         assert_eq!(planned(&members), "[2, 3, 4, 5]");
         change(&mut members, 2, |it| it.mismatch = Some(mismatch(5)));

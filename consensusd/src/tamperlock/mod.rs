@@ -242,12 +242,7 @@ impl Group {
     ///
     /// # Errors
     /// It refuses, or does not respond within `limit`.
-    pub async fn ask(
-        &self,
-        node: NodeId,
-        request: ChainRequest,
-        limit: Duration,
-    ) -> Result<ChainResponse, String> {
+    pub async fn ask(&self, node: NodeId, request: ChainRequest, limit: Duration) -> Result<ChainResponse, String> {
         let addr = self.member(node).map(|member| &member.addr);
         let addr = addr.filter(|addr| !addr.is_empty());
         let addr = addr.ok_or("its address is not known")?;
@@ -270,10 +265,7 @@ impl Group {
         };
         // TL-3: afterwards, so that a snapshot that was installed meanwhile shows.
         let status = self.status().await.map_err(NoRoot::Failed)?;
-        Ok(Root {
-            signed: self.sign(Tree::Chain, head),
-            is_unconfirmed: status.standing.is_unconfirmed,
-        })
+        Ok(Root { signed: self.sign(Tree::Chain, head), is_unconfirmed: status.standing.is_unconfirmed })
     }
 
     /// A replica's root of the first `size` leaves, with its signature verified. One in quarantine gives none.
@@ -286,16 +278,10 @@ impl Group {
         }
         let asked = self.ask(member.node, ChainRequest::Root { size }, ROOT_LIMIT);
         match asked.await.map_err(NoRoot::Failed)? {
-            ChainResponse::Root {
-                signed,
-                is_unconfirmed,
-            } if signed.head.size == size
-                && self.is_signed(Tree::Chain, &signed, &member.public_key) =>
+            ChainResponse::Root { signed, is_unconfirmed }
+                if signed.head.size == size && self.is_signed(Tree::Chain, &signed, &member.public_key) =>
             {
-                Ok(Root {
-                    signed,
-                    is_unconfirmed,
-                })
+                Ok(Root { signed, is_unconfirmed })
             }
             ChainResponse::Pruned => Err(NoRoot::Pruned),
             _ => Err(NoRoot::Failed("its signature is not valid".into())),

@@ -17,11 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Time limits of the attempts at one part: a response is lost with its connection.
-const ATTEMPT_LIMITS: [Duration; 3] = [
-    Duration::from_secs(3),
-    Duration::from_secs(10),
-    Duration::from_secs(30),
-];
+const ATTEMPT_LIMITS: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(10), Duration::from_secs(30)];
 /// Pause after an attempt that has failed.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
 /// So long a copy waits for this replica's log: storaged drops one that is not used for twice as long.
@@ -113,10 +109,7 @@ impl Pull {
     /// Returns the head of the copy's chain, to which storaged has held its pairs.
     async fn receive(&self, group: &Group, copy: RandomId) -> Result<Head, String> {
         let install = self.install;
-        let begin = StorageRequest::BeginRebuild {
-            group: group.id,
-            install,
-        };
+        let begin = StorageRequest::BeginRebuild { group: group.id, install };
         group.storage(begin).await?;
         let mut cursor = Some(Bytes::new());
         for number in 0.. {
@@ -125,29 +118,17 @@ impl Pull {
             let pairs = chunk.entries.iter();
             let bytes: usize = pairs.map(|(key, value)| key.len() + value.len()).sum();
             cursor = chunk.next.clone();
-            let part = StorageRequest::InstallChunk {
-                install,
-                number,
-                chunk,
-            };
+            let part = StorageRequest::InstallChunk { install, number, chunk };
             group.storage(part).await?;
             self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
-        match group
-            .storage(StorageRequest::ReceivedHead { install })
-            .await?
-        {
+        match group.storage(StorageRequest::ReceivedHead { install }).await? {
             StorageAnswer::Head(head) => Ok(head),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn read_part(
-        &self,
-        group: &Group,
-        copy: RandomId,
-        cursor: Bytes,
-    ) -> Result<SnapshotChunk, String> {
+    async fn read_part(&self, group: &Group, copy: RandomId, cursor: Bytes) -> Result<SnapshotChunk, String> {
         let mut failure = String::new();
         for limit in ATTEMPT_LIMITS {
             self.check_wanted()?;
@@ -176,9 +157,7 @@ impl Pull {
         if head.size < needed {
             return Err("it ends before the difference".into());
         }
-        let agree = ballots
-            .iter()
-            .filter(|it| it.is_witness() && it.root == head.root);
+        let agree = ballots.iter().filter(|it| it.is_witness() && it.root == head.root);
         if agree.count() < majority {
             return Err("no majority has signed its root".into());
         }
@@ -226,22 +205,14 @@ mod tests {
     use mareedb_ipc::wire::lasting::tamperlock::{QuarantineCause, RebuildOrder};
 
     fn pull(cause: QuarantineCause, order: Option<RebuildOrder>) -> Arc<Pull> {
-        let quarantine = Quarantine {
-            cause,
-            since_unix_ms: 0,
-            order,
-        };
+        let quarantine = Quarantine { cause, since_unix_ms: 0, order };
         Pull::new(NodeId(2), quarantine)
     }
 
     /// TL-5
     #[test]
     fn a_copy_needs_a_majority_and_must_reach_the_difference_unless_its_source_was_named() {
-        let at_leaf = Difference::Chain {
-            leaf: SEAL.size - 1,
-            index: 0,
-            revision: None,
-        };
+        let at_leaf = Difference::Chain { leaf: SEAL.size - 1, index: 0, revision: None };
         for difference in [at_leaf, Difference::Seal(SEAL)] {
             let is_taken = |order, size, roots| {
                 let pull = pull(QuarantineCause::Outvoted(difference), order);

@@ -96,10 +96,7 @@ pub fn due(members: &[Member], last: Option<SealMark>, is_old: bool) -> Option<D
         size(&report.head) >= last.size && size(&report.seal) < last.size
     });
     let reports = members.iter().filter_map(|member| member.report.as_deref());
-    let mut mismatches = reports
-        .clone()
-        .filter_map(|it| it.mismatch.as_ref())
-        .peekable();
+    let mut mismatches = reports.clone().filter_map(|it| it.mismatch.as_ref()).peekable();
     if mismatches.peek().is_some() {
         // A new seal hides a mismatch at the last one for a while. That is worth it where one more root may make a majority, unless a replica in
         // quarantine would take a copy meanwhile.
@@ -110,9 +107,9 @@ pub fn due(members: &[Member], last: Option<SealMark>, is_old: bool) -> Option<D
     if is_old {
         return Some(Due::Regular);
     }
-    let is_outvoted = reports.filter_map(|report| report.outvoted_at()).any(
-        |difference| matches!(difference, Difference::Chain { leaf, .. } if leaf >= last.size),
-    );
+    let is_outvoted = reports
+        .filter_map(|report| report.outvoted_at())
+        .any(|difference| matches!(difference, Difference::Chain { leaf, .. } if leaf >= last.size));
     (is_missed || is_outvoted).then_some(Due::Again)
 }
 
@@ -128,9 +125,7 @@ mod tests {
         change(&mut members, 1, |it| it.seal = Some(signed(SEAL.size, 9)));
         let found = mismatch(&members, SEAL).unwrap();
         assert_eq!((found.nodes, found.has_majority), (vec![NodeId(1)], true));
-        change(&mut members, 3, |it| {
-            (it.seal, it.is_sealing) = (None, true)
-        });
+        change(&mut members, 3, |it| (it.seal, it.is_sealing) = (None, true));
         assert_eq!(mismatch(&members, SEAL), None);
         change(&mut members, 3, |it| it.is_sealing = false);
         assert!(!mismatch(&members, SEAL).unwrap().has_majority);

@@ -6,9 +6,7 @@ use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::raft::network::part_bytes;
 use mareedb_ipc::wire::lasting::tamperlock::Order;
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
-use mareedb_ipc::wire::tamperlock::{
-    ChainAnswer, ChainCall, ChainError, ChainQuery, ChainReply, StandingChange,
-};
+use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainCall, ChainError, ChainQuery, ChainReply, StandingChange};
 use mareedb_ipc::wire::{NodeId, Revision};
 use std::time::Duration;
 
@@ -67,9 +65,7 @@ fn check_order(group: &Group, node: NodeId, order: Order) -> Result<(), ChainErr
         return invalid("that node has no copy");
     };
     if group.liars > 0 && node != group.me {
-        return invalid(
-            "in BFT mode a node takes orders from its own operator alone: run this on that node",
-        );
+        return invalid("in BFT mode a node takes orders from its own operator alone: run this on that node");
     }
     if group.liars > 0 && matches!(order, Order::Rebuild(order) if order.from.is_some()) {
         return invalid("in BFT mode no single node is believed: leave the source out");
@@ -82,22 +78,16 @@ fn check_order(group: &Group, node: NodeId, order: Order) -> Result<(), ChainErr
     };
     let others = group.members.iter().filter(|member| member.node != node);
     let witnesses = others.clone().filter_map(Member::witness_report).count();
-    match order
-        .from
-        .map(|from| others.clone().find(|it| it.node == from))
-    {
+    match order.from.map(|from| others.clone().find(|it| it.node == from)) {
         _ if group.members.len() == 1 => invalid("no other node has a copy"),
         Some(None) => invalid("the source has to be another node that has a copy"),
         // It may just have been released.
         Some(Some(source)) if source.sound_report().is_none() => {
-            Err(ChainError::NotReady(format!(
-                "{} does not answer, or is in quarantine itself",
-                source.name
-            )))
+            Err(ChainError::NotReady(format!("{} does not answer, or is in quarantine itself", source.name)))
         }
-        None if witnesses < super::majority(&group.members) => invalid(
-            "no majority of the copies is sound besides this one: name the node to copy from",
-        ),
+        None if witnesses < super::majority(&group.members) => {
+            invalid("no majority of the copies is sound besides this one: name the node to copy from")
+        }
         _ => Ok(()),
     }
 }
@@ -119,10 +109,7 @@ pub async fn request(group: &Group, request: ChainRequest) -> Result<ChainRespon
     let request = match request {
         ChainRequest::Root { size } => {
             return match group.own_root(size).await {
-                Ok(root) => Ok(ChainResponse::Root {
-                    signed: root.signed,
-                    is_unconfirmed: root.is_unconfirmed,
-                }),
+                Ok(root) => Ok(ChainResponse::Root { signed: root.signed, is_unconfirmed: root.is_unconfirmed }),
                 Err(NoRoot::Pruned) => Ok(ChainResponse::Pruned),
                 Err(NoRoot::Failed(why)) => Err(why),
             };
@@ -131,22 +118,16 @@ pub async fn request(group: &Group, request: ChainRequest) -> Result<ChainRespon
             return carry_out(group, order).await.map(|()| ChainResponse::Done);
         }
         ChainRequest::OpenCopy => StorageRequest::OpenSnapshot { group: group.id },
-        ChainRequest::ReadCopy { copy, cursor } => StorageRequest::ReadSnapshot {
-            snapshot: copy,
-            cursor,
-            max_bytes: part_bytes(&group.rpc),
-        },
+        ChainRequest::ReadCopy { copy, cursor } => {
+            StorageRequest::ReadSnapshot { snapshot: copy, cursor, max_bytes: part_bytes(&group.rpc) }
+        }
         ChainRequest::CloseCopy { copy } => StorageRequest::CloseSnapshot { snapshot: copy },
     };
     match group.storage(request).await? {
         StorageAnswer::Opened { snapshot, meta } => {
             let chain = group.status().await?.chain.ok_or("it has no chain")?;
             let entries = meta.last_applied.map_or(0, |last| last.index + 1);
-            Ok(ChainResponse::Opened {
-                copy: snapshot,
-                meta,
-                size: entries.saturating_sub(chain.first_index),
-            })
+            Ok(ChainResponse::Opened { copy: snapshot, meta, size: entries.saturating_sub(chain.first_index) })
         }
         StorageAnswer::Chunk(chunk) => Ok(ChainResponse::Part(chunk)),
         StorageAnswer::Done => Ok(ChainResponse::Done),

@@ -10,18 +10,11 @@ use mareedb_ipc::wire::lasting::tamperlock::{
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, Revision};
 use std::sync::Arc;
 
-pub const SEAL: SealMark = SealMark {
-    size: 10,
-    revision: Revision(1 << 50),
-    previous: 0,
-};
+pub const SEAL: SealMark = SealMark { size: 10, revision: Revision(1 << 50), previous: 0 };
 
 pub fn signed(size: u64, root: u8) -> SignedHead {
     let root = [root; 32];
-    SignedHead {
-        head: Head { size, root },
-        signature: Bytes::new(),
-    }
+    SignedHead { head: Head { size, root }, signature: Bytes::new() }
 }
 
 /// A letter a node, from node 1 on: its root. A capital one is a witness, a small one a copy that is not confirmed. The first `voters` vote.
@@ -65,11 +58,7 @@ pub fn change(members: &mut [Member], node: usize, change: impl FnOnce(&mut Chai
 
 pub fn outvoted(report: &mut ChainReport, leaf: u64) {
     report.standing.quarantine = Some(Quarantine {
-        cause: QuarantineCause::Outvoted(Difference::Chain {
-            leaf,
-            index: leaf,
-            revision: None,
-        }),
+        cause: QuarantineCause::Outvoted(Difference::Chain { leaf, index: leaf, revision: None }),
         since_unix_ms: 0,
         order: None,
     });

@@ -40,11 +40,7 @@ pub fn mismatch(ballots: &[Ballot], majority: usize, difference: Difference) -> 
     }
     let right = majority_root(ballots, majority);
     let odd = ballots.iter().filter(|ballot| Some(ballot.root) != right);
-    Some(Mismatch {
-        difference,
-        nodes: odd.map(|ballot| ballot.node).collect(),
-        has_majority: right.is_some(),
-    })
+    Some(Mismatch { difference, nodes: odd.map(|ballot| ballot.node).collect(), has_majority: right.is_some() })
 }
 
 #[cfg(test)]
@@ -53,11 +49,7 @@ mod tests {
     use super::*;
 
     fn judged(roots: &str, voters: usize) -> Option<(Vec<u64>, bool)> {
-        let difference = Difference::Chain {
-            leaf: 0,
-            index: 0,
-            revision: None,
-        };
+        let difference = Difference::Chain { leaf: 0, index: 0, revision: None };
         let found = mismatch(&ballots(roots, voters), voters / 2 + 1, difference)?;
         let nodes = found.nodes.iter().map(|node| node.0).collect();
         Some((nodes, found.has_majority))

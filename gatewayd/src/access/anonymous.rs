@@ -21,9 +21,7 @@ impl Callers {
     pub(super) fn count(&self, address: IpAddr, call: &str) {
         let mut all = self.0.lock();
         if all.len() >= ADDRESSES_MAX && !all.contains_key(&address) {
-            let oldest = all
-                .iter()
-                .min_by_key(|(_, calls)| calls.values().map(|(_, at)| *at).max());
+            let oldest = all.iter().min_by_key(|(_, calls)| calls.values().map(|(_, at)| *at).max());
             let oldest = oldest.map_or(address, |(address, _)| *address);
             all.remove(&oldest);
         }
@@ -37,20 +35,16 @@ impl Callers {
     /// Those of the last hour.
     pub(crate) fn lately(&self, node: &str) -> Vec<v1::AnonymousCaller> {
         let (since, all) = (wall_ms().saturating_sub(HOUR_MS), self.0.lock());
-        let calls = all
-            .iter()
-            .flat_map(|(address, calls)| calls.iter().map(move |call| (address, call)));
+        let calls = all.iter().flat_map(|(address, calls)| calls.iter().map(move |call| (address, call)));
         calls
             .filter(|(_, (_, (_, at)))| *at >= since)
-            .map(
-                |(address, (call, &(count, at_unix_ms)))| v1::AnonymousCaller {
-                    node: node.into(),
-                    address: address.to_string(),
-                    call: call.clone(),
-                    count,
-                    at_unix_ms,
-                },
-            )
+            .map(|(address, (call, &(count, at_unix_ms)))| v1::AnonymousCaller {
+                node: node.into(),
+                address: address.to_string(),
+                call: call.clone(),
+                count,
+                at_unix_ms,
+            })
             .collect()
     }
 }

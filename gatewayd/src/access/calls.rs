@@ -37,33 +37,13 @@ fn precondition(why: impl Into<String>, remedy: &str) -> ApiError {
 impl Core {
     /// Asks all members that are online.
     async fn members_security(&self, anonymous: bool) -> Vec<Member> {
-        let me = self
-            .view()
-            .map(|view| view.me.name.clone())
-            .unwrap_or_default();
-        let mut all = vec![(
-            me.clone(),
-            Some(crate::security::status(self)),
-            self.access.anonymous.lately(&me),
-        )];
-        let request = v1::VitalsRequest {
-            slow_since_unix_ms: u64::MAX,
-            anonymous,
-            ..v1::VitalsRequest::default()
-        };
-        all.extend(
-            ask_others(self, request)
-                .await
-                .into_iter()
-                .map(|(name, told)| {
-                    let told = told.unwrap_or_default();
-                    (
-                        name,
-                        told.status.and_then(|status| status.security),
-                        told.anonymous,
-                    )
-                }),
-        );
+        let me = self.view().map(|view| view.me.name.clone()).unwrap_or_default();
+        let mut all = vec![(me.clone(), Some(crate::security::status(self)), self.access.anonymous.lately(&me))];
+        let request = v1::VitalsRequest { slow_since_unix_ms: u64::MAX, anonymous, ..v1::VitalsRequest::default() };
+        all.extend(ask_others(self, request).await.into_iter().map(|(name, told)| {
+            let told = told.unwrap_or_default();
+            (name, told.status.and_then(|status| status.security), told.anonymous)
+        }));
         all.sort_by(|one, other| one.0.cmp(&other.0));
         all
     }
@@ -109,28 +89,16 @@ impl Core {
         };
         let id = hex(&random::<6>());
         let token = format!("{TOKEN_PREFIX}{id}_{}", hex(&random::<32>()));
-        let expires_unix_ms = if ttl_ms == 0 {
-            0
-        } else {
-            wall_ms().saturating_add(ttl_ms)
-        };
-        secrets.token = v1::Token {
-            id,
-            hash: token_hash(&token),
-            expires_unix_ms,
-        };
+        let expires_unix_ms = if ttl_ms == 0 { 0 } else { wall_ms().saturating_add(ttl_ms) };
+        secrets.token = v1::Token { id, hash: token_hash(&token), expires_unix_ms };
         Ok((secrets, token))
     }
 
     /// Refuses to cut off a member by its own certificate.
     async fn check_refusals(&self, next: &v1::Policy) -> Result<(), ApiError> {
         let members = self.members_security(false).await;
-        let is_refused =
-            |security: &v1::Security| next.refused_certificates.contains(&security.certificate);
-        match members
-            .iter()
-            .find(|(_, security, _)| security.as_ref().is_some_and(is_refused))
-        {
+        let is_refused = |security: &v1::Security| next.refused_certificates.contains(&security.certificate);
+        match members.iter().find(|(_, security, _)| security.as_ref().is_some_and(is_refused)) {
             Some((name, ..)) => Err(precondition(
                 format!("{name} runs with that certificate"),
                 "Install a new one there first (maree-db-cli cert renew), or remove the node.",
@@ -165,23 +133,15 @@ impl Core {
             }
             next.number += 1;
             let policy = next.encode_to_vec();
-            let action = MembersAction::SetPolicy {
-                replaces: sha256(&[&before.encoded]),
-                policy: policy.clone(),
-                what,
-            };
+            let action =
+                MembersAction::SetPolicy { replaces: sha256(&[&before.encoded]), policy: policy.clone(), what };
             match self.change_members(who, action, deadline).await {
                 // Somebody else was quicker.
-                Err(error)
-                    if error.code == ErrorCode::PreconditionFailed
-                        && Instant::now() + SPREAD.1 < deadline =>
-                {
+                Err(error) if error.code == ErrorCode::PreconditionFailed && Instant::now() + SPREAD.1 < deadline => {
                     sleep(SPREAD.1).await
                 }
                 Err(error) if error.code == ErrorCode::OutcomeUnknown => {
-                    return Err(
-                        error.with_remedy("maree-db-cli auth log shows whether it was made.")
-                    );
+                    return Err(error.with_remedy("maree-db-cli auth log shows whether it was made."));
                 }
                 Err(error) => return Err(error),
                 Ok(_) => {
@@ -197,15 +157,10 @@ impl Core {
         let until = deadline.min(Instant::now() + SPREAD.0);
         loop {
             let mut members = self.members_security(false).await;
-            members.retain(|(_, security, _)| {
-                security.as_ref().is_none_or(|it| it.auth_number < number)
-            });
+            members.retain(|(_, security, _)| security.as_ref().is_none_or(|it| it.auth_number < number));
             let view = self.view();
-            let is_online = |name: &str| {
-                view.as_ref()
-                    .and_then(|view| view.member_named(name))
-                    .is_some_and(|it| it.online)
-            };
+            let is_online =
+                |name: &str| view.as_ref().and_then(|view| view.member_named(name)).is_some_and(|it| it.online);
             if Instant::now() >= until || !members.iter().any(|(name, ..)| is_online(name)) {
                 return members.into_iter().map(|(name, ..)| name).collect();
             }
@@ -220,72 +175,26 @@ impl Core {
         mut change: v1::AuthChange,
     ) -> Result<v1::AuthChanged, ApiError> {
         let deadline = self.deadline(change.timeout_ms)?;
-        let late = |_| {
-            ApiError::new(
-                ErrorCode::Overloaded,
-                "too many passwords wait to be hashed; nothing was changed",
-            )
-        };
-        let (secrets, token) = timeout_at(deadline, self.secrets(&mut change))
-            .await
-            .map_err(late)??;
+        let late =
+            |_| ApiError::new(ErrorCode::Overloaded, "too many passwords wait to be hashed; nothing was changed");
+        let (secrets, token) = timeout_at(deadline, self.secrets(&mut change)).await.map_err(late)??;
         let number = self.write_policy(who, &change, &secrets, deadline).await?;
-        let behind = if self.is_bft() {
-            Vec::new()
-        } else {
-            self.await_members(number, deadline).await
-        };
-        Ok(v1::AuthChanged {
-            number,
-            token,
-            behind,
-            is_local: self.is_bft(),
-        })
+        let behind = if self.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
+        Ok(v1::AuthChanged { number, token, behind, is_local: self.is_bft() })
     }
 
     /// The policy, and how it is followed.
-    pub(crate) async fn auth_status(
-        &self,
-        who: &Who,
-        request: v1::GetAuthRequest,
-    ) -> Result<v1::AuthStatus, ApiError> {
-        who.does(if request.secrets {
-            "export the users"
-        } else {
-            "list the users"
-        });
-        let mut policy = Policy::decode(
-            self.newest_policy(self.deadline(request.timeout_ms)?)
-                .await?,
-        )
-        .document;
+    pub(crate) async fn auth_status(&self, who: &Who, request: v1::GetAuthRequest) -> Result<v1::AuthStatus, ApiError> {
+        who.does(if request.secrets { "export the users" } else { "list the users" });
+        let mut policy = Policy::decode(self.newest_policy(self.deadline(request.timeout_ms)?).await?).document;
         for user in policy.users.iter_mut().filter(|_| !request.secrets) {
-            let hashes = user
-                .tokens
-                .iter_mut()
-                .map(|token| &mut token.hash)
-                .chain([&mut user.password_hash]);
-            hashes
-                .filter(|hash| !hash.is_empty())
-                .for_each(|hash| *hash = HIDDEN.into());
+            let hashes = user.tokens.iter_mut().map(|token| &mut token.hash).chain([&mut user.password_hash]);
+            hashes.filter(|hash| !hash.is_empty()).for_each(|hash| *hash = HIDDEN.into());
         }
-        let mut status = v1::AuthStatus {
-            policy: Some(policy),
-            ..v1::AuthStatus::default()
-        };
+        let mut status = v1::AuthStatus { policy: Some(policy), ..v1::AuthStatus::default() };
         for (node, security, callers) in self.members_security(true).await {
-            let v1::Security {
-                tls_mode,
-                auth_mode: mode,
-                auth_number: number,
-                ..
-            } = security.unwrap_or_default();
-            status.members.push(v1::MemberAuth {
-                node,
-                tls_mode,
-                mode,
-                number,
-            });
+            let v1::Security { tls_mode, auth_mode: mode, auth_number: number, .. } = security.unwrap_or_default();
+            status.members.push(v1::MemberAuth { node, tls_mode, mode, number });
             status.anonymous_callers.extend(callers);
         }
         Ok(status)
@@ -293,19 +202,8 @@ impl Core {
 
     /// Who a caller is taken for.
     pub(crate) async fn who_am_i(&self, who: &Who) -> Result<v1::Caller, ApiError> {
-        let grant = self
-            .allow(
-                who,
-                "whoami",
-                Need::Nothing,
-                Fresh::Local,
-                self.deadline(0)?,
-            )
-            .await?;
-        let mode = self
-            .access
-            .policy(Fresh::Local)
-            .map(|policy| policy.mode.into());
+        let grant = self.allow(who, "whoami", Need::Nothing, Fresh::Local, self.deadline(0)?).await?;
+        let mode = self.access.policy(Fresh::Local).map(|policy| policy.mode.into());
         Ok(v1::Caller {
             user: grant.user.clone(),
             by: who.by(),
@@ -327,14 +225,8 @@ impl Core {
         let (mut start, mut acts) = (Bytes::from(ACT_ROWS), Vec::new());
         loop {
             let end = mareedb_api::keys::after_prefix(ACT_ROWS.as_bytes());
-            let query = Query::Range {
-                start,
-                end,
-                limit: u32::MAX,
-                max_bytes: 256 << 10,
-                revision: None,
-                keys_only: false,
-            };
+            let query =
+                Query::Range { start, end, limit: u32::MAX, max_bytes: 256 << 10, revision: None, keys_only: false };
             let page = self.read_rows(query, deadline).await?;
             for item in &page.items {
                 let act = decode_first::<(u8, Act)>(&item.value).ok();
@@ -346,43 +238,28 @@ impl Core {
             }
         }
         acts.sort_by_key(|(revision, _)| std::cmp::Reverse(*revision));
-        let limit = usize::try_from(request.limit)
-            .map_or(usize::MAX, |limit| if limit == 0 { 100 } else { limit });
-        let acts = acts
-            .into_iter()
-            .take(limit)
-            .map(|(revision, Act { by, what })| v1::Act {
-                at_unix_ms: revision.unix_ms(),
-                by,
-                what,
-            });
-        Ok(v1::Acts {
-            acts: acts.collect(),
-        })
+        let limit = usize::try_from(request.limit).map_or(usize::MAX, |limit| if limit == 0 { 100 } else { limit });
+        let acts = acts.into_iter().take(limit).map(|(revision, Act { by, what })| v1::Act {
+            at_unix_ms: revision.unix_ms(),
+            by,
+            what,
+        });
+        Ok(v1::Acts { acts: acts.collect() })
     }
 
     /// The policy for a backup. A passer-by gets no hash of a password, which could be guessed at leisure.
-    pub(crate) async fn policy_to_back_up(
-        &self,
-        who: &Who,
-        deadline: Instant,
-    ) -> Result<Bytes, ApiError> {
-        let policy = self
-            .policy_for(Need::AnyKey, Fresh::Linearizable, deadline)
-            .await?;
+    pub(crate) async fn policy_to_back_up(&self, who: &Who, deadline: Instant) -> Result<Bytes, ApiError> {
+        let policy = self.policy_for(Need::AnyKey, Fresh::Linearizable, deadline).await?;
         if !policy.is_used() {
             return Ok(Bytes::new());
         }
         let mut document = policy.document.clone();
-        let is_user = self.grant_of(who, &policy, true).await.is_ok_and(|grant| {
-            grant.lacks(Need::Power(Power::Backup)).is_none() && !grant.user.is_empty()
-        });
-        if !is_user && who.client.transport != Transport::Socket && policy.mode != AuthMode::Closed
-        {
-            document
-                .users
-                .iter_mut()
-                .for_each(|user| user.password_hash.clear());
+        let is_user = self
+            .grant_of(who, &policy, true)
+            .await
+            .is_ok_and(|grant| grant.lacks(Need::Power(Power::Backup)).is_none() && !grant.user.is_empty());
+        if !is_user && who.client.transport != Transport::Socket && policy.mode != AuthMode::Closed {
+            document.users.iter_mut().for_each(|user| user.password_hash.clear());
         }
         Ok(document.encode_to_vec().into())
     }
@@ -402,9 +279,7 @@ impl Core {
         if self.is_bft() && mode_of(&theirs) == AuthMode::Closed {
             let mut open = self.members_security(false).await;
             open.retain(|(_, security, _)| {
-                security
-                    .as_ref()
-                    .is_none_or(|it| it.auth_mode != AuthMode::Closed.as_str())
+                security.as_ref().is_none_or(|it| it.auth_mode != AuthMode::Closed.as_str())
             });
             if let Some((name, ..)) = open.first() {
                 let why = format!(
@@ -419,39 +294,21 @@ impl Core {
         let own = Policy::decode(self.newest_policy(deadline).await?);
         if own.is_used() {
             let would_open = mode_of(&theirs) == AuthMode::Closed && own.mode != AuthMode::Closed;
-            let why =
-                "the backup is of a closed cluster, and this one has users of its own and is open";
+            let why = "the backup is of a closed cluster, and this one has users of its own and is open";
             return if would_open {
-                Err(precondition(
-                    why,
-                    "Close it first (maree-db-cli auth close), or restore with --without-users.",
-                ))
+                Err(precondition(why, "Close it first (maree-db-cli auth close), or restore with --without-users."))
             } else {
                 Ok(None)
             };
         }
-        let allowed = self
-            .allow(
-                who,
-                "restore",
-                Need::Power(Power::Admin),
-                Fresh::Linearizable,
-                deadline,
-            )
-            .await;
+        let allowed = self.allow(who, "restore", Need::Power(Power::Admin), Fresh::Linearizable, deadline).await;
         allowed.map_err(|error| {
             ApiError::new(error.code, "the backup has users, and only an admin brings those in")
                 .with_remedy("Restore it as root on a node's machine, without --endpoint. --without-users leaves its keys open to all.")
         })?;
         self.require_tls().await.map_err(|error| {
-            error.with_remedy(
-                "docs/tls.md has the steps. --without-users leaves the backup's keys open to all.",
-            )
+            error.with_remedy("docs/tls.md has the steps. --without-users leaves the backup's keys open to all.")
         })?;
-        Ok(Some(v1::AuthChange {
-            import: Some(theirs),
-            timeout_ms: left_ms(deadline),
-            ..v1::AuthChange::default()
-        }))
+        Ok(Some(v1::AuthChange { import: Some(theirs), timeout_ms: left_ms(deadline), ..v1::AuthChange::default() }))
     }
 }

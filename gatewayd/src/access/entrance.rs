@@ -22,58 +22,31 @@ pub(crate) struct Entrance {
 
 impl Entrance {
     /// Also tells the routes who asks.
-    pub(crate) fn new<B>(
-        request: &mut Request<B>,
-        rule: Rule,
-        port: Port,
-        client: Arc<Client>,
-    ) -> Entrance {
+    pub(crate) fn new<B>(request: &mut Request<B>, rule: Rule, port: Port, client: Arc<Client>) -> Entrance {
         let mut who = Who::new(client, Credential::of(request.headers()));
         let mut call = String::new();
-        if matches!(rule, Rule::Needs(_, Need::Power(power), _) if !matches!(power, Power::Monitor | Power::Proofs))
-        {
+        if matches!(rule, Rule::Needs(_, Need::Power(power), _) if !matches!(power, Power::Monitor | Power::Proofs)) {
             who.act = Some(Arc::default());
             call = match port {
-                Port::Rest => format!(
-                    "{} {}",
-                    request.method(),
-                    request.uri().path_and_query().map_or("", |it| it.as_str())
-                ),
-                Port::Grpc => request
-                    .uri()
-                    .path()
-                    .trim_start_matches(crate::grpc::PATHS)
-                    .into(),
+                Port::Rest => {
+                    format!("{} {}", request.method(), request.uri().path_and_query().map_or("", |it| it.as_str()))
+                }
+                Port::Grpc => request.uri().path().trim_start_matches(crate::grpc::PATHS).into(),
             };
         }
         request.extensions_mut().insert(who.clone());
-        Entrance {
-            who,
-            rule,
-            port,
-            call,
-        }
+        Entrance { who, rule, port, call }
     }
 
     /// Returns what the audit log is to have of it.
-    pub(crate) async fn enter<'a>(
-        &self,
-        core: &'a Core,
-    ) -> Result<Option<Box<Entry<'a>>>, ApiError> {
+    pub(crate) async fn enter<'a>(&self, core: &'a Core) -> Result<Option<Box<Entry<'a>>>, ApiError> {
         let who = &self.who;
         let (name, need, fresh) = match self.rule {
             // SEC-3
-            Rule::Unlisted
-                if core
-                    .access
-                    .policy(Fresh::Local)
-                    .is_some_and(|policy| policy.mode != AuthMode::Off) =>
-            {
+            Rule::Unlisted if core.access.policy(Fresh::Local).is_some_and(|policy| policy.mode != AuthMode::Off) => {
                 return Err(match self.port {
-                    Port::Rest => {
-                        ApiError::new(ErrorCode::NotFound, "there is nothing at this path")
-                            .with_remedy("See /openapi.json for what there is.")
-                    }
+                    Port::Rest => ApiError::new(ErrorCode::NotFound, "there is nothing at this path")
+                        .with_remedy("See /openapi.json for what there is."),
                     Port::Grpc => ApiError::new(ErrorCode::Unsupported, "there is no such call"),
                 });
             }
@@ -84,20 +57,13 @@ impl Entrance {
             Rule::Needs(name, need, fresh) => (name, need, fresh),
             Rule::Health | Rule::Open | Rule::Unlisted => return Ok(None),
         };
-        let grant = core
-            .allow(who, name, need, fresh, core.deadline(0)?)
-            .await?;
+        let grant = core.allow(who, name, need, fresh, core.deadline(0)?).await?;
         if need != Need::AnyKey {
             core.count_anonymous(who, &grant, name);
         }
         let Some(act) = &who.act else { return Ok(None) };
         act.user.get_or_init(|| grant.user.clone());
-        core.audit.begin(
-            who,
-            &grant.user,
-            &self.call,
-            vec![(Event::Act, String::new())],
-        )
+        core.audit.begin(who, &grant.user, &self.call, vec![(Event::Act, String::new())])
     }
 
     /// Logs an act with its outcome.
@@ -106,22 +72,10 @@ impl Entrance {
             return;
         };
         let headers = answer.headers();
-        let code = answer
-            .extensions()
-            .get::<ErrorCode>()
-            .map(|code| code.as_str());
+        let code = answer.extensions().get::<ErrorCode>().map(|code| code.as_str());
         let code = code.or_else(|| headers.get(ERROR_CODE)?.to_str().ok());
-        let has_failed = !answer.status().is_success()
-            || headers
-                .get("grpc-status")
-                .is_some_and(|status| status != "0");
-        entry.end_act(
-            code.unwrap_or(if has_failed {
-                ErrorCode::BadRequest.as_str()
-            } else {
-                "OK"
-            }),
-            act.what.get(),
-        );
+        let has_failed =
+            !answer.status().is_success() || headers.get("grpc-status").is_some_and(|status| status != "0");
+        entry.end_act(code.unwrap_or(if has_failed { ErrorCode::BadRequest.as_str() } else { "OK" }), act.what.get());
     }
 }

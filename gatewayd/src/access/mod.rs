@@ -50,8 +50,7 @@ struct Known {
 
 impl Known {
     fn is_confirmed(&self) -> bool {
-        self.confirmed_at
-            .is_some_and(|at| !self.may_change_elsewhere || at.elapsed() < CONFIRMED_FOR)
+        self.confirmed_at.is_some_and(|at| !self.may_change_elsewhere || at.elapsed() < CONFIRMED_FOR)
     }
 }
 
@@ -71,20 +70,14 @@ impl Access {
         let known = self.known.borrow();
         match fresh {
             Fresh::Local => known.policy.clone(),
-            Fresh::Linearizable => known
-                .is_confirmed()
-                .then(|| known.policy.clone().unwrap_or_else(Policy::none)),
+            Fresh::Linearizable => known.is_confirmed().then(|| known.policy.clone().unwrap_or_else(Policy::none)),
         }
     }
 
     /// Completes when [`Access::policy`] gives one.
     pub(crate) async fn known(&self, fresh: Fresh) {
         let is_known = |known: &Known| {
-            if fresh == Fresh::Local {
-                known.policy.is_some()
-            } else {
-                known.is_confirmed()
-            }
+            if fresh == Fresh::Local { known.policy.is_some() } else { known.is_confirmed() }
         };
         // The sender lives in `self`.
         let _ = self.known.subscribe().wait_for(is_known).await;
@@ -92,8 +85,7 @@ impl Access {
 
     /// No newer policy was in force at this time.
     pub fn confirm(&self, at: Instant) {
-        self.known
-            .send_modify(|known| known.confirmed_at = known.confirmed_at.max(Some(at)));
+        self.known.send_modify(|known| known.confirmed_at = known.confirmed_at.max(Some(at)));
     }
 
     /// Whether the leader has to confirm the policy again and again.
@@ -120,28 +112,16 @@ impl Core {
     /// Takes an encoded policy, unless a newer one is in force.
     pub fn offer_policy(&self, encoded: &bytes::Bytes) {
         let before = self.access.policy(Fresh::Local);
-        if before
-            .as_ref()
-            .is_some_and(|before| before.encoded == *encoded)
-        {
+        if before.as_ref().is_some_and(|before| before.encoded == *encoded) {
             return;
         }
         let policy = Policy::decode(encoded.clone());
-        if before
-            .as_ref()
-            .is_some_and(|before| before.document.number >= policy.document.number)
-        {
+        if before.as_ref().is_some_and(|before| before.document.number >= policy.document.number) {
             return;
         }
-        self.peers()
-            .tls
-            .set_rules(policy.is_used(), &policy.document.refused_certificates);
-        self.access
-            .passwords
-            .retain(|user| policy.user(user).is_some());
-        self.access
-            .known
-            .send_modify(|known| known.policy = Some(Arc::new(policy)));
+        self.peers().tls.set_rules(policy.is_used(), &policy.document.refused_certificates);
+        self.access.passwords.retain(|user| policy.user(user).is_some());
+        self.access.known.send_modify(|known| known.policy = Some(Arc::new(policy)));
     }
 
     /// The user whom a header names.
@@ -159,24 +139,17 @@ impl Core {
             Secret::Malformed => Err(unauthenticated(
                 "the header authorization is neither 'Bearer maree_...' nor 'Basic ...', or stands there twice",
             )),
-            Secret::Token { id, hash } => {
-                match policy.token(id).filter(|(token, _)| token.hash == *hash) {
-                    None => Err(unauthenticated("there is no such token")),
-                    Some((token, _)) if (1..=wall_ms()).contains(&token.expires_unix_ms) => {
-                        Err(unauthenticated("the token has expired"))
-                    }
-                    Some((_, grant)) => Ok(grant),
+            Secret::Token { id, hash } => match policy.token(id).filter(|(token, _)| token.hash == *hash) {
+                None => Err(unauthenticated("there is no such token")),
+                Some((token, _)) if (1..=wall_ms()).contains(&token.expires_unix_ms) => {
+                    Err(unauthenticated("the token has expired"))
                 }
-            }
+                Some((_, grant)) => Ok(grant),
+            },
             Secret::Password(password) => {
                 let user = policy.user(&password.user);
                 let hash = user.map_or("", |(user, _)| &user.password_hash);
-                let holds = Box::pin(self.access.passwords.verify(
-                    password,
-                    hash,
-                    who.client.address,
-                ))
-                .await?;
+                let holds = Box::pin(self.access.passwords.verify(password, hash, who.client.address)).await?;
                 user.filter(|_| holds)
                     .map(|(_, grant)| grant)
                     .ok_or_else(|| unauthenticated("the user or the password is wrong"))
@@ -185,20 +158,11 @@ impl Core {
     }
 
     /// The caller's rights under a policy. `by_credentials`: also while its mode is off.
-    async fn grant_of(
-        &self,
-        who: &Who,
-        policy: &Policy,
-        by_credentials: bool,
-    ) -> Result<Arc<Grant>, ApiError> {
+    async fn grant_of(&self, who: &Who, policy: &Policy, by_credentials: bool) -> Result<Arc<Grant>, ApiError> {
         let mut named = None;
         if let Some(certificate) = &who.client.certificate {
             // SEC-7
-            if policy
-                .document
-                .refused_certificates
-                .contains(&certificate.fingerprint)
-            {
+            if policy.document.refused_certificates.contains(&certificate.fingerprint) {
                 return Err(unauthenticated("the certificate is refused"));
             }
             named = certificate
@@ -214,9 +178,7 @@ impl Core {
         };
         // SEC-10: the name in a certificate is the user. Nobody binds one to another name.
         match (named, by_header) {
-            (Some((_, until)), _) if until < wall_ms() / 1_000 => {
-                Err(unauthenticated("the certificate has expired"))
-            }
+            (Some((_, until)), _) if until < wall_ms() / 1_000 => Err(unauthenticated("the certificate has expired")),
             (Some((name, _)), Some(grant)) if name != grant.user => Err(unauthenticated(format!(
                 "the certificate is that of {name}, the other credentials those of {}",
                 grant.user
@@ -224,29 +186,18 @@ impl Core {
             (_, Some(grant)) => Ok(grant.clone()),
             (Some((name, _)), None) => match policy.user(name) {
                 Some((_, grant)) => Ok(grant.clone()),
-                None => Err(unauthenticated(format!(
-                    "the certificate is that of {name}, who is no user"
-                ))
-                .with_remedy(format!(
-                    "An admin adds one: maree-db-cli user add {name} --no-password"
-                ))),
+                None => Err(unauthenticated(format!("the certificate is that of {name}, who is no user"))
+                    .with_remedy(format!("An admin adds one: maree-db-cli user add {name} --no-password"))),
             },
             (None, None) => Ok(policy.anonymous.clone()),
         }
     }
 
-    async fn policy_for(
-        &self,
-        need: Need<'_>,
-        fresh: Fresh,
-        deadline: Instant,
-    ) -> Result<Arc<Policy>, ApiError> {
+    async fn policy_for(&self, need: Need<'_>, fresh: Fresh, deadline: Instant) -> Result<Arc<Policy>, ApiError> {
         match self.access.policy(fresh) {
             Some(policy) => Ok(policy),
             // A node that cannot read its data has to be able to say so. Where TLS is required, it does on its socket.
-            None if need.is_status() && self.config.tls.mode != TlsMode::Required => {
-                Ok(Policy::none())
-            }
+            None if need.is_status() && self.config.tls.mode != TlsMode::Required => Ok(Policy::none()),
             None => Box::pin(self.await_policy(fresh, deadline)).await,
         }
     }
@@ -257,12 +208,7 @@ impl Core {
         else {
             return false;
         };
-        view.members.iter().any(|member| {
-            self.peers()
-                .tls
-                .why_not_of(certificate, &member.name)
-                .is_none()
-        })
+        view.members.iter().any(|member| self.peers().tls.why_not_of(certificate, &member.name).is_none())
     }
 
     /// ACCESS-1: the caller's rights, if they cover what is needed. A long answer asks again for each of its parts. A refusal is logged.
@@ -308,15 +254,11 @@ impl Core {
     }
 
     fn refuse(&self, who: &Who, user: &str, call: &str, error: ApiError) -> ApiError {
-        self.access.refusals[usize::from(error.code == ErrorCode::PermissionDenied)]
-            .fetch_add(1, Ordering::Relaxed);
+        self.access.refusals[usize::from(error.code == ErrorCode::PermissionDenied)].fetch_add(1, Ordering::Relaxed);
         // A name that is no user's may be a password in the wrong field.
         let policy = self.access.policy(Fresh::Local);
-        let claimed = who
-            .claimed()
-            .filter(|name| policy.is_some_and(|policy| policy.user(name).is_some()));
-        self.audit
-            .refused(who, claimed.unwrap_or(user), call, &error);
+        let claimed = who.claimed().filter(|name| policy.is_some_and(|policy| policy.user(name).is_some()));
+        self.audit.refused(who, claimed.unwrap_or(user), call, &error);
         error
     }
 
@@ -335,20 +277,10 @@ impl Core {
         if prefixes.is_empty() || who.client.transport == Transport::Itself {
             return Ok((grant, None));
         }
-        let logged = need.keys().filter(|(keys, _)| {
-            prefixes
-                .iter()
-                .any(|prefix| keys.overlap(prefix.as_bytes()))
-        });
-        let event = |(keys, writes): (Keys<'_>, bool)| {
-            (
-                if writes { Event::Write } else { Event::Read },
-                keys.to_string(),
-            )
-        };
-        let entry = self
-            .audit
-            .begin(who, &grant.user, call, logged.map(event).collect())?;
+        let logged = need.keys().filter(|(keys, _)| prefixes.iter().any(|prefix| keys.overlap(prefix.as_bytes())));
+        let event =
+            |(keys, writes): (Keys<'_>, bool)| (if writes { Event::Write } else { Event::Read }, keys.to_string());
+        let entry = self.audit.begin(who, &grant.user, call, logged.map(event).collect())?;
         Ok((grant, entry))
     }
 

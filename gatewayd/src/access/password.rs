@@ -26,9 +26,7 @@ const WAITING_MAX: usize = 32;
 
 pub(super) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    SystemRandom::new()
-        .fill(&mut bytes)
-        .expect("the system has random bytes");
+    SystemRandom::new().fill(&mut bytes).expect("the system has random bytes");
     bytes
 }
 
@@ -45,44 +43,28 @@ pub(super) struct Password {
 impl Password {
     /// `None`: no user can have it.
     pub(super) fn new(user: &str, text: &str) -> Option<Password> {
-        static KEY: LazyLock<hmac::Key> =
-            LazyLock::new(|| hmac::Key::new(hmac::HMAC_SHA256, &random::<32>()));
+        static KEY: LazyLock<hmac::Key> = LazyLock::new(|| hmac::Key::new(hmac::HMAC_SHA256, &random::<32>()));
         if user.len() > USER_BYTES_MAX || text.len() > *PASSWORD_BYTES.end() {
             return None;
         }
         let tag = hmac::sign(&KEY, format!("{user}:{text}").as_bytes());
-        Some(Password {
-            user: user.into(),
-            tag: tag.as_ref().try_into().ok()?,
-            text: Mutex::new(Some(text.into())),
-        })
+        Some(Password { user: user.into(), tag: tag.as_ref().try_into().ok()?, text: Mutex::new(Some(text.into())) })
     }
 }
 
 fn hash(text: &str, salt: &[u8; 16]) -> String {
     let params = Params::new(19_456, 2, 1, None).expect("they are valid");
     let mut hash = [0; 32];
-    let hashed = Argon2::new(Algorithm::Argon2id, Version::V0x13, params).hash_password_into(
-        text.as_bytes(),
-        salt,
-        &mut hash,
-    );
+    let hashed =
+        Argon2::new(Algorithm::Argon2id, Version::V0x13, params).hash_password_into(text.as_bytes(), salt, &mut hash);
     // Memory is short. This equals no stored hash.
-    hashed.map_or_else(
-        |_| "failed".into(),
-        |()| format!("{FORMAT}{}${}", BASE64.encode(salt), BASE64.encode(hash)),
-    )
+    hashed.map_or_else(|_| "failed".into(), |()| format!("{FORMAT}{}${}", BASE64.encode(salt), BASE64.encode(hash)))
 }
 
 /// `None`: it is no hash of ours.
 pub(super) fn salt_of(stored: &str) -> Option<[u8; 16]> {
     let (salt, hash) = stored.strip_prefix(FORMAT)?.split_once('$')?;
-    BASE64
-        .decode(salt)
-        .ok()
-        .filter(|_| hash.len() == 43)?
-        .try_into()
-        .ok()
+    BASE64.decode(salt).ok().filter(|_| hash.len() == 43)?.try_into().ok()
 }
 
 fn overloaded(why: &str) -> ApiError {
@@ -126,8 +108,7 @@ impl Passwords {
     /// The hash to store for a new password.
     pub(super) async fn hash(&self, text: String) -> Result<String, ApiError> {
         let hash = self.in_turn(text, random()).await;
-        hash.filter(|hash| salt_of(hash).is_some())
-            .ok_or_else(|| overloaded("there is no memory to hash the password"))
+        hash.filter(|hash| salt_of(hash).is_some()).ok_or_else(|| overloaded("there is no memory to hash the password"))
     }
 
     /// Forgets the users that are gone.
@@ -142,25 +123,17 @@ impl Passwords {
         stored: &str,
         from: Option<IpAddr>,
     ) -> Result<bool, ApiError> {
-        let is_right = self
-            .right
-            .lock()
-            .get(&password.user)
-            .is_some_and(|(hash, tag)| hash == stored && *tag == password.tag);
+        let is_right =
+            self.right.lock().get(&password.user).is_some_and(|(hash, tag)| hash == stored && *tag == password.tag);
         let Some(text) = password.text.lock().clone() else {
             return Ok(is_right);
         };
         let caller = (from.map(network), password.user.clone());
         // Before a password that is known is let in: else that could be guessed without a limit.
         if !self.by_user.wait(&caller).is_zero() {
-            return Err(overloaded(
-                "too many wrong passwords of this user have come from this address",
-            ));
+            return Err(overloaded("too many wrong passwords of this user have come from this address"));
         }
-        let is_right = is_right
-            || self
-                .check(text, (password.tag, stored.into()), caller)?
-                .await;
+        let is_right = is_right || self.check(text, (password.tag, stored.into()), caller)?.await;
         if is_right {
             password.text.lock().take();
         }
@@ -186,11 +159,7 @@ impl Passwords {
         let (this, own) = (self.clone(), id.clone());
         let check = tokio::spawn(async move {
             let (tag, stored) = &own;
-            let is_right = this
-                .in_turn(text, salt_of(stored).unwrap_or_default())
-                .await
-                .as_ref()
-                == Some(stored);
+            let is_right = this.in_turn(text, salt_of(stored).unwrap_or_default()).await.as_ref() == Some(stored);
             if is_right {
                 this.by_user.refund(&caller);
                 this.by_address.refund(&caller.0);
@@ -199,10 +168,7 @@ impl Passwords {
             this.checks.lock().remove(&own);
             is_right
         });
-        let check = check
-            .map(|is_right| is_right.unwrap_or(false))
-            .boxed()
-            .shared();
+        let check = check.map(|is_right| is_right.unwrap_or(false)).boxed().shared();
         checks.insert(id, check.clone());
         Ok(check)
     }

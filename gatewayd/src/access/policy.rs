@@ -23,9 +23,7 @@ pub struct Policy {
 
 /// Whether a policy protects anything.
 pub(super) fn is_used(policy: &v1::Policy) -> bool {
-    mode_of(policy) != AuthMode::Off
-        || !policy.users.is_empty()
-        || !policy.refused_certificates.is_empty()
+    mode_of(policy) != AuthMode::Off || !policy.users.is_empty() || !policy.refused_certificates.is_empty()
 }
 
 /// One of a later version is taken for the strictest.
@@ -38,11 +36,7 @@ pub(super) fn mode_of(policy: &v1::Policy) -> AuthMode {
 
 fn grant(policy: &v1::Policy, user: &str, own: Option<&v1::Rights>) -> Grant {
     let has = |role: &&v1::Role| own.is_some_and(|own| own.roles.contains(&role.name));
-    let of_roles = policy
-        .roles
-        .iter()
-        .filter(has)
-        .filter_map(|role| role.rights.as_ref());
+    let of_roles = policy.roles.iter().filter(has).filter_map(|role| role.rights.as_ref());
     Grant::new(user, &own.into_iter().chain(of_roles).collect::<Vec<_>>())
 }
 
@@ -59,46 +53,22 @@ impl Policy {
             AuthMode::Closed => grant(&document, "", document.anonymous.as_ref()),
             // ACCESS-3: never admin, or a passer-by would make himself a user, and stay.
             _ => {
-                let mut all = Grant::of_all_keys(&[
-                    Power::Monitor,
-                    Power::Operator,
-                    Power::Proofs,
-                    Power::Backup,
-                ]);
+                let mut all = Grant::of_all_keys(&[Power::Monitor, Power::Operator, Power::Proofs, Power::Backup]);
                 all.is_counted = mode == AuthMode::On;
                 all
             }
         };
         let (mut users, mut tokens) = (HashMap::new(), HashMap::new());
         for (at, user) in document.users.iter().enumerate() {
-            users.insert(
-                user.name.clone(),
-                (
-                    at,
-                    Arc::new(grant(&document, &user.name, user.rights.as_ref())),
-                ),
-            );
-            tokens.extend(
-                user.tokens
-                    .iter()
-                    .enumerate()
-                    .map(|(own, token)| (token.id.clone(), (at, own))),
-            );
+            users.insert(user.name.clone(), (at, Arc::new(grant(&document, &user.name, user.rights.as_ref()))));
+            tokens.extend(user.tokens.iter().enumerate().map(|(own, token)| (token.id.clone(), (at, own))));
         }
-        Policy {
-            encoded,
-            document,
-            mode,
-            anonymous: Arc::new(anonymous),
-            users,
-            tokens,
-        }
+        Policy { encoded, document, mode, anonymous: Arc::new(anonymous), users, tokens }
     }
 
     /// That of a cluster that never had one.
     pub(super) fn none() -> Arc<Policy> {
-        static NONE: LazyLock<Arc<Policy>> =
-            LazyLock::new(|| Arc::new(Policy::decode(Bytes::new())));
+        static NONE: LazyLock<Arc<Policy>> = LazyLock::new(|| Arc::new(Policy::decode(Bytes::new())));
         NONE.clone()
     }
 
@@ -108,9 +78,7 @@ impl Policy {
 
     /// Whether who has no credentials may change users.
     pub fn has_anonymous_admin(&self) -> bool {
-        self.anonymous
-            .lacks(super::Need::Power(Power::Admin))
-            .is_none()
+        self.anonymous.lacks(super::Need::Power(Power::Admin)).is_none()
     }
 
     /// Whether who has no credentials may write all keys.
@@ -119,9 +87,7 @@ impl Policy {
     }
 
     pub(super) fn user(&self, name: &str) -> Option<(&v1::User, &Arc<Grant>)> {
-        self.users
-            .get(name)
-            .map(|(at, grant)| (&self.document.users[*at], grant))
+        self.users.get(name).map(|(at, grant)| (&self.document.users[*at], grant))
     }
 
     /// A token, with the rights of its user.

@@ -40,11 +40,7 @@ impl fmt::Display for Keys<'_> {
         /// Bytes of a key that are shown.
         const SHOWN: usize = 200;
         let show = |key: &[u8]| {
-            format!(
-                "'{}'{}",
-                key[..key.len().min(SHOWN)].escape_ascii(),
-                if key.len() > SHOWN { "..." } else { "" }
-            )
+            format!("'{}'{}", key[..key.len().min(SHOWN)].escape_ascii(), if key.len() > SHOWN { "..." } else { "" })
         };
         match *self {
             Keys::One(key) => write!(out, "the key {}", show(key)),
@@ -83,26 +79,21 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
     let (own, second) = match op {
         Op::Get { key } => ((Keys::One(key), false), None),
         Op::Put { key, .. } | Op::Delete { key } => ((Keys::One(key), true), None),
-        Op::PutExpiring { key, on_expiry, .. } => (
-            (Keys::One(key), true),
-            on_expiry.as_ref().map(|put| Keys::One(&put.key)),
-        ),
+        Op::PutExpiring { key, on_expiry, .. } => {
+            ((Keys::One(key), true), on_expiry.as_ref().map(|put| Keys::One(&put.key)))
+        }
         Op::Range { start, end, .. } | Op::Sorted { start, end, .. } | Op::Count { start, end } => {
             ((Keys::Range(start, end), false), None)
         }
         Op::DeleteRange { start, end, .. } => ((Keys::Range(start, end), true), None),
-        Op::Take(take) => (
-            (Keys::Range(&take.start, &take.end), true),
-            take.to.as_ref().map(|to| Keys::Prefix(&to.prefix)),
-        ),
+        Op::Take(take) => {
+            ((Keys::Range(&take.start, &take.end), true), take.to.as_ref().map(|to| Keys::Prefix(&to.prefix)))
+        }
         Op::Retain { prefix, .. } => ((Keys::Prefix(prefix), true), None),
         // Whose a lease is, crate::lease checks. Restores need a power.
-        Op::Grant { .. }
-        | Op::Renew { .. }
-        | Op::Revoke { .. }
-        | Op::EndDue
-        | Op::Restore(_)
-        | Op::AbandonRestore => return [None, None],
+        Op::Grant { .. } | Op::Renew { .. } | Op::Revoke { .. } | Op::EndDue | Op::Restore(_) | Op::AbandonRestore => {
+            return [None, None];
+        }
     };
     [Some(own), second.map(|keys| (keys, true))]
 }
@@ -119,10 +110,7 @@ impl<'a> Need<'a> {
 
     /// Whether it shows how the cluster is, and no more.
     pub(super) fn is_status(self) -> bool {
-        matches!(
-            self,
-            Need::AnyRight | Need::Vitals | Need::Power(Power::Monitor | Power::Proofs)
-        )
+        matches!(self, Need::AnyRight | Need::Vitals | Need::Power(Power::Monitor | Power::Proofs))
     }
 
     /// All keys, of both branches and of comparisons, each with whether they are written.
@@ -134,19 +122,9 @@ impl<'a> Need<'a> {
             Need::Txn(txn) => (None, &[][..], Some(txn)),
             _ => (None, &[][..], None),
         };
-        let compared = txn
-            .into_iter()
-            .flat_map(|txn| &txn.compare)
-            .map(|compare| Keys::One(&compare.key));
-        let reads = ranges
-            .iter()
-            .map(|(start, end)| Keys::Range(start, end))
-            .chain(compared);
-        let ops = txn
-            .into_iter()
-            .flat_map(Txn::ops)
-            .flat_map(keys_of)
-            .flatten();
+        let compared = txn.into_iter().flat_map(|txn| &txn.compare).map(|compare| Keys::One(&compare.key));
+        let reads = ranges.iter().map(|(start, end)| Keys::Range(start, end)).chain(compared);
+        let ops = txn.into_iter().flat_map(Txn::ops).flat_map(keys_of).flatten();
         reads.map(|keys| (keys, false)).chain(one).chain(ops)
     }
 }
@@ -160,18 +138,12 @@ impl Prefixes {
         let mut all: Vec<&String> = all.collect();
         all.sort_unstable();
         all.dedup_by(|later, first| later.starts_with(first.as_str()));
-        Prefixes(
-            all.into_iter()
-                .map(|prefix| (prefix.clone(), after_prefix(prefix.as_bytes())))
-                .collect(),
-        )
+        Prefixes(all.into_iter().map(|prefix| (prefix.clone(), after_prefix(prefix.as_bytes()))).collect())
     }
 
     /// SEC-2: whether one prefix has all of the keys, up to the end of a range.
     fn cover(&self, keys: Keys<'_>) -> bool {
-        let before = self
-            .0
-            .partition_point(|(prefix, _)| prefix.as_bytes() <= keys.first());
+        let before = self.0.partition_point(|(prefix, _)| prefix.as_bytes() <= keys.first());
         self.0[..before].last().is_some_and(|(prefix, beyond)| {
             let ends_within = match keys {
                 Keys::Range(_, end) => beyond.is_empty() || (!end.is_empty() && end <= beyond),
@@ -202,22 +174,13 @@ pub(crate) struct Grant {
 impl Grant {
     /// The sum of some rights. Their roles are not looked up.
     pub(super) fn new(user: &str, all: &[&v1::Rights]) -> Grant {
-        let named = |power: Power| {
-            all.iter()
-                .any(|rights| rights.powers.iter().any(|name| name == power.as_str()))
-        };
+        let named = |power: Power| all.iter().any(|rights| rights.powers.iter().any(|name| name == power.as_str()));
         let has = |power: &Power| match power {
-            Power::Monitor => [Power::Monitor, Power::Operator, Power::Admin]
-                .into_iter()
-                .any(named),
+            Power::Monitor => [Power::Monitor, Power::Operator, Power::Admin].into_iter().any(named),
             Power::Operator => named(Power::Operator) || named(Power::Admin),
             Power::Proofs => {
-                [Power::Proofs, Power::Operator, Power::Admin]
-                    .into_iter()
-                    .any(named)
-                    || all
-                        .iter()
-                        .any(|it| it.read.iter().chain(&it.write).any(String::is_empty))
+                [Power::Proofs, Power::Operator, Power::Admin].into_iter().any(named)
+                    || all.iter().any(|it| it.read.iter().chain(&it.write).any(String::is_empty))
             }
             Power::Backup | Power::Admin => named(*power),
         };
@@ -233,28 +196,18 @@ impl Grant {
 
     /// All keys, with these powers.
     pub(super) fn of_all_keys(powers: &[Power]) -> Grant {
-        let rights = v1::Rights {
-            write: vec![String::new()],
-            ..v1::Rights::default()
-        };
-        Grant {
-            powers: powers.to_vec(),
-            ..Grant::new("", &[&rights])
-        }
+        let rights = v1::Rights { write: vec![String::new()], ..v1::Rights::default() };
+        Grant { powers: powers.to_vec(), ..Grant::new("", &[&rights]) }
     }
 
     pub(super) fn everything() -> Arc<Grant> {
-        static EVERYTHING: LazyLock<Arc<Grant>> =
-            LazyLock::new(|| Arc::new(Grant::of_all_keys(Power::ALL)));
+        static EVERYTHING: LazyLock<Arc<Grant>> = LazyLock::new(|| Arc::new(Grant::of_all_keys(Power::ALL)));
         EVERYTHING.clone()
     }
 
     /// SEC-14: all powers, whatever the policy says, and no key.
     pub(super) fn socket() -> Arc<Grant> {
-        Arc::new(Grant {
-            powers: Power::ALL.to_vec(),
-            ..Grant::default()
-        })
+        Arc::new(Grant { powers: Power::ALL.to_vec(), ..Grant::default() })
     }
 
     pub(crate) fn reads(&self, keys: Keys<'_>) -> bool {
@@ -268,16 +221,9 @@ impl Grant {
     /// What it may not do of what is needed, for people; `None`: nothing.
     pub(super) fn lacks(&self, need: Need<'_>) -> Option<String> {
         let power = |power: Power| {
-            (!self.powers.contains(&power))
-                .then(|| format!("do what needs the power {}", power.as_str()))
+            (!self.powers.contains(&power)).then(|| format!("do what needs the power {}", power.as_str()))
         };
-        let lacking = need.keys().find(|(keys, writes)| {
-            !if *writes {
-                self.writes(*keys)
-            } else {
-                self.reads(*keys)
-            }
-        });
+        let lacking = need.keys().find(|(keys, writes)| !if *writes { self.writes(*keys) } else { self.reads(*keys) });
         if let Some((keys, writes)) = lacking {
             return Some(format!("{} {keys}", if writes { "write" } else { "read" }));
         }
@@ -304,11 +250,7 @@ impl Grant {
         let only_read = |prefix: &String| !self.writes(Keys::Prefix(prefix.as_bytes()));
         v1::Rights {
             roles: Vec::new(),
-            powers: self
-                .powers
-                .iter()
-                .map(|power| power.as_str().into())
-                .collect(),
+            powers: self.powers.iter().map(|power| power.as_str().into()).collect(),
             read: self.read.all().into_iter().filter(only_read).collect(),
             write: self.write.all(),
         }

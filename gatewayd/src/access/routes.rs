@@ -24,11 +24,7 @@ const KEYS: Rule = Rule::Needs("keys", Need::AnyKey, Fresh::Linearizable);
 const STATUS: Rule = Rule::Needs("status", Need::AnyRight, Fresh::Local);
 const PROOF: Rule = Rule::Needs("proof", Need::Power(Power::Proofs), Fresh::Local);
 const MONITOR: Rule = Rule::Needs("monitor", Need::Power(Power::Monitor), Fresh::Local);
-const OPERATOR: Rule = Rule::Needs(
-    "operator",
-    Need::Power(Power::Operator),
-    Fresh::Linearizable,
-);
+const OPERATOR: Rule = Rule::Needs("operator", Need::Power(Power::Operator), Fresh::Linearizable);
 /// These repair a cluster that may have no quorum.
 const ORDER: Rule = Rule::Needs("operator", Need::Power(Power::Operator), Fresh::Local);
 const BACKUP: Rule = Rule::Needs("backup", Need::Power(Power::Backup), Fresh::Linearizable);
@@ -37,18 +33,14 @@ const ADMIN: Rule = Rule::Needs("admin", Need::Power(Power::Admin), Fresh::Linea
 
 /// The rule of a call of gRPC.
 pub(crate) fn of_call(path: &str) -> Rule {
-    let (service, call) = path
-        .get(1..)
-        .and_then(|path| path.split_once('/'))
-        .unwrap_or_default();
+    let (service, call) = path.get(1..).and_then(|path| path.split_once('/')).unwrap_or_default();
     match (service.strip_prefix("mareedb.v1.").unwrap_or(service), call) {
         ("grpc.health.v1.Health", _) => Rule::Health,
         ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _)
         | ("Auth", "WhoAmI") => Rule::Open,
         (
             "Kv",
-            "Put" | "Get" | "Delete" | "Range" | "Txn" | "Watch" | "Count" | "DeleteRange"
-            | "Versions" | "Retention",
+            "Put" | "Get" | "Delete" | "Range" | "Txn" | "Watch" | "Count" | "DeleteRange" | "Versions" | "Retention",
         ) => KEYS,
         ("Leases", "Grant" | "Renew" | "Revoke" | "Look" | "List")
         | ("Locks", "Lock" | "Holders")
@@ -57,9 +49,7 @@ pub(crate) fn of_call(path: &str) -> Rule {
         ("Trust", "Checkpoint" | "Receipt" | "Proof" | "Consistency" | "Tile") => PROOF,
         ("Cluster", "Overview" | "History" | "Elections" | "Jobs") | ("Node", "Status") => MONITOR,
         ("Vitals", "Read") => Rule::Needs("monitor", Need::Vitals, Fresh::Local),
-        ("Cluster", "TransferLeadership" | "AddNode" | "RemoveNode" | "CancelJob" | "Finalize") => {
-            OPERATOR
-        }
+        ("Cluster", "TransferLeadership" | "AddNode" | "RemoveNode" | "CancelJob" | "Finalize") => OPERATOR,
         ("Cluster", "InstallLicence" | "DrainNode" | "SetGuard") | ("Trust", "Seal") => OPERATOR,
         ("Trust", "Rebuild" | "Release") => ORDER,
         ("Backups", "Begin" | "Read" | "Restore" | "AbandonRestore") => BACKUP,
@@ -70,16 +60,8 @@ pub(crate) fn of_call(path: &str) -> Rule {
 
 /// The rule of a request of REST.
 pub(crate) fn of_route(method: &Method, path: &str) -> Rule {
-    if path == rest::KEYS
-        || path
-            .strip_prefix(rest::KEYS)
-            .is_some_and(|key| key.starts_with('/'))
-    {
-        return if method == Method::OPTIONS {
-            Rule::Open
-        } else {
-            KEYS
-        };
+    if path == rest::KEYS || path.strip_prefix(rest::KEYS).is_some_and(|key| key.starts_with('/')) {
+        return if method == Method::OPTIONS { Rule::Open } else { KEYS };
     }
     let parts: Vec<&str> = path.split('/').skip(1).take(5).collect();
     match parts[..] {
@@ -89,26 +71,11 @@ pub(crate) fn of_route(method: &Method, path: &str) -> Rule {
         ["" | "openapi.json"] | ["docs", ..] | ["v1", "auth", "whoami"] => Rule::Open,
         ["v1", "txn" | "watch" | "retention"] | ["v1", "leases" | "locks", ..] => KEYS,
         ["v1", "cluster" | "bft" | "tamperlock"] => STATUS,
-        [
-            "v1",
-            "tamperlock",
-            _,
-            "checkpoint" | "receipt" | "proof" | "consistency" | "tile",
-            ..,
-        ] => PROOF,
+        ["v1", "tamperlock", _, "checkpoint" | "receipt" | "proof" | "consistency" | "tile", ..] => PROOF,
         ["cluster" | "metrics"]
         | ["v1", "node"]
-        | [
-            "v1",
-            "cluster",
-            "overview" | "history" | "events" | "elections" | "jobs",
-        ] => MONITOR,
-        [
-            "v1",
-            "cluster",
-            "transfer-leadership" | "jobs" | "nodes" | "finalize" | "licence" | "guards",
-            ..,
-        ]
+        | ["v1", "cluster", "overview" | "history" | "events" | "elections" | "jobs"] => MONITOR,
+        ["v1", "cluster", "transfer-leadership" | "jobs" | "nodes" | "finalize" | "licence" | "guards", ..]
         | ["v1", "tamperlock", "seal"] => OPERATOR,
         ["v1", "tamperlock", "rebuild" | "release"] => ORDER,
         ["v1", "auth"] | ["v1", "auth", "acts"] => ADMIN,

@@ -4,9 +4,7 @@ use super::password::{Password, Passwords};
 use super::*;
 use bytes::Bytes;
 use mareedb_api::v1;
-use mareedb_ipc::wire::lasting::command::{
-    Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn,
-};
+use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn};
 use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -16,11 +14,8 @@ use std::net::IpAddr;
 fn words(letters: &[u8], length: usize) -> Vec<Bytes> {
     let mut all = vec![Bytes::new()];
     for _ in 0..length {
-        let longer = all.iter().flat_map(|word| {
-            letters
-                .iter()
-                .map(move |letter| [word, &[*letter][..]].concat().into())
-        });
+        let longer =
+            all.iter().flat_map(|word| letters.iter().map(move |letter| [word, &[*letter][..]].concat().into()));
         all = [Bytes::new()].into_iter().chain(longer).collect();
     }
     all
@@ -36,47 +31,30 @@ fn between(start: &Bytes, end: &Bytes) -> Vec<Bytes> {
 }
 
 fn one_has_all(prefixes: &[String], keys: &[Bytes]) -> bool {
-    prefixes
-        .iter()
-        .any(|prefix| keys.iter().all(|key| key.starts_with(prefix.as_bytes())))
+    prefixes.iter().any(|prefix| keys.iter().all(|key| key.starts_with(prefix.as_bytes())))
 }
 
 fn prefixes() -> Vec<String> {
-    words(b"ab", 2)
-        .iter()
-        .map(|word| String::from_utf8_lossy(word).into())
-        .collect()
+    words(b"ab", 2).iter().map(|word| String::from_utf8_lossy(word).into()).collect()
 }
 
 /// Those with a key, also with an empty start or end.
 fn ranges() -> Vec<(Bytes, Bytes)> {
     let bounds = words(b"abc\xff", 2);
-    let all = bounds
-        .iter()
-        .flat_map(|start| bounds.iter().map(move |end| (start.clone(), end.clone())));
-    all.filter(|(start, end)| end.is_empty() || start < end)
-        .collect()
+    let all = bounds.iter().flat_map(|start| bounds.iter().map(move |end| (start.clone(), end.clone())));
+    all.filter(|(start, end)| end.is_empty() || start < end).collect()
 }
 
 #[test]
 fn sec_2_a_range_is_allowed_if_one_prefix_has_all_its_keys() {
     for (start, end) in ranges() {
         let keys = between(&start, &end);
-        for (one, other) in prefixes().iter().flat_map(|one| {
-            prefixes()
-                .into_iter()
-                .map(move |other| (one.clone(), other))
-        }) {
-            let rights = v1::Rights {
-                read: vec![one, other],
-                ..v1::Rights::default()
-            };
+        for (one, other) in
+            prefixes().iter().flat_map(|one| prefixes().into_iter().map(move |other| (one.clone(), other)))
+        {
+            let rights = v1::Rights { read: vec![one, other], ..v1::Rights::default() };
             let (grant, range) = (Grant::new("anna", &[&rights]), Keys::Range(&start, &end));
-            assert_eq!(
-                grant.reads(range),
-                one_has_all(&rights.read, &keys),
-                "{range:?} of {rights:?}"
-            );
+            assert_eq!(grant.reads(range), one_has_all(&rights.read, &keys), "{range:?} of {rights:?}");
             assert!(!grant.writes(range));
         }
     }
@@ -85,86 +63,28 @@ fn sec_2_a_range_is_allowed_if_one_prefix_has_all_its_keys() {
 /// An operation, with the sets of keys that it reads (false) and writes (true).
 fn operation() -> impl Strategy<Value = (Op, Vec<(Vec<Bytes>, bool)>)> {
     let key = || prop::sample::select(words(b"ab", 2));
-    (0..10, key(), key(), prop::sample::select(ranges())).prop_map(
-        |(kind, key, second, (start, end))| {
-            let (one, range, order, value) = (
-                vec![key.clone()],
-                between(&start, &end),
-                Order::Key,
-                Bytes::new(),
-            );
-            let below = keys(|it| it.starts_with(&second));
-            match kind {
-                0 => (Op::Get { key }, vec![(one, false)]),
-                1 => (Op::Put { key, value }, vec![(one, true)]),
-                2 => (Op::Delete { key }, vec![(one, true)]),
-                3 => {
-                    let on_expiry = Some(Box::new(OnExpiry {
-                        key: second.clone(),
-                        value: None,
-                    }));
-                    (
-                        Op::PutExpiring {
-                            key,
-                            value,
-                            life: Life::Ttl(1),
-                            on_expiry,
-                        },
-                        vec![(one, true), (vec![second], true)],
-                    )
-                }
-                4 => (
-                    Op::Range {
-                        start,
-                        end,
-                        limit: 1,
-                    },
-                    vec![(range, false)],
-                ),
-                5 => (
-                    Op::Sorted {
-                        start,
-                        end,
-                        limit: 1,
-                        order,
-                    },
-                    vec![(range, false)],
-                ),
-                6 => (Op::Count { start, end }, vec![(range, false)]),
-                7 => (
-                    Op::DeleteRange {
-                        start,
-                        end,
-                        in_parts: false,
-                    },
-                    vec![(range, true)],
-                ),
-                8 => (
-                    Op::Retain {
-                        prefix: second,
-                        history_ms: 1,
-                    },
-                    vec![(below, true)],
-                ),
-                _ => {
-                    let to = Some(Move {
-                        prefix: second,
-                        life: None,
-                        puts_back: false,
-                    });
-                    (
-                        Op::Take(Box::new(Take {
-                            start,
-                            end,
-                            order,
-                            to,
-                        })),
-                        vec![(range, true), (below, true)],
-                    )
-                }
+    (0..10, key(), key(), prop::sample::select(ranges())).prop_map(|(kind, key, second, (start, end))| {
+        let (one, range, order, value) = (vec![key.clone()], between(&start, &end), Order::Key, Bytes::new());
+        let below = keys(|it| it.starts_with(&second));
+        match kind {
+            0 => (Op::Get { key }, vec![(one, false)]),
+            1 => (Op::Put { key, value }, vec![(one, true)]),
+            2 => (Op::Delete { key }, vec![(one, true)]),
+            3 => {
+                let on_expiry = Some(Box::new(OnExpiry { key: second.clone(), value: None }));
+                (Op::PutExpiring { key, value, life: Life::Ttl(1), on_expiry }, vec![(one, true), (vec![second], true)])
             }
-        },
-    )
+            4 => (Op::Range { start, end, limit: 1 }, vec![(range, false)]),
+            5 => (Op::Sorted { start, end, limit: 1, order }, vec![(range, false)]),
+            6 => (Op::Count { start, end }, vec![(range, false)]),
+            7 => (Op::DeleteRange { start, end, in_parts: false }, vec![(range, true)]),
+            8 => (Op::Retain { prefix: second, history_ms: 1 }, vec![(below, true)]),
+            _ => {
+                let to = Some(Move { prefix: second, life: None, puts_back: false });
+                (Op::Take(Box::new(Take { start, end, order, to })), vec![(range, true), (below, true)])
+            }
+        }
+    })
 }
 
 proptest! {
@@ -194,9 +114,7 @@ proptest! {
 fn changed(before: &v1::Policy, change: &str) -> Result<v1::Policy, String> {
     let change = serde_json::from_str(change).map_err(|error| error.to_string())?;
     let changed = apply(before, &change, &Secrets::default());
-    changed
-        .map(|(policy, _)| policy)
-        .map_err(|error| error.message)
+    changed.map(|(policy, _)| policy).map_err(|error| error.message)
 }
 
 /// ACCESS-3
@@ -211,34 +129,16 @@ fn a_change_that_would_not_do_what_it_seems_to_is_refused() {
         policy = changed(&policy, change).unwrap();
     }
     for (change, why) in [
-        (
-            r#"{"close": {"powers": ["admin"]}}"#,
-            "cannot have the power admin",
-        ),
-        (
-            r#"{"change_role": {"name": "all", "grant": {"powers": ["admin"]}}}"#,
-            "cannot have the power admin",
-        ),
-        (
-            r#"{"change_user": {"name": "anna", "revoke": {"read": ["b"]}}}"#,
-            "was not granted",
-        ),
-        (
-            r#"{"change_user": {"name": "anna", "revoke": {"reads": ["b/"]}}}"#,
-            "unknown field",
-        ),
-        (
-            r#"{"change_user": {"name": "anna", "grant": {"roles": ["none"]}}}"#,
-            "no role",
-        ),
+        (r#"{"close": {"powers": ["admin"]}}"#, "cannot have the power admin"),
+        (r#"{"change_role": {"name": "all", "grant": {"powers": ["admin"]}}}"#, "cannot have the power admin"),
+        (r#"{"change_user": {"name": "anna", "revoke": {"read": ["b"]}}}"#, "was not granted"),
+        (r#"{"change_user": {"name": "anna", "revoke": {"reads": ["b/"]}}}"#, "unknown field"),
+        (r#"{"change_user": {"name": "anna", "grant": {"roles": ["none"]}}}"#, "no role"),
         (r#"{"add_user": {"name": "anna"}}"#, "already"),
         (r#"{"add_user": {"name": "a:b"}}"#, "no name"),
         (r#"{"remove_role": "all"}"#, "anonymous has the role"),
         (r#"{"remove_user": "anna", "turn_on": true}"#, "exactly one"),
-        (
-            r#"{"import": {"mode": "on", "users": [{"name": "a", "password_hash": "hidden"}]}}"#,
-            "a hash of a",
-        ),
+        (r#"{"import": {"mode": "on", "users": [{"name": "a", "password_hash": "hidden"}]}}"#, "a hash of a"),
     ] {
         let refused = changed(&policy, change).unwrap_err();
         assert!(refused.contains(why), "{change}: {refused}");
@@ -257,9 +157,7 @@ async fn wrong_passwords_hold_up_only_their_user_at_their_address() {
     let stored = passwords.hash("the right one".into()).await.unwrap();
     let verify = async |user, text: String, from: u8| {
         let from = Some(IpAddr::from([192, 0, 2, from]));
-        let verified = passwords
-            .verify(&Password::new(user, &text).unwrap(), &stored, from)
-            .await;
+        let verified = passwords.verify(&Password::new(user, &text).unwrap(), &stored, from).await;
         verified.map_err(|error| error.code)
     };
     assert_eq!(verify("anna", "the right one".into(), 1).await, Ok(true));

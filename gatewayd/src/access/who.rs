@@ -47,21 +47,13 @@ pub struct Client {
 impl Client {
     /// One of this machine, without an address.
     pub fn local(transport: Transport) -> Client {
-        Client {
-            transport,
-            address: None,
-            is_local: true,
-            certificate: None,
-            uid: None,
-            plain: OnceLock::new(),
-        }
+        Client { transport, address: None, is_local: true, certificate: None, uid: None, plain: OnceLock::new() }
     }
 
     /// Counts the connection if it has no TLS. To be called for each request but a health check.
     pub(crate) fn count_if_plain(&self, plain: &Arc<Plain>) {
         if let (Transport::Plain, Some(address)) = (self.transport, self.address) {
-            self.plain
-                .get_or_init(|| plain.open(PlainKind::Client, address));
+            self.plain.get_or_init(|| plain.open(PlainKind::Client, address));
         }
     }
 }
@@ -101,15 +93,10 @@ fn parse(header: &[u8]) -> Option<Secret> {
     let rest = rest.trim();
     if scheme.eq_ignore_ascii_case("bearer") {
         let (id, _) = rest.strip_prefix(TOKEN_PREFIX)?.split_once('_')?;
-        return Some(Secret::Token {
-            id: id.into(),
-            hash: token_hash(rest),
-        });
+        return Some(Secret::Token { id: id.into(), hash: token_hash(rest) });
     }
     let pair = String::from_utf8(STANDARD.decode(rest).ok()?).ok()?;
-    let (user, password) = pair
-        .split_once(':')
-        .filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    let (user, password) = pair.split_once(':').filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
     Password::new(user, password).map(Secret::Password)
 }
 
@@ -126,11 +113,7 @@ impl Credential {
     pub(crate) fn of(headers: &HeaderMap) -> Option<Arc<Credential>> {
         let mut values = headers.get_all(AUTHORIZATION).iter();
         let first = Credential::parse(values.next()?.as_bytes());
-        Some(Arc::new(
-            values
-                .next()
-                .map_or(first, |_| Credential(Secret::Malformed)),
-        ))
+        Some(Arc::new(values.next().map_or(first, |_| Credential(Secret::Malformed))))
     }
 }
 
@@ -152,17 +135,12 @@ pub struct Who {
 impl Who {
     /// The caller of a request over this connection.
     pub fn new(client: Arc<Client>, credential: Option<Arc<Credential>>) -> Who {
-        Who {
-            client,
-            credential,
-            act: None,
-        }
+        Who { client, credential, act: None }
     }
 
     /// This node, for what it does by itself.
     pub fn itself() -> &'static Who {
-        static ITSELF: LazyLock<Who> =
-            LazyLock::new(|| Who::new(Arc::new(Client::local(Transport::Itself)), None));
+        static ITSELF: LazyLock<Who> = LazyLock::new(|| Who::new(Arc::new(Client::local(Transport::Itself)), None));
         &ITSELF
     }
 
@@ -176,15 +154,9 @@ impl Who {
 
     /// What the caller has shown, without its secret.
     pub(crate) fn by(&self) -> String {
-        match (
-            self.client.uid,
-            self.credential.as_deref(),
-            &self.client.certificate,
-        ) {
+        match (self.client.uid, self.credential.as_deref(), &self.client.certificate) {
             (Some(uid), ..) => format!("socket, uid {uid}"),
-            (_, Some(Credential(Secret::Token { id, .. })), _)
-                if super::change::is_token_id(id) =>
-            {
+            (_, Some(Credential(Secret::Token { id, .. })), _) if super::change::is_token_id(id) => {
                 format!("token {id}")
             }
             (_, Some(Credential(Secret::Password(_))), _) => "password".into(),
@@ -202,10 +174,7 @@ impl Who {
             return String::new();
         };
         act.what.get_or_init(|| what.to_string());
-        match (
-            act.user.get().filter(|user| !user.is_empty()),
-            self.client.address,
-        ) {
+        match (act.user.get().filter(|user| !user.is_empty()), self.client.address) {
             (_, None) => self.by(),
             (None, Some(address)) => format!("anonymous from {address}"),
             (Some(user), Some(address)) => format!("{user} ({}) from {address}", self.by()),

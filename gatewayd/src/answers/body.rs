@@ -104,11 +104,7 @@ pub(super) struct Data {
 impl AnswerBody {
     /// A body that takes capacity. `None`: there is none for its known length. One of unknown length, as gRPC's, takes capacity as its data
     /// comes, and can still report a lack of it at its end.
-    pub fn with_capacity(
-        body: Body,
-        budget: &Arc<ByteBudget>,
-        kind: AnswerKind,
-    ) -> Option<AnswerBody> {
+    pub fn with_capacity(body: Body, budget: &Arc<ByteBudget>, kind: AnswerKind) -> Option<AnswerBody> {
         let exact = body.size_hint().exact();
         if exact == Some(0) {
             return Some(AnswerBody::small(body));
@@ -143,11 +139,7 @@ impl AnswerBody {
 
     /// A body so short that it takes no capacity.
     pub fn small(body: Body) -> AnswerBody {
-        AnswerBody {
-            body,
-            outgoing: None,
-            _open_request: None,
-        }
+        AnswerBody { body, outgoing: None, _open_request: None }
     }
 
     /// Counts the request as open until this body is dropped.
@@ -160,29 +152,18 @@ impl AnswerBody {
 impl Outgoing {
     pub(super) fn next_piece(&mut self) -> Option<Bytes> {
         let mut data = self.data_left.take()?;
-        let most = if self.http1 {
-            HTTP1_PIECE_BYTES
-        } else {
-            PIECE_BYTES
-        };
+        let most = if self.http1 { HTTP1_PIECE_BYTES } else { PIECE_BYTES };
         let (bytes, capacity) = if data.bytes.len() <= most {
             (data.bytes, data.capacity)
         } else {
             let bytes = data.bytes.split_to(most);
             let capacity = data.capacity.into_shared();
-            self.data_left = Some(Data {
-                bytes: data.bytes,
-                capacity: PieceCapacity::Shared(capacity.clone()),
-            });
+            self.data_left = Some(Data { bytes: data.bytes, capacity: PieceCapacity::Shared(capacity.clone()) });
             (bytes, PieceCapacity::Shared(capacity))
         };
         self.given_bytes = self.given_bytes.saturating_add(bytes.len());
         let unwritten = self.count_piece();
-        Some(Bytes::from_owner(Piece {
-            bytes,
-            unwritten,
-            capacity,
-        }))
+        Some(Bytes::from_owner(Piece { bytes, unwritten, capacity }))
     }
 
     /// Counts a piece that hyper gets: for its stream, or for the connection. An answer of one piece, as most are, ends its stream with it,
@@ -192,8 +173,7 @@ impl Outgoing {
             self.connection.unwritten.on_given();
             return None;
         }
-        let short =
-            self.unwritten.is_none() && self.data_left.is_none() && self.given_bytes <= PIECE_BYTES;
+        let short = self.unwritten.is_none() && self.data_left.is_none() && self.given_bytes <= PIECE_BYTES;
         if short {
             let _ = CLIENT.try_with(Client::on_short_answer);
             return None;
@@ -213,18 +193,12 @@ impl Outgoing {
             return true;
         }
         let capacity = self.capacity.take();
-        let capacity = capacity.or_else(|| {
-            self.kind
-                .take_capacity(&self.budget, &self.connection, data.len())
-        });
+        let capacity = capacity.or_else(|| self.kind.take_capacity(&self.budget, &self.connection, data.len()));
         let Some(capacity) = capacity else {
             self.budget.count_refusal();
             return false;
         };
-        self.data_left = Some(Data {
-            bytes: data,
-            capacity: PieceCapacity::Whole(capacity),
-        });
+        self.data_left = Some(Data { bytes: data, capacity: PieceCapacity::Whole(capacity) });
         true
     }
 
@@ -280,20 +254,13 @@ impl hyper::body::Body for AnswerBody {
     fn is_end_stream(&self) -> bool {
         let ended = match &self.outgoing {
             None => true,
-            Some(outgoing) => {
-                outgoing.data_left.is_none()
-                    && outgoing.end.is_none()
-                    && outgoing.unwritten.is_none()
-            }
+            Some(outgoing) => outgoing.data_left.is_none() && outgoing.end.is_none() && outgoing.unwritten.is_none(),
         };
         ended && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let data_left = self
-            .outgoing
-            .as_ref()
-            .and_then(|outgoing| outgoing.data_left.as_ref());
+        let data_left = self.outgoing.as_ref().and_then(|outgoing| outgoing.data_left.as_ref());
         let data_left = data_left.map_or(0, |data| data.bytes.len() as u64);
         let hint = self.body.size_hint();
         match hint.exact() {

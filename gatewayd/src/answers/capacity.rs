@@ -70,34 +70,22 @@ impl AnswerCapacity {
             own.fetch_sub(bytes, Ordering::Relaxed);
             return None;
         }
-        Some(AnswerCapacity {
-            budget: budget.clone(),
-            connection: connection.clone(),
-            bytes,
-        })
+        Some(AnswerCapacity { budget: budget.clone(), connection: connection.clone(), bytes })
     }
 }
 
 impl Drop for AnswerCapacity {
     fn drop(&mut self) {
         self.budget.release(self.bytes);
-        self.connection
-            .taken_bytes
-            .fetch_sub(self.bytes, Ordering::Relaxed);
+        self.connection.taken_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 /// Whether a stream that lasts may send a message with so many bytes of keys and values. Long ones have only half of the budget, so that clients who
 /// do not read them keep out no answers of others.
 pub(crate) fn has_capacity_for_stream(budget: &Arc<ByteBudget>, bytes: usize) -> bool {
-    let connection = CLIENT
-        .try_with(|client| client.connection.clone())
-        .unwrap_or_default();
-    let max = if bytes > PIECE_BYTES {
-        budget.max() / 2
-    } else {
-        budget.max()
-    };
+    let connection = CLIENT.try_with(|client| client.connection.clone()).unwrap_or_default();
+    let max = if bytes > PIECE_BYTES { budget.max() / 2 } else { budget.max() };
     // As JSON it may be twice as long.
     let bytes = bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
     AnswerCapacity::take(budget, &connection, bytes, max, budget.max() / SHARES).is_some()

@@ -49,9 +49,7 @@ impl OpenRequest {
     /// A request of this task's client; `None`: the task has none.
     pub fn begin() -> Option<OpenRequest> {
         let receiver = CLIENT.try_with(|client| client.connection.requests.subscribe());
-        Some(OpenRequest {
-            _receiver: receiver.ok()?,
-        })
+        Some(OpenRequest { _receiver: receiver.ok()? })
     }
 }
 
@@ -60,12 +58,7 @@ pub struct ClientAnswers(pub(super) Arc<Connection>);
 
 impl ClientAnswers {
     /// Capacity for an answer of so many bytes; `None`: there is none, which is counted.
-    pub(crate) fn take(
-        &self,
-        kind: AnswerKind,
-        budget: &Arc<ByteBudget>,
-        bytes: usize,
-    ) -> Option<AnswerCapacity> {
+    pub(crate) fn take(&self, kind: AnswerKind, budget: &Arc<ByteBudget>, bytes: usize) -> Option<AnswerCapacity> {
         let capacity = kind.take_capacity(budget, &self.0, bytes);
         if capacity.is_none() {
             budget.count_refusal();
@@ -75,9 +68,7 @@ impl ClientAnswers {
 
     /// Counts a request as open until the value is dropped.
     pub(crate) fn open_request(&self) -> OpenRequest {
-        OpenRequest {
-            _receiver: self.0.requests.subscribe(),
-        }
+        OpenRequest { _receiver: self.0.requests.subscribe() }
     }
 }
 
@@ -167,10 +158,7 @@ pub(crate) fn late_at(stream: Instant, connection: Instant, limit: Duration) -> 
 impl Client {
     /// A stream of this connection.
     pub(super) fn stream(connection: Arc<Connection>) -> Client {
-        Client {
-            connection,
-            stream: Some(Stream::default()),
-        }
+        Client { connection, stream: Some(Stream::default()) }
     }
 
     /// hyper gets the only piece of a short answer, which counts once it is passed on: until then a reset drops it.
@@ -207,9 +195,7 @@ impl Client {
     pub(super) fn late_at(&self, limit: Duration) -> Option<Instant> {
         let all = &self.connection.unwritten;
         let Some(stream) = &self.stream else {
-            return all
-                .stalled_since()
-                .map(|last_progress| last_progress + limit);
+            return all.stalled_since().map(|last_progress| last_progress + limit);
         };
         let last_progress = if stream.short.get() {
             let since = stream.stuck_since.get().unwrap_or_else(Instant::now);

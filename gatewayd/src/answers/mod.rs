@@ -16,9 +16,7 @@ mod watchdog;
 
 pub use body::AnswerBody;
 pub use capacity::AnswerKind;
-pub(crate) use capacity::{
-    AnswerCapacity, POLL_INTERVAL, has_capacity_for_stream, wait_for_capacity,
-};
+pub(crate) use capacity::{AnswerCapacity, POLL_INTERVAL, has_capacity_for_stream, wait_for_capacity};
 pub(crate) use client::late_at;
 pub use client::{ClientAnswers, OpenRequest};
 pub use watchdog::{StreamExecutor, Watchdog};

@@ -143,13 +143,9 @@ fn a_connection_takes_no_more_than_its_share_but_for_one_answer() {
     let watchdogs = [Watchdog::new(LATER), Watchdog::new(LATER)];
     let with_capacity = |at: usize, bytes, kind| {
         let client = Client::stream(watchdogs[at].connection.clone());
-        CLIENT.sync_scope(client, || {
-            AnswerBody::with_capacity(body(bytes), &budget, kind)
-        })
+        CLIENT.sync_scope(client, || AnswerBody::with_capacity(body(bytes), &budget, kind))
     };
-    let mut share: Vec<_> = std::iter::from_fn(|| with_capacity(0, BYTES, AnswerKind::Read))
-        .take(100)
-        .collect();
+    let mut share: Vec<_> = std::iter::from_fn(|| with_capacity(0, BYTES, AnswerKind::Read)).take(100).collect();
     assert_eq!(share.len(), 8);
     assert!(with_capacity(0, 1, AnswerKind::Read).is_none());
     assert!(with_capacity(0, 1, AnswerKind::Status).is_none());
@@ -233,11 +229,7 @@ async fn each_piece_that_is_written_gives_a_slow_client_the_whole_limit_again() 
     let before = pieces.stalled_since().unwrap();
     after(before);
     pieces.on_given();
-    assert_eq!(
-        pieces.stalled_since(),
-        Some(before),
-        "only the client gains time"
-    );
+    assert_eq!(pieces.stalled_since(), Some(before), "only the client gains time");
     pieces.on_written();
     assert!(pieces.stalled_since().unwrap() > before);
     pieces.on_written();
@@ -259,11 +251,7 @@ async fn a_stream_is_not_late_while_its_connection_makes_progress() {
             drop(piece(&mut long).await);
         })
         .await;
-        (
-            before,
-            late(),
-            watchdog.connection.unwritten.last_progress(),
-        )
+        (before, late(), watchdog.connection.unwritten.last_progress())
     })
     .await;
     assert!(later > before);
@@ -271,10 +259,7 @@ async fn a_stream_is_not_late_while_its_connection_makes_progress() {
     // But it does not wait for ever.
     let stream = Instant::now();
     let most = stream + LIMIT_FACTOR * LATER;
-    assert_eq!(
-        late_at(stream, stream + 2 * LATER, LATER),
-        stream + 3 * LATER
-    );
+    assert_eq!(late_at(stream, stream + 2 * LATER, LATER), stream + 3 * LATER);
     assert_eq!(late_at(stream, stream + 9 * LATER, LATER), most);
 }
 
@@ -305,8 +290,7 @@ async fn a_short_answer_that_is_not_read_ends_the_connection_and_costs_its_strea
 async fn a_short_answer_counts_for_its_connection_once_it_is_passed_on() {
     let watchdog = Watchdog::new(LATER);
     let _held = on_stream(&watchdog, async {
-        let mut short =
-            AnswerBody::with_capacity(pages(&[10]), &budget_for(10), AnswerKind::Read).unwrap();
+        let mut short = AnswerBody::with_capacity(pages(&[10]), &budget_for(10), AnswerKind::Read).unwrap();
         let held = piece(&mut short).await;
         assert_eq!(watchdog.connection.unwritten.stalled_since(), None);
         assert!(short.frame().await.is_none());
@@ -331,11 +315,7 @@ async fn a_short_answer_behind_a_shut_window_is_given_up_alone() {
     assert!(ended.unwrap().is_err());
     wait_until_ended(&watchdog).await;
     assert_eq!(watchdog.connection.unwritten.stalled_since(), None);
-    assert_eq!(
-        watchdog.connection.unwritten.last_progress(),
-        before,
-        "that was no progress"
-    );
+    assert_eq!(watchdog.connection.unwritten.last_progress(), before, "that was no progress");
 }
 
 #[tokio::test]

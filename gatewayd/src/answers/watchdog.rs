@@ -23,11 +23,7 @@ pub(super) async fn poll_unless_late<T>(
     .await
 }
 
-pub(super) fn poll_late(
-    limit: Duration,
-    timer: &mut Option<Pin<Box<Sleep>>>,
-    context: &mut Context<'_>,
-) -> Poll<()> {
+pub(super) fn poll_late(limit: Duration, timer: &mut Option<Pin<Box<Sleep>>>, context: &mut Context<'_>) -> Poll<()> {
     while let Some(until) = CLIENT.with(|client| client.late_at(limit)) {
         let timer = timer.get_or_insert_with(|| Box::pin(sleep_until(until)));
         ready!(timer.as_mut().poll(context));
@@ -57,18 +53,12 @@ pub struct Watchdog {
 impl Watchdog {
     /// A client may read nothing of an answer for as long as `limit`.
     pub fn new(limit: Duration) -> Watchdog {
-        Watchdog {
-            connection: Arc::default(),
-            limit,
-        }
+        Watchdog { connection: Arc::default(), limit }
     }
 
     /// The executor of the connection's streams, if it is one of HTTP/2.
     pub fn stream_executor(&self) -> StreamExecutor {
-        StreamExecutor {
-            connection: self.connection.clone(),
-            limit: self.limit,
-        }
+        StreamExecutor { connection: self.connection.clone(), limit: self.limit }
     }
 
     /// The connection's answers.
@@ -78,10 +68,7 @@ impl Watchdog {
 
     /// Serves the connection. `None`: given up, since an answer is not read whose stream cannot be reset alone.
     pub async fn serve<F: Future>(&self, work: F) -> Option<F::Output> {
-        let client = Client {
-            connection: self.connection.clone(),
-            stream: None,
-        };
+        let client = Client { connection: self.connection.clone(), stream: None };
         tokio::pin!(work);
         let served = poll_unless_late(self.limit, |context| work.as_mut().poll(context));
         CLIENT.scope(client, served).await
@@ -124,9 +111,7 @@ where
             let given_up = {
                 let mut stream = pin!(stream);
                 let ended = poll_unless_late(limit, |context| stream.as_mut().poll(context)).await;
-                ended
-                    .is_none()
-                    .then(|| connection.unwritten.last_progress())
+                ended.is_none().then(|| connection.unwritten.last_progress())
             };
             if let Some(last_progress) = given_up {
                 // Dropped before its end, by which hyper resets it. Pieces that went with it are no progress.

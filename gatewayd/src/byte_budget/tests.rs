@@ -17,10 +17,7 @@ struct NeverSent;
 impl Body for NeverSent {
     type Data = Bytes;
     type Error = Infallible;
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         Poll::Pending
     }
 }
@@ -101,15 +98,9 @@ async fn received(begins: &[u8], action: ClientAction) -> Result<Bytes, tonic::S
         _ => LONG,
     };
     let mut builder = Builder::new(TokioExecutor::new());
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(patience)
-        .keep_alive_timeout(patience);
+    builder.http2().timer(TokioTimer::new()).keep_alive_interval(patience).keep_alive_timeout(patience);
     let serving = tokio::spawn(async move {
-        let _ = builder
-            .serve_connection(TokioIo::new(server), service)
-            .await;
+        let _ = builder.serve_connection(TokioIo::new(server), service).await;
     });
     client.write_all(begins).await.unwrap();
     let began = timeout(LONG, receiver.recv()).await.unwrap().unwrap();
@@ -196,18 +187,11 @@ async fn body_1_an_http_2_upload_that_breaks_off_is_not_taken_for_complete() {
 async fn body_1_an_http_1_upload_that_breaks_off_is_not_taken_for_complete() {
     for (headers, half, rest) in [
         ("content-length: 10", "half", " whole"),
-        (
-            "transfer-encoding: chunked",
-            "4\r\nhalf\r\n",
-            "6\r\n whole\r\n0\r\n\r\n",
-        ),
+        ("transfer-encoding: chunked", "4\r\nhalf\r\n", "6\r\n whole\r\n0\r\n\r\n"),
     ] {
         let begins = format!("POST / HTTP/1.1\r\nhost: a\r\n{headers}\r\n\r\n{half}");
         let begins = begins.as_bytes();
-        assert_broken_off(
-            headers,
-            received(begins, ClientAction::Closes(Vec::new())).await,
-        );
+        assert_broken_off(headers, received(begins, ClientAction::Closes(Vec::new())).await);
         let rest = ClientAction::Sends(rest.as_bytes().to_vec());
         assert_eq!(received(begins, rest).await.unwrap(), "half whole");
     }

@@ -24,49 +24,30 @@ pub(super) fn events(
 ) -> Vec<v1::Event> {
     let outages = outages(from, samples);
     let failed = |from: u64, until: u64| {
-        let is_near =
-            |outage: &Outage| outage.until + NEAR_MS >= from && outage.from <= until + NEAR_MS;
+        let is_near = |outage: &Outage| outage.until + NEAR_MS >= from && outage.from <= until + NEAR_MS;
         outages.iter().any(is_near)
     };
-    let mut events: Vec<Ranked> = outages
-        .iter()
-        .map(|outage| (0, outage.event(leaders)))
-        .collect();
+    let mut events: Vec<Ranked> = outages.iter().map(|outage| (0, outage.event(leaders))).collect();
     let mut told = BTreeSet::new();
     for mark in marks.iter().filter(|mark| mark.kind == "down") {
         let at = mark.from_unix_ms;
         let until = mark.until_unix_ms;
         let was = match until {
-            Some(until) => format!(
-                "{} was down for {}.",
-                mark.node,
-                duration(until.saturating_sub(at))
-            ),
+            Some(until) => format!("{} was down for {}.", mark.node, duration(until.saturating_sub(at))),
             None => format!("{} went down.", mark.node),
         };
-        let change = changes
-            .iter()
-            .find(|change| change.at_unix_ms.abs_diff(at) < NEAR_MS && change.from == mark.node);
+        let change = changes.iter().find(|change| change.at_unix_ms.abs_diff(at) < NEAR_MS && change.from == mark.node);
         let led = change.map_or_else(String::new, |change| {
             told.insert(change.at_unix_ms);
             format!(" {} leads since then{}.", change.to, waited(change))
         });
-        let end = if failed(at, until.unwrap_or(at)) {
-            ""
-        } else {
-            " No request failed."
-        };
+        let end = if failed(at, until.unwrap_or(at)) { "" } else { " No request failed." };
         events.push((1, event(at, was + &led + end)));
     }
     for change in changes {
         let is_shown = change.at_unix_ms >= from && !change.from.is_empty();
         if is_shown && !told.contains(&change.at_unix_ms) {
-            let text = format!(
-                "{} leads since then: {}{}.",
-                change.to,
-                change.reason,
-                waited(change)
-            );
+            let text = format!("{} leads since then: {}{}.", change.to, change.reason, waited(change));
             events.push((2, event(change.at_unix_ms, text)));
         }
     }
@@ -78,11 +59,7 @@ pub(super) fn events(
         };
         let at = mark.from_unix_ms;
         let text = match mark.until_unix_ms {
-            Some(until) => format!(
-                "The disk of {} {was} for {}.",
-                mark.node,
-                duration(until.saturating_sub(at))
-            ),
+            Some(until) => format!("The disk of {} {was} for {}.", mark.node, duration(until.saturating_sub(at))),
             None => format!("The disk of {} {is} since then.", mark.node),
         };
         events.push((4, event(at, text)));
@@ -99,9 +76,7 @@ fn event(at_unix_ms: u64, text: String) -> v1::Event {
 }
 
 fn waited(change: &v1::LeaderChange) -> String {
-    change.pause_ms.map_or_else(String::new, |ms| {
-        format!("; writes waited up to {}", duration(ms))
-    })
+    change.pause_ms.map_or_else(String::new, |ms| format!("; writes waited up to {}", duration(ms)))
 }
 
 /// Time in which requests failed by the cluster's fault.
@@ -114,22 +89,12 @@ struct Outage {
 impl Outage {
     fn event(&self, leaders: &[v1::Leadership]) -> v1::Event {
         let nobody = leaders.iter().filter(|span| span.node.is_empty());
-        let nobody = nobody.filter(|span| {
-            span.until_unix_ms + NEAR_MS >= self.from && span.from_unix_ms <= self.until
-        });
-        let ms: u64 = nobody
-            .map(|span| span.until_unix_ms.saturating_sub(span.from_unix_ms))
-            .sum();
+        let nobody = nobody.filter(|span| span.until_unix_ms + NEAR_MS >= self.from && span.from_unix_ms <= self.until);
+        let ms: u64 = nobody.map(|span| span.until_unix_ms.saturating_sub(span.from_unix_ms)).sum();
         let requests = count_of(self.failed);
         let text = match ms {
-            0 => format!(
-                "{requests} failed within {}.",
-                duration(self.until.saturating_sub(self.from))
-            ),
-            ms => format!(
-                "Nobody led for {}: reads and writes waited, and {requests} failed.",
-                duration(ms)
-            ),
+            0 => format!("{requests} failed within {}.", duration(self.until.saturating_sub(self.from))),
+            ms => format!("Nobody led for {}: reads and writes waited, and {requests} failed.", duration(ms)),
         };
         event(self.from, text)
     }
@@ -153,11 +118,7 @@ fn outages(from: u64, samples: &SamplesByNode) -> Vec<Outage> {
                 last.until = last.until.max(until);
                 last.failed += failed;
             }
-            _ => outages.push(Outage {
-                from,
-                until,
-                failed,
-            }),
+            _ => outages.push(Outage { from, until, failed }),
         }
     }
     outages
@@ -174,10 +135,7 @@ fn restarts(marks: &[v1::Mark]) -> impl Iterator<Item = v1::Event> {
         .map(|(node, times)| {
             let text = match times.len() {
                 1 => format!("A daemon of {node} was started again."),
-                some => format!(
-                    "Daemons of {node} were started again, {} since then.",
-                    count(some, "time")
-                ),
+                some => format!("Daemons of {node} were started again, {} since then.", count(some, "time")),
             };
             event(times[0], text)
         })

@@ -21,32 +21,12 @@ pub(crate) struct Window {
     step_ms: u64,
 }
 
-pub(crate) const HOUR: Window = Window {
-    name: "1h",
-    ms: 3_600_000,
-    series: Series::TenSeconds,
-    step_ms: 20_000,
-};
+pub(crate) const HOUR: Window = Window { name: "1h", ms: 3_600_000, series: Series::TenSeconds, step_ms: 20_000 };
 const WINDOWS: [Window; 4] = [
-    Window {
-        name: "10m",
-        ms: 600_000,
-        series: Series::Seconds,
-        step_ms: 4_000,
-    },
+    Window { name: "10m", ms: 600_000, series: Series::Seconds, step_ms: 4_000 },
     HOUR,
-    Window {
-        name: "6h",
-        ms: 21_600_000,
-        series: Series::TenSeconds,
-        step_ms: 120_000,
-    },
-    Window {
-        name: "7d",
-        ms: 604_800_000,
-        series: Series::FiveMinutes,
-        step_ms: 3_600_000,
-    },
+    Window { name: "6h", ms: 21_600_000, series: Series::TenSeconds, step_ms: 120_000 },
+    Window { name: "7d", ms: 604_800_000, series: Series::FiveMinutes, step_ms: 3_600_000 },
 ];
 
 impl Window {
@@ -80,11 +60,7 @@ pub(crate) fn history(
     let told_until = told_until(window, now_ms, samples);
     let points = points(window, from, until.min(told_until), samples);
     // Seconds are too short for troubles, and only nodes that answer tell them.
-    let mut told = if window.ms < HOUR.ms {
-        hour.clone()
-    } else {
-        samples.clone()
-    };
+    let mut told = if window.ms < HOUR.ms { hour.clone() } else { samples.clone() };
     for (node, hour) in hour {
         let known = told.entry(node.clone()).or_default();
         if known.is_empty() {
@@ -94,11 +70,7 @@ pub(crate) fn history(
     let leader_changes = leader_changes(from, hour, elections);
     let marks = marks(from, now_ms, &told, names);
     // In BFT mode nobody leads, and nobody has to.
-    let leaders = if is_bft {
-        Vec::new()
-    } else {
-        leaders(from, until, &told, names)
-    };
+    let leaders = if is_bft { Vec::new() } else { leaders(from, until, &told, names) };
     v1::History {
         window: window.name.into(),
         from_unix_ms: from,
@@ -135,9 +107,7 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
         told_ms: BTreeMap<String, u64>,
     }
     let mut sums: BTreeMap<u64, Sum> = BTreeMap::new();
-    let all = samples
-        .iter()
-        .flat_map(|(node, samples)| samples.iter().map(move |sample| (node, sample)));
+    let all = samples.iter().flat_map(|(node, samples)| samples.iter().map(move |sample| (node, sample)));
     for (node, sample) in all {
         // It belongs to the step in which its span ended.
         let end = sample.at_unix_ms.saturating_sub(1);
@@ -167,11 +137,7 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
         let first = used.next().map_or(0, |(bucket, _)| *bucket);
         let last = used.next_back().map_or(first, |(bucket, _)| *bucket);
         let counts = (first..=last).map(|bucket| sum.counts.get(&bucket).copied().unwrap_or(0));
-        let write_counts = if sum.counts.is_empty() {
-            Vec::new()
-        } else {
-            counts.collect()
-        };
+        let write_counts = if sum.counts.is_empty() { Vec::new() } else { counts.collect() };
         v1::Point {
             at_unix_ms,
             reads_per_s: a_second(sum.reads),
@@ -185,12 +151,7 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
 }
 
 /// Who led, by what most nodes said at each time.
-fn leaders(
-    from: u64,
-    until: u64,
-    samples: &SamplesByNode,
-    names: &BTreeMap<u64, String>,
-) -> Vec<v1::Leadership> {
+fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64, String>) -> Vec<v1::Leadership> {
     let mut said: BTreeMap<u64, BTreeMap<u64, usize>> = BTreeMap::new();
     let spans = samples.values().flatten().map(|sample| sample.span_ms);
     let span_ms = u64::from(spans.max().unwrap_or(0));
@@ -203,16 +164,11 @@ fn leaders(
     let mut spans: Vec<v1::Leadership> = Vec::new();
     for (at, leaders) in said {
         // Of equally many, one that is known.
-        let leader = leaders
-            .into_iter()
-            .max_by_key(|(id, count)| (*count, *id > 0));
+        let leader = leaders.into_iter().max_by_key(|(id, count)| (*count, *id > 0));
         let id = leader.map_or(0, |(id, _)| id);
         let node = match id {
             0 => String::new(),
-            id => names
-                .get(&id)
-                .cloned()
-                .unwrap_or_else(|| format!("node {id}")),
+            id => names.get(&id).cloned().unwrap_or_else(|| format!("node {id}")),
         };
         let begins = at.saturating_sub(span_ms).max(from);
         match spans.last_mut() {
@@ -220,22 +176,14 @@ fn leaders(
             Some(last) if last.node == node && last.until_unix_ms >= begins => {
                 last.until_unix_ms = at;
             }
-            _ => spans.push(v1::Leadership {
-                from_unix_ms: begins,
-                until_unix_ms: at,
-                node,
-            }),
+            _ => spans.push(v1::Leadership { from_unix_ms: begins, until_unix_ms: at, node }),
         }
     }
     spans
 }
 
 /// Changes of the data's leader in the window, and the one before it; newest first.
-fn leader_changes(
-    from: u64,
-    samples: &SamplesByNode,
-    elections: &[v1::Election],
-) -> Vec<v1::LeaderChange> {
+fn leader_changes(from: u64, samples: &SamplesByNode, elections: &[v1::Election]) -> Vec<v1::LeaderChange> {
     const SHOWN_MAX: usize = 20;
     let mut changes = Vec::new();
     for (at, election) in elections.iter().enumerate() {
@@ -254,11 +202,7 @@ fn leader_changes(
             from: before.map_or_else(String::new, |before| before.leader.clone()),
             to: election.leader.clone(),
             reason: election.reason.clone(),
-            pause_ms: if is_recent {
-                longest_write_ms(samples, election.at_unix_ms)
-            } else {
-                None
-            },
+            pause_ms: if is_recent { longest_write_ms(samples, election.at_unix_ms) } else { None },
         });
         if changes.len() == SHOWN_MAX {
             break;
@@ -290,16 +234,9 @@ fn failures(from: u64, samples: &SamplesByNode) -> v1::Failures {
             *sum += count;
         }
     }
-    let items = FAILURES
-        .into_iter()
-        .zip(counts)
-        .filter(|(_, count)| *count > 0);
+    let items = FAILURES.into_iter().zip(counts).filter(|(_, count)| *count > 0);
     let mut items: Vec<v1::FailureCount> = items
-        .map(|(code, count)| v1::FailureCount {
-            code: code.as_str().into(),
-            count,
-            means: means(code).into(),
-        })
+        .map(|(code, count)| v1::FailureCount { code: code.as_str().into(), count, means: means(code).into() })
         .collect();
     items.sort_by_key(|item| std::cmp::Reverse(item.count));
     let text = match counts.iter().sum::<u64>() {
@@ -316,21 +253,15 @@ pub(super) fn count_of(requests: u64) -> String {
 /// What a failure means for clients.
 fn means(code: ErrorCode) -> &'static str {
     match code {
-        ErrorCode::NoQuorum => {
-            "Nobody led until their time was over. Nothing was done, and clients may ask again."
-        }
+        ErrorCode::NoQuorum => "Nobody led until their time was over. Nothing was done, and clients may ask again.",
         ErrorCode::NotReady => {
             "The node that was asked did not serve. Nothing was done, and clients may ask another one."
         }
-        ErrorCode::OutcomeUnknown => {
-            "Written or not: clients find out by repeating it with the same idempotency key."
-        }
+        ErrorCode::OutcomeUnknown => "Written or not: clients find out by repeating it with the same idempotency key.",
         ErrorCode::Overloaded => {
             "More was asked than can be served in good time. Nothing was done, and clients may ask again after a pause."
         }
-        ErrorCode::QuotaExceeded => {
-            "The store is as full as it may be. Delete keys, or raise storage.quota_bytes."
-        }
+        ErrorCode::QuotaExceeded => "The store is as full as it may be. Delete keys, or raise storage.quota_bytes.",
         _ => "",
     }
 }
@@ -351,11 +282,7 @@ pub(crate) fn day(now_ms: u64, samples: &SamplesByNode) -> v1::LoadCurve {
             *share = share.max(f64::from(sample.load) / 1_000.0);
         }
     }
-    v1::LoadCurve {
-        from_unix_ms: from,
-        step_ms: STEP_MS,
-        shares,
-    }
+    v1::LoadCurve { from_unix_ms: from, step_ms: STEP_MS, shares }
 }
 
 #[cfg(test)]

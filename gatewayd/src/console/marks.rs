@@ -20,12 +20,7 @@ const SLOW_SAMPLES: usize = 2;
 const DISK_WRITES_MIN: u64 = 20;
 
 /// What happened after `from`, in order. `names` of the members by id: one that was removed is asked no more, and is not down.
-pub(super) fn marks(
-    from: u64,
-    now_ms: u64,
-    samples: &SamplesByNode,
-    names: &BTreeMap<u64, String>,
-) -> Vec<v1::Mark> {
+pub(super) fn marks(from: u64, now_ms: u64, samples: &SamplesByNode, names: &BTreeMap<u64, String>) -> Vec<v1::Mark> {
     let mut marks = Vec::new();
     // Of the quickest node: a disk that was always slow is slow beside the others.
     let usual_us = samples.values().map(|samples| usual_disk_us(samples));
@@ -87,11 +82,7 @@ fn of_node(
             let over = trouble.take().filter(Trouble::is_worth_telling);
             let until = last.map(|last| last.at_unix_ms);
             marks.extend(over.map(|trouble| mark(trouble.kind, trouble.began, until)));
-            trouble = kind.map(|kind| Trouble {
-                kind,
-                began,
-                samples: 0,
-            });
+            trouble = kind.map(|kind| Trouble { kind, began, samples: 0 });
         }
         if let Some(trouble) = &mut trouble {
             trouble.samples += 1;

@@ -59,12 +59,7 @@ pub struct Console {
 
 impl Console {
     /// `board` is gatewayd's own: it remembers since when something is wrong.
-    pub fn new(
-        core: Arc<Core>,
-        boards: Arc<Boards>,
-        vitals: Arc<Vitals>,
-        board: BoardWriter,
-    ) -> Arc<Console> {
+    pub fn new(core: Arc<Core>, boards: Arc<Boards>, vitals: Arc<Vitals>, board: BoardWriter) -> Arc<Console> {
         Arc::new(Console {
             core,
             boards,
@@ -119,16 +114,10 @@ impl Console {
     fn keep(&self, found: Vec<v1::Reason>, scene: &Scene<'_>) {
         let now_ms = scene.now_ms;
         let mut by_vitals = self.by_vitals.lock();
-        let same = |one: &v1::Reason, other: &v1::Reason| {
-            (&one.code, &one.node) == (&other.code, &other.node)
-        };
+        let same = |one: &v1::Reason, other: &v1::Reason| (&one.code, &one.node) == (&other.code, &other.node);
         let held = by_vitals.drain(..).map(|(before, at)| {
             let node = before.node.as_deref().unwrap_or_default();
-            let at = if judge::has_slow_disk(scene, node) {
-                now_ms
-            } else {
-                at
-            };
+            let at = if judge::has_slow_disk(scene, node) { now_ms } else { at };
             (before, at)
         });
         let held = held.filter(|(before, at)| {
@@ -141,12 +130,7 @@ impl Console {
         by_vitals.extend(held);
     }
 
-    fn scene<'a>(
-        &self,
-        view: &ClusterView,
-        told: &'a BTreeMap<String, Told>,
-        now_ms: u64,
-    ) -> Scene<'a> {
+    fn scene<'a>(&self, view: &ClusterView, told: &'a BTreeMap<String, Told>, now_ms: u64) -> Scene<'a> {
         Scene {
             now_ms,
             unreachable: self.core.peers().unreachable(),
@@ -155,21 +139,13 @@ impl Console {
             chains: tamperlock::chains(&self.core, view),
             is_bft: self.core.is_bft(),
             requires_tls: self.core.config.tls.mode == mareedb_config::TlsMode::Required,
-            is_restoring: self
-                .core
-                .is_restoring
-                .load(std::sync::atomic::Ordering::Relaxed),
+            is_restoring: self.core.is_restoring.load(std::sync::atomic::Ordering::Relaxed),
         }
     }
 
     /// What is wrong, of all that this node knows.
     fn judge(&self, scene: &Scene<'_>, view: &ClusterView) -> Judgement {
-        let mut by_vitals: Vec<v1::Reason> = self
-            .by_vitals
-            .lock()
-            .iter()
-            .map(|(found, _)| found.clone())
-            .collect();
+        let mut by_vitals: Vec<v1::Reason> = self.by_vitals.lock().iter().map(|(found, _)| found.clone()).collect();
         // Of itself it knows at once, also before it knows any member.
         if self.boards.storage.get(Gauge::LogFull) == 1 {
             let dir = &self.core.config.server.data_dir;
@@ -203,11 +179,7 @@ impl Console {
         let config = &self.core.config.cluster;
         // A name that nobody has chosen tells nothing.
         let has_name = config.name != mareedb_config::Cluster::default().name;
-        let title = if has_name {
-            config.name.clone()
-        } else {
-            String::new()
-        };
+        let title = if has_name { config.name.clone() } else { String::new() };
         let Some(view) = self.core.view() else {
             let headline = judge::starting();
             return v1::Overview {
@@ -245,30 +217,14 @@ impl Console {
         let now_ms = wall_ms();
         self.read_elections().await;
         let hour = self.vitals.hour();
-        let samples = if window == HOUR {
-            hour.clone()
-        } else {
-            self.vitals.series(window.series, now_ms, window.ms).await
-        };
-        let day = self
-            .vitals
-            .series(Series::FiveMinutes, now_ms, DAY_MS)
-            .await;
+        let samples =
+            if window == HOUR { hour.clone() } else { self.vitals.series(window.series, now_ms, window.ms).await };
+        let day = self.vitals.series(Series::FiveMinutes, now_ms, DAY_MS).await;
         let view = self.core.view();
         let members = view.iter().flat_map(|view| &view.members);
-        let names: BTreeMap<u64, String> = members
-            .map(|member| (member.id.0, member.name.clone()))
-            .collect();
+        let names: BTreeMap<u64, String> = members.map(|member| (member.id.0, member.name.clone())).collect();
         let elections = self.elections.lock().clone();
-        let mut history = history::history(
-            window,
-            now_ms,
-            &samples,
-            &hour,
-            &elections,
-            &names,
-            self.core.is_bft(),
-        );
+        let mut history = history::history(window, now_ms, &samples, &hour, &elections, &names, self.core.is_bft());
         history.day = Some(history::day(now_ms, &day));
         history.slow = Some(slow::slowest(&self.vitals.slow(now_ms), &names));
         Ok(history)
@@ -290,11 +246,7 @@ impl Console {
         });
         let deadline = Instant::now() + ASK_LIMIT;
         let jobs = if moves {
-            let asked = self.core.change_members(
-                crate::access::Who::itself(),
-                MembersAction::Jobs,
-                deadline,
-            );
+            let asked = self.core.change_members(crate::access::Who::itself(), MembersAction::Jobs, deadline);
             let answer = timeout_at(deadline, asked).await;
             match answer {
                 Ok(Ok(answer)) => answer.jobs,

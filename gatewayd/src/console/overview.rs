@@ -1,9 +1,7 @@
 //! The cluster as it is now: one document of what the judge says and of what the nodes tell.
 
 use crate::judge::words::{bytes, duration, list, micros};
-use crate::judge::{
-    CHAIN_MISMATCH, Headline, Judgement, SILENT_MS, Scene, member_status, spare, tamperlock,
-};
+use crate::judge::{CHAIN_MISMATCH, Headline, Judgement, SILENT_MS, Scene, member_status, spare, tamperlock};
 use crate::vitals::{DISK, STEPS, load};
 use mareedb_api::values::MemberStatus;
 use mareedb_api::{SCHEMA_VERSION, v1};
@@ -43,9 +41,7 @@ pub(super) fn overview(
     headline: Headline,
 ) -> v1::Overview {
     let nodes = view.members.iter();
-    let nodes: Vec<v1::NodeOverview> = nodes
-        .map(|member| node(scene, view, judgement, member))
-        .collect();
+    let nodes: Vec<v1::NodeOverview> = nodes.map(|member| node(scene, view, judgement, member)).collect();
     let (findings, notices) = judgement.split();
     let since = findings.first().and_then(|finding| finding.since_unix_ms);
     v1::Overview {
@@ -74,10 +70,7 @@ pub(super) fn overview(
         tamperlock: Some(tamperlock(view, &scene.chains)),
         chains: scene.chains.iter().cloned().map(without_notes).collect(),
         bft: Some(crate::judge::bft::feature(view)),
-        votes: view
-            .bft
-            .is_some()
-            .then(|| crate::bft::document(view, &scene.chains)),
+        votes: view.bft.is_some().then(|| crate::bft::document(view, &scene.chains)),
         licence: crate::licence::shown(view).map_or_else(String::new, |licence| licence.summary),
     }
 }
@@ -94,9 +87,7 @@ fn without_notes(mut chain: v1::Chain) -> v1::Chain {
 
 /// Whether a duration is far from the usual one.
 fn stands_out(us: u64, usual_us: u64) -> bool {
-    usual_us > 0
-        && us > usual_us.saturating_mul(STANDS_OUT_FACTOR)
-        && us > usual_us.saturating_add(STANDS_OUT_US)
+    usual_us > 0 && us > usual_us.saturating_mul(STANDS_OUT_FACTOR) && us > usual_us.saturating_add(STANDS_OUT_US)
 }
 
 /// A number that is told; 0 stands for none.
@@ -108,12 +99,7 @@ fn leads(view: &ClusterView, id: NodeId) -> bool {
     view.groups.iter().any(|group| group.leader == Some(id))
 }
 
-fn node(
-    scene: &Scene<'_>,
-    view: &ClusterView,
-    judgement: &Judgement,
-    member: &MemberView,
-) -> v1::NodeOverview {
+fn node(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgement, member: &MemberView) -> v1::NodeOverview {
     let leads = leads(view, member.id);
     let (state, state_text) = state(scene, judgement, member, leads);
     let mut shown = v1::NodeOverview {
@@ -141,10 +127,7 @@ fn node(
     shown.data_bytes = disk.map(|disk| disk.data_bytes);
     let daemons = status.iter().flat_map(|status| &status.daemons);
     shown.daemons = daemons.map(daemon).collect();
-    if vitals
-        .full_in_s
-        .is_some_and(|seconds| seconds < DISK_FULL_S)
-    {
+    if vitals.full_in_s.is_some_and(|seconds| seconds < DISK_FULL_S) {
         shown.stands_out.push("free_bytes".into());
     }
     // What follows is true only while it tells.
@@ -185,12 +168,7 @@ fn daemon(daemon: &v1::Daemon) -> v1::DaemonOverview {
 }
 
 /// A node's state, and the same for people.
-fn state(
-    scene: &Scene<'_>,
-    judgement: &Judgement,
-    member: &MemberView,
-    leads: bool,
-) -> (&'static str, String) {
+fn state(scene: &Scene<'_>, judgement: &Judgement, member: &MemberView, leads: bool) -> (&'static str, String) {
     let text = |text: &str| text.to_owned();
     if !member.online {
         let (state, word) = match scene.unreachable.get(&member.addr) {
@@ -215,9 +193,7 @@ fn state(
         return ("unsteady", text("disk stands still"));
     }
     let wrong = judgement.wrong();
-    let about = wrong
-        .iter()
-        .find(|reason| reason.node.as_ref() == Some(&member.name));
+    let about = wrong.iter().find(|reason| reason.node.as_ref() == Some(&member.name));
     if let Some(about) = about {
         let word = match about.code.as_str() {
             "DISK_SLOW" => "slow disk",
@@ -250,10 +226,7 @@ fn load_of(scene: &Scene<'_>, view: &ClusterView) -> v1::Load {
             share: Some(f64::from(share) / 1_000.0),
             text: format!("Busiest part now: {}", load::part_text(part, node)),
         },
-        None => v1::Load {
-            share: None,
-            text: "No node has told yet".into(),
-        },
+        None => v1::Load { share: None, text: "No node has told yet".into() },
     }
 }
 
@@ -269,8 +242,7 @@ fn disk_room(scene: &Scene<'_>, view: &ClusterView) -> Option<v1::DiskRoom> {
     });
     let full = view.members.iter().find(|member| {
         let told = scene.told_lately(&member.name);
-        told.and_then(|told| told.lately.as_ref())
-            .is_some_and(|lately| lately.disk_full)
+        told.and_then(|told| told.lately.as_ref()).is_some_and(|lately| lately.disk_full)
     });
     if let Some(full) = full {
         return Some(v1::DiskRoom {
@@ -288,29 +260,16 @@ fn disk_room(scene: &Scene<'_>, view: &ClusterView) -> Option<v1::DiskRoom> {
             duration(seconds.saturating_mul(1_000)),
             format!("until {node} is full, at the growth of the last days. {free} are free there."),
         ),
-        None => (
-            format!("{free} free"),
-            format!("on {node}, the least of all. No disk fills."),
-        ),
+        None => (format!("{free} free"), format!("on {node}, the least of all. No disk fills.")),
     };
-    Some(v1::DiskRoom {
-        headline,
-        text,
-        node: node.clone(),
-        free_bytes,
-        full_in_s,
-    })
+    Some(v1::DiskRoom { headline, text, node: node.clone(), free_bytes, full_in_s })
 }
 
 fn write_path(scene: &Scene<'_>, view: &ClusterView) -> v1::WritePath {
     let shown: Vec<(usize, &str, &str)> = if scene.is_bft {
         BFT_WRITE_STEPS.into()
     } else {
-        WRITE_STEPS
-            .iter()
-            .enumerate()
-            .map(|(at, (_, title, place))| (at, *title, *place))
-            .collect()
+        WRITE_STEPS.iter().enumerate().map(|(at, (_, title, place))| (at, *title, *place)).collect()
     };
     let steps = shown.iter().map(|&(at, title, place)| v1::WriteStep {
         name: WRITE_STEPS[at].0.into(),
@@ -333,11 +292,7 @@ fn write_path(scene: &Scene<'_>, view: &ClusterView) -> v1::WritePath {
             if stands_out && worst.as_ref().is_none_or(|(most, _)| times > *most) {
                 worst = Some((times, slower(at, &member.name, us, usual_us)));
             }
-            v1::StepTime {
-                us: told(us),
-                usual_us: told(usual_us),
-                stands_out,
-            }
+            v1::StepTime { us: told(us), usual_us: told(usual_us), stands_out }
         };
         Some(v1::NodeSteps {
             node: member.name.clone(),
@@ -353,11 +308,7 @@ fn write_path(scene: &Scene<'_>, view: &ClusterView) -> v1::WritePath {
         None if has_writes => "Nothing stands out: every step takes what it usually takes.".into(),
         None => "No write was answered in the last minute.".into(),
     };
-    v1::WritePath {
-        text,
-        steps: steps.collect(),
-        nodes,
-    }
+    v1::WritePath { text, steps: steps.collect(), nodes }
 }
 
 /// What is said of a step that takes far longer than usual.
@@ -369,25 +320,17 @@ fn slower(step: usize, node: &str, us: u64, usual_us: u64) -> String {
         "disk" => format!("The disk of {node}"),
         _ => format!("Applying writes on {node}"),
     };
-    format!(
-        "{what} takes {}, {} times the usual.",
-        micros(us),
-        us / usual_us.max(1)
-    )
+    format!("{what} takes {}, {} times the usual.", micros(us), us / usual_us.max(1))
 }
 
 fn partitions(scene: &Scene<'_>, view: &ClusterView) -> v1::Partitions {
     let data = || view.groups.iter().filter(|group| !group.id.is_meta());
     let is_whole = |group: &GroupView| {
         let copies = group.replicas.iter();
-        copies
-            .filter_map(|(_, node, _)| view.member(*node))
-            .all(|member| member.online && !member.joining)
+        copies.filter_map(|(_, node, _)| view.member(*node)).all(|member| member.online && !member.joining)
     };
     let number = data().count();
-    let leaderless = data()
-        .filter(|group| group.leader.is_none() && view.bft.is_none())
-        .count();
+    let leaderless = data().filter(|group| group.leader.is_none() && view.bft.is_none()).count();
     let whole = data().filter(|group| is_whole(group)).count();
     let keys = match number {
         0 => "This node knows no partition yet.".to_owned(),
@@ -415,10 +358,7 @@ fn partitions(scene: &Scene<'_>, view: &ClusterView) -> v1::Partitions {
     } else {
         format!(" {} copies that are not online.", has(number - whole))
     };
-    v1::Partitions {
-        text: keys + &state,
-        items: data().map(|group| partition(scene, view, group)).collect(),
-    }
+    v1::Partitions { text: keys + &state, items: data().map(|group| partition(scene, view, group)).collect() }
 }
 
 fn has(partitions: usize) -> String {
@@ -443,11 +383,7 @@ fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Pa
             _ if group.leader == Some(*node) => ("leads", "leads it"),
             _ => ("follows", "copy"),
         };
-        Some(v1::Copy {
-            node: member.name.clone(),
-            state: state.into(),
-            text: format!("{word}{size}"),
-        })
+        Some(v1::Copy { node: member.name.clone(), state: state.into(), text: format!("{word}{size}") })
     });
     let leader = group.leader.and_then(|leader| view.member(leader));
     let leader = leader.map(|member| member.name.clone());
@@ -499,12 +435,7 @@ fn links(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Hearing> {
                 _ => ("silent", None),
             },
         };
-        v1::Hearing {
-            from: from.clone(),
-            to: to.clone(),
-            state: state.into(),
-            round_trip_us,
-        }
+        v1::Hearing { from: from.clone(), to: to.clone(), state: state.into(), round_trip_us }
     });
     links.collect()
 }
@@ -530,11 +461,7 @@ pub(super) fn jobs(jobs: &[v1::Job]) -> Vec<v1::Progress> {
             text.push(format!("waits for {}", job.waits_for));
         }
         let text: Vec<&str> = text.iter().map(String::as_str).collect();
-        v1::Progress {
-            headline: format!("{} {what}", job.node),
-            text: list(&text),
-            share,
-        }
+        v1::Progress { headline: format!("{} {what}", job.node), text: list(&text), share }
     });
     jobs.collect()
 }
@@ -549,27 +476,16 @@ mod tests {
     #[test]
     fn a_node_that_was_removed_has_no_disk_and_no_load() {
         let told = |free_bytes: u64, load: u32| {
-            let mut told = Told {
-                at_ms: 1_700_000_000_000,
-                ..Told::default()
-            };
+            let mut told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
             told.vitals.status = Some(v1::NodeStatusResponse {
-                disk: Some(v1::Disk {
-                    free_bytes,
-                    ..v1::Disk::default()
-                }),
+                disk: Some(v1::Disk { free_bytes, ..v1::Disk::default() }),
                 ..v1::NodeStatusResponse::default()
             });
-            told.vitals.lately = Some(v1::Sample {
-                load,
-                ..v1::Sample::default()
-            });
+            told.vitals.lately = Some(v1::Sample { load, ..v1::Sample::default() });
             told
         };
-        let told = BTreeMap::from([
-            ("node1".into(), told(9_000_000_000, 100)),
-            ("removed".into(), told(1_000_000, 900)),
-        ]);
+        let told =
+            BTreeMap::from([("node1".into(), told(9_000_000_000, 100)), ("removed".into(), told(1_000_000, 900))]);
         let scene = Scene {
             now_ms: 1_700_000_000_000,
             unreachable: BTreeMap::new(),

@@ -22,10 +22,7 @@ pub(super) struct Since {
 impl Since {
     pub(super) fn new(board: BoardWriter) -> Since {
         let known: Option<Vec<(Finding, u64)>> = board.reader().read(Cell::Findings);
-        Since {
-            board,
-            known: Mutex::new(known.into_iter().flatten().collect()),
-        }
+        Since { board, known: Mutex::new(known.into_iter().flatten().collect()) }
     }
 
     /// Sets since when each finding holds.
@@ -41,9 +38,7 @@ impl Since {
             let node = reason.node.as_deref();
             let member = node.and_then(|node| view.member_named(node));
             // It went down when it fell silent, not when that was noticed.
-            let silent_ms = member
-                .filter(|member| !member.online)
-                .and_then(|member| member.last_contact_ms);
+            let silent_ms = member.filter(|member| !member.online).and_then(|member| member.last_contact_ms);
             let now = now_ms.saturating_sub(silent_ms.unwrap_or(0));
             let since = known.entry(finding(reason)).or_insert(now);
             // A wall clock that was set back must not date a trouble after now.
@@ -63,10 +58,7 @@ impl Since {
         let before: Option<Vec<(Finding, u64)>> = self.board.reader().read(Cell::Findings);
         let before = before.unwrap_or_default();
         if known.len() != before.len()
-            || known
-                .iter()
-                .zip(&before)
-                .any(|(now, before)| (now.0, now.1) != (&before.0, &before.1))
+            || known.iter().zip(&before).any(|(now, before)| (now.0, now.1) != (&before.0, &before.1))
         {
             self.board.put(Cell::Findings, &known);
         }

@@ -18,9 +18,7 @@ pub(super) fn slowest(parts: &Parts, names: &BTreeMap<u64, String>) -> v1::SlowR
         let nodes = parts.iter();
         nodes.flat_map(|(node, parts)| parts.iter().map(move |part| (node, part)))
     };
-    let mut asked: Vec<(&String, &v1::SlowPart)> = all()
-        .filter(|(_, part)| !part.operation.is_empty())
-        .collect();
+    let mut asked: Vec<(&String, &v1::SlowPart)> = all().filter(|(_, part)| !part.operation.is_empty()).collect();
     // Who waited for a leader is among the failed requests, and would hide the slow ones.
     asked.retain(|(_, part)| {
         let waited = part.steps.iter().filter(|step| step.name == "leader");
@@ -35,14 +33,9 @@ pub(super) fn slowest(parts: &Parts, names: &BTreeMap<u64, String>) -> v1::SlowR
                 && (part.session, part.number) == (asked.session, asked.number)
         })
     };
-    let items: Vec<v1::SlowRequest> = asked
-        .into_iter()
-        .map(|(node, part)| request(node, part, led(part), names))
-        .collect();
-    v1::SlowRequests {
-        text: in_common(&items),
-        items,
-    }
+    let items: Vec<v1::SlowRequest> =
+        asked.into_iter().map(|(node, part)| request(node, part, led(part), names)).collect();
+    v1::SlowRequests { text: in_common(&items), items }
 }
 
 fn request(
@@ -55,10 +48,7 @@ fn request(
     let shown = |of: &str, step: &v1::PartStep, began_us: u64| {
         let at = match step.node {
             0 => of.to_owned(),
-            id => names
-                .get(&id)
-                .cloned()
-                .unwrap_or_else(|| format!("node {id}")),
+            id => names.get(&id).cloned().unwrap_or_else(|| format!("node {id}")),
         };
         v1::SlowStep {
             node: at,
@@ -84,11 +74,7 @@ fn request(
                 steps.push(way(format!("{node} to {leader}"), step.from_us, way_us / 2));
                 steps.extend(led.steps.iter().map(|step| shown(leader, step, began_us)));
                 let back_us = began_us + led.took_us;
-                steps.push(way(
-                    format!("{leader} to {node}"),
-                    back_us,
-                    way_us - way_us / 2,
-                ));
+                steps.push(way(format!("{leader} to {node}"), back_us, way_us - way_us / 2));
             }
             None => steps.push(shown(node, step, 0)),
         }
@@ -182,12 +168,7 @@ mod tests {
     use super::*;
 
     fn step(name: &str, node: u64, from_us: u64, took_us: u64) -> v1::PartStep {
-        v1::PartStep {
-            name: name.into(),
-            node,
-            from_us,
-            took_us,
-        }
+        v1::PartStep { name: name.into(), node, from_us, took_us }
     }
 
     #[test]
@@ -213,28 +194,15 @@ mod tests {
             ],
             ..v1::SlowPart::default()
         };
-        let other = v1::SlowPart {
-            number: 4,
-            ..led.clone()
-        };
-        let parts = Parts::from([
-            ("node1".into(), vec![other, led]),
-            ("node2".into(), vec![asked]),
-        ]);
+        let other = v1::SlowPart { number: 4, ..led.clone() };
+        let parts = Parts::from([("node1".into(), vec![other, led]), ("node2".into(), vec![asked])]);
         let names = BTreeMap::from([(1, "node1".into()), (3, "node3".into())]);
         let slow = slowest(&parts, &names);
         assert_eq!(slow.items.len(), 1);
         let request = &slow.items[0];
-        assert_eq!(
-            (&*request.node, &*request.cause),
-            ("node2", "disk of node1")
-        );
+        assert_eq!((&*request.node, &*request.cause), ("node2", "disk of node1"));
         assert!(request.cause_share > 0.9);
-        let shown: Vec<_> = request
-            .steps
-            .iter()
-            .map(|step| (&*step.node, &*step.step, step.from_us))
-            .collect();
+        let shown: Vec<_> = request.steps.iter().map(|step| (&*step.node, &*step.step, step.from_us)).collect();
         assert_eq!(
             shown,
             [
@@ -251,11 +219,8 @@ mod tests {
 
     #[test]
     fn a_common_cause_is_told() {
-        let item = |cause: &str| v1::SlowRequest {
-            cause: cause.into(),
-            cause_share: 0.9,
-            ..v1::SlowRequest::default()
-        };
+        let item =
+            |cause: &str| v1::SlowRequest { cause: cause.into(), cause_share: 0.9, ..v1::SlowRequest::default() };
         let items = ["disk of a", "disk of a", "disk of a", "applied on b"].map(item);
         assert_eq!(in_common(&items), "3 of the 4 slowest: disk of a.");
         assert!(in_common(&items[2..]).starts_with("Nothing in common"));

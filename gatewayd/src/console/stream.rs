@@ -109,8 +109,7 @@ impl Console {
         let receiver = self.viewers.shown.subscribe();
         if self.viewers.shown.receiver_count() > VIEWERS_MAX {
             let what = format!("{VIEWERS_MAX} others look at the cluster through this node");
-            let remedy =
-                "Look through another node, or ask for /v1/cluster/overview every few seconds.";
+            let remedy = "Look through another node, or ask for /v1/cluster/overview every few seconds.";
             return Err(ApiError::new(ErrorCode::Overloaded, what).with_remedy(remedy));
         }
         let is_old = self.viewers.shown.borrow().is_old();
@@ -128,10 +127,7 @@ impl Console {
 /// The next events of a viewer that has got the state `seen`, and a history up to `history_seen`.
 async fn next_events(
     (mut receiver, seen, history_seen): (watch::Receiver<Shown>, u64, u64),
-) -> Option<(
-    Result<Bytes, Infallible>,
-    (watch::Receiver<Shown>, u64, u64),
-)> {
+) -> Option<(Result<Bytes, Infallible>, (watch::Receiver<Shown>, u64, u64))> {
     let is_new = |shown: &Shown| shown.has_ended || shown.number > seen;
     let shown = receiver.wait_for(is_new).await.ok()?.clone();
     if shown.has_ended {

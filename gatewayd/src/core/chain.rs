@@ -45,11 +45,7 @@ impl Core {
     }
 
     /// Has the voters sign a head that covers all writes that were acknowledged before this call.
-    pub(crate) async fn ask_checkpoint(
-        &self,
-        group: GroupId,
-        deadline: Instant,
-    ) -> Result<ChainReply, ApiError> {
+    pub(crate) async fn ask_checkpoint(&self, group: GroupId, deadline: Instant) -> Result<ChainReply, ApiError> {
         let checkpoint = |min_index| ChainCall::Checkpoint { min_index };
         let attempt = || self.call_by_read_index(group, checkpoint);
         self.repeat(attempt, Effect::Reads, deadline).await
@@ -94,11 +90,7 @@ impl Core {
     /// Proposes a seal, and returns the size of the chain with its leaf. One that is proposed twice is two seals, which does no harm.
     ///
     /// Only for a group that has a chain: in any other one a node of an older release would end on this command.
-    pub(crate) async fn propose_seal(
-        &self,
-        group: GroupId,
-        deadline: Instant,
-    ) -> Result<u64, ApiError> {
+    pub(crate) async fn propose_seal(&self, group: GroupId, deadline: Instant) -> Result<u64, ApiError> {
         let connected_at = self.pauses.connection();
         let attempt = || async move {
             let command = encode_command(&Command::Seal);

@@ -12,12 +12,8 @@ use mareedb_ipc::wire::view::{ClusterView, GroupView};
 
 /// Names the members that are down, and a quarantine that keeps this node from leading.
 pub(super) fn no_leader(view: &ClusterView, group: &GroupView) -> String {
-    let down: Vec<&str> = view
-        .members
-        .iter()
-        .filter(|member| !member.online)
-        .map(|member| member.name.as_str())
-        .collect();
+    let down: Vec<&str> =
+        view.members.iter().filter(|member| !member.online).map(|member| member.name.as_str()).collect();
     let mut why = if down.is_empty() {
         format!("{} has no leader at this moment", group.id)
     } else {
@@ -65,10 +61,7 @@ pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
             AttemptError::NotProposed(ErrorCode::NotReady, message)
         }
         ReadError::Compacted { oldest } => {
-            let message = format!(
-                "{message}, of {}",
-                mareedb_api::time::show(oldest.unix_ms())
-            );
+            let message = format!("{message}, of {}", mareedb_api::time::show(oldest.unix_ms()));
             AttemptError::Final(ApiError::new(ErrorCode::RevisionCompacted, message))
         }
         // Another node may have given the revision; it is applied here in a moment.
@@ -80,9 +73,7 @@ pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
             let remedy = "Read a smaller range, or put the time into the keys and read with the order key_descending.";
             AttemptError::Final(ApiError::bad_request(message).with_remedy(remedy))
         }
-        ReadError::KeyTooLarge { .. } => {
-            AttemptError::Final(ApiError::new(ErrorCode::KeyTooLarge, message))
-        }
+        ReadError::KeyTooLarge { .. } => AttemptError::Final(ApiError::new(ErrorCode::KeyTooLarge, message)),
     }
 }
 
@@ -91,8 +82,9 @@ pub(crate) fn inquiry_error(error: InquiryError) -> ApiError {
     match error {
         InquiryError::Read(error) => read_error(error, true).into_api_error(),
         InquiryError::Quarantined(cause) => quarantined(&cause, true),
-        InquiryError::PinLost => ApiError::new(ErrorCode::RevisionCompacted, error.to_string())
-            .with_remedy("Begin the backup anew."),
+        InquiryError::PinLost => {
+            ApiError::new(ErrorCode::RevisionCompacted, error.to_string()).with_remedy("Begin the backup anew.")
+        }
     }
 }
 
@@ -111,24 +103,16 @@ fn not_empty() -> ApiError {
 
 /// The error for a lease that has ended, or never was.
 pub(crate) fn lease_unknown(lease: u64) -> ApiError {
-    ApiError::new(
-        ErrorCode::NotFound,
-        format!("the lease {lease} has ended, or never was"),
-    )
-    .with_remedy("Grant a new one. What was held under the old one is lost; nothing was written.")
+    ApiError::new(ErrorCode::NotFound, format!("the lease {lease} has ended, or never was"))
+        .with_remedy("Grant a new one. What was held under the old one is lost; nothing was written.")
 }
 
 /// The error of a node whose copy is in quarantine, for this cause.
 pub(super) fn quarantined(cause: &str, is_bft: bool) -> ApiError {
     let why = format!("this node's copy is in quarantine: {}", bounded(cause));
-    let forwards = if is_bft {
-        ""
-    } else {
-        "; writes and linearizable reads are forwarded by this one, too"
-    };
-    ApiError::new(ErrorCode::NotReady, why).with_remedy(format!(
-        "Ask another node{forwards}. maree-db-cli tamperlock status shows how it heals."
-    ))
+    let forwards = if is_bft { "" } else { "; writes and linearizable reads are forwarded by this one, too" };
+    ApiError::new(ErrorCode::NotReady, why)
+        .with_remedy(format!("Ask another node{forwards}. maree-db-cli tamperlock status shows how it heals."))
 }
 
 pub(super) fn chain_error(error: ChainError) -> AttemptError {
@@ -145,10 +129,9 @@ pub(super) fn chain_error(error: ChainError) -> AttemptError {
             ErrorCode::NotFound,
             "Ask for no more than a checkpoint of this cluster covers. If one has covered it, history is lost: see docs/tamperlock.md.",
         ),
-        ChainError::NoSuchWrite => (
-            ErrorCode::NotFound,
-            "Give the revision that the write was answered with, and the group of its key.",
-        ),
+        ChainError::NoSuchWrite => {
+            (ErrorCode::NotFound, "Give the revision that the write was answered with, and the group of its key.")
+        }
         ChainError::Pruned { .. } => (
             ErrorCode::RevisionCompacted,
             "Use the receipt or checkpoint that was kept then. storage.proofs_bytes says how many leaves a node keeps; sizes that are multiples of 256 can be compared for ever.",
@@ -165,32 +148,22 @@ pub(super) fn chain_error(error: ChainError) -> AttemptError {
 
 pub(super) fn refusal(outcome: Outcome) -> ApiError {
     match outcome {
-        Outcome::IdempotencyKeyReused => ApiError::new(
-            ErrorCode::IdempotencyKeyReused,
-            "the idempotency key was used for another request",
-        ),
-        Outcome::IdempotencyKeysExhausted => ApiError::new(
-            ErrorCode::Overloaded,
-            "too many live idempotency keys (limits.idempotency_keys_max)",
-        ),
-        Outcome::QuotaExceeded => ApiError::new(
-            ErrorCode::QuotaExceeded,
-            "the data would grow beyond storage.quota_bytes",
-        ),
+        Outcome::IdempotencyKeyReused => {
+            ApiError::new(ErrorCode::IdempotencyKeyReused, "the idempotency key was used for another request")
+        }
+        Outcome::IdempotencyKeysExhausted => {
+            ApiError::new(ErrorCode::Overloaded, "too many live idempotency keys (limits.idempotency_keys_max)")
+        }
+        Outcome::QuotaExceeded => {
+            ApiError::new(ErrorCode::QuotaExceeded, "the data would grow beyond storage.quota_bytes")
+        }
         Outcome::LeaseUnknown { lease } => lease_unknown(lease),
         Outcome::Restoring => restoring(),
         Outcome::NotEmpty => not_empty(),
         Outcome::Invalid { message } => ApiError::bad_request(message),
-        Outcome::Unsupported => {
-            ApiError::new(ErrorCode::Unsupported, "the command is not supported")
-        }
+        Outcome::Unsupported => ApiError::new(ErrorCode::Unsupported, "the command is not supported"),
         // A copy was applied, and its outcome dropped: only possible after the deadline.
-        Outcome::BelowLowWater => {
-            ApiError::new(ErrorCode::OutcomeUnknown, "the request was given up")
-        }
-        other => ApiError::new(
-            ErrorCode::OutcomeUnknown,
-            format!("unexpected outcome {other:?}"),
-        ),
+        Outcome::BelowLowWater => ApiError::new(ErrorCode::OutcomeUnknown, "the request was given up"),
+        other => ApiError::new(ErrorCode::OutcomeUnknown, format!("unexpected outcome {other:?}")),
     }
 }

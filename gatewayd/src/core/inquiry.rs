@@ -23,10 +23,7 @@ pub(crate) enum Fresh {
 
 /// The error for the answer to another question. Both daemons are one executable.
 pub(crate) fn unexpected_answer() -> ApiError {
-    ApiError::new(
-        ErrorCode::NotReady,
-        "storaged has answered another question",
-    )
+    ApiError::new(ErrorCode::NotReady, "storaged has answered another question")
 }
 
 impl Core {
@@ -38,15 +35,14 @@ impl Core {
                 return Ok(());
             }
             let is_old = |version: &str| !version.is_empty() && !is_release(version, 0, 2);
-            let is_upgraded = view.as_ref().is_some_and(|view| {
-                view.can_finalize || view.members.iter().any(|it| is_old(&it.version))
-            });
+            let is_upgraded = view
+                .as_ref()
+                .is_some_and(|view| view.can_finalize || view.members.iter().any(|it| is_old(&it.version)));
             let is_late = Instant::now() >= deadline;
             if is_upgraded || (is_late && view.is_some_and(|view| view.ready)) {
                 let why = "this needs an upgrade that is finished, and this cluster's is not; nothing was done";
-                return Err(ApiError::new(ErrorCode::Unsupported, why).with_remedy(
-                    "When all nodes run this release and are up: maree-db-cli cluster finalize.",
-                ));
+                return Err(ApiError::new(ErrorCode::Unsupported, why)
+                    .with_remedy("When all nodes run this release and are up: maree-db-cli cluster finalize."));
             }
             if is_late {
                 return Err(self.not_ready());
@@ -62,17 +58,9 @@ impl Core {
         fresh: Fresh,
         deadline: Instant,
     ) -> Result<Answer, ApiError> {
-        let mut last_error = ApiError::new(
-            ErrorCode::NotReady,
-            "this node's copy did not answer in time",
-        );
+        let mut last_error = ApiError::new(ErrorCode::NotReady, "this node's copy did not answer in time");
         while Instant::now() < deadline {
-            match timeout_at(
-                deadline,
-                self.try_inquiry(question.clone(), fresh, deadline),
-            )
-            .await
-            {
+            match timeout_at(deadline, self.try_inquiry(question.clone(), fresh, deadline)).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(AttemptError::Final(error))) => return Err(error),
                 Ok(Err(AttemptError::Uncertain)) | Err(_) => {}
@@ -83,12 +71,7 @@ impl Core {
         Err(last_error)
     }
 
-    async fn try_inquiry(
-        &self,
-        question: Question,
-        fresh: Fresh,
-        deadline: Instant,
-    ) -> Result<Answer, AttemptError> {
+    async fn try_inquiry(&self, question: Question, fresh: Fresh, deadline: Instant) -> Result<Answer, AttemptError> {
         if self.lacks_data() {
             return Err(AttemptError::Final(self.not_ready()));
         }
@@ -100,40 +83,22 @@ impl Core {
             }
             let index = pin!(async { Ok(self.read_indexes.ask(group, &leader).await?) });
             // LIN-1
-            min_index = self
-                .unless_leader_changes(group, &leader, index)
-                .await?
-                .map_err(consensus_error)?;
+            min_index = self.unless_leader_changes(group, &leader, index).await?.map_err(consensus_error)?;
         }
-        let answer = self.calls.inquire(
-            Inquiry {
-                group,
-                min_index,
-                question,
-            },
-            deadline,
-            false,
-        );
-        answer
-            .await
-            .map_err(consensus_error)?
-            .map_err(|error| match error {
-                InquiryError::Read(
-                    ReadError::NotApplied
-                    | ReadError::NoReplica(_)
-                    | ReadError::Storage(_)
-                    | ReadError::FutureRevision { .. },
-                ) => AttemptError::NotProposed(ErrorCode::NotReady, error.to_string()),
-                error => AttemptError::Final(inquiry_error(error)),
-            })
+        let answer = self.calls.inquire(Inquiry { group, min_index, question }, deadline, false);
+        answer.await.map_err(consensus_error)?.map_err(|error| match error {
+            InquiryError::Read(
+                ReadError::NotApplied
+                | ReadError::NoReplica(_)
+                | ReadError::Storage(_)
+                | ReadError::FutureRevision { .. },
+            ) => AttemptError::NotProposed(ErrorCode::NotReady, error.to_string()),
+            error => AttemptError::Final(inquiry_error(error)),
+        })
     }
 
     /// How far this node's replica is.
-    pub(crate) async fn replica_status(
-        &self,
-        fresh: Fresh,
-        deadline: Instant,
-    ) -> Result<ReplicaStatus, ApiError> {
+    pub(crate) async fn replica_status(&self, fresh: Fresh, deadline: Instant) -> Result<ReplicaStatus, ApiError> {
         match self.inquire(Question::Status, fresh, deadline).await? {
             Answer::Status(status) => Ok(status),
             _ => Err(unexpected_answer()),
@@ -153,7 +118,8 @@ impl Core {
                 return Ok(status);
             }
             if self.is_bft() && status.level > 0 {
-                let why = "this cluster was formed in BFT mode by a build without watches, and its level cannot be raised";
+                let why =
+                    "this cluster was formed in BFT mode by a build without watches, and its level cannot be raised";
                 let remedy = "Take a backup, and restore it into a new cluster.";
                 return Err(ApiError::new(ErrorCode::Unsupported, why).with_remedy(remedy));
             }
@@ -163,7 +129,6 @@ impl Core {
 
     /// Whether this node leads the data group. In BFT mode each one does, while there is a quorum.
     pub(crate) fn leads_data(&self) -> bool {
-        self.leader_of(FIRST_DATA_GROUP)
-            .is_ok_and(|leader| leader == super::Leader::Here)
+        self.leader_of(FIRST_DATA_GROUP).is_ok_and(|leader| leader == super::Leader::Here)
     }
 }

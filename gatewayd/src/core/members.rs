@@ -42,9 +42,9 @@ fn check_addr(action: &MembersAction) -> Result<(), ApiError> {
     let MembersAction::Add { addr, .. } = action else {
         return Ok(());
     };
-    let is_valid = addr.parse::<Authority>().is_ok_and(|parsed| {
-        !parsed.host().is_empty() && !addr.contains('@') && parsed.port_u16() > Some(0)
-    });
+    let is_valid = addr
+        .parse::<Authority>()
+        .is_ok_and(|parsed| !parsed.host().is_empty() && !addr.contains('@') && parsed.port_u16() > Some(0));
     if is_valid {
         return Ok(());
     }
@@ -68,9 +68,7 @@ fn to_response(jobs: Vec<Job>) -> v1::JobsResponse {
         done_bytes: job.done_bytes,
         total_bytes: job.total_bytes,
     };
-    v1::JobsResponse {
-        jobs: jobs.into_iter().map(job).collect(),
-    }
+    v1::JobsResponse { jobs: jobs.into_iter().map(job).collect() }
 }
 
 /// The refusal that says that a change has been made, if it comes after an attempt without an answer; `None`: none does. `view`: from before the first
@@ -107,11 +105,7 @@ impl Core {
         deadline: Instant,
     ) -> Result<v1::JobsResponse, ApiError> {
         check_addr(&action)?;
-        let mut request = MembersRequest {
-            by: who.does(&action),
-            wait_ms: 0,
-            action,
-        };
+        let mut request = MembersRequest { by: who.does(&action), wait_ms: 0, action };
         let when_done = refusal_when_done(&request.action, self.view().as_deref());
         // Whether an attempt without an answer may have begun it.
         let mut uncertain = false;
@@ -126,9 +120,7 @@ impl Core {
                 Ok(Err(error)) if uncertain && Some(error.kind) == when_done => {
                     return Ok(to_response(Vec::new()));
                 }
-                Ok(Err(error))
-                    if !matches!(error.kind, RefusalKind::NotLeader | RefusalKind::NotReady) =>
-                {
+                Ok(Err(error)) if !matches!(error.kind, RefusalKind::NotLeader | RefusalKind::NotReady) => {
                     // That attempt may have made it, before somebody else's change.
                     if uncertain && matches!(request.action, MembersAction::SetPolicy { .. }) {
                         return Err(ApiError::new(
@@ -158,17 +150,9 @@ impl Core {
         }
     }
 
-    async fn ask_leader(
-        &self,
-        request: &MembersRequest,
-        deadline: Instant,
-    ) -> Result<MembersReply, AttemptError> {
+    async fn ask_leader(&self, request: &MembersRequest, deadline: Instant) -> Result<MembersReply, AttemptError> {
         let reply = async {
-            let leader = if self.is_bft() {
-                Leader::Here
-            } else {
-                self.leader_of(META_GROUP)?
-            };
+            let leader = if self.is_bft() { Leader::Here } else { self.leader_of(META_GROUP)? };
             match leader {
                 Leader::Here => Ok(self.calls.members(request.clone()).await),
                 Leader::At(_, addr) => {
@@ -191,10 +175,7 @@ impl Core {
         let mut members = view.iter().flat_map(|view| &view.members);
         match members.find(|member| member.addr == addr) {
             Some(old) if !old.version.is_empty() && !is_release(&old.version, 0, 2) => {
-                let what = format!(
-                    "{} runs {}, which does not know this",
-                    old.name, old.version
-                );
+                let what = format!("{} runs {}, which does not know this", old.name, old.version);
                 let error = ApiError::new(ErrorCode::PreconditionFailed, what);
                 let remedy = "Upgrade it first. If it leads: maree-db-cli cluster transfer-leadership moves that to an upgraded node.";
                 Err(AttemptError::Final(error.with_remedy(remedy)))
@@ -207,30 +188,18 @@ impl Core {
     ///
     /// # Errors
     /// There is no such member, it does not answer, or the others could not go on without it.
-    pub async fn drain(
-        &self,
-        name: &str,
-        drains: bool,
-        dry_run: bool,
-        deadline: Instant,
-    ) -> Result<(), ApiError> {
+    pub async fn drain(&self, name: &str, drains: bool, dry_run: bool, deadline: Instant) -> Result<(), ApiError> {
         let view = self.view().filter(|view| !view.members.is_empty());
         let view = view.ok_or_else(|| self.not_ready())?;
         let member = view.member_named(name).ok_or_else(|| no_member(name))?;
         let id = member.id;
         let knows_voters = |group: &GroupView| group.replicas.iter().any(|(.., votes)| *votes);
         if self.is_bft() && !dry_run && view.me.id != Some(id) {
-            let why = format!(
-                "in BFT mode a node takes orders from its own operator alone, and this is {}",
-                view.me.name
-            );
-            return Err(ApiError::new(ErrorCode::Forbidden, why)
-                .with_remedy(format!("Run the command on {name}.")));
+            let why =
+                format!("in BFT mode a node takes orders from its own operator alone, and this is {}", view.me.name);
+            return Err(ApiError::new(ErrorCode::Forbidden, why).with_remedy(format!("Run the command on {name}.")));
         }
-        if drains
-            && !((view.groups.len() > 1 || view.bft.is_some())
-                && view.groups.iter().all(knows_voters))
-        {
+        if drains && !((view.groups.len() > 1 || view.bft.is_some()) && view.groups.iter().all(knows_voters)) {
             let why = format!("{} does not know yet who votes", view.me.name);
             return Err(ApiError::new(ErrorCode::NotReady, why).with_remedy("Ask another node."));
         }
@@ -251,11 +220,7 @@ impl Core {
             return Ok(());
         }
         // Afterwards it is looked at once more.
-        let latest = if drains {
-            deadline - REPORTED
-        } else {
-            deadline
-        };
+        let latest = if drains { deadline - REPORTED } else { deadline };
         loop {
             let asked = self.set_drained(&view, member, drains, deadline).await;
             if let Err(AttemptError::Final(error)) = asked {
@@ -263,17 +228,11 @@ impl Core {
             }
             let is_done = self.view().is_some_and(|view| {
                 let leads = view.groups.iter().any(|group| group.leader == Some(id));
-                let shown = view
-                    .member(id)
-                    .is_some_and(|member| member.draining == drains);
+                let shown = view.member(id).is_some_and(|member| member.draining == drains);
                 shown && !(drains && leads)
             });
             if asked.is_ok() && is_done {
-                return if drains {
-                    self.stay_drained(&view, member, deadline).await
-                } else {
-                    Ok(())
-                };
+                return if drains { self.stay_drained(&view, member, deadline).await } else { Ok(()) };
             }
             if Instant::now() >= latest {
                 let why = match asked {
@@ -305,19 +264,16 @@ impl Core {
 
     /// Takes a drain back if others were drained at the same moment, and too few are left. Each of two such drains is shown by then to who waits for the
     /// other one.
-    async fn stay_drained(
-        &self,
-        view: &ClusterView,
-        member: &MemberView,
-        deadline: Instant,
-    ) -> Result<(), ApiError> {
+    async fn stay_drained(&self, view: &ClusterView, member: &MemberView, deadline: Instant) -> Result<(), ApiError> {
         tokio::time::sleep(REPORTED).await;
         let Some(why) = self.view().and_then(|now| self.why_needed(&now, member.id)) else {
             return Ok(());
         };
         let taken_back = self.set_drained(view, member, false, deadline).await;
         let remedy = match taken_back {
-            Ok(()) => "Another one was drained, or went down, at the same moment. Drain one after the other.".to_owned(),
+            Ok(()) => {
+                "Another one was drained, or went down, at the same moment. Drain one after the other.".to_owned()
+            }
             Err(_) => format!("It is drained all the same: maree-db-cli cluster undrain {}.", member.name),
         };
         Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy))
@@ -329,10 +285,10 @@ impl Core {
             let member = view.member(*node).filter(|_| *node != id);
             member.is_some_and(|member| {
                 let has_data = member.lag_ms.is_none_or(|lag| lag <= LAGGING_MS);
-                let is_sound = view.bft.as_ref().is_none_or(|bft| {
-                    bft.validator(member.id)
-                        .is_some_and(crate::judge::bft::is_sound)
-                });
+                let is_sound = view
+                    .bft
+                    .as_ref()
+                    .is_none_or(|bft| bft.validator(member.id).is_some_and(crate::judge::bft::is_sound));
                 member.online
                     && !member.disk_stalled
                     && !member.draining
@@ -343,18 +299,13 @@ impl Core {
         };
         let needs = |group: &&GroupView| {
             let voters = group.replicas.iter().filter(|(.., votes)| *votes);
-            let (there, total): (Vec<&(ReplicaId, NodeId, bool)>, usize) = (
-                voters.clone().filter(|(_, node, _)| able(node)).collect(),
-                voters.count(),
-            );
+            let (there, total): (Vec<&(ReplicaId, NodeId, bool)>, usize) =
+                (voters.clone().filter(|(_, node, _)| able(node)).collect(), voters.count());
             there.len() < view.bft.as_ref().map_or(total / 2 + 1, |bft| bft.quorum)
         };
         view.groups.iter().find(needs).map(|group| {
             let name = view.member(id).map_or("it", |member| member.name.as_str());
-            format!(
-                "without {name} too few members could acknowledge writes ({})",
-                group.id
-            )
+            format!("without {name} too few members could acknowledge writes ({})", group.id)
         })
     }
 }
@@ -368,10 +319,7 @@ mod tests {
     fn what_was_so_before_is_nobodys_work() {
         let view = view(1, 1);
         let when_done = |action| refusal_when_done(&action, Some(&view));
-        let remove = |name: &str| MembersAction::Remove {
-            name: name.into(),
-            force: true,
-        };
+        let remove = |name: &str| MembersAction::Remove { name: name.into(), force: true };
         assert_eq!(when_done(remove("node2")), Some(RefusalKind::NotFound));
         assert_eq!(when_done(remove("nodel")), None, "a slip of the pen");
         let add = |addr: &str, replaces: &str| MembersAction::Add {

@@ -53,8 +53,7 @@ const LARGEST_BODIES: usize = 16;
 const LARGEST_ANSWERS: usize = 32;
 
 /// Remedy of a drained node.
-const UNDRAIN: &str =
-    "Ask another node. maree-db-cli cluster undrain NAME, or a restart of the node, ends it.";
+const UNDRAIN: &str = "Ask another node. maree-db-cli cluster undrain NAME, or a restart of the node, ends it.";
 
 pub(crate) fn about_to_stop() -> ApiError {
     let why = "this node is about to stop";
@@ -129,9 +128,7 @@ impl AttemptError {
     fn into_api_error(self) -> ApiError {
         match self {
             AttemptError::NotProposed(code, why) => ApiError::new(code, why),
-            AttemptError::Uncertain => {
-                ApiError::new(ErrorCode::OutcomeUnknown, "the leader did not answer")
-            }
+            AttemptError::Uncertain => ApiError::new(ErrorCode::OutcomeUnknown, "the leader did not answer"),
             AttemptError::NotApplied { newest } => ApiError::new(
                 ErrorCode::NotReady,
                 format!("nothing newer than revision {newest} has been applied on this node"),
@@ -145,10 +142,9 @@ impl AttemptError {
 impl From<CallError> for AttemptError {
     fn from(why: CallError) -> AttemptError {
         match why {
-            CallError::NotSent => AttemptError::NotProposed(
-                ErrorCode::NoQuorum,
-                "this node has no connection to the leader".into(),
-            ),
+            CallError::NotSent => {
+                AttemptError::NotProposed(ErrorCode::NoQuorum, "this node has no connection to the leader".into())
+            }
             CallError::Lost => AttemptError::Uncertain,
         }
     }
@@ -156,12 +152,7 @@ impl From<CallError> for AttemptError {
 
 impl Core {
     /// Takes all limits from the configuration.
-    pub fn new(
-        calls: Arc<Calls>,
-        peers: Arc<Peers>,
-        sessions: Arc<Sessions>,
-        config: Config,
-    ) -> Arc<Core> {
+    pub fn new(calls: Arc<Calls>, peers: Arc<Peers>, sessions: Arc<Sessions>, config: Config) -> Arc<Core> {
         peers.tls.configure(&config);
         if config.cluster.bft_mode {
             peers.forward_nothing();
@@ -255,30 +246,22 @@ impl Core {
         if self.is_bft() {
             return Ok(());
         }
-        let error = ApiError::new(
-            ErrorCode::Unsupported,
-            format!("{what} need BFT mode, and this cluster is in Raft mode"),
-        );
-        Err(error.with_remedy(
-            "See docs/bft.md. In Raft mode a receipt proves a write: docs/receipts.md.",
-        ))
+        let error =
+            ApiError::new(ErrorCode::Unsupported, format!("{what} need BFT mode, and this cluster is in Raft mode"));
+        Err(error.with_remedy("See docs/bft.md. In Raft mode a receipt proves a write: docs/receipts.md."))
     }
 
     /// A hash of the groups' leaders, to notice changes.
     pub fn leaders_hash(&self) -> u64 {
         let view = self.view();
         let groups = view.iter().flat_map(|view| &view.groups);
-        groups
-            .filter_map(|group| group.leader)
-            .fold(0, |sum, leader| sum.rotate_left(7) ^ leader.0)
+        groups.filter_map(|group| group.leader).fold(0, |sum, leader| sum.rotate_left(7) ^ leader.0)
     }
 
     fn group_of(&self, key: &[u8]) -> Result<(GroupId, u64), AttemptError> {
         let view = self.view();
-        let group = view
-            .iter()
-            .flat_map(|view| &view.groups)
-            .find(|group| group.id != META_GROUP && group.range.contains(key));
+        let group =
+            view.iter().flat_map(|view| &view.groups).find(|group| group.id != META_GROUP && group.range.contains(key));
         match group {
             Some(group) => Ok((group.id, group.range.epoch)),
             None => Err(self.no_group()),
@@ -296,15 +279,11 @@ impl Core {
             Some(view) => match (&view.refused, &view.forming) {
                 (Some(refused), _) => refused.message.clone(),
                 (None, Some(forming)) => format!("the cluster is forming: {}", forming.message),
-                (None, None) if view.lacks_data => {
-                    "this node still gets its copy of the data".to_owned()
-                }
+                (None, None) if view.lacks_data => "this node still gets its copy of the data".to_owned(),
                 (None, None) if let Some(bft) = view.bft.as_ref().filter(|bft| !bft.has_quorum) => {
                     crate::judge::bft::halted(&view, bft)
                 }
-                (None, None)
-                    if !self.is_bft() && view.groups.iter().any(|group| group.leader.is_none()) =>
-                {
+                (None, None) if !self.is_bft() && view.groups.iter().any(|group| group.leader.is_none()) => {
                     "no leader is known".to_owned()
                 }
                 (None, None) => "the replicas of this node are starting".to_owned(),
@@ -312,9 +291,7 @@ impl Core {
         };
         let error = ApiError::new(ErrorCode::NotReady, why);
         if self.is_refused() {
-            return error.with_remedy(
-                "Ask another node; maree-db-cli cluster status shows what this one needs.",
-            );
+            return error.with_remedy("Ask another node; maree-db-cli cluster status shows what this one needs.");
         }
         error
     }
@@ -385,21 +362,13 @@ impl Core {
         if let Some(bft) = &view.bft {
             // BFT-10: each node serves its own clients.
             return match bft.has_quorum {
-                _ if view.quarantine.is_some() || view.lacks_data => {
-                    Err(AttemptError::Final(self.not_ready()))
-                }
+                _ if view.quarantine.is_some() || view.lacks_data => Err(AttemptError::Final(self.not_ready())),
                 true => Ok(Leader::Here),
-                false => Err(AttemptError::NotProposed(
-                    ErrorCode::NoQuorum,
-                    crate::judge::bft::halted(view, bft),
-                )),
+                false => Err(AttemptError::NotProposed(ErrorCode::NoQuorum, crate::judge::bft::halted(view, bft))),
             };
         }
         match state.leader {
-            None => Err(AttemptError::NotProposed(
-                ErrorCode::NoQuorum,
-                errors::no_leader(view, state),
-            )),
+            None => Err(AttemptError::NotProposed(ErrorCode::NoQuorum, errors::no_leader(view, state))),
             Some(leader) if view.me.id == Some(leader) => Ok(Leader::Here),
             Some(leader) => match view.member(leader) {
                 Some(member) => Ok(Leader::At(leader, member.addr.clone())),
@@ -465,12 +434,7 @@ impl Core {
     }
 
     /// Has another node carry out a call.
-    fn forward(
-        &self,
-        addr: &str,
-        deadline: Instant,
-        call: Call,
-    ) -> impl Future<Output = Result<Reply, AttemptError>> {
+    fn forward(&self, addr: &str, deadline: Instant, call: Call) -> impl Future<Output = Result<Reply, AttemptError>> {
         self.forward_for(None, None, addr, deadline, call)
     }
 
@@ -485,9 +449,7 @@ impl Core {
     ) -> Result<Reply, AttemptError> {
         let began = self.enter(trace, Hop::Forward, node);
         let is_write = matches!(call, Call::Propose { .. });
-        let within = deadline
-            .saturating_duration_since(Instant::now())
-            .min(FORWARD_LIMIT);
+        let within = deadline.saturating_duration_since(Instant::now()).min(FORWARD_LIMIT);
         let reply = self.peers.call(addr, deadline, within, call).await;
         let took = self.leave(trace, Hop::Forward, began);
         if is_write {

@@ -3,9 +3,7 @@
 
 use super::errors::{consensus_error, read_error};
 use super::trace::Trace;
-use super::{
-    AttemptError, BUSY_RETRY_DELAY, Core, Fresh, Freshness, Leader, RETRY_DELAY, about_to_stop,
-};
+use super::{AttemptError, BUSY_RETRY_DELAY, Core, Fresh, Freshness, Leader, RETRY_DELAY, about_to_stop};
 use crate::access::{Need, Who};
 use crate::admission::Kind;
 use crate::metrics::Hop;
@@ -36,11 +34,7 @@ fn is_quick(query: &Query) -> bool {
 }
 
 fn read_limit(query: &Query) -> Duration {
-    if is_quick(query) {
-        READ_LIMIT
-    } else {
-        LONG_READ_LIMIT
-    }
+    if is_quick(query) { READ_LIMIT } else { LONG_READ_LIMIT }
 }
 
 /// A read that has taken longer is checked again.
@@ -79,18 +73,8 @@ impl Core {
     ///
     /// # Errors
     /// The reader's error, or NOT_READY if it has not answered by `until`.
-    pub async fn read_local(
-        &self,
-        group: GroupId,
-        query: Query,
-        until: Instant,
-    ) -> Result<ReadResponse, ApiError> {
-        let read = ReadRequest {
-            group,
-            epoch: 0,
-            min_index: 0,
-            query,
-        };
+    pub async fn read_local(&self, group: GroupId, query: Query, until: Instant) -> Result<ReadResponse, ApiError> {
+        let read = ReadRequest { group, epoch: 0, min_index: 0, query };
         match timeout_at(until, self.calls.read(read, until)).await {
             Ok(Ok(Ok(response))) => Ok(response),
             Ok(Ok(Err(error))) => Err(read_error(error, true).into_api_error()),
@@ -113,37 +97,13 @@ impl Core {
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
-        let fresh = if freshness == Freshness::Stale {
-            Fresh::Local
-        } else {
-            Fresh::Linearizable
-        };
-        let (_, entry) = self
-            .allow_keys(
-                who,
-                operation(&query),
-                Need::of_query(&query),
-                fresh,
-                deadline,
-            )
-            .await?;
-        let (began, asked) = (
-            Instant::now(),
-            self.access.may_change_elsewhere().then(|| query.clone()),
-        );
-        let mut found = self
-            .read_allowed(kind, key, query, freshness, deadline)
-            .await;
+        let fresh = if freshness == Freshness::Stale { Fresh::Local } else { Fresh::Linearizable };
+        let (_, entry) = self.allow_keys(who, operation(&query), Need::of_query(&query), fresh, deadline).await?;
+        let (began, asked) = (Instant::now(), self.access.may_change_elsewhere().then(|| query.clone()));
+        let mut found = self.read_allowed(kind, key, query, freshness, deadline).await;
         // ACCESS-2: its rights may have ended while it waited.
         if let Some(query) = asked.filter(|_| found.is_ok() && began.elapsed() > LONG_WAIT) {
-            let allowed = Box::pin(self.allow(
-                who,
-                operation(&query),
-                Need::of_query(&query),
-                fresh,
-                deadline,
-            ))
-            .await;
+            let allowed = Box::pin(self.allow(who, operation(&query), Need::of_query(&query), fresh, deadline)).await;
             found = allowed.and(found);
         }
         if let Some(mut entry) = entry {
@@ -172,14 +132,7 @@ impl Core {
                 }
                 None => (deadline, deadline),
             };
-            let attempt = self.try_read(
-                &trace,
-                key,
-                query.clone(),
-                freshness,
-                revision_slot.is_some(),
-                reader_until,
-            );
+            let attempt = self.try_read(&trace, key, query.clone(), freshness, revision_slot.is_some(), reader_until);
             let why = match timeout_at(until, attempt).await {
                 Ok(Ok(response)) => {
                     if let Some(slot) = slot {
@@ -198,17 +151,11 @@ impl Core {
                     if revision_slot.is_none() {
                         trace.awaits();
                         slot = None;
-                        revision_slot = Some(
-                            self.revision_waits
-                                .try_acquire()
-                                .map_err(|_| self.overloaded())?,
-                        );
+                        revision_slot = Some(self.revision_waits.try_acquire().map_err(|_| self.overloaded())?);
                     }
                     continue;
                 }
-                Ok(Err(AttemptError::Uncertain)) | Err(_) => {
-                    no_answer(freshness == Freshness::Stale)
-                }
+                Ok(Err(AttemptError::Uncertain)) | Err(_) => no_answer(freshness == Freshness::Stale),
                 Ok(Err(not_proposed)) => not_proposed,
             };
             if Instant::now() >= deadline {
@@ -234,12 +181,7 @@ impl Core {
         }
         let (group, epoch) = self.group_of(key)?;
         trace.routed(group, None);
-        let read = ReadRequest {
-            group,
-            epoch,
-            min_index: 0,
-            query,
-        };
+        let read = ReadRequest { group, epoch, min_index: 0, query };
         let result = if awaits_revision {
             self.calls.read_when_applied(read, deadline).await
         } else if stale {
@@ -249,9 +191,7 @@ impl Core {
             let max_age = freshness.max_age();
             if let Some(max_age) = max_age
                 && !self.read_indexes.has_failed()
-                && let Some(response) = self
-                    .read_if_new_enough(trace, &read, max_age, read_limit(&read.query))
-                    .await
+                && let Some(response) = self.read_if_new_enough(trace, &read, max_age, read_limit(&read.query)).await
             {
                 return Ok(response);
             }
@@ -260,8 +200,7 @@ impl Core {
                 let leader = self.leader_of(group)?;
                 let asks = max_age.is_some();
                 let answer = self.read_linearizably(trace, read.clone(), &leader, asks, deadline);
-                self.unless_leader_changes(group, &leader, pin!(answer))
-                    .await
+                self.unless_leader_changes(group, &leader, pin!(answer)).await
             };
             match (by_leader.await, max_age) {
                 // Nobody else serves it: what takes long here is worth waiting for, until another leader can be asked.
@@ -291,9 +230,7 @@ impl Core {
         if self.view().is_some_and(|view| view.quarantine.is_some()) {
             return error;
         }
-        error.with_remedy(
-            "Ask another node, or read linearizably. maree-db-cli cluster jobs shows how far it is.",
-        )
+        error.with_remedy("Ask another node, or read linearizably. maree-db-cli cluster jobs shows how far it is.")
     }
 
     /// Reads by a read index on this node, or has the leader read. `asks`: for an index, also if few reads come and if this node leads. Its
@@ -359,9 +296,7 @@ impl Core {
         self.leave(Some(trace), Hop::ReadIndex, began);
         // LIN-1
         let min_index = index?.map_err(consensus_error)?;
-        let result = self
-            .read_applied(trace, read, min_index, APPLY_WAIT, read_limit(&read.query))
-            .await;
+        let result = self.read_applied(trace, read, min_index, APPLY_WAIT, read_limit(&read.query)).await;
         if result == Err(ReadError::NotApplied) {
             self.read_indexes.on_behind();
         }
@@ -378,10 +313,7 @@ impl Core {
         wait: Duration,
         limit: Duration,
     ) -> Result<ReadResponse, ReadError> {
-        let read = ReadRequest {
-            min_index,
-            ..read.clone()
-        };
+        let read = ReadRequest { min_index, ..read.clone() };
         let began = self.enter(Some(trace), Hop::Read, None);
         let result = self.calls.read(read.clone(), Instant::now() + wait);
         // This node's storaged may hang, or be started anew.
@@ -419,15 +351,9 @@ fn retry_delay(why: &AttemptError) -> Duration {
 /// The error when no answer came in time. A read changes nothing, and is never uncertain.
 fn no_answer(stale: bool) -> AttemptError {
     if stale {
-        AttemptError::NotProposed(
-            ErrorCode::NotReady,
-            "this node's reader did not answer in time".into(),
-        )
+        AttemptError::NotProposed(ErrorCode::NotReady, "this node's reader did not answer in time".into())
     } else {
-        AttemptError::NotProposed(
-            ErrorCode::NoQuorum,
-            "the leader did not answer in time".into(),
-        )
+        AttemptError::NotProposed(ErrorCode::NoQuorum, "the leader did not answer in time".into())
     }
 }
 

@@ -100,9 +100,7 @@ impl ReadIndexes {
         })
     }
 
-    fn new(
-        ask: impl Fn(GroupId, Leader) -> BoxFuture<'static, Index> + Send + Sync + 'static,
-    ) -> Arc<ReadIndexes> {
+    fn new(ask: impl Fn(GroupId, Leader) -> BoxFuture<'static, Index> + Send + Sync + 'static) -> Arc<ReadIndexes> {
         Arc::new(ReadIndexes {
             ask: Box::new(ask),
             waiting: Mutex::default(),
@@ -201,11 +199,7 @@ impl ReadIndexes {
     }
 
     /// Asks once, for these reads.
-    async fn question(
-        &self,
-        (group, leader): &(GroupId, Leader),
-        reads: Vec<oneshot::Sender<Index>>,
-    ) {
+    async fn question(&self, (group, leader): &(GroupId, Leader), reads: Vec<oneshot::Sender<Index>>) {
         // LIN-4: whatever time the answer takes, it says nothing of what was acknowledged meanwhile.
         let began_us = up_us();
         let index = (self.ask)(*group, leader.clone()).await;
@@ -225,10 +219,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     /// Read indexes, and the questions for them, which the test answers.
-    fn with_questions() -> (
-        Arc<ReadIndexes>,
-        mpsc::UnboundedReceiver<oneshot::Sender<u64>>,
-    ) {
+    fn with_questions() -> (Arc<ReadIndexes>, mpsc::UnboundedReceiver<oneshot::Sender<u64>>) {
         let (questions, asked) = mpsc::unbounded_channel();
         let indexes = ReadIndexes::new(move |_, _| {
             let (answer, answered) = oneshot::channel();

@@ -91,16 +91,13 @@ impl Core {
     pub(crate) fn age(&self, group: GroupId, applied_index: u64) -> Option<Duration> {
         let now_us = self.pauses.check();
         let began_us = self.read_indexes.known.last_upto(group, applied_index)?;
-        (began_us >= self.pauses.last_end_us())
-            .then(|| Duration::from_micros(now_us.saturating_sub(began_us)))
+        (began_us >= self.pauses.last_end_us()).then(|| Duration::from_micros(now_us.saturating_sub(began_us)))
     }
 
     /// A read index that was asked for at most so long ago.
     fn known_index(&self, group: GroupId, max_age: Duration) -> Option<u64> {
         let now_us = self.pauses.check();
-        let before = |age: Duration| {
-            now_us.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX))
-        };
+        let before = |age: Duration| now_us.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
         // LIN-4. After a pause that only other nodes' clocks have shown, this one's says nothing of what was before.
         let since_us = before(max_age).max(self.pauses.last_end_us());
         let known = self.read_indexes.known.since(group, since_us)?;
@@ -159,10 +156,7 @@ impl KnownIndexes {
     /// When the last question began whose answer is no later than this index.
     fn last_upto(&self, group: GroupId, index: u64) -> Option<u64> {
         let groups = self.0.lock();
-        let last = groups
-            .get(&group)?
-            .iter()
-            .rfind(|known| known.index <= index)?;
+        let last = groups.get(&group)?.iter().rfind(|known| known.index <= index)?;
         Some(last.began_us)
     }
 
@@ -171,10 +165,7 @@ impl KnownIndexes {
         let groups = self.0.lock();
         let known = groups.get(&group)?;
         let first = known.iter().find(|known| known.began_us >= since_us)?;
-        Some(Known {
-            index: first.index,
-            last_us: known.last()?.began_us,
-        })
+        Some(Known { index: first.index, last_us: known.last()?.began_us })
     }
 }
 

@@ -39,21 +39,13 @@ impl TestNode {
         let core = Core::new(calls, peers, Sessions::new(), config);
         core.offer_policy(&Bytes::new());
         core.access.confirm(Instant::now());
-        TestNode {
-            core,
-            pump,
-            consensus: Consensus::new(&node),
-            _node: node,
-        }
+        TestNode { core, pump, consensus: Consensus::new(&node), _node: node }
     }
 
     /// What this node knows of itself and others, which asks nobody by itself.
     pub(crate) fn vitals(&self) -> Arc<Vitals> {
         let mut own = self._node.attach(Role::Gateway);
-        let boards = Boards {
-            supervisor: own.peer_board(Role::Supervisor),
-            storage: own.peer_board(Role::Storage),
-        };
+        let boards = Boards { supervisor: own.peer_board(Role::Supervisor), storage: own.peer_board(Role::Storage) };
         let samples = own.samples().expect("gatewayd has memory for them");
         Vitals::new(self.core.clone(), Arc::new(boards), samples)
     }
@@ -70,10 +62,7 @@ impl TestNode {
     }
 
     /// The next call to consensusd, while this request is polled.
-    pub(crate) async fn next_call<T: Debug>(
-        &mut self,
-        mut request: Pin<&mut impl Future<Output = T>>,
-    ) -> ToConsensus {
+    pub(crate) async fn next_call<T: Debug>(&mut self, mut request: Pin<&mut impl Future<Output = T>>) -> ToConsensus {
         let end = Instant::now() + Duration::from_secs(20);
         loop {
             if let std::task::Poll::Ready(answer) = futures::poll!(request.as_mut()) {
@@ -90,10 +79,7 @@ impl TestNode {
     }
 
     /// The next call if it is a proposal: its number and its command.
-    pub(crate) async fn next_proposal<T: Debug>(
-        &mut self,
-        request: Pin<&mut impl Future<Output = T>>,
-    ) -> (u64, Bytes) {
+    pub(crate) async fn next_proposal<T: Debug>(&mut self, request: Pin<&mut impl Future<Output = T>>) -> (u64, Bytes) {
         match self.next_call(request).await {
             ToConsensus::Propose { call, command, .. } => (call, command),
             other => panic!("{other:?}"),
@@ -109,11 +95,7 @@ impl TestNode {
     /// consensusd answers a proposal.
     pub(crate) fn answer_proposal(&mut self, call: u64, result: Result<&Outcome, ConsensusError>) {
         let result = result.map(|outcome| encode(outcome).into());
-        self.consensus_sends(&FromConsensus::Proposed {
-            call,
-            result,
-            steps: None,
-        });
+        self.consensus_sends(&FromConsensus::Proposed { call, result, steps: None });
     }
 
     /// Opens the session that the first write needs, and returns the proposal that follows.
@@ -123,10 +105,7 @@ impl TestNode {
     ) -> (u64, Bytes) {
         let (call, command) = self.next_proposal(write.as_mut()).await;
         let command: Command = decode(&command).unwrap();
-        assert!(
-            matches!(command, Command::OpenSession { .. }),
-            "{command:?}"
-        );
+        assert!(matches!(command, Command::OpenSession { .. }), "{command:?}");
         self.answer_proposal(call, Ok(&Outcome::SessionOpen));
         self.next_proposal(write).await
     }
@@ -188,21 +167,14 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
 }
 
 fn put() -> Txn {
-    Txn {
-        success: vec![Op::Put {
-            key: Bytes::from_static(b"k"),
-            value: Bytes::from_static(b"v"),
-        }],
-        ..Txn::default()
-    }
+    Txn { success: vec![Op::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") }], ..Txn::default() }
 }
 
 #[tokio::test]
 async fn once_1_a_refusal_says_nothing_of_an_earlier_proposal() {
-    for (before, code) in [
-        (None, ErrorCode::ValueTooLarge),
-        (Some(ConsensusError::Uncertain), ErrorCode::OutcomeUnknown),
-    ] {
+    for (before, code) in
+        [(None, ErrorCode::ValueTooLarge), (Some(ConsensusError::Uncertain), ErrorCode::OutcomeUnknown)]
+    {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let core = node.core.clone();
@@ -244,25 +216,15 @@ async fn traced_write(config: Config) -> v1::SlowPart {
     node.set_leaders(1, 1);
     let core = node.core.clone();
     let mut txn = put();
-    txn.success = vec![Op::Delete {
-        key: Bytes::from_static(b"orders/17"),
-    }];
+    txn.success = vec![Op::Delete { key: Bytes::from_static(b"orders/17") }];
     let write = core.write(Who::itself(), "delete", txn, None, None, later());
     tokio::pin!(write);
     let (call, command) = node.first_proposal(write.as_mut()).await;
     let Ok(Command::Write { origin, .. }) = decode(&command) else {
         panic!("{command:?}");
     };
-    let disk = |node, took_us| DiskTime {
-        node: NodeId(node),
-        took_us,
-    };
-    let steps = WriteSteps {
-        order_us: 10,
-        quorum_us: 300,
-        apply_us: 40,
-        disks: vec![disk(1, 100), disk(3, 299)],
-    };
+    let disk = |node, took_us| DiskTime { node: NodeId(node), took_us };
+    let steps = WriteSteps { order_us: 10, quorum_us: 300, apply_us: 40, disks: vec![disk(1, 100), disk(3, 299)] };
     // So long that those fit.
     sleep(Duration::from_millis(1)).await;
     node.consensus_sends(&FromConsensus::Proposed {
@@ -282,22 +244,8 @@ async fn traced_write(config: Config) -> v1::SlowPart {
 async fn the_part_of_a_slow_write_has_its_steps_in_order() {
     let part = traced_write(Config::default()).await;
     assert_eq!((&*part.operation, &*part.key), ("delete", "orders/"));
-    let steps: Vec<(&str, u64)> = part
-        .steps
-        .iter()
-        .map(|step| (&*step.name, step.node))
-        .collect();
-    assert_eq!(
-        steps,
-        [
-            ("admit", 0),
-            ("order", 0),
-            ("disk", 1),
-            ("disk", 3),
-            ("quorum", 3),
-            ("apply", 0)
-        ]
-    );
+    let steps: Vec<(&str, u64)> = part.steps.iter().map(|step| (&*step.name, step.node)).collect();
+    assert_eq!(steps, [("admit", 0), ("order", 0), ("disk", 1), ("disk", 3), ("quorum", 3), ("apply", 0)]);
     let [admit, order, disk, _, quorum, apply] = &part.steps[..] else {
         panic!("{:?}", part.steps);
     };
@@ -320,18 +268,8 @@ async fn a_read_is_sent_again_at_once_when_the_leader_changes() {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
     let core = node.core.clone();
-    let query = Query::Get {
-        key: Bytes::from_static(b"k"),
-        revision: None,
-    };
-    let read = core.read(
-        Who::itself(),
-        Kind::Get,
-        b"k",
-        query,
-        Freshness::Linearizable,
-        later(),
-    );
+    let query = Query::Get { key: Bytes::from_static(b"k"), revision: None };
+    let read = core.read(Who::itself(), Kind::Get, b"k", query, Freshness::Linearizable, later());
     tokio::pin!(read);
     let index = |call| match call {
         ToConsensus::ReadIndex { call, .. } => call,
@@ -377,9 +315,7 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
             asked += 1;
         }
         for (_, call) in open.extract_if(.., |(at, _)| *at <= Instant::now()) {
-            let mareedb_ipc::wire::read::Read::Keys(read) = &call.read else {
-                panic!("only keys are read")
-            };
+            let mareedb_ipc::wire::read::Read::Keys(read) = &call.read else { panic!("only keys are read") };
             let response = ReadResponse {
                 items: Vec::new(),
                 elections: Vec::new(),
@@ -387,10 +323,7 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
                 revision: Revision(1),
                 applied_index: read.min_index,
             };
-            let reply = ReadReply::Reply {
-                call: call.call,
-                result: Ok(response),
-            };
+            let reply = ReadReply::Reply { call: call.call, result: Ok(response) };
             replies.try_send(&reply).unwrap().expect("there is room");
             replies.publish();
         }

@@ -45,13 +45,7 @@ pub(super) struct Trace<'a> {
 impl<'a> Trace<'a> {
     /// A request begins that is there as a whole.
     pub(super) fn begin(core: &'a Core, operation: &'static str, key: &'a [u8]) -> Trace<'a> {
-        Trace {
-            core,
-            operation,
-            key,
-            began: Instant::now(),
-            way: Mutex::default(),
-        }
+        Trace { core, operation, key, began: Instant::now(), way: Mutex::default() }
     }
 
     fn since(&self, at: Instant) -> Duration {
@@ -74,18 +68,10 @@ impl<'a> Trace<'a> {
         for taken in way.hops.iter_mut().flatten() {
             taken.until.get_or_insert(from);
         }
-        let place = way
-            .hops
-            .iter_mut()
-            .find(|taken| taken.is_none_or(|taken| taken.hop == hop));
+        let place = way.hops.iter_mut().find(|taken| taken.is_none_or(|taken| taken.hop == hop));
         if let Some(place) = place {
             let before = place.map_or(from, |taken| taken.from);
-            *place = Some(Taken {
-                hop,
-                from: before,
-                until: None,
-                node,
-            });
+            *place = Some(Taken { hop, from: before, until: None, node });
         }
         drop(way);
         if is_first && matches!(hop, Hop::Propose | Hop::Forward) {
@@ -136,26 +122,11 @@ impl<'a> Trace<'a> {
                 Some(local) if taken.hop == Hop::Propose => {
                     steps.extend(leader_steps(local, taken.from, whole));
                 }
-                _ => steps.push(Step {
-                    name: taken.hop.label(),
-                    node: taken.node,
-                    from: taken.from,
-                    took: whole,
-                }),
+                _ => steps.push(Step { name: taken.hop.label(), node: taken.node, from: taken.from, took: whole }),
             }
         }
-        let key = if self.core.config.server.show_keys {
-            shown_key(self.key)
-        } else {
-            Box::default()
-        };
-        Part {
-            write: way.write,
-            operation: self.operation,
-            key,
-            group: way.group,
-            steps,
-        }
+        let key = if self.core.config.server.show_keys { shown_key(self.key) } else { Box::default() };
+        Part { write: way.write, operation: self.operation, key, group: way.group, steps }
     }
 }
 
@@ -166,21 +137,13 @@ impl Drop for Trace<'_> {
         }
         let ended = Instant::now();
         let took = self.since(ended);
-        self.core
-            .metrics
-            .slow
-            .asked(ended, took, || self.part(took));
+        self.core.metrics.slow.asked(ended, took, || self.part(took));
     }
 }
 
 impl Core {
     /// A hop of a request begins now, and of a client's one if there is a trace.
-    pub(super) fn enter(
-        &self,
-        trace: Option<&Trace<'_>>,
-        hop: Hop,
-        node: Option<NodeId>,
-    ) -> Instant {
+    pub(super) fn enter(&self, trace: Option<&Trace<'_>>, hop: Hop, node: Option<NodeId>) -> Instant {
         let began = Instant::now();
         if let Some(trace) = trace {
             trace.enter(hop, node, began);
@@ -207,12 +170,7 @@ pub(crate) fn leader_steps(steps: &WriteSteps, from: Duration, took: Duration) -
     let (quorum, apply) = (us(steps.quorum_us), us(steps.apply_us));
     let order = took.saturating_sub(quorum + apply);
     let logged = from + order;
-    let step = |name, node, from, took| Step {
-        name,
-        node,
-        from,
-        took,
-    };
+    let step = |name, node, from, took| Step { name, node, from, took };
     let disks = steps.disks.iter();
     let disks = disks.map(|disk| step("disk", Some(disk.node), logged, us(disk.took_us)));
     // The last of them made the quorum.

@@ -23,10 +23,10 @@ impl Core {
     pub async fn transfer_to(&self, name: &str, deadline: Instant) -> Result<String, ApiError> {
         if self.is_bft() {
             let why = "in BFT mode nobody leads: the validators take turns to propose";
-            return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy("There is nothing to do. A node can be stopped after: maree-db-cli cluster drain NAME."));
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, why)
+                .with_remedy("There is nothing to do. A node can be stopped after: maree-db-cli cluster drain NAME."));
         }
-        self.permit(self.pauses.connection(), deadline)
-            .map_err(AttemptError::into_api_error)?;
+        self.permit(self.pauses.connection(), deadline).map_err(AttemptError::into_api_error)?;
         let view = self.view().filter(|view| !view.groups.is_empty());
         let view = view.ok_or_else(|| self.not_ready())?;
         if !name.is_empty() {
@@ -37,9 +37,7 @@ impl Core {
             {
                 return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy));
             }
-            return self
-                .hand_over_to(to.id, all, BTreeSet::new(), deadline)
-                .await;
+            return self.hand_over_to(to.id, all, BTreeSet::new(), deadline).await;
         }
         if view.members.len() < 2 {
             let alone = "the cluster has no other member that could lead";
@@ -58,8 +56,7 @@ impl Core {
             let what = format!("leadership goes to '{successor}', whom this node does not know");
             ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(REMEDY)
         })?;
-        self.hand_over_to(to.id, led, BTreeSet::from([leader]), deadline)
-            .await
+        self.hand_over_to(to.id, led, BTreeSet::from([leader]), deadline).await
     }
 
     fn are_followers_quarantined(&self, view: &ClusterView) -> bool {
@@ -72,20 +69,14 @@ impl Core {
     /// As [`why_never`], for a member that has a copy in quarantine.
     fn in_quarantine(&self, member: &MemberView) -> Option<(String, String)> {
         self.is_quarantined(member.id).then(|| {
-            let why = format!(
-                "the copy on {} is in quarantine, and leads nothing",
-                member.name
-            );
+            let why = format!("the copy on {} is in quarantine, and leads nothing", member.name);
             (why, HEALS.to_owned())
         })
     }
 
     /// Asks the meta group's leader to hand over to a member that it chooses; returns the view, that leader and the member's name. Between
     /// two leaders there is none for a moment, or this node still names the old one.
-    async fn hand_over_to_any(
-        &self,
-        deadline: Instant,
-    ) -> Result<(Arc<ClusterView>, NodeId, String), ApiError> {
+    async fn hand_over_to_any(&self, deadline: Instant) -> Result<(Arc<ClusterView>, NodeId, String), ApiError> {
         loop {
             let mut why = self.no_group();
             let view = self.view();
@@ -95,12 +86,9 @@ impl Core {
                 if let Some(leader) = meta.leader {
                     match self.ask_to_hand_over(view, leader, None, deadline).await {
                         Ok(successor) => return Ok((view.clone(), leader, successor)),
-                        Err(
-                            error @ AttemptError::NotProposed(
-                                ErrorCode::NoQuorum | ErrorCode::NotReady,
-                                _,
-                            ),
-                        ) => why = error,
+                        Err(error @ AttemptError::NotProposed(ErrorCode::NoQuorum | ErrorCode::NotReady, _)) => {
+                            why = error
+                        }
                         Err(other) => return Err(other.into_api_error()),
                     }
                 }
@@ -130,20 +118,14 @@ impl Core {
             let mut leaders = led_elsewhere.iter().filter_map(|group| group.leader);
             let leader = leaders.find(|leader| !asked.contains(leader));
             if let Some(leader) = leader {
-                match self
-                    .ask_to_hand_over(&view, leader, Some(to), deadline)
-                    .await
-                {
+                match self.ask_to_hand_over(&view, leader, Some(to), deadline).await {
                     Err(AttemptError::Final(error)) if asked.is_empty() => return Err(error),
                     // Others were asked before, and may have handed over.
                     Err(AttemptError::Final(error)) => {
                         return Err(unconfirmed(&view, first, to, &error.message));
                     }
                     // It cannot be reached, or leads nothing any more: the view will show who does.
-                    Err(
-                        not_asked @ (AttemptError::NotProposed(..)
-                        | AttemptError::NotApplied { .. }),
-                    ) => {
+                    Err(not_asked @ (AttemptError::NotProposed(..) | AttemptError::NotApplied { .. })) => {
                         why = not_asked;
                     }
                     Ok(_) | Err(AttemptError::Uncertain) => {
@@ -176,28 +158,20 @@ impl Core {
                 return Ok(self.calls.admin(request).await);
             }
             let member = view.member(leader).ok_or_else(|| self.no_group())?;
-            let call = Call::Transfer {
-                to: to.map(|NodeId(id)| id),
-            };
+            let call = Call::Transfer { to: to.map(|NodeId(id)| id) };
             match self.forward(&member.addr, deadline, call).await? {
                 Reply::Transferred(result) => Ok(result),
                 _ => Err(AttemptError::Uncertain),
             }
         };
         let answer = timeout_at(deadline, answer).await;
-        answer
-            .unwrap_or(Err(AttemptError::Uncertain))?
-            .map_err(|error| match error {
-                ConsensusError::Refused(why) => {
-                    let why = AttemptError::NotProposed(ErrorCode::NotReady, why);
-                    if may_take_over(view, leader, to) {
-                        why
-                    } else {
-                        AttemptError::Final(given_up(why))
-                    }
-                }
-                error => consensus_error(error),
-            })
+        answer.unwrap_or(Err(AttemptError::Uncertain))?.map_err(|error| match error {
+            ConsensusError::Refused(why) => {
+                let why = AttemptError::NotProposed(ErrorCode::NotReady, why);
+                if may_take_over(view, leader, to) { why } else { AttemptError::Final(given_up(why)) }
+            }
+            error => consensus_error(error),
+        })
     }
 }
 
@@ -210,10 +184,7 @@ fn why_never(view: &ClusterView, member: &MemberView) -> Option<(String, String)
             format!("maree-db-cli cluster undrain {name}, or restart it."),
         ))
     } else if member.leaving {
-        Some((
-            format!("{name} is being removed"),
-            "Name another member: maree-db-cli cluster status.".to_owned(),
-        ))
+        Some((format!("{name} is being removed"), "Name another member: maree-db-cli cluster status.".to_owned()))
     } else if !member.voter && view.members.iter().any(|member| member.voter) {
         Some((
             format!("{name} is a learner: only voters lead"),
@@ -250,8 +221,7 @@ fn given_up(why: AttemptError) -> ApiError {
 const HEALS: &str = "maree-db-cli tamperlock status shows how it heals.";
 
 /// Remedy of errors after which leadership may still move.
-const REMEDY: &str =
-    "See who leads (maree-db-cli cluster status), and ask again if it is not who should.";
+const REMEDY: &str = "See who leads (maree-db-cli cluster status), and ask again if it is not who should.";
 
 /// The error for a transfer that is not seen yet: it may still come about.
 fn unconfirmed(view: &ClusterView, group: &GroupView, to: NodeId, why: &str) -> ApiError {
@@ -262,10 +232,7 @@ fn unconfirmed(view: &ClusterView, group: &GroupView, to: NodeId, why: &str) -> 
 
 /// The groups that `to` does not lead.
 fn led_elsewhere<'a>(view: &'a ClusterView, groups: &[GroupId], to: NodeId) -> Vec<&'a GroupView> {
-    let groups = view
-        .groups
-        .iter()
-        .filter(|group| groups.contains(&group.id));
+    let groups = view.groups.iter().filter(|group| groups.contains(&group.id));
     groups.filter(|group| group.leader != Some(to)).collect()
 }
 
@@ -285,10 +252,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_refusal_says_nothing_of_leaders_that_were_asked_before() {
-        for (before, code) in [
-            (BTreeSet::new(), ErrorCode::NotReady),
-            (BTreeSet::from([NodeId(2)]), ErrorCode::OutcomeUnknown),
-        ] {
+        for (before, code) in
+            [(BTreeSet::new(), ErrorCode::NotReady), (BTreeSet::from([NodeId(2)]), ErrorCode::OutcomeUnknown)]
+        {
             let mut node = TestNode::new(Config::default());
             // Otherwise it is asked again, since it may be about to start.
             let mut view = view(2, 1);
@@ -320,10 +286,7 @@ mod tests {
         let core = node.core.clone();
         let transfer = core.transfer_to("node3", later());
         tokio::pin!(transfer);
-        for result in [
-            Err(ConsensusError::Refused("it has just started".into())),
-            Ok("node3".to_owned()),
-        ] {
+        for result in [Err(ConsensusError::Refused("it has just started".into())), Ok("node3".to_owned())] {
             let call = match node.next_call(transfer.as_mut()).await {
                 ToConsensus::Admin { call, .. } => call,
                 other => panic!("{other:?}"),

@@ -32,25 +32,8 @@ impl Core {
         signature: Option<Box<ClientSignature>>,
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
-        let (grant, entry) = self
-            .allow_keys(
-                who,
-                operation,
-                Need::Txn(&txn),
-                Fresh::Linearizable,
-                deadline,
-            )
-            .await?;
-        let done = self
-            .write_by(
-                (who, &grant.user),
-                operation,
-                txn,
-                idempotency,
-                signature,
-                deadline,
-            )
-            .await;
+        let (grant, entry) = self.allow_keys(who, operation, Need::Txn(&txn), Fresh::Linearizable, deadline).await?;
+        let done = self.write_by((who, &grant.user), operation, txn, idempotency, signature, deadline).await;
         if let Some(mut entry) = entry {
             entry.end(done.as_ref().map(|done| done.revision.0));
         }
@@ -80,15 +63,9 @@ impl Core {
         loop {
             // ACCESS-2: its rights may have ended while it waited.
             let allowed = match std::mem::replace(&mut is_repeat, true) {
-                true => Box::pin(self.allow(
-                    who,
-                    operation,
-                    Need::Txn(&txn),
-                    Fresh::Linearizable,
-                    deadline,
-                ))
-                .await
-                .map(drop),
+                true => {
+                    Box::pin(self.allow(who, operation, Need::Txn(&txn), Fresh::Linearizable, deadline)).await.map(drop)
+                }
                 false => Ok(()),
             };
             let attempt = async {
@@ -99,38 +76,20 @@ impl Core {
                     let open = self.sessions.begin(group);
                     let (origin, txn) = (open.origin, txn.clone());
                     let command = encode_command(&match (idempotency.clone(), signature.clone()) {
-                        (Some(IdempotencyKey { key, .. }), Some(signature)) => Command::Signed {
-                            origin,
-                            epoch,
-                            idempotency_key: key,
-                            txn,
-                            signature,
-                        },
-                        (idempotency, _) if !by.is_empty() => Command::WriteBy {
-                            origin,
-                            epoch,
-                            idempotency,
-                            txn,
-                            by: by.into(),
-                        },
-                        (idempotency, _) => Command::Write {
-                            origin,
-                            epoch,
-                            idempotency,
-                            txn,
-                        },
+                        (Some(IdempotencyKey { key, .. }), Some(signature)) => {
+                            Command::Signed { origin, epoch, idempotency_key: key, txn, signature }
+                        }
+                        (idempotency, _) if !by.is_empty() => {
+                            Command::WriteBy { origin, epoch, idempotency, txn, by: by.into() }
+                        }
+                        (idempotency, _) => Command::Write { origin, epoch, idempotency, txn },
                     });
                     self.check_command(&command)?;
                     trace.routed(group, Some(open.origin.into()));
                     request = Some((group, open, command));
                 }
-                let command = request
-                    .as_ref()
-                    .map(|(.., command)| command.clone())
-                    .unwrap_or_default();
-                let outcome = self
-                    .propose(Some(&trace), group, command, connected_at, deadline)
-                    .await?;
+                let command = request.as_ref().map(|(.., command)| command.clone()).unwrap_or_default();
+                let outcome = self.propose(Some(&trace), group, command, connected_at, deadline).await?;
                 Ok::<_, AttemptError>(outcome)
             };
             let result = match timeout_at(deadline, attempt).await {
@@ -203,11 +162,7 @@ impl Core {
         }
     }
 
-    async fn open_session(
-        &self,
-        group: GroupId,
-        connected_at: ConnectedAt,
-    ) -> Result<(), AttemptError> {
+    async fn open_session(&self, group: GroupId, connected_at: ConnectedAt) -> Result<(), AttemptError> {
         if self.is_bft() {
             let me = self.view().and_then(|view| view.me.id);
             self.sessions.set_owner(me.ok_or_else(|| self.no_group())?);
@@ -220,15 +175,10 @@ impl Core {
         let Some(session) = self.sessions.session_to_open(group) else {
             return Ok(());
         };
-        let node = self
-            .view()
-            .and_then(|view| view.me.id)
-            .ok_or_else(|| self.no_group())?;
+        let node = self.view().and_then(|view| view.me.id).ok_or_else(|| self.no_group())?;
         let command = encode_command(&Command::OpenSession { session, node });
         let limit = Instant::now() + FORWARD_LIMIT;
-        let outcome = self
-            .propose(None, group, command, connected_at, limit)
-            .await;
+        let outcome = self.propose(None, group, command, connected_at, limit).await;
         match outcome {
             Ok(Outcome::SessionOpen) => {
                 self.sessions.on_opened(group, session);
@@ -236,10 +186,9 @@ impl Core {
             }
             Ok(other) => Err(AttemptError::Final(refusal(other))),
             // The write itself was not proposed.
-            Err(AttemptError::Uncertain) => Err(AttemptError::NotProposed(
-                ErrorCode::NoQuorum,
-                "the gateway's session could not be opened".into(),
-            )),
+            Err(AttemptError::Uncertain) => {
+                Err(AttemptError::NotProposed(ErrorCode::NoQuorum, "the gateway's session could not be opened".into()))
+            }
             Err(other) => Err(other),
         }
     }
@@ -296,9 +245,8 @@ impl Core {
         });
         let result = self.unless_leader_changes(group, &leader, answer).await?;
         match result {
-            Ok(outcome) => decode(&outcome).map_err(|error| {
-                AttemptError::Final(ApiError::new(ErrorCode::OutcomeUnknown, error.to_string()))
-            }),
+            Ok(outcome) => decode(&outcome)
+                .map_err(|error| AttemptError::Final(ApiError::new(ErrorCode::OutcomeUnknown, error.to_string()))),
             Err(error) => Err(consensus_error(error)),
         }
     }
@@ -311,8 +259,5 @@ fn rerouted(why: &str) -> AttemptError {
 
 fn first_key(txn: &Txn) -> Bytes {
     let compared = txn.compare.first().map(|compare| &compare.key);
-    compared
-        .or_else(|| Some(txn.ops().next()?.keys()?.0))
-        .cloned()
-        .unwrap_or_default()
+    compared.or_else(|| Some(txn.ops().next()?.keys()?.0)).cloned().unwrap_or_default()
 }

@@ -5,9 +5,7 @@ use crate::core::Core;
 use mareedb_ipc::interfaces::Interface;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
-use mdns_sd::{
-    DaemonEvent, Error, IfKind, Receiver, ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo,
-};
+use mdns_sd::{DaemonEvent, Error, IfKind, Receiver, ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -159,9 +157,7 @@ impl Search {
         if me.incarnation == RandomId(0) {
             return Ok(());
         }
-        self.daemon
-            .0
-            .register(announcement(&me, &self.cluster, self.own_addr())?)
+        self.daemon.0.register(announcement(&me, &self.cluster, self.own_addr())?)
     }
 
     /// Asks everybody anew. `true`: a node is not there any more.
@@ -201,11 +197,7 @@ impl Search {
 /// This node's announcement. Keys: docs/formats/discovery.md.
 fn announcement(me: &NodeIdentity, cluster: &str, own: SocketAddr) -> Result<ServiceInfo, Error> {
     let instance = me.incarnation.to_string();
-    let mut keys = vec![
-        ("txtvers", "1".to_owned()),
-        ("name", me.name.clone()),
-        ("cluster", cluster.to_owned()),
-    ];
+    let mut keys = vec![("txtvers", "1".to_owned()), ("name", me.name.clone()), ("cluster", cluster.to_owned())];
     keys.extend(me.cluster.map(|id| ("id", id.to_string())));
     let host = format!("{instance}.local.");
     let mut info = ServiceInfo::new(SERVICE, &instance, &host, own.ip(), own.port(), &keys[..])?;
@@ -215,23 +207,14 @@ fn announcement(me: &NodeIdentity, cluster: &str, own: SocketAddr) -> Result<Ser
 }
 
 /// The node that an announcement shows; `None`: it is this one, or elsewhere than on this network.
-fn found(
-    service: &ResolvedService,
-    cluster: &str,
-    interface: &Interface,
-    own: SocketAddr,
-) -> Option<Found> {
+fn found(service: &ResolvedService, cluster: &str, interface: &Interface, own: SocketAddr) -> Option<Found> {
     let key = |key: &str| service.get_property_val_str(key);
     let addresses = service.addresses.iter();
     let addresses = addresses.map(|address| SocketAddr::new(address.to_ip_addr(), service.port));
     let mut neighbours = addresses.filter(|addr| interface.is_neighbour(addr.ip()) && *addr != own);
     Some(Found {
         addr: neighbours.next()?.to_string(),
-        name: key("name")
-            .unwrap_or_default()
-            .chars()
-            .take(NAME_MAX)
-            .collect(),
+        name: key("name").unwrap_or_default().chars().take(NAME_MAX).collect(),
         cluster: key("id").and_then(RandomId::parse),
         is_ours: key("cluster") == Some(cluster),
     })
@@ -265,18 +248,10 @@ mod tests {
             let service = announcement(me, "shop", there).unwrap();
             found(&service.as_resolved_service(), cluster, interface, own)
         };
-        let expected = Found {
-            name: "node2".into(),
-            addr: there.to_string(),
-            cluster: None,
-            is_ours: true,
-        };
+        let expected = Found { name: "node2".into(), addr: there.to_string(), cluster: None, is_ours: true };
         assert_eq!(read(&me, "shop", &eth0, own), Some(expected.clone()));
         me.cluster = Some(RandomId(7));
-        let formed = Found {
-            cluster: me.cluster,
-            ..expected
-        };
+        let formed = Found { cluster: me.cluster, ..expected };
         assert_eq!(read(&me, "shop", &eth0, own), Some(formed));
         let elsewhere = read(&me, "mareedb", &eth0, own);
         assert!(elsewhere.is_some_and(|node| !node.is_ours));

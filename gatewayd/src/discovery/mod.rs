@@ -88,10 +88,7 @@ impl Discovery {
         if alike.count() >= FOUND_MAX && !nodes.contains_key(key) {
             return false;
         }
-        let heard = Heard {
-            node: node.clone(),
-            is_fresh: true,
-        };
+        let heard = Heard { node: node.clone(), is_fresh: true };
         let before = nodes.insert(key.to_owned(), heard);
         before.is_none_or(|before| before.node != node)
     }
@@ -113,9 +110,8 @@ impl Discovery {
     fn addrs(&self) -> (Vec<String>, Vec<String>) {
         let nodes = self.nodes.lock();
         let nodes = nodes.values().map(|heard| &heard.node);
-        let (ours, others): (BTreeSet<_>, BTreeSet<_>) = nodes
-            .map(|node| (node.is_ours, &node.addr))
-            .partition(|(is_ours, _)| *is_ours);
+        let (ours, others): (BTreeSet<_>, BTreeSet<_>) =
+            nodes.map(|node| (node.is_ours, &node.addr)).partition(|(is_ours, _)| *is_ours);
         let addrs = |found: BTreeSet<(bool, &String)>| {
             let found = found.into_iter();
             found.map(|(_, addr)| addr.clone()).collect()
@@ -128,34 +124,24 @@ impl Discovery {
     }
 
     /// A reason and notices for the status of the cluster. `is_alone`: there is no connection to another node.
-    pub fn report(
-        &self,
-        view: &ClusterView,
-        is_alone: bool,
-    ) -> (Option<v1::Reason>, Vec<v1::Reason>) {
+    pub fn report(&self, view: &ClusterView, is_alone: bool) -> (Option<v1::Reason>, Vec<v1::Reason>) {
         let Some(cluster) = &self.cluster else {
             return (None, Vec::new());
         };
         let is_late = self.began.elapsed() >= NOBODY_AFTER;
-        let is_alone =
-            is_alone && is_late && !self.nodes.lock().values().any(|heard| heard.node.is_ours);
+        let is_alone = is_alone && is_late && !self.nodes.lock().values().any(|heard| heard.node.is_ours);
         let waits = view.forming.is_some() && view.refused.is_none();
         let nobody = (is_alone && waits).then(|| {
             let own = self.interface.lock().clone();
             let all = interfaces().into_iter();
-            let others = all.filter(|one| {
-                one.has_multicast && own.as_ref().is_none_or(|own| own.name != one.name)
-            });
+            let others = all.filter(|one| one.has_multicast && own.as_ref().is_none_or(|own| own.name != one.name));
             let others: Vec<Interface> = others.collect();
             let what = nobody_found(cluster, own.as_ref(), &others);
             finding("NOBODY_FOUND", &what)
                 .says("No other node is found on this network", sentence(&what))
                 .see("docs/discovery.md")
         });
-        let rivals = view
-            .me
-            .cluster
-            .map(|mine| self.other_clusters(cluster, mine));
+        let rivals = view.me.cluster.map(|mine| self.other_clusters(cluster, mine));
         let is_gone = view.me.cluster.is_some() && self.interface.lock().is_none();
         let gone = (is_gone && self.began.elapsed() >= STARTS).then(|| {
             let what = format!(
@@ -227,11 +213,7 @@ mod tests {
         let mut config = Config::default();
         (config.cluster.enabled, config.cluster.auto_discover) = (true, true);
         let discovery = Discovery::new(&config);
-        assert!(
-            discovery
-                .find_interface(&["127.0.0.1".parse().unwrap()])
-                .is_some()
-        );
+        assert!(discovery.find_interface(&["127.0.0.1".parse().unwrap()]).is_some());
         for (at, (name, cluster)) in nodes.iter().enumerate() {
             let node = Found {
                 name: (*name).into(),
@@ -248,31 +230,19 @@ mod tests {
     #[test]
     fn a_cluster_of_the_same_name_is_shown_with_its_nodes() {
         let mut view = crate::core::tests::view(1, 1);
-        let found = [
-            ("node1", Some(7)),
-            ("node8", Some(8)),
-            ("node9", Some(8)),
-            ("new", None),
-        ];
+        let found = [("node1", Some(7)), ("node8", Some(8)), ("node9", Some(8)), ("new", None)];
         let discovery = discovery(&found);
         view.me.cluster = Some(RandomId(7));
         let (_, notices) = discovery.report(&view, false);
         assert_eq!(notices.len(), 1);
         assert_eq!(notices[0].code, "TWO_CLUSTERS");
         let message = &notices[0].message;
-        assert!(
-            message.contains("node8 (10.0.0.1:7001), node9 (10.0.0.2:7001)"),
-            "{message}"
-        );
+        assert!(message.contains("node8 (10.0.0.1:7001), node9 (10.0.0.2:7001)"), "{message}");
         assert!(discovery.ended("node8") && !discovery.ended("node8"));
         // Of those that were there when everybody was asked, only this one answers.
         assert!(!discovery.forget_unheard());
-        let node = Found {
-            name: "node1".into(),
-            addr: "10.0.0.0:7001".into(),
-            cluster: Some(RandomId(7)),
-            is_ours: true,
-        };
+        let node =
+            Found { name: "node1".into(), addr: "10.0.0.0:7001".into(), cluster: Some(RandomId(7)), is_ours: true };
         assert!(!discovery.announced("node1", node));
         assert!(discovery.forget_unheard());
         assert_eq!(discovery.report(&view, false).1, []);
@@ -284,22 +254,12 @@ mod tests {
         let mut view = crate::core::tests::view(1, 1);
         let mut alone = discovery(&[]);
         let report = |alone: &Discovery, view: &ClusterView| alone.report(view, true).0;
-        view.forming = Some(Forming {
-            message: String::new(),
-            awaited: Vec::new(),
-        });
+        view.forming = Some(Forming { message: String::new(), awaited: Vec::new() });
         assert_eq!(report(&alone, &view), None, "it has just begun");
-        alone.began = Instant::now()
-            .checked_sub(NOBODY_AFTER)
-            .expect("this machine runs");
+        alone.began = Instant::now().checked_sub(NOBODY_AFTER).expect("this machine runs");
         let reason = report(&alone, &view).expect("it waits in vain");
         assert_eq!(reason.code, "NOBODY_FOUND");
-        assert!(
-            reason
-                .message
-                .contains("lo (127.0.0.1), which has no multicast"),
-            "{reason:?}"
-        );
+        assert!(reason.message.contains("lo (127.0.0.1), which has no multicast"), "{reason:?}");
         assert_eq!(alone.report(&view, false).0, None, "it has met some");
         view.forming = None;
         assert_eq!(report(&alone, &view), None, "a cluster needs nobody else");
@@ -313,14 +273,9 @@ mod tests {
             netmask: None,
             has_multicast: true,
         };
-        let (eth0, eth1) = (
-            interface("eth0", "10.0.0.1"),
-            interface("eth1", "192.168.1.5"),
-        );
+        let (eth0, eth1) = (interface("eth0", "10.0.0.1"), interface("eth1", "192.168.1.5"));
         let one = nobody_found("shop", Some(&eth0), &[]);
-        assert!(
-            one.starts_with("no other node of a cluster called shop answers on eth0 (10.0.0.1)")
-        );
+        assert!(one.starts_with("no other node of a cluster called shop answers on eth0 (10.0.0.1)"));
         assert!(!one.contains("advertise_addr"));
         let two = nobody_found("shop", Some(&eth0), &[eth1]);
         assert!(two.contains("in the network of eth1 (192.168.1.5), set server.advertise_addr"));
@@ -331,12 +286,8 @@ mod tests {
     fn whoever_announces_nodes_does_not_fill_the_memory() {
         let discovery = discovery(&[]);
         for number in 0..4 * FOUND_MAX {
-            let node = Found {
-                name: "x".into(),
-                addr: format!("10.0.0.1:{number}"),
-                cluster: None,
-                is_ours: number % 2 == 0,
-            };
+            let node =
+                Found { name: "x".into(), addr: format!("10.0.0.1:{number}"), cluster: None, is_ours: number % 2 == 0 };
             discovery.announced(&number.to_string(), node);
         }
         let (ours, others) = discovery.addrs();

@@ -42,39 +42,20 @@ fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
 
 async fn open(services: &Services, request: Request) -> Result<Watch, Status> {
     let (core, decoder) = (&services.core, ProstDecoder::default());
-    let who: Who = request
-        .extensions()
-        .get()
-        .cloned()
-        .expect("each request passes the gate");
-    let mut messages = Streaming::new_request(
-        decoder,
-        request.into_body(),
-        None,
-        Some(core.body_bytes_max()),
-    );
-    let request = messages
-        .message()
-        .await?
-        .ok_or_else(|| ApiError::bad_request("the request has no message"))?;
+    let who: Who = request.extensions().get().cloned().expect("each request passes the gate");
+    let mut messages = Streaming::new_request(decoder, request.into_body(), None, Some(core.body_bytes_max()));
+    let request = messages.message().await?.ok_or_else(|| ApiError::bad_request("the request has no message"))?;
     // To its end: a body that is dropped before resets the stream.
     messages.trailers().await?;
-    Ok(services
-        .measure("watch", Watch::open(core, &who, request))
-        .await?
-        .into_inner())
+    Ok(services.measure("watch", Watch::open(core, &who, request)).await?.into_inner())
 }
 
 pub(super) async fn serve(services: Services, request: Request) -> Response {
     match open(&services, request).await {
         Ok(watch) => {
-            let frames = watch
-                .into_stream()
-                .map(|message| Ok::<_, Infallible>(frame(message)));
+            let frames = watch.into_stream().map(|message| Ok::<_, Infallible>(frame(message)));
             let mut response = Response::new(Body::new(StreamBody::new(frames)));
-            response
-                .headers_mut()
-                .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+            response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
             response
         }
         Err(status) => status.into_http(),

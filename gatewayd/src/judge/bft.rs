@@ -20,26 +20,15 @@ pub(crate) fn is_sound(validator: &ValidatorView) -> bool {
 /// The members that are validators, and not sound.
 pub(super) fn unsound(view: &ClusterView) -> impl Iterator<Item = &MemberView> {
     let validators = view.bft.iter().flat_map(|bft| &bft.validators);
-    validators
-        .filter(|it| !is_sound(it))
-        .filter_map(|it| view.member(it.node))
+    validators.filter(|it| !is_sound(it)).filter_map(|it| view.member(it.node))
 }
 
 /// Whether a quorum is sound and has no copy in quarantine, and no copies differ.
 pub(crate) fn is_safe(view: &ClusterView, bft: &BftView, chains: &[v1::Chain]) -> bool {
     let copies = chains.iter().flat_map(|chain| &chain.nodes);
-    let is_quarantined = |name: String| {
-        copies
-            .clone()
-            .any(|copy| copy.node == name && copy.quarantine.is_some())
-    };
-    let sound = bft
-        .validators
-        .iter()
-        .filter(|it| is_sound(it) && !is_quarantined(node_name(view, it.node)));
-    bft.has_quorum
-        && sound.count() >= bft.quorum
-        && chains.iter().all(|chain| chain.mismatch.is_none())
+    let is_quarantined = |name: String| copies.clone().any(|copy| copy.node == name && copy.quarantine.is_some());
+    let sound = bft.validators.iter().filter(|it| is_sound(it) && !is_quarantined(node_name(view, it.node)));
+    bft.has_quorum && sound.count() >= bft.quorum && chains.iter().all(|chain| chain.mismatch.is_none())
 }
 
 fn why_it_abstains(abstention: Abstention) -> &'static str {
@@ -47,9 +36,7 @@ fn why_it_abstains(abstention: Abstention) -> &'static str {
         Abstention::Joining => "it has not heard yet that it is a validator",
         Abstention::Cloned => "somebody else signs with its key",
         Abstention::Asking => "it has started, and waits until a quorum has told it its last vote",
-        Abstention::StaleDisk => {
-            "its data directory is an older copy, which lacks votes that it has sent"
-        }
+        Abstention::StaleDisk => "its data directory is an older copy, which lacks votes that it has sent",
         Abstention::SmallRings => "its rings are too small for the cluster's blocks",
         Abstention::Disk => "its disk takes no more blocks",
         Abstention::Behind => "it catches up",
@@ -60,20 +47,11 @@ fn why_it_abstains(abstention: Abstention) -> &'static str {
 /// A validator's state, and the same for people.
 pub(crate) fn state(validator: &ValidatorView) -> (ValidatorState, String) {
     if let Some(evidence) = &validator.votes.evidence {
-        (
-            ValidatorState::Lied,
-            format!(
-                "has signed two different {}s at height {}",
-                evidence.step, evidence.height
-            ),
-        )
+        (ValidatorState::Lied, format!("has signed two different {}s at height {}", evidence.step, evidence.height))
     } else if let Some(fault) = &validator.fault {
         (ValidatorState::Faulty, format!("has sent {fault}"))
     } else if let Some(abstention) = validator.abstains {
-        (
-            ValidatorState::Abstains,
-            format!("does not vote: {}", why_it_abstains(abstention)),
-        )
+        (ValidatorState::Abstains, format!("does not vote: {}", why_it_abstains(abstention)))
     } else if validator.is_voting {
         (ValidatorState::Voting, "votes".into())
     } else {
@@ -92,18 +70,13 @@ pub(crate) fn halted(view: &ClusterView, bft: &BftView) -> String {
             "{voting} of {total} validators vote, but no {quorum} of them for one block: they do not all hear each other, or their clocks differ"
         );
     }
-    format!(
-        "{voting} of {total} validators vote, {quorum} are needed; missing: {}",
-        missing.join(", ")
-    )
+    format!("{voting} of {total} validators vote, {quorum} are needed; missing: {}", missing.join(", "))
 }
 
 pub(super) fn no_quorum(view: &ClusterView, bft: &BftView) -> v1::Reason {
     let what = halted(view, bft);
-    let means = format!(
-        "{} It goes on by itself once enough vote. No acknowledged write is lost meanwhile.",
-        sentence(&what)
-    );
+    let means =
+        format!("{} It goes on by itself once enough vote. No acknowledged write is lost meanwhile.", sentence(&what));
     finding("NO_QUORUM", what)
         .level(level::BAD)
         .says("Reads and writes wait: too few validators vote", means)
@@ -128,11 +101,9 @@ pub(super) fn problem(view: &ClusterView, member: &MemberView) -> Option<v1::Rea
         ),
         (ValidatorState::Voting, _) => return None,
         _ if !member.online => return None,
-        (_, Some(Abstention::Cloned)) => (
-            "CLONED",
-            "shares its key with another node",
-            "Stop the copy, then restart this node.",
-        ),
+        (_, Some(Abstention::Cloned)) => {
+            ("CLONED", "shares its key with another node", "Stop the copy, then restart this node.")
+        }
         (_, Some(Abstention::StaleDisk)) => (
             "STALE_DISK",
             "runs on an older copy of its disk",
@@ -148,11 +119,7 @@ pub(super) fn problem(view: &ClusterView, member: &MemberView) -> Option<v1::Rea
             "has a clock that is behind",
             "Set its clock right: no node votes for a block of its future.",
         ),
-        (_, Some(_)) => (
-            "VALIDATOR_ABSTAINS",
-            "does not vote",
-            "It votes again by itself when that is over.",
-        ),
+        (_, Some(_)) => ("VALIDATOR_ABSTAINS", "does not vote", "It votes again by itself when that is over."),
         (_, None) => (
             "VALIDATOR_SILENT",
             "does not vote",
@@ -160,35 +127,24 @@ pub(super) fn problem(view: &ClusterView, member: &MemberView) -> Option<v1::Rea
         ),
     };
     let what = format!("{name} {text}");
-    let found = finding(code, &what)
-        .on(name)
-        .says(format!("{name} {headline}"), format!("{what}. {means}"))
-        .see(RUNBOOK);
+    let found =
+        finding(code, &what).on(name).says(format!("{name} {headline}"), format!("{what}. {means}")).see(RUNBOOK);
     if state == ValidatorState::Lied && is_plain(name) {
         return Some(found.run(
             "Start a new node, and replace it, on a quorum of the others:",
             format!("maree-db-cli cluster add-node ADDR --replace {name}"),
         ));
     }
-    Some(found.run(
-        "See the votes, also on other nodes:",
-        "maree-db-cli cluster bft",
-    ))
+    Some(found.run("See the votes, also on other nodes:", "maree-db-cli cluster bft"))
 }
 
 /// Whether the cluster is protected against nodes that lie.
 pub(crate) fn feature(view: &ClusterView) -> v1::Feature {
-    let says = |state: TrustState, text: String| v1::Feature {
-        state: state.into(),
-        text,
-    };
+    let says = |state: TrustState, text: String| v1::Feature { state: state.into(), text };
     let Some(bft) = &view.bft else {
         return says(TrustState::Off, "Off: crashes are covered, nodes that lie are not. A new cluster of 7 or more nodes can set cluster.bft_mode.".into());
     };
-    let hostile = bft
-        .validators
-        .iter()
-        .filter(|it| it.has_lied || it.fault.is_some());
+    let hostile = bft.validators.iter().filter(|it| it.has_lied || it.fault.is_some());
     let hostile: Vec<String> = hostile.map(|it| node_name(view, it.node)).collect();
     let hostile: Vec<&str> = hostile.iter().map(String::as_str).collect();
     let rule = format!(
@@ -202,13 +158,6 @@ pub(crate) fn feature(view: &ClusterView) -> v1::Feature {
     } else if hostile.is_empty() {
         says(TrustState::On, format!("On: {rule}."))
     } else {
-        says(
-            TrustState::Alarm,
-            format!(
-                "Caught {}: {}. {rule}.",
-                count(hostile.len(), "validator"),
-                list(&hostile)
-            ),
-        )
+        says(TrustState::Alarm, format!("Caught {}: {}. {rule}.", count(hostile.len(), "validator"), list(&hostile)))
     }
 }

@@ -27,9 +27,7 @@ pub(super) fn findings(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reas
     }
     // A node whose copy cannot be opened may know no more than this.
     if let Some(why) = &view.quarantine
-        && !found
-            .iter()
-            .any(|one| one.node.as_ref() == Some(&view.me.name))
+        && !found.iter().any(|one| one.node.as_ref() == Some(&view.me.name))
     {
         let (name, why) = (&view.me.name, bounded(why));
         let headline = format!("The copy on {name} is in quarantine");
@@ -46,14 +44,8 @@ pub(super) fn findings(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reas
 /// In BFT mode no single node's copy is trusted, and a node takes orders from its own machine only.
 fn without_trust(found: &mut v1::Reason) {
     found.message = found.message.replace(FROM_TRUSTED, "");
-    found
-        .steps
-        .retain(|step| !step.command.ends_with(FROM_TRUSTED));
-    let is_order = |step: &&mut v1::Step| {
-        [" rebuild ", " release "]
-            .iter()
-            .any(|order| step.command.contains(order))
-    };
+    found.steps.retain(|step| !step.command.ends_with(FROM_TRUSTED));
+    let is_order = |step: &&mut v1::Step| [" rebuild ", " release "].iter().any(|order| step.command.contains(order));
     for step in found.steps.iter_mut().filter(is_order) {
         step.text = format!("{}, on that node:", step.text.trim_end_matches(':'));
     }
@@ -84,18 +76,12 @@ fn is_down(view: &ClusterView, copy: &v1::ChainCopy) -> bool {
 /// A finding with the first step that all have.
 fn about_chain(message: String) -> v1::Reason {
     let status = format!("{TAMPERLOCK} status");
-    finding(CHAIN_MISMATCH, message)
-        .run("See what differs, and since when:", status)
-        .see(RUNBOOK)
+    finding(CHAIN_MISMATCH, message).run("See what differs, and since when:", status).see(RUNBOOK)
 }
 
 /// What follows the word "copy". Nothing for the data, which is what people expect.
 fn of_group(chain: &v1::Chain) -> &'static str {
-    if chain.kind == GroupKind::Meta.as_str() {
-        " of the meta group"
-    } else {
-        ""
-    }
+    if chain.kind == GroupKind::Meta.as_str() { " of the meta group" } else { "" }
 }
 
 /// A node's name in a command; a placeholder if a shell would take it for something else.
@@ -114,31 +100,19 @@ fn none_serves(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> {
     let of = of_group(chain);
     let (which, way_out) = match down.as_slice() {
         [] => ("", "Decide which copy you trust.".to_owned()),
-        down => (
-            " that is online",
-            format!("Start {}, or decide which copy you trust.", list(down)),
-        ),
+        down => (" that is online", format!("Start {}, or decide which copy you trust.", list(down))),
     };
     let what = format!("every copy{of}{which} is in quarantine");
-    let means =
-        format!("None of them may lead, or answer a read. The log is kept meanwhile. {way_out}");
-    let found = about_chain(format!(
-        "{what}, and nothing can be served: {TAMPERLOCK} status"
-    ))
-    .level(level::BAD)
-    .says(format!("Nothing can be served: {what}"), means)
-    .run(
-        "Let the copy that you trust serve as it is:",
-        format!("{TAMPERLOCK} release TRUSTED"),
-    );
+    let means = format!("None of them may lead, or answer a read. The log is kept meanwhile. {way_out}");
+    let found = about_chain(format!("{what}, and nothing can be served: {TAMPERLOCK} status"))
+        .level(level::BAD)
+        .says(format!("Nothing can be served: {what}"), means)
+        .run("Let the copy that you trust serve as it is:", format!("{TAMPERLOCK} release TRUSTED"));
     Some(rebuild_from_trusted(found, "NODE"))
 }
 
 fn rebuild_from_trusted(found: v1::Reason, node: &str) -> v1::Reason {
-    found.run(
-        "Replace a wrong copy by one that you trust:",
-        format!("{TAMPERLOCK} rebuild {node}{FROM_TRUSTED}"),
-    )
+    found.run("Replace a wrong copy by one that you trust:", format!("{TAMPERLOCK} rebuild {node}{FROM_TRUSTED}"))
 }
 
 /// Copies that differ, and still serve.
@@ -156,14 +130,8 @@ fn mismatch(chain: &v1::Chain, mismatch: &v1::Mismatch) -> Vec<v1::Reason> {
             "{what}, and no majority agrees: no copy is touched until an operator decides ({TAMPERLOCK} status)"
         );
         let found = about_chain(message)
-            .says(
-                format!("The copies{of} differ, and no majority agrees"),
-                means,
-            )
-            .run(
-                "Have all nodes compare all their data:",
-                format!("{TAMPERLOCK} seal"),
-            );
+            .says(format!("The copies{of} differ, and no majority agrees"), means)
+            .run("Have all nodes compare all their data:", format!("{TAMPERLOCK} seal"));
         return vec![rebuild_from_trusted(found, "NODE")];
     }
     let serves = |node: &&String| {
@@ -171,7 +139,9 @@ fn mismatch(chain: &v1::Chain, mismatch: &v1::Mismatch) -> Vec<v1::Reason> {
         !copies.any(|copy| copy.node == **node && copy.quarantine.is_some())
     };
     let outvoted = mismatch.nodes.iter().filter(serves).map(|node| {
-        let message = format!("the copy{of} on {node} differs from the majority {at}, and goes into quarantine ({TAMPERLOCK} status)");
+        let message = format!(
+            "the copy{of} on {node} differs from the majority {at}, and goes into quarantine ({TAMPERLOCK} status)"
+        );
         about_chain(message).on(node).says(
             format!("The copy{of} on {node} is wrong"),
             format!("It differs from the majority {at}. It goes into quarantine within seconds."),
@@ -190,16 +160,13 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
         (true, true) => rebuild.clone(),
         (true, false) => format!("{rebuild}{FROM_TRUSTED}"),
     };
-    let message =
-        format!("the copy{of} on {node} is in quarantine, since {cause}; {healing} ({next})");
+    let message = format!("the copy{of} on {node} is in quarantine, since {cause}; {healing} ({next})");
     let means = format!(
         "{} It answers no read from this copy and leads nothing; it still votes, and stores the log. {}",
         sentence(cause),
         sentence(healing)
     );
-    let mut found = about_chain(message)
-        .on(node)
-        .says(format!("The copy{of} on {node} is in quarantine"), means);
+    let mut found = about_chain(message).on(node).says(format!("The copy{of} on {node} is in quarantine"), means);
     found.since_unix_ms = Some(quarantine.since_unix_ms);
     if quarantine.cause != QuarantineCause::Ordered.as_str() {
         found = look_at_machine(found, node);
@@ -208,10 +175,7 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
         return found;
     }
     if has_sound_majority(chain) {
-        found = found.run(
-            "Replace its copy by that of a majority that agrees:",
-            rebuild,
-        );
+        found = found.run("Replace its copy by that of a majority that agrees:", rebuild);
     }
     let found = rebuild_from_trusted(found, name);
     if quarantine.cause == QuarantineCause::Damaged.as_str() {
@@ -279,29 +243,21 @@ pub(crate) fn tamperlock(view: &ClusterView, chains: &[v1::Chain]) -> v1::Featur
     let found = findings(view, chains);
     let least_agreed = chains.iter().min_by_key(|chain| chain.agreeing);
     let nodes = quarantined_nodes(view, chains);
-    let nodes: Vec<&str> = BTreeSet::from_iter(nodes.iter().map(String::as_str))
-        .into_iter()
-        .collect();
+    let nodes: Vec<&str> = BTreeSet::from_iter(nodes.iter().map(String::as_str)).into_iter().collect();
     let (state, text) = match (found.first(), least_agreed) {
-        (Some(worst), _) if worst.node.is_some() && nodes.len() > 1 => (
-            TrustState::Alarm,
-            format!("The copies on {} are in quarantine.", list(&nodes)),
-        ),
+        (Some(worst), _) if worst.node.is_some() && nodes.len() > 1 => {
+            (TrustState::Alarm, format!("The copies on {} are in quarantine.", list(&nodes)))
+        }
         (Some(worst), _) => (TrustState::Alarm, sentence(&worst.headline)),
         (None, Some(chain)) => (TrustState::On, agreement(chain)),
         (None, None) if view.ready => {
-            let text = "Off until the upgrade is finished. When all nodes run this release: maree-db-cli cluster finalize";
+            let text =
+                "Off until the upgrade is finished. When all nodes run this release: maree-db-cli cluster finalize";
             (TrustState::Off, text.to_owned())
         }
-        (None, None) => (
-            TrustState::Off,
-            "This node knows of no chain yet.".to_owned(),
-        ),
+        (None, None) => (TrustState::Off, "This node knows of no chain yet.".to_owned()),
     };
-    v1::Feature {
-        state: state.into(),
-        text,
-    }
+    v1::Feature { state: state.into(), text }
 }
 
 fn agreement(chain: &v1::Chain) -> String {

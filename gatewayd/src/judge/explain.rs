@@ -14,12 +14,7 @@ pub(crate) mod level {
 
 /// A finding with its message. Who shows one line shows that.
 pub(crate) fn finding(code: &str, message: impl Into<String>) -> v1::Reason {
-    v1::Reason {
-        code: code.into(),
-        message: message.into(),
-        level: level::WARN.into(),
-        ..v1::Reason::default()
-    }
+    v1::Reason { code: code.into(), message: message.into(), level: level::WARN.into(), ..v1::Reason::default() }
 }
 
 /// Adds to a finding what people ask next.
@@ -56,20 +51,12 @@ impl Explain for v1::Reason {
     }
 
     fn run(mut self, text: impl Into<String>, command: impl Into<String>) -> Self {
-        self.steps.push(v1::Step {
-            text: text.into(),
-            command: command.into(),
-            link: String::new(),
-        });
+        self.steps.push(v1::Step { text: text.into(), command: command.into(), link: String::new() });
         self
     }
 
     fn open(mut self, text: impl Into<String>, link: impl Into<String>) -> Self {
-        self.steps.push(v1::Step {
-            text: text.into(),
-            command: String::new(),
-            link: link.into(),
-        });
+        self.steps.push(v1::Step { text: text.into(), command: String::new(), link: link.into() });
         self
     }
 

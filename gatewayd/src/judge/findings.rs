@@ -38,11 +38,7 @@ impl Voters {
         let online = voters.clone().filter(|member| member.online);
         let (online, total) = (online.count(), voters.count());
         let quorum = view.bft.as_ref().map_or(total / 2 + 1, |bft| bft.quorum);
-        Voters {
-            total,
-            online,
-            quorum,
-        }
+        Voters { total, online, quorum }
     }
 
     pub(crate) fn quorum(&self) -> usize {
@@ -66,11 +62,7 @@ pub(crate) fn member_status(member: &MemberView) -> MemberStatus {
 
 /// The cluster's health, and the reasons if it is not healthy.
 pub(crate) fn verdict(scene: &Scene<'_>, view: &ClusterView) -> (Verdict, Vec<v1::Reason>) {
-    let mut reasons: Vec<v1::Reason> = view
-        .refused
-        .iter()
-        .map(|why| refused(scene, &view.me, why))
-        .collect();
+    let mut reasons: Vec<v1::Reason> = view.refused.iter().map(|why| refused(scene, &view.me, why)).collect();
     if let Some(forming) = &view.forming {
         // It may wait for something else than others.
         if view.refused.is_none() {
@@ -80,12 +72,8 @@ pub(crate) fn verdict(scene: &Scene<'_>, view: &ClusterView) -> (Verdict, Vec<v1
                 [one] => format!("{one} has not answered yet"),
                 some => format!("{} have not answered yet", list(some)),
             };
-            let mut forms =
-                finding("FORMING", &forming.message).says(headline, sentence(&forming.message));
-            let refusing = scene
-                .unreachable
-                .iter()
-                .find(|(_, why)| **why == DownReason::Tls);
+            let mut forms = finding("FORMING", &forming.message).says(headline, sentence(&forming.message));
+            let refusing = scene.unreachable.iter().find(|(_, why)| **why == DownReason::Tls);
             if let Some((addr, _)) = refusing {
                 reasons.push(super::security::tls_fails("TLS_FAILS", &view.me.name, addr));
             } else if !awaited.is_empty() {
@@ -106,17 +94,12 @@ pub(crate) fn verdict(scene: &Scene<'_>, view: &ClusterView) -> (Verdict, Vec<v1
     };
     if let Some(why) = halted {
         reasons.push(why);
-        reasons.extend(
-            view.members
-                .iter()
-                .filter_map(|member| super::bft::problem(view, member)),
-        );
+        reasons.extend(view.members.iter().filter_map(|member| super::bft::problem(view, member)));
         if voters.online < voters.quorum() || view.bft.is_some() {
             // The way out is to start them, which is quickest where the machine answers.
             let offline = view.members.iter().filter(|member| !member.online);
             let mut offline: Vec<&MemberView> = offline.collect();
-            offline
-                .sort_by_key(|member| scene.down_reason(&member.addr) != Some(DownReason::Refused));
+            offline.sort_by_key(|member| scene.down_reason(&member.addr) != Some(DownReason::Refused));
             reasons.extend(offline.iter().map(|member| down(scene, view, member)));
         }
         return (Verdict::NoQuorum, reasons);
@@ -140,19 +123,15 @@ fn restoring() -> v1::Reason {
     finding("RESTORING", "a restore is under way, or was broken off")
         .level(level::BAD)
         .says("A restore is under way", means)
-        .run(
-            "If it was broken off, go on with the same file:",
-            "maree-db-cli restore FILE",
-        )
+        .run("If it was broken off, go on with the same file:", "maree-db-cli restore FILE")
         .see("docs/backup.md")
 }
 
 fn starting() -> v1::Reason {
     let what = "the replicas of this node are starting";
-    finding("STARTING", what).level(level::BAD).says(
-        "This node is starting",
-        "Its replicas are restored. Another node may serve meanwhile.",
-    )
+    finding("STARTING", what)
+        .level(level::BAD)
+        .says("This node is starting", "Its replicas are restored. Another node may serve meanwhile.")
 }
 
 /// Why this node takes part in no cluster, as consensusd says it.
@@ -170,23 +149,13 @@ fn refused(scene: &Scene<'_>, me: &NodeIdentity, why: &Reason) -> v1::Reason {
         "MODE_CHANGED" => ("The data directory is of the other mode", "docs/bft.md"),
         "MODE_DIFFERS" => ("The nodes are not all in one mode", "docs/bft.md"),
         "RECORD_DAMAGED" => ("A record of the data directory cannot be read", LOST_NODE),
-        "MEMBER_MOVED" => (
-            "This node runs where the others do not look for it",
-            "docs/members.md",
-        ),
+        "MEMBER_MOVED" => ("This node runs where the others do not look for it", "docs/members.md"),
         _ => ("This node takes part in no cluster", ""),
     };
-    let found = finding(&why.code, &why.message)
-        .level(level::BAD)
-        .says(headline, sentence(&why.message))
-        .see(page);
+    let found = finding(&why.code, &why.message).level(level::BAD).says(headline, sentence(&why.message)).see(page);
     if why.code == "WAITING_FOR_ADD_NODE" {
         let add = format!("maree-db-cli cluster add-node {}", me.addr);
-        let place = if scene.is_bft {
-            "On a quorum of the members:"
-        } else {
-            "On any member:"
-        };
+        let place = if scene.is_bft { "On a quorum of the members:" } else { "On any member:" };
         return found.run(place, add);
     }
     found
@@ -231,31 +200,23 @@ fn no_leadership(scene: &Scene<'_>, view: &ClusterView, voters: &Voters) -> Opti
         });
         let others = others.take(2);
         Some(others.fold(found, |found, other| {
-            let page = format!(
-                "{}://{}/cluster",
-                if scene.requires_tls { "https" } else { "http" },
-                other.rest_addr
-            );
-            found.open(
-                format!("See it from {}, if that answers you:", other.name),
-                page,
-            )
+            let page = format!("{}://{}/cluster", if scene.requires_tls { "https" } else { "http" }, other.rest_addr);
+            found.open(format!("See it from {}, if that answers you:", other.name), page)
         }))
     } else if meta_leader.is_none() || !leaderless.is_empty() {
         let what = format!("no leader of {}", leaderless.join(", "));
         if let Some((other, leader)) = scene.led_elsewhere(view) {
-            let page = format!(
-                "{}://{}/cluster",
-                if scene.requires_tls { "https" } else { "http" },
-                other.rest_addr
-            );
+            let page = format!("{}://{}/cluster", if scene.requires_tls { "https" } else { "http" }, other.rest_addr);
             return Some(
                 finding("NO_LEADER", what)
                     .level(level::BAD)
                     .on(&view.me.name)
                     .says(
                         format!("{} does not hear {}, which leads", view.me.name, leader.name),
-                        format!("{} hears it: reads and writes work there. The network between the two is cut.", other.name),
+                        format!(
+                            "{} hears it: reads and writes work there. The network between the two is cut.",
+                            other.name
+                        ),
                     )
                     .open(format!("See it from {}:", other.name), page)
                     .run(
@@ -300,39 +261,28 @@ fn down(scene: &Scene<'_>, view: &ClusterView, member: &MemberView) -> v1::Reaso
         return found
             .says(
                 format!("Maree-DB does not run on {name}"),
-                format!("Its machine answers and refuses connections. Once it is started, {name} catches up by itself."),
+                format!(
+                    "Its machine answers and refuses connections. Once it is started, {name} catches up by itself."
+                ),
             )
-            .run(
-                format!("See why it ended, on {name}:"),
-                "systemctl status mareedb; journalctl -u mareedb -n 50",
-            )
+            .run(format!("See why it ended, on {name}:"), "systemctl status mareedb; journalctl -u mareedb -n 50")
             .run(format!("Start it again, on {name}:"), "systemctl start mareedb")
             .see(LOST_NODE);
     }
     found
         .says(
             format!("{name} is silent"),
-            format!(
-                "Nothing answers at {}: its machine is off, or the network to it is cut.",
-                member.addr
-            ),
+            format!("Nothing answers at {}: its machine is off, or the network to it is cut.", member.addr),
         )
-        .run(
-            "See whether its machine answers:",
-            format!("ping -c 3 {host}"),
-        )
-        .run(
-            format!("If it does, on {name}:"),
-            "systemctl status mareedb; ip -br addr",
-        )
+        .run("See whether its machine answers:", format!("ping -c 3 {host}"))
+        .run(format!("If it does, on {name}:"), "systemctl status mareedb; ip -br addr")
         .see(LOST_NODE)
 }
 
 /// Two nodes do not hear each other, and another one hears both.
 pub(super) fn link_cut(one: &str, other: &str, between: &str, host: &str) -> v1::Reason {
-    let what = format!(
-        "{one} and {other} do not hear each other, and {between} hears both: the network between them is cut"
-    );
+    let what =
+        format!("{one} and {other} do not hear each other, and {between} hears both: the network between them is cut");
     finding("LINK_CUT", what)
         .on(other)
         .says(
@@ -350,12 +300,7 @@ pub(super) fn host(addr: &str) -> &str {
 }
 
 /// A member lacks writes. Mostly its disk is slow, unless it does not hear the leader.
-fn behind(
-    scene: &Scene<'_>,
-    view: &ClusterView,
-    member: &MemberView,
-    status: MemberStatus,
-) -> v1::Reason {
+fn behind(scene: &Scene<'_>, view: &ClusterView, member: &MemberView, status: MemberStatus) -> v1::Reason {
     let name = &member.name;
     let leader = view.groups.iter().find_map(|group| group.leader);
     let leader = leader.and_then(|leader| view.member(leader));
@@ -370,14 +315,8 @@ fn behind(
             format!("{name} is behind"),
             "It lacks writes that are older than 5 s. Writes do not wait for it while enough others keep up.",
         )
-        .run(
-            format!("See what keeps its disk busy, on {name}:"),
-            "iostat -x 1 3; dmesg | tail -20",
-        )
-        .run(
-            "See what the node says of itself:",
-            format!("maree-db-cli --endpoint {} node status", member.addr),
-        )
+        .run(format!("See what keeps its disk busy, on {name}:"), "iostat -x 1 3; dmesg | tail -20")
+        .run("See what the node says of itself:", format!("maree-db-cli --endpoint {} node status", member.addr))
         .see(COPY_BEHIND)
 }
 
@@ -431,11 +370,7 @@ fn problems(scene: &Scene<'_>, view: &ClusterView, member: &MemberView) -> Vec<v
     }
     if let Some(ms) = member.slow_round_trip_ms.filter(|_| member.online) {
         let what = slow_link(name, ms);
-        problems.push(
-            finding("SLOW_LINK", &what)
-                .on(name)
-                .says(format!("The way to {name} is slow"), sentence(&what)),
-        );
+        problems.push(finding("SLOW_LINK", &what).on(name).says(format!("The way to {name} is slow"), sentence(&what)));
     }
     problems
 }
@@ -457,17 +392,13 @@ pub(crate) fn disk_full(name: &str, dir: Option<&str>) -> v1::Reason {
         Some(dir) => format!(
             "the disk of {name} is full, there is no room for its log in {dir}: it acknowledges nothing until there is"
         ),
-        None => format!(
-            "the disk of {name} is full, there is no room for its log: it acknowledges nothing until there is"
-        ),
+        None => {
+            format!("the disk of {name} is full, there is no room for its log: it acknowledges nothing until there is")
+        }
     };
     let volume = dir.map_or_else(
         || "df -h".to_owned(),
-        |dir| {
-            format!(
-                "df -h {dir}; du -xhd1 \"$(df --output=target {dir} | tail -1)\" | sort -h | tail"
-            )
-        },
+        |dir| format!("df -h {dir}; du -xhd1 \"$(df --output=target {dir} | tail -1)\" | sort -h | tail"),
     );
     finding("DISK_FULL", what)
         .on(name)

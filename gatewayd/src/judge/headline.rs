@@ -25,26 +25,17 @@ const UNKNOWN: &str = "unknown";
 
 impl Headline {
     fn new(level: &'static str, title: impl Into<String>, text: impl Into<String>) -> Headline {
-        Headline {
-            level,
-            title: title.into(),
-            text: text.into(),
-            has_details: true,
-        }
+        Headline { level, title: title.into(), text: text.into(), has_details: true }
     }
 
     fn alone(self) -> Headline {
-        Headline {
-            has_details: false,
-            ..self
-        }
+        Headline { has_details: false, ..self }
     }
 }
 
 /// Before consensusd has reported anything.
 pub(crate) fn starting() -> Headline {
-    let text =
-        "consensusd has not reported the cluster's state yet. Another node may serve meanwhile.";
+    let text = "consensusd has not reported the cluster's state yet. Another node may serve meanwhile.";
     Headline::new(UNKNOWN, "This node is starting", text).alone()
 }
 
@@ -114,23 +105,16 @@ fn no_quorum(scene: &Scene<'_>, view: &ClusterView) -> Headline {
         let members = view.members.iter();
         members.filter(|member| votes(view, member) && !member.online)
     };
-    let refuses =
-        |member: &MemberView| scene.unreachable.get(&member.addr) == Some(&DownReason::Refused);
+    let refuses = |member: &MemberView| scene.unreachable.get(&member.addr) == Some(&DownReason::Refused);
     // When all fall silent at once, it is nearly always the network of the node that says so.
     if voters.total > 2 && voters.online == 1 && !offline().any(refuses) {
         let silent = offline().filter_map(|member| member.last_contact_ms).min();
         let silent = silent.map_or("yet".to_owned(), |ms| format!("for {}", duration(ms)));
         let title = format!("You look through {}, and it is cut off", view.me.name);
-        let text = format!(
-            "It has heard nobody {silent}. The others may well work without it: look from one of them."
-        );
+        let text = format!("It has heard nobody {silent}. The others may well work without it: look from one of them.");
         return Headline::new(level::BAD, title, text).alone();
     }
-    let title = format!(
-        "Reads and writes wait: {} of {} nodes are down",
-        voters.total - voters.online,
-        voters.total
-    );
+    let title = format!("Reads and writes wait: {} of {} nodes are down", voters.total - voters.online, voters.total);
     let names: Vec<&str> = offline().map(|member| member.name.as_str()).collect();
     let missing = voters.quorum().saturating_sub(voters.online);
     let start = match names.as_slice() {
@@ -158,9 +142,7 @@ fn works(view: &ClusterView, judgement: &Judgement) -> Headline {
         // One that comes and goes is told as what it is.
         .filter(|node| !judgement.unsteady.iter().any(|unsteady| unsteady == node))
         .collect();
-    let wrong_first = wrong
-        .iter()
-        .find(|reason| reason.code != "MEMBER_DOWN" || down.is_empty());
+    let wrong_first = wrong.iter().find(|reason| reason.code != "MEMBER_DOWN" || down.is_empty());
     let dying = wrong.iter().find(|reason| reason.code == "CRASH_LOOP");
     let wrong_first = dying.or(wrong_first);
     let is_tight = judgement.to_spare == 0 && view.members.len() > 2;
@@ -176,22 +158,13 @@ fn works(view: &ClusterView, judgement: &Judgement) -> Headline {
         ([one], _) => format!("{one} is down"),
         (some, _) => format!("{} are down", list(some)),
     };
-    let and = if is_tight && !down.is_empty() {
-        " and nothing is to spare"
-    } else {
-        ""
-    };
+    let and = if is_tight && !down.is_empty() { " and nothing is to spare" } else { "" };
     let text = match judgement.to_spare {
         _ if view.members.len() < 2 => "Reads and writes work.".to_owned(),
         // A node in quarantine still votes: writes may outlast the next failure, though its rebuild does not.
-        0 if !judgement.quarantined.is_empty() => {
-            "Reads and writes work. No copy is to spare.".to_owned()
-        }
+        0 if !judgement.quarantined.is_empty() => "Reads and writes work. No copy is to spare.".to_owned(),
         0 => "Reads and writes work. They stop with the next node that fails.".to_owned(),
-        spare => format!(
-            "Reads and writes work. {} more may fail.",
-            count(spare, "node")
-        ),
+        spare => format!("Reads and writes work. {} more may fail.", count(spare, "node")),
     };
     Headline::new(level::WARN, format!("Works, but {what}{and}"), text)
 }
@@ -266,10 +239,5 @@ pub(crate) fn spare(view: &ClusterView, judgement: &Judgement) -> v1::Spare {
         let are = if online == 1 { "is" } else { "are" };
         format!("{quorum} of {total} are needed, and {online} {are} online")
     };
-    v1::Spare {
-        nodes: u32::try_from(judgement.to_spare).unwrap_or(u32::MAX),
-        headline,
-        text,
-        marks: marks.collect(),
-    }
+    v1::Spare { nodes: u32::try_from(judgement.to_spare).unwrap_or(u32::MAX), headline, text, marks: marks.collect() }
 }

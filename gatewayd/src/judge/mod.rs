@@ -73,20 +73,14 @@ impl Scene<'_> {
             let heard = heard.find(|heard| heard.node == other.name)?;
             told.at_ms.checked_sub(heard.last_contact_ms?)
         });
-        let silent_since = self
-            .now_ms
-            .saturating_sub(other.last_contact_ms.unwrap_or(u64::MAX));
+        let silent_since = self.now_ms.saturating_sub(other.last_contact_ms.unwrap_or(u64::MAX));
         heard_at.is_some_and(|at| at > silent_since.saturating_add(SILENT_MS))
     }
 
     /// A third member that hears this node and another one, which this one does not hear.
     fn between<'v>(&self, view: &'v ClusterView, other: &MemberView) -> Option<&'v MemberView> {
-        let thirds = view
-            .members
-            .iter()
-            .filter(|third| Some(third.id) != view.me.id && third.id != other.id);
-        let mut thirds =
-            thirds.filter(|third| self.hears(&third.name, &view.me.name) == Some(true));
+        let thirds = view.members.iter().filter(|third| Some(third.id) != view.me.id && third.id != other.id);
+        let mut thirds = thirds.filter(|third| self.hears(&third.name, &view.me.name) == Some(true));
         thirds.find(|third| self.still_hears(third, other))
     }
 
@@ -96,10 +90,7 @@ impl Scene<'_> {
         let mut others = others.filter(|member| Some(member.id) != view.me.id);
         others.find_map(|other| {
             let lately = self.told_lately(&other.name)?.lately.as_ref()?;
-            let leader = view
-                .members
-                .iter()
-                .find(|member| member.id.0 == lately.leader)?;
+            let leader = view.members.iter().find(|member| member.id.0 == lately.leader)?;
             let is_heard = !leader.online && self.still_hears(other, leader);
             (is_heard && !other.rest_addr.is_empty()).then_some((other, leader))
         })
@@ -107,9 +98,7 @@ impl Scene<'_> {
 
     /// What a step takes usually: on this node, or on the quickest other one, if that is less; 0: not known.
     pub(crate) fn usual_us(&self, node: &str, step: usize) -> u64 {
-        let own = self
-            .told_lately(node)
-            .and_then(|told| told.usual_us.get(step));
+        let own = self.told_lately(node).and_then(|told| told.usual_us.get(step));
         let others = self.told.keys().filter(|name| *name != node);
         let others = others.filter_map(|name| self.told_lately(name)?.step_us.get(step));
         let known = own.into_iter().chain(others).copied();
@@ -147,8 +136,7 @@ impl Judgement {
     /// What somebody has to act on, and what else there is to know.
     pub(crate) fn split(&self) -> (Vec<v1::Reason>, Vec<v1::Reason>) {
         let all = self.reasons.iter().chain(&self.notices).cloned();
-        let (mut findings, notices): (Vec<_>, Vec<_>) =
-            all.partition(|reason| reason.level != level::INFO);
+        let (mut findings, notices): (Vec<_>, Vec<_>) = all.partition(|reason| reason.level != level::INFO);
         // First what can be started, then what is left without it.
         findings.sort_by_key(|found| found.code == "NO_QUORUM");
         (findings, notices)
@@ -158,23 +146,15 @@ impl Judgement {
 /// Judges a cluster by the view of consensusd and by what its members tell.
 ///
 /// `by_vitals`: what [`by_vitals`] has found.
-pub(crate) fn judge(
-    scene: &Scene<'_>,
-    view: &ClusterView,
-    by_vitals: Vec<v1::Reason>,
-) -> Judgement {
+pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Reason>) -> Judgement {
     let (mut verdict, mut reasons) = findings::verdict(scene, view);
     // It acknowledges nothing, which is more than a notice.
-    let (full, by_vitals): (Vec<_>, Vec<_>) = by_vitals
+    let (full, by_vitals): (Vec<_>, Vec<_>) = by_vitals.into_iter().partition(|found| found.code == "DISK_FULL");
+    let (expiring, by_vitals): (Vec<_>, Vec<_>) = by_vitals
         .into_iter()
-        .partition(|found| found.code == "DISK_FULL");
-    let (expiring, by_vitals): (Vec<_>, Vec<_>) = by_vitals.into_iter().partition(|found| {
-        found.code == security::CERTIFICATE_EXPIRES && found.level == level::WARN
-    });
+        .partition(|found| found.code == security::CERTIFICATE_EXPIRES && found.level == level::WARN);
     let of_chains = chains::findings(view, &scene.chains);
-    if verdict == Verdict::Healthy
-        && !(full.is_empty() && of_chains.is_empty() && expiring.is_empty())
-    {
+    if verdict == Verdict::Healthy && !(full.is_empty() && of_chains.is_empty() && expiring.is_empty()) {
         verdict = Verdict::Degraded;
     }
     // Where a quarantine is the cause, neither an election nor patience helps.
@@ -193,11 +173,7 @@ pub(crate) fn judge(
     reasons.extend(of_chains);
     reasons.extend(full);
     reasons.extend(expiring);
-    unsteady.extend(
-        bft::unsound(view)
-            .filter(|member| member.online)
-            .map(|member| member.name.clone()),
-    );
+    unsteady.extend(bft::unsound(view).filter(|member| member.online).map(|member| member.name.clone()));
     unsteady.dedup();
     let to_spare = if verdict == Verdict::NoQuorum {
         0

@@ -66,10 +66,7 @@ fn each_state_has_its_headline() {
         format!("{}: {}", headline.level, headline.title)
     };
     assert_eq!(title(World::well()), "ok: All is well");
-    assert_eq!(
-        title(World::well().without(3, refused)),
-        "warn: Works, but node3 is down and nothing is to spare"
-    );
+    assert_eq!(title(World::well().without(3, refused)), "warn: Works, but node3 is down and nothing is to spare");
     assert_eq!(
         title(World::well().without(2, silent).without(3, refused)),
         "bad: Reads and writes wait: 2 of 3 nodes are down"
@@ -80,46 +77,25 @@ fn each_state_has_its_headline() {
     );
     let mut leaderless = World::well();
     leaderless.view.groups[1].leader = None;
-    assert_eq!(
-        title(leaderless),
-        "bad: Reads and writes wait for an election"
-    );
+    assert_eq!(title(leaderless), "bad: Reads and writes wait for an election");
     let mut forming = World::well();
-    forming.view.forming = Some(Forming {
-        message: "node3 has not answered".into(),
-        awaited: vec!["node3".into()],
-    });
-    assert_eq!(
-        title(forming),
-        "unknown: The cluster is forming: node3 is awaited"
-    );
+    forming.view.forming = Some(Forming { message: "node3 has not answered".into(), awaited: vec!["node3".into()] });
+    assert_eq!(title(forming), "unknown: The cluster is forming: node3 is awaited");
     let mut joining = World::well();
     joining.view.members[2].joining = true;
     assert_eq!(title(joining), "ok: All is well, and node3 is joining");
     let mut stalled = World::well();
     stalled.view.members[1].disk_stalled = true;
-    assert_eq!(
-        title(stalled),
-        "warn: Works, but the disk of node2 stands still"
-    );
+    assert_eq!(title(stalled), "warn: Works, but the disk of node2 stands still");
 }
 
 #[test]
 fn what_is_enough_without_a_quorum_is_told() {
-    let world = World::well()
-        .without(2, DownReason::Unreachable)
-        .without(3, DownReason::Refused);
+    let world = World::well().without(2, DownReason::Unreachable).without(3, DownReason::Refused);
     let (judgement, headline) = world.judge();
-    assert_eq!(
-        headline.text,
-        "Start node2 or node3: one of them is enough. No acknowledged write is lost meanwhile."
-    );
+    assert_eq!(headline.text, "Start node2 or node3: one of them is enough. No acknowledged write is lost meanwhile.");
     // Who is down is said there, too, with what to do for each.
-    let about: Vec<_> = judgement
-        .reasons
-        .iter()
-        .map(|reason| &*reason.code)
-        .collect();
+    let about: Vec<_> = judgement.reasons.iter().map(|reason| &*reason.code).collect();
     assert_eq!(about, ["NO_QUORUM", "MEMBER_DOWN", "MEMBER_DOWN"]);
     // The page begins with the quickest way out, and says last what is left until then.
     let (mut findings, _) = judgement.split();
@@ -156,14 +132,8 @@ fn every_finding_says_what_to_do_or_where_to_read() {
         number += 1;
         let page = reason.runbook.strip_prefix("docs/");
         assert!(page.is_none_or(|page| crate::rest::pages::manual(page).is_some()));
-        assert!(
-            !reason.headline.is_empty() && !reason.means.is_empty(),
-            "{reason:?}"
-        );
-        assert!(
-            !reason.steps.is_empty() || !reason.runbook.is_empty() || reason.means.contains("Set "),
-            "{reason:?}"
-        );
+        assert!(!reason.headline.is_empty() && !reason.means.is_empty(), "{reason:?}");
+        assert!(!reason.steps.is_empty() || !reason.runbook.is_empty() || reason.means.contains("Set "), "{reason:?}");
     }
     assert_eq!(number, 7);
 }
@@ -171,20 +141,14 @@ fn every_finding_says_what_to_do_or_where_to_read() {
 #[test]
 fn a_daemon_that_keeps_dying_counts_as_failed() {
     let mut world = World::well();
-    let told = Told {
-        at_ms: 1_700_000_000_000,
-        ..Told::default()
-    };
+    let told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
     world.told.insert("node2".into(), told);
     world.restarts.insert("node2".into(), [0, 3, 0]);
     assert_eq!(world.title(), "All is well");
     world.restarts.insert("node2".into(), [0, 9, 0]);
     let (judgement, headline) = world.judge();
     assert_eq!(headline.title, "Works, but storaged on node2 keeps dying");
-    assert_eq!(
-        (judgement.to_spare, judgement.verdict),
-        (0, Verdict::Healthy)
-    );
+    assert_eq!((judgement.to_spare, judgement.verdict), (0, Verdict::Healthy));
     let spare = spare(&world.view, &judgement);
     assert_eq!(spare.marks, ["needed", "unsteady", "needed"]);
     // What was told long ago counts no more.
@@ -201,10 +165,7 @@ fn a_daemon_that_runs_again_keeps_dying_no_more() {
         ..v1::LastExit::default()
     };
     let mut title = |seconds_ago| {
-        let mut told = Told {
-            at_ms: 1_700_000_000_000,
-            ..Told::default()
-        };
+        let mut told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
         told.vitals.at_unix_ms = told.at_ms;
         told.vitals.status = Some(v1::NodeStatusResponse {
             daemons: vec![v1::Daemon {
@@ -224,20 +185,14 @@ fn a_daemon_that_runs_again_keeps_dying_no_more() {
 
 /// What a node told that hears these others, and follows this leader.
 fn hears(others: &[(&str, u64)], leader: u64) -> Told {
-    let mut told = Told {
-        at_ms: 1_700_000_000_000,
-        ..Told::default()
-    };
+    let mut told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
     let heard = others.iter().map(|(node, ms)| v1::Heard {
         node: (*node).into(),
         last_contact_ms: Some(*ms),
         round_trip_us: None,
     });
     told.vitals.heard = heard.collect();
-    told.vitals.lately = Some(v1::Sample {
-        leader,
-        ..v1::Sample::default()
-    });
+    told.vitals.lately = Some(v1::Sample { leader, ..v1::Sample::default() });
     told
 }
 
@@ -255,30 +210,19 @@ fn a_cut_link_is_told_as_one_from_every_side() {
     }
     let (judgement, headline) = world.judge();
     assert_eq!(headline.title, "node1 does not hear node2, which leads");
-    assert_eq!(
-        judgement.reasons[0].steps[0].link,
-        "http://127.0.0.3:8080/cluster"
-    );
+    assert_eq!(judgement.reasons[0].steps[0].link, "http://127.0.0.3:8080/cluster");
     // From node1, while node1 leads.
     let mut world = World::well().without(2, silent);
     world.told.insert("node3".into(), third());
-    assert_eq!(
-        world.title(),
-        "Works, but node1 and node2 do not hear each other"
-    );
+    assert_eq!(world.title(), "Works, but node1 and node2 do not hear each other");
     // From node3, without a write.
     let mut world = World::well();
     world.view.me.name = "node3".into();
     world.view.me.id = Some(mareedb_ipc::wire::NodeId(3));
     for (node, other) in [("node1", "node2"), ("node2", "node1")] {
-        world
-            .told
-            .insert(node.into(), hears(&[(other, 60_000), ("node3", 40)], 1));
+        world.told.insert(node.into(), hears(&[(other, 60_000), ("node3", 40)], 1));
     }
-    assert_eq!(
-        world.title(),
-        "Works, but node1 and node2 do not hear each other"
-    );
+    assert_eq!(world.title(), "Works, but node1 and node2 do not hear each other");
     // From node3, where node1 falls behind.
     let mut world = World::well();
     world.view.me.name = "node3".into();
@@ -286,14 +230,8 @@ fn a_cut_link_is_told_as_one_from_every_side() {
         group.leader = Some(mareedb_ipc::wire::NodeId(2));
     }
     world.view.members[0].lag_ms = Some(9_000);
-    world.told.insert(
-        "node1".into(),
-        hears(&[("node2", 60_000), ("node3", 40)], 0),
-    );
-    assert_eq!(
-        world.title(),
-        "Works, but node1 and node2 do not hear each other"
-    );
+    world.told.insert("node1".into(), hears(&[("node2", 60_000), ("node3", 40)], 0));
+    assert_eq!(world.title(), "Works, but node1 and node2 do not hear each other");
 }
 
 /// What a node told before it died, of another one that died with it, is no news.
@@ -325,20 +263,14 @@ fn a_full_disk_of_another_node_is_told() {
     world.told.insert("node3".into(), told);
     let (judgement, headline) = world.judge();
     assert_eq!(headline.title, "Works, but the disk of node3 is full");
-    assert_eq!(
-        (judgement.verdict, judgement.to_spare),
-        (Verdict::Degraded, 0)
-    );
+    assert_eq!((judgement.verdict, judgement.to_spare), (Verdict::Degraded, 0));
 }
 
 #[test]
 fn a_disk_is_slow_by_its_own_measure() {
     let told = |us: u64, usual_us: u64, disk_writes: u64| {
         let mut world = World::well();
-        let mut told = Told {
-            at_ms: 1_700_000_000_000,
-            ..Told::default()
-        };
+        let mut told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
         told.vitals.step_us = vec![0, 0, 0, us, 0];
         told.vitals.usual_us = vec![0, 0, 0, usual_us, 0];
         told.vitals.disk_writes = disk_writes;
@@ -359,11 +291,7 @@ fn a_disk_is_slow_by_its_own_measure() {
 fn the_settings_for_a_slow_link_are_valid_and_enough() {
     for round_trip_ms in [201, 310, 1_000] {
         let advice = slow_link("node2", round_trip_ms);
-        let keys = [
-            "heartbeat_ms",
-            "election_timeout_min_ms",
-            "election_timeout_max_ms",
-        ];
+        let keys = ["heartbeat_ms", "election_timeout_min_ms", "election_timeout_max_ms"];
         let settings = keys.map(|key| {
             let (_, value) = advice.split_once(&format!("cluster.{key} = ")).expect(key);
             let digits = value.find(|c: char| !c.is_ascii_digit());
@@ -382,10 +310,7 @@ fn a_node_that_joins_degrades_nothing() {
     let member = &mut world.view.members[2];
     (member.joining, member.online, member.lag_ms) = (true, false, Some(90_000));
     let (judgement, _) = world.judge();
-    assert_eq!(
-        (judgement.verdict, judgement.reasons.len()),
-        (Verdict::Healthy, 0)
-    );
+    assert_eq!((judgement.verdict, judgement.reasons.len()), (Verdict::Healthy, 0));
     let status = crate::status::cluster(&world.view, judgement, &[]);
     assert_ne!(status.replication_lag_ms_max, Some(90_000));
     world.view.members[2].joining = false;
@@ -429,10 +354,7 @@ fn a_node_that_stalls_because_it_keeps_dying_failed_once() {
         world.view.members.push(member);
     }
     assert_eq!(world.judge().0.to_spare, 2);
-    let told = Told {
-        at_ms: 1_700_000_000_000,
-        ..Told::default()
-    };
+    let told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
     world.told.insert("node2".into(), told);
     world.restarts.insert("node2".into(), [0, 9, 0]);
     // While its storaged starts, it acknowledges nothing.
@@ -455,9 +377,6 @@ fn a_command_has_nothing_that_a_stranger_made_up_for_a_shell() {
     let (judgement, _) = world.judge();
     let commands = judgement.notices.iter().flat_map(|notice| &notice.steps);
     let commands: Vec<&str> = commands.map(|step| &*step.command).collect();
-    assert_eq!(
-        commands,
-        ["maree-db-cli cluster add-node [fe80::1%eth0]:7001"]
-    );
+    assert_eq!(commands, ["maree-db-cli cluster add-node [fe80::1%eth0]:7001"]);
     assert_eq!(judgement.notices.len(), 1);
 }

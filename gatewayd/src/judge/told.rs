@@ -61,11 +61,9 @@ fn cut_links(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason> {
     });
     let others: Vec<&MemberView> = others.collect();
     let pairs = others.iter().enumerate();
-    let pairs =
-        pairs.flat_map(|(at, one)| others[at + 1..].iter().map(move |other| (*one, *other)));
+    let pairs = pairs.flat_map(|(at, one)| others[at + 1..].iter().map(move |other| (*one, *other)));
     let is_cut = |one: &MemberView, other: &MemberView| {
-        scene.hears(&one.name, &other.name) == Some(false)
-            && scene.hears(&other.name, &one.name) == Some(false)
+        scene.hears(&one.name, &other.name) == Some(false) && scene.hears(&other.name, &one.name) == Some(false)
     };
     pairs
         .filter(|(one, other)| is_cut(one, other))
@@ -76,17 +74,13 @@ fn cut_links(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason> {
 /// Whether a daemon has ended in the last minutes: what was restarted often and runs since is well.
 fn has_died_lately(told: &v1::VitalsResponse, daemon: &str) -> bool {
     let daemons = told.status.iter().flat_map(|status| &status.daemons);
-    let exit = daemons
-        .filter(|status| status.name == daemon)
-        .find_map(|status| status.last_exit.as_ref());
+    let exit = daemons.filter(|status| status.name == daemon).find_map(|status| status.last_exit.as_ref());
     exit.is_none_or(|exit| told.at_unix_ms.saturating_sub(exit.at_unix_ms) < DYING_MS)
 }
 
 fn keeps_dying(node: &str, daemon: &str, restarts: u32, told: &v1::VitalsResponse) -> v1::Reason {
     let status = told.status.iter().flat_map(|status| &status.daemons);
-    let exit = status
-        .filter(|status| status.name == daemon)
-        .find_map(|status| status.last_exit.as_ref());
+    let exit = status.filter(|status| status.name == daemon).find_map(|status| status.last_exit.as_ref());
     let why = exit.map_or_else(String::new, |exit| format!(" {}", sentence(&exit.reason)));
     let found = finding(
         "CRASH_LOOP",
@@ -104,15 +98,9 @@ fn keeps_dying(node: &str, daemon: &str, restarts: u32, told: &v1::VitalsRespons
                 format!("See whether the kernel ended it for want of memory, on {node}:"),
                 "journalctl -k --since -15min | grep -i 'out of memory'",
             )
-            .run(
-                "See what else uses the memory there:",
-                "ps -eo rss,comm --sort=-rss | head",
-            );
+            .run("See what else uses the memory there:", "ps -eo rss,comm --sort=-rss | head");
     }
-    found.run(
-        format!("See what it says, on {node}:"),
-        "journalctl -u mareedb -n 50",
-    )
+    found.run(format!("See what it says, on {node}:"), "journalctl -u mareedb -n 50")
 }
 
 /// Whether log writes of a node take long for any disk, whatever is usual there.
@@ -127,11 +115,7 @@ fn slow_disk(scene: &Scene<'_>, node: &str, told: &v1::VitalsResponse) -> Option
     // A disk that was always slow is told by the others'.
     let usual = scene.usual_us(node, DISK);
     let are_many = told.disk_writes >= LOG_WRITES_MIN;
-    if !are_many
-        || takes <= SLOW_WRITE_US
-        || usual == 0
-        || takes <= usual.saturating_mul(SLOW_FACTOR)
-    {
+    if !are_many || takes <= SLOW_WRITE_US || usual == 0 || takes <= usual.saturating_mul(SLOW_FACTOR) {
         return None;
     }
     let (takes, usual) = (micros(takes), micros(usual));

@@ -74,11 +74,7 @@ pub(crate) fn list(names: &[&str]) -> String {
 pub(crate) fn sentence(message: &str) -> String {
     let mut chars = message.chars();
     let first = chars.next().map(|first| first.to_uppercase().to_string());
-    let end = if message.ends_with(['.', '!', '?']) {
-        ""
-    } else {
-        "."
-    };
+    let end = if message.ends_with(['.', '!', '?']) { "" } else { "." };
     first.map_or_else(String::new, |first| first + chars.as_str() + end)
 }
 

@@ -45,9 +45,7 @@ impl Condition {
     /// Refuses what can never hold, or is too long.
     pub(super) fn check(&self, core: &Core) -> Result<(), ApiError> {
         if self.if_match.is_some() && self.if_none_match == Some(Versions::Any) {
-            return Err(ApiError::bad_request(
-                "a key cannot be absent and have a revision: give one condition",
-            ));
+            return Err(ApiError::bad_request("a key cannot be absent and have a revision: give one condition"));
         }
         // A client that lists revisions has seen them, and none comes back; but the key can be absent again.
         if let Some(Versions::Of(revisions)) = &self.if_match
@@ -73,33 +71,20 @@ impl Condition {
     /// The condition as comparisons. Of several revisions that the key may have each is compared, for the fingerprint: they never hold all
     /// at once.
     pub(super) fn compares(&self, key: &Bytes) -> Vec<Compare> {
-        let compare = |target, op| Compare {
-            key: key.clone(),
-            target,
-            op,
-        };
+        let compare = |target, op| Compare { key: key.clone(), target, op };
         let revision = |op| move |revision: &u64| (CompareTarget::ModRevision(*revision), op);
         let absent = |op| vec![(CompareTarget::Version(0), op)];
         let if_match = match &self.if_match {
             None => Vec::new(),
             Some(Versions::Any) => absent(CompareOp::NotEqual),
-            Some(Versions::Of(revisions)) => {
-                revisions.iter().map(revision(CompareOp::Equal)).collect()
-            }
+            Some(Versions::Of(revisions)) => revisions.iter().map(revision(CompareOp::Equal)).collect(),
         };
         let if_none_match = match &self.if_none_match {
             None => Vec::new(),
             Some(Versions::Any) => absent(CompareOp::Equal),
-            Some(Versions::Of(revisions)) => revisions
-                .iter()
-                .map(revision(CompareOp::NotEqual))
-                .collect(),
+            Some(Versions::Of(revisions)) => revisions.iter().map(revision(CompareOp::NotEqual)).collect(),
         };
-        if_match
-            .into_iter()
-            .chain(if_none_match)
-            .map(|(target, op)| compare(target, op))
-            .collect()
+        if_match.into_iter().chain(if_none_match).map(|(target, op)| compare(target, op)).collect()
     }
 
     /// The error when the condition does not hold.

@@ -21,28 +21,19 @@ pub(crate) fn check_ttl(at: Arguments<'_>, ttl_ms: u64) -> Result<(), ApiError> 
     if (TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
         return Ok(());
     }
-    Err(ApiError::bad_request(format!(
-        "ttl_ms of {at} is {ttl_ms}: from {TTL_MS_MIN} milliseconds to ten years"
-    )))
+    Err(ApiError::bad_request(format!("ttl_ms of {at} is {ttl_ms}: from {TTL_MS_MIN} milliseconds to ten years")))
 }
 
 /// `None`: the key does not end. `follows`: something is to be written when it does.
-pub(super) fn life(
-    at: Arguments<'_>,
-    ttl_ms: u64,
-    lease: u64,
-    follows: bool,
-) -> Result<Option<Life>, ApiError> {
+pub(super) fn life(at: Arguments<'_>, ttl_ms: u64, lease: u64, follows: bool) -> Result<Option<Life>, ApiError> {
     match (ttl_ms, lease) {
-        (0, 0) if follows => Err(ApiError::bad_request(format!(
-            "{at} says what follows its end, and has neither ttl_ms nor lease"
-        ))),
+        (0, 0) if follows => {
+            Err(ApiError::bad_request(format!("{at} says what follows its end, and has neither ttl_ms nor lease")))
+        }
         (0, 0) => Ok(None),
         (0, lease) => Ok(Some(Life::Lease(lease))),
         (ttl_ms, 0) => check_ttl(at, ttl_ms).map(|()| Some(Life::Ttl(ttl_ms))),
-        _ => Err(ApiError::bad_request(format!(
-            "{at} has both ttl_ms and lease: give one"
-        ))),
+        _ => Err(ApiError::bad_request(format!("{at} has both ttl_ms and lease: give one"))),
     }
 }
 
@@ -52,9 +43,7 @@ pub(super) fn order(number: i32) -> Result<Order, ApiError> {
         Ok(v1::Order::KeyDescending) => Ok(Order::KeyDescending),
         Ok(v1::Order::Newest) => Ok(Order::Newest),
         Ok(v1::Order::Oldest) => Ok(Order::Oldest),
-        Err(_) => Err(ApiError::bad_request(format!(
-            "order is {number}, which is no order"
-        ))),
+        Err(_) => Err(ApiError::bad_request(format!("order is {number}, which is no order"))),
     }
 }
 
@@ -67,35 +56,19 @@ impl Core {
         value: Bytes,
         lifetime: Lifetime,
     ) -> Result<Op, ApiError> {
-        let Some(life) = life(
-            at,
-            lifetime.ttl_ms,
-            lifetime.lease,
-            lifetime.on_expiry.is_some(),
-        )?
-        else {
+        let Some(life) = life(at, lifetime.ttl_ms, lifetime.lease, lifetime.on_expiry.is_some())? else {
             return Ok(Op::Put { key, value });
         };
-        let on_expiry = lifetime
-            .on_expiry
-            .map(|v1::OnExpiry { key, value }| Box::new(OnExpiry { key, value }));
+        let on_expiry = lifetime.on_expiry.map(|v1::OnExpiry { key, value }| Box::new(OnExpiry { key, value }));
         if let Some(put) = &on_expiry {
             self.check_key(format_args!("the key of on_expiry of {at}"), &put.key)?;
             if put.bytes() > ON_EXPIRY_BYTES_MAX {
-                let what = format!(
-                    "on_expiry of {at} has {} bytes, at most {ON_EXPIRY_BYTES_MAX}",
-                    put.bytes()
-                );
+                let what = format!("on_expiry of {at} has {} bytes, at most {ON_EXPIRY_BYTES_MAX}", put.bytes());
                 return Err(ApiError::new(ErrorCode::ValueTooLarge, what)
                     .with_remedy("Leave its value out: it gets that of the key that ends."));
             }
         }
-        Ok(Op::PutExpiring {
-            key,
-            value,
-            life,
-            on_expiry,
-        })
+        Ok(Op::PutExpiring { key, value, life, on_expiry })
     }
 }
 
@@ -110,9 +83,7 @@ pub(crate) fn to_item(item: Item) -> v1::Item {
         by: item.by,
         expires_unix_ms: expiry.unix_ms,
         lease: expiry.lease,
-        on_expiry: expiry
-            .on_expiry
-            .map(|OnExpiry { key, value }| v1::OnExpiry { key, value }),
+        on_expiry: expiry.on_expiry.map(|OnExpiry { key, value }| v1::OnExpiry { key, value }),
     }
 }
 
@@ -132,28 +103,17 @@ pub(super) fn to_result(result: OpResult) -> v1::OpResult {
     let result = match result {
         OpResult::Put => Result::Put(op_result::Put {}),
         OpResult::Delete { deleted } => Result::Delete(op_result::Delete { deleted }),
-        OpResult::Get { item } => Result::Get(op_result::Get {
-            item: item.map(to_item),
-        }),
-        OpResult::Range { items, more } => Result::Range(op_result::Range {
-            items: items.into_iter().map(to_item).collect(),
-            more,
-        }),
-        OpResult::Count { count } => Result::Count(op_result::Count { count }),
-        OpResult::DeleteRange { deleted, .. } => {
-            Result::DeleteRange(op_result::DeleteRange { deleted })
+        OpResult::Get { item } => Result::Get(op_result::Get { item: item.map(to_item) }),
+        OpResult::Range { items, more } => {
+            Result::Range(op_result::Range { items: items.into_iter().map(to_item).collect(), more })
         }
-        OpResult::Take { item, moved_to } => Result::Take(op_result::Take {
-            item: item.map(to_item),
-            moved_to,
-        }),
+        OpResult::Count { count } => Result::Count(op_result::Count { count }),
+        OpResult::DeleteRange { deleted, .. } => Result::DeleteRange(op_result::DeleteRange { deleted }),
+        OpResult::Take { item, moved_to } => Result::Take(op_result::Take { item: item.map(to_item), moved_to }),
         // Their operations are in no transaction of a client.
-        OpResult::Done
-        | OpResult::Renew { .. }
-        | OpResult::End { .. }
-        | OpResult::Restore { .. } => return v1::OpResult::default(),
+        OpResult::Done | OpResult::Renew { .. } | OpResult::End { .. } | OpResult::Restore { .. } => {
+            return v1::OpResult::default();
+        }
     };
-    v1::OpResult {
-        result: Some(result),
-    }
+    v1::OpResult { result: Some(result) }
 }

@@ -28,23 +28,14 @@ impl Core {
             (0, 0) => Ok(None),
             (_, 0) => Ok(Some(Revision(revision))),
             // Boxed, since it is rare, and would take most of a read's memory.
-            (0, _) => Box::pin(self.revision_at(who, at_unix_ms, deadline))
-                .await
-                .map(Some),
-            _ => Err(ApiError::bad_request(
-                "both a revision and a time are given: give one",
-            )),
+            (0, _) => Box::pin(self.revision_at(who, at_unix_ms, deadline)).await.map(Some),
+            _ => Err(ApiError::bad_request("both a revision and a time are given: give one")),
         }
     }
 
     /// The last revision of a millisecond, once the group's clock has passed it: then no write can change what is read there (LIN-3). The clock
     /// of a group that nobody writes to is moved by an empty transaction.
-    async fn revision_at(
-        &self,
-        who: &Who,
-        unix_ms: u64,
-        deadline: Instant,
-    ) -> Result<Revision, ApiError> {
+    async fn revision_at(&self, who: &Who, unix_ms: u64, deadline: Instant) -> Result<Revision, ApiError> {
         let future = || {
             ApiError::bad_request(format!(
                 "{} lies in the future: it is {} here",
@@ -56,16 +47,12 @@ impl Core {
             return Err(future());
         }
         let wanted = Revision(Revision::from_unix_ms(unix_ms + 1).0 - 1);
-        let local = self
-            .replica_status(Fresh::Local, deadline.min(Instant::now() + LOCAL_LIMIT))
-            .await;
+        let local = self.replica_status(Fresh::Local, deadline.min(Instant::now() + LOCAL_LIMIT)).await;
         if local.is_ok_and(|status| status.revision >= wanted) {
             return Ok(wanted);
         }
         loop {
-            let reached = self
-                .carry_out(who, "txn", Txn::default(), None, None, deadline)
-                .await;
+            let reached = self.carry_out(who, "txn", Txn::default(), None, None, deadline).await;
             let reached = reached.map_err(super::as_read_error)?.revision;
             if reached >= wanted {
                 return Ok(wanted);
@@ -82,25 +69,15 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn versions(
-        &self,
-        who: &Who,
-        request: v1::VersionsRequest,
-    ) -> Result<v1::VersionsResponse, ApiError> {
+    pub async fn versions(&self, who: &Who, request: v1::VersionsRequest) -> Result<v1::VersionsResponse, ApiError> {
         self.check_key(format_args!("the key"), &request.key)?;
         let deadline = self.deadline(request.timeout_ms)?;
         let need = Need::Read(Keys::One(&request.key));
-        let (_, entry) = self
-            .allow_keys(who, "history", need, Fresh::Linearizable, deadline)
-            .await?;
+        let (_, entry) = self.allow_keys(who, "history", need, Fresh::Linearizable, deadline).await?;
         let _slot = self.admit(Kind::Other)?;
         let question = Question::Versions {
             key: request.key,
-            before: Revision(if request.before_revision == 0 {
-                u64::MAX
-            } else {
-                request.before_revision
-            }),
+            before: Revision(if request.before_revision == 0 { u64::MAX } else { request.before_revision }),
             limit: self.page_items(request.limit),
         };
         let answer = self.inquire(question, Fresh::Linearizable, deadline).await;
@@ -108,10 +85,9 @@ impl Core {
             entry.end(answer.as_ref().map(|_| 0));
         }
         match answer? {
-            Answer::Versions(changes, more) => Ok(v1::VersionsResponse {
-                changes: changes.into_iter().map(to_change).collect(),
-                more,
-            }),
+            Answer::Versions(changes, more) => {
+                Ok(v1::VersionsResponse { changes: changes.into_iter().map(to_change).collect(), more })
+            }
             _ => Err(unexpected_answer()),
         }
     }
@@ -120,39 +96,14 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn retention(
-        &self,
-        who: &Who,
-        request: v1::RetentionRequest,
-    ) -> Result<v1::RetentionResponse, ApiError> {
+    pub async fn retention(&self, who: &Who, request: v1::RetentionRequest) -> Result<v1::RetentionResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        let (grant, _) = self
-            .allow_keys(
-                who,
-                "retention",
-                Need::AnyKey,
-                Fresh::Linearizable,
-                deadline,
-            )
-            .await?;
-        if let Some(v1::RetainedPrefix {
-            prefix, history_ms, ..
-        }) = request.set
-        {
-            self.write_one(
-                who,
-                "retention",
-                Op::Retain { prefix, history_ms },
-                "",
-                deadline,
-            )
-            .await?;
+        let (grant, _) = self.allow_keys(who, "retention", Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        if let Some(v1::RetainedPrefix { prefix, history_ms, .. }) = request.set {
+            self.write_one(who, "retention", Op::Retain { prefix, history_ms }, "", deadline).await?;
         }
         let status = self.replica_status(Fresh::Linearizable, deadline).await?;
-        let prefixes = status
-            .retained
-            .into_iter()
-            .filter(|(prefix, ..)| grant.reads(Keys::Prefix(prefix)));
+        let prefixes = status.retained.into_iter().filter(|(prefix, ..)| grant.reads(Keys::Prefix(prefix)));
         Ok(v1::RetentionResponse {
             oldest_revision: status.oldest.0,
             prefixes: prefixes

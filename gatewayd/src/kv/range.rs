@@ -38,26 +38,20 @@ pub(super) fn bounds(
 ) -> Result<(Bytes, Bytes), ApiError> {
     match prefix {
         None => Ok((start.clone(), end.clone())),
-        Some(_) if !start.is_empty() || !end.is_empty() => Err(ApiError::bad_request(format!(
-            "{at} has a prefix, and a start or an end: give one or the other"
-        ))),
+        Some(_) if !start.is_empty() || !end.is_empty() => {
+            Err(ApiError::bad_request(format!("{at} has a prefix, and a start or an end: give one or the other")))
+        }
         Some(prefix) => Ok((prefix.clone(), after_prefix(prefix))),
     }
 }
 
 /// [`bounds`] of a message, which a log entry can carry.
-pub(crate) fn key_range(
-    at: Arguments<'_>,
-    range: &v1::KeyRange,
-) -> Result<(Bytes, Bytes), ApiError> {
+pub(crate) fn key_range(at: Arguments<'_>, range: &v1::KeyRange) -> Result<(Bytes, Bytes), ApiError> {
     if range.key.as_ref().is_some_and(Bytes::is_empty) {
         return Err(ApiError::bad_request(format!("the key of {at} is empty")));
     }
-    let both = || {
-        ApiError::bad_request(format!(
-            "{at} is given in two ways: give a key, a prefix, or a start and an end"
-        ))
-    };
+    let both =
+        || ApiError::bad_request(format!("{at} is given in two ways: give a key, a prefix, or a start and an end"));
     let (start, end) = range.bounds().ok_or_else(both)?;
     check_bounds(at, &start, &end, TXN_BOUND_BYTES_MAX)?;
     Ok((start, end))
@@ -74,9 +68,7 @@ pub(crate) fn continue_at(request: &mut v1::RangeRequest, revision: u64, mut nex
         (request.start, request.after) = (next, None);
         return;
     }
-    let sorted_by = next
-        .first_chunk()
-        .map_or(0, |bytes| u64::from_be_bytes(*bytes));
+    let sorted_by = next.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
     request.after = Some(v1::Item {
         key: next.split_off(next.len().min(8)),
         create_revision: sorted_by,
@@ -100,12 +92,7 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn page(
-        &self,
-        who: &Who,
-        request: &v1::RangeRequest,
-        limit: u32,
-    ) -> Result<Page, ApiError> {
+    pub async fn page(&self, who: &Who, request: &v1::RangeRequest, limit: u32) -> Result<Page, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
         self.page_by(who, request, limit, deadline).await
     }
@@ -127,32 +114,16 @@ impl Core {
         check_bounds(at, &start, &end, BOUND_BYTES_MAX)?;
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
         let max_bytes = u32::try_from(self.config.limits.page_bytes_max).unwrap_or(u32::MAX);
-        let revision = self
-            .revision_for(who, request.revision, request.at_unix_ms, deadline)
-            .await?;
+        let revision = self.revision_for(who, request.revision, request.at_unix_ms, deadline).await?;
         let query = if order == Order::Key {
-            Query::Range {
-                start: start.clone(),
-                end,
-                limit,
-                max_bytes,
-                revision,
-                keys_only,
-            }
+            Query::Range { start: start.clone(), end, limit, max_bytes, revision, keys_only }
         } else {
             // The leader may have to read it.
             self.await_watch_level(deadline).await?;
             let sorted_by = |item: &v1::Item| {
-                Revision(if order == Order::Oldest {
-                    item.create_revision
-                } else {
-                    item.mod_revision
-                })
+                Revision(if order == Order::Oldest { item.create_revision } else { item.mod_revision })
             };
-            let after = request
-                .after
-                .as_ref()
-                .map(|item| (sorted_by(item), item.key.clone()));
+            let after = request.after.as_ref().map(|item| (sorted_by(item), item.key.clone()));
             Query::Sorted(Box::new(Sorted {
                 start: start.clone(),
                 end,
@@ -164,9 +135,7 @@ impl Core {
                 after,
             }))
         };
-        let response = self
-            .read(who, Kind::Other, &start, query, freshness, deadline)
-            .await?;
+        let response = self.read(who, Kind::Other, &start, query, freshness, deadline).await?;
         let last = response.items.last().filter(|_| response.more);
         Ok(Page {
             next: last.map(|last| next_after(last, order)),
@@ -180,19 +149,13 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn count(
-        &self,
-        who: &Who,
-        mut request: v1::RangeRequest,
-    ) -> Result<v1::CountResponse, ApiError> {
+    pub async fn count(&self, who: &Who, mut request: v1::RangeRequest) -> Result<v1::CountResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
         (request.keys_only, request.order, request.after) = (true, v1::Order::Key.into(), None);
         let mut count = 0;
         loop {
-            let page = self
-                .page_by(who, &request, self.page_items(0), deadline)
-                .await
-                .map_err(|error| match count {
+            let page =
+                self.page_by(who, &request, self.page_items(0), deadline).await.map_err(|error| match count {
                     1.. if Instant::now() >= deadline => ApiError::new(
                         error.code,
                         format!("{count} keys were counted within timeout_ms, and there are more"),
@@ -204,10 +167,7 @@ impl Core {
             match page.next {
                 Some(next) => continue_at(&mut request, page.revision, next),
                 None => {
-                    return Ok(v1::CountResponse {
-                        count,
-                        revision: page.revision,
-                    });
+                    return Ok(v1::CountResponse { count, revision: page.revision });
                 }
             }
         }
@@ -223,16 +183,10 @@ impl Core {
         request: v1::DeleteRangeRequest,
     ) -> Result<v1::DeleteRangeResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        let (mut start, end) = key_range(
-            format_args!("the range"),
-            &request.range.unwrap_or_default(),
-        )?;
+        let (mut start, end) = key_range(format_args!("the range"), &request.range.unwrap_or_default())?;
         if start.is_empty() && end.is_empty() && !request.all {
-            return Err(
-                ApiError::bad_request("the range has all keys; nothing was deleted").with_remedy(
-                    "Give a prefix that is not empty, or confirm it with all=true (--all).",
-                ),
-            );
+            return Err(ApiError::bad_request("the range has all keys; nothing was deleted")
+                .with_remedy("Give a prefix that is not empty, or confirm it with all=true (--all)."));
         }
         let key = request.idempotency_key;
         if key.len() > DELETION_KEY_BYTES_MAX {
@@ -243,33 +197,19 @@ impl Core {
         }
         let (mut all, mut part) = (0, 0_u32);
         loop {
-            let key = if part == 0 || key.is_empty() {
-                key.clone()
-            } else {
-                format!("{key}\0{part}")
-            };
-            let op = Op::DeleteRange {
-                start,
-                end: end.clone(),
-                in_parts: true,
-            };
-            let done = self
-                .write_one(who, "delete", op, &key, deadline)
-                .await
-                .map_err(|error| match part {
-                    0 => error,
-                    _ => ApiError {
-                        retryable: true,
-                        ..ApiError::new(
-                            ErrorCode::OutcomeUnknown,
-                            format!(
-                                "{all} keys were deleted, and more are left: {}",
-                                error.message
-                            ),
-                        )
-                        .with_remedy("Send the request again: it deletes the rest.")
-                    },
-                })?;
+            let key = if part == 0 || key.is_empty() { key.clone() } else { format!("{key}\0{part}") };
+            let op = Op::DeleteRange { start, end: end.clone(), in_parts: true };
+            let done = self.write_one(who, "delete", op, &key, deadline).await.map_err(|error| match part {
+                0 => error,
+                _ => ApiError {
+                    retryable: true,
+                    ..ApiError::new(
+                        ErrorCode::OutcomeUnknown,
+                        format!("{all} keys were deleted, and more are left: {}", error.message),
+                    )
+                    .with_remedy("Send the request again: it deletes the rest.")
+                },
+            })?;
             let (revision, Some(OpResult::DeleteRange { deleted, next })) = done else {
                 return Err(unexpected_answer());
             };
@@ -277,10 +217,7 @@ impl Core {
             match next {
                 Some(next) => start = next,
                 None => {
-                    return Ok(v1::DeleteRangeResponse {
-                        deleted: all,
-                        revision,
-                    });
+                    return Ok(v1::DeleteRangeResponse { deleted: all, revision });
                 }
             }
         }
@@ -293,18 +230,10 @@ mod tests {
 
     #[test]
     fn the_next_page_keeps_the_bounds_and_the_revision() {
-        let mut request = v1::RangeRequest {
-            prefix: Some(Bytes::from_static(b"a\xff")),
-            ..v1::RangeRequest::default()
-        };
+        let mut request =
+            v1::RangeRequest { prefix: Some(Bytes::from_static(b"a\xff")), ..v1::RangeRequest::default() };
         continue_at(&mut request, 7, next_key(b"a\xff1"));
-        let (start, end) = bounds(
-            format_args!("it"),
-            &request.start,
-            &request.end,
-            request.prefix.as_ref(),
-        )
-        .unwrap();
+        let (start, end) = bounds(format_args!("it"), &request.start, &request.end, request.prefix.as_ref()).unwrap();
         assert_eq!((&start[..], &end[..]), (&b"a\xff1\0"[..], &b"b"[..]));
         assert_eq!(request.revision, 7);
     }

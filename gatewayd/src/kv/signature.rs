@@ -16,10 +16,7 @@ pub(super) struct Identity<'a> {
 
 impl Core {
     /// `None`: the write is not signed.
-    pub(super) fn signature(
-        &self,
-        identity: Identity<'_>,
-    ) -> Result<Option<Box<ClientSignature>>, ApiError> {
+    pub(super) fn signature(&self, identity: Identity<'_>) -> Result<Option<Box<ClientSignature>>, ApiError> {
         if identity.signature.is_empty() {
             return Ok(None);
         }
@@ -30,8 +27,7 @@ impl Core {
             ));
         }
         let signed = identity.signature.parse::<WriteSignature>();
-        let signed = signed
-            .map_err(|why| ApiError::bad_request(format!("the signature is malformed: {why}")))?;
+        let signed = signed.map_err(|why| ApiError::bad_request(format!("the signature is malformed: {why}")))?;
         Ok(Some(Box::new(ClientSignature {
             public_key: signed.public_key,
             expires_unix_ms: signed.expires_unix_ms,
@@ -49,19 +45,14 @@ pub(super) fn check_signable(txn: &Txn) -> Result<(), ApiError> {
                 | Op::Delete { .. }
                 | Op::Get { .. }
                 | Op::Range { .. }
-                | Op::PutExpiring {
-                    life: Life::Ttl(_),
-                    on_expiry: None,
-                    ..
-                }
+                | Op::PutExpiring { life: Life::Ttl(_), on_expiry: None, .. }
         )
     };
     if txn.ops().all(is_said) && !txn.compare.iter().any(|it| it.op.admits_absent()) {
         return Ok(());
     }
     let what = "a signed write has only puts, with or without a TTL, deletions, gets, ranges by key, and comparisons without or_absent";
-    Err(ApiError::new(ErrorCode::Unsupported, what)
-        .with_remedy("Leave the rest out, or the signature."))
+    Err(ApiError::new(ErrorCode::Unsupported, what).with_remedy("Leave the rest out, or the signature."))
 }
 
 /// A refusal that may not last is no certain one of a signed write: the other nodes may have seen it, and any of them can send it again.

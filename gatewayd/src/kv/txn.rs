@@ -8,9 +8,7 @@ use crate::core::Core;
 use mareedb_api::v1;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
-use mareedb_ipc::wire::lasting::command::{
-    Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn,
-};
+use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn};
 use prost::Message;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
@@ -35,17 +33,9 @@ impl Core {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn txn(
-        &self,
-        who: &Who,
-        request: v1::TxnRequest,
-    ) -> Result<v1::TxnResponse, ApiError> {
+    pub async fn txn(&self, who: &Who, request: v1::TxnRequest) -> Result<v1::TxnResponse, ApiError> {
         let limits = &self.config.limits;
-        let operations = request
-            .compare
-            .len()
-            .max(request.success.len())
-            .max(request.failure.len());
+        let operations = request.compare.len().max(request.success.len()).max(request.failure.len());
         if operations as u64 > limits.txn_operations_max {
             return Err(ApiError::bad_request(format!(
                 "the transaction has {operations} operations, at most {}",
@@ -68,31 +58,21 @@ impl Core {
             return Err(ApiError::bad_request("the transaction is empty"));
         }
         let deadline = self.deadline(request.timeout_ms)?;
-        let identity = Identity {
-            idempotency_key: &request.idempotency_key,
-            signature: &request.signature,
-        };
+        let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
         if has_past && !request.signature.is_empty() {
             return Err(ApiError::bad_request(
                 "a signed transaction cannot read the past: the validators would not see that",
             ));
         }
         // Before the write, so that an error means that nothing was done. Boxed, since it is rare.
-        let [success, failure] = if has_past {
-            Box::pin(self.read_past(who, past, deadline)).await?
-        } else {
-            Default::default()
-        };
+        let [success, failure] =
+            if has_past { Box::pin(self.read_past(who, past, deadline)).await? } else { Default::default() };
         let done = self.transact(who, txn, identity, deadline).await?;
         let mut results: Vec<_> = done.results.into_iter().map(to_result).collect();
         for (at, result) in if done.succeeded { success } else { failure } {
             results.insert(at.min(results.len()), result);
         }
-        Ok(v1::TxnResponse {
-            succeeded: done.succeeded,
-            revision: done.revision.0,
-            results,
-        })
+        Ok(v1::TxnResponse { succeeded: done.succeeded, revision: done.revision.0, results })
     }
 
     /// Carries out the reads of the past of both lists.
@@ -107,25 +87,13 @@ impl Core {
         for (list, results) in lists.into_iter().zip(&mut results) {
             for (at, op) in list {
                 let result = match op.op {
-                    Some(v1::op::Op::Get(v1::op::Get {
-                        key,
-                        revision,
-                        at_unix_ms,
-                    })) => {
+                    Some(v1::op::Op::Get(v1::op::Get { key, revision, at_unix_ms })) => {
                         let timeout_ms = super::left_ms(deadline);
                         let found = self.get(
                             who,
-                            v1::GetRequest {
-                                key,
-                                revision,
-                                at_unix_ms,
-                                timeout_ms,
-                                ..v1::GetRequest::default()
-                            },
+                            v1::GetRequest { key, revision, at_unix_ms, timeout_ms, ..v1::GetRequest::default() },
                         );
-                        Kind::Get(op_result::Get {
-                            item: found.await?.item,
-                        })
+                        Kind::Get(op_result::Get { item: found.await?.item })
                     }
                     Some(v1::op::Op::Range(v1::op::Range {
                         start,
@@ -145,19 +113,12 @@ impl Core {
                             order,
                             ..v1::RangeRequest::default()
                         };
-                        let page = self
-                            .page_by(who, &request, self.page_items(limit), deadline)
-                            .await?;
-                        Kind::Range(op_result::Range {
-                            items: page.items,
-                            more: page.next.is_some(),
-                        })
+                        let page = self.page_by(who, &request, self.page_items(limit), deadline).await?;
+                        Kind::Range(op_result::Range { items: page.items, more: page.next.is_some() })
                     }
                     _ => continue,
                 };
-                let result = v1::OpResult {
-                    result: Some(result),
-                };
+                let result = v1::OpResult { result: Some(result) };
                 bytes += result.encoded_len();
                 if bytes > OUTCOME_BYTES_MAX {
                     return Err(ApiError::bad_request(format!(
@@ -186,24 +147,11 @@ impl Core {
                 )));
             }
             Some(prefix) => {
-                super::check_length(
-                    format_args!("{at}.to"),
-                    &prefix,
-                    self.config.limits.key_bytes_max,
-                )?;
-                Some(Move {
-                    prefix,
-                    life,
-                    puts_back: take.put_back,
-                })
+                super::check_length(format_args!("{at}.to"), &prefix, self.config.limits.key_bytes_max)?;
+                Some(Move { prefix, life, puts_back: take.put_back })
             }
         };
-        Ok(Op::Take(Box::new(Take {
-            start,
-            end,
-            order: convert::order(take.order)?,
-            to,
-        })))
+        Ok(Op::Take(Box::new(Take { start, end, order: convert::order(take.order)?, to })))
     }
 
     fn compare(&self, i: usize, compare: v1::Compare) -> Result<Compare, ApiError> {
@@ -216,9 +164,7 @@ impl Core {
             Ok(Operator::Greater) => (CompareOp::Greater, CompareOp::GreaterOrAbsent),
             Err(_) => {
                 let op = compare.op;
-                return Err(ApiError::bad_request(format!(
-                    "compare[{i}].op is {op}, which is no operator"
-                )));
+                return Err(ApiError::bad_request(format!("compare[{i}].op is {op}, which is no operator")));
             }
         };
         let target = match compare.target {
@@ -231,11 +177,7 @@ impl Core {
             Some(Target::ModRevision(revision)) => CompareTarget::ModRevision(revision),
             None => return Err(ApiError::bad_request(format!("compare[{i}] has no target"))),
         };
-        Ok(Compare {
-            key: compare.key,
-            target,
-            op: if compare.or_absent { or_absent } else { plain },
-        })
+        Ok(Compare { key: compare.key, target, op: if compare.or_absent { or_absent } else { plain } })
     }
 
     /// The operations of the request's list with this name, without those that read the past.
@@ -252,17 +194,8 @@ impl Core {
                     self.check_key(format_args!("{list}[{i}].put.key"), &put.key)?;
                     let bytes = put.value.len() as u64;
                     self.check_value(format_args!("{list}[{i}].put.value"), bytes)?;
-                    let lifetime = Lifetime {
-                        ttl_ms: put.ttl_ms,
-                        lease: put.lease,
-                        on_expiry: put.on_expiry,
-                    };
-                    self.put_op(
-                        format_args!("{list}[{i}].put"),
-                        put.key,
-                        put.value,
-                        lifetime,
-                    )?
+                    let lifetime = Lifetime { ttl_ms: put.ttl_ms, lease: put.lease, on_expiry: put.on_expiry };
+                    self.put_op(format_args!("{list}[{i}].put"), put.key, put.value, lifetime)?
                 }
                 Some(op::Op::Get(get)) => {
                     self.check_key(format_args!("{list}[{i}].get.key"), &get.key)?;
@@ -281,12 +214,7 @@ impl Core {
                     let limit = u32::try_from(range.limit).unwrap_or(u32::MAX);
                     match convert::order(range.order)? {
                         Order::Key => Op::Range { start, end, limit },
-                        order => Op::Sorted {
-                            start,
-                            end,
-                            limit,
-                            order,
-                        },
+                        order => Op::Sorted { start, end, limit, order },
                     }
                 }
                 Some(op::Op::Count(range)) => {
@@ -300,46 +228,32 @@ impl Core {
                             "{list}[{i}].delete_range has all keys: give a prefix that is not empty"
                         )));
                     }
-                    Op::DeleteRange {
-                        start,
-                        end,
-                        in_parts: false,
-                    }
+                    Op::DeleteRange { start, end, in_parts: false }
                 }
                 Some(op::Op::Take(take)) => self.take(format_args!("{list}[{i}].take"), take)?,
                 None => {
-                    return Err(ApiError::bad_request(format!(
-                        "{list}[{i}] is an operation of no kind"
-                    )));
+                    return Err(ApiError::bad_request(format!("{list}[{i}] is an operation of no kind")));
                 }
             };
             if let Some(key) = op.written_key()
                 && let Some(first) = written.insert(key.clone(), i)
             {
-                return Err(ApiError::bad_request(format!(
-                    "{list}[{first}] and {list}[{i}] write the same key"
-                )));
+                return Err(ApiError::bad_request(format!("{list}[{first}] and {list}[{i}] write the same key")));
             }
             out.push(op);
         }
         let bytes: usize = out
             .iter()
             .map(|op| match op {
-                Op::Put { key, value } | Op::PutExpiring { key, value, .. } => {
-                    key.len() + value.len()
-                }
-                op => op.keys().map_or(0, |(start, end)| {
-                    start.len() + end.map_or(0, bytes::Bytes::len)
-                }),
+                Op::Put { key, value } | Op::PutExpiring { key, value, .. } => key.len() + value.len(),
+                op => op.keys().map_or(0, |(start, end)| start.len() + end.map_or(0, bytes::Bytes::len)),
             })
             .sum();
         let max = self.config.limits.request_bytes_max;
         if bytes as u64 > max {
             return Err(ApiError::new(
                 ErrorCode::ValueTooLarge,
-                format!(
-                    "{list} has {bytes} bytes of keys and values, at most {max} (limits.request_bytes_max)"
-                ),
+                format!("{list} has {bytes} bytes of keys and values, at most {max} (limits.request_bytes_max)"),
             ));
         }
         Ok(out)
@@ -371,11 +285,7 @@ mod tests {
         let (_, command) = node.first_proposal(txn.as_mut()).await;
         let command: Command = decode(&command).unwrap();
         match command {
-            Command::Write {
-                idempotency: Some(key),
-                txn,
-                ..
-            } => (txn, key.fingerprint),
+            Command::Write { idempotency: Some(key), txn, .. } => (txn, key.fingerprint),
             other => panic!("{other:?}"),
         }
     }

@@ -24,17 +24,10 @@ pub(crate) fn gateway(node: &NodeInProcess) -> Pump {
         from_peer: own.receiver(Role::Consensus, Lane::Peer),
         to_bulk: own.sender(Role::Consensus, Lane::Bulk),
         from_bulk: own.receiver(Role::Consensus, Lane::Bulk),
-        readers: vec![(
-            own.sender(Role::Storage, Lane::Read(0)),
-            own.receiver(Role::Storage, Lane::Read(0)),
-        )],
+        readers: vec![(own.sender(Role::Storage, Lane::Read(0)), own.receiver(Role::Storage, Lane::Read(0)))],
     };
     let outbox = |sender: &Sender| Outbox::before(sender, || {});
-    let (client, peer, bulk) = (
-        outbox(&lanes.to_client),
-        outbox(&lanes.to_peer),
-        outbox(&lanes.to_bulk),
-    );
+    let (client, peer, bulk) = (outbox(&lanes.to_client), outbox(&lanes.to_peer), outbox(&lanes.to_bulk));
     let readers = vec![outbox(&lanes.readers[0].0)];
     Pump {
         calls: Calls::new(client.clone(), readers.clone()),
@@ -66,10 +59,7 @@ impl Consensus {
         consensus
     }
     pub(crate) fn send(&mut self, message: &FromConsensus) {
-        self.sender
-            .try_send(message)
-            .unwrap()
-            .expect("room for a message");
+        self.sender.try_send(message).unwrap().expect("room for a message");
         self.sender.publish();
     }
     /// The next message of gatewayd.
@@ -88,10 +78,7 @@ impl Consensus {
 }
 
 /// Proposes for another node. The receiver fails once the call is forgotten.
-fn propose_for_peer(
-    calls: &Calls,
-    late_at: Instant,
-) -> oneshot::Receiver<Result<Bytes, ConsensusError>> {
+fn propose_for_peer(calls: &Calls, late_at: Instant) -> oneshot::Receiver<Result<Bytes, ConsensusError>> {
     let (sender, receiver) = oneshot::channel();
     let command = Bytes::from_static(b"command");
     calls.propose_then(FIRST_DATA_GROUP, command, NEVER, late_at, |written| {
@@ -120,11 +107,7 @@ async fn proposed_twice(answer: Result<Bytes, ConsensusError>) -> Result<Bytes, 
     assert_eq!([second.next_proposal(), second.next_proposal()], asked);
     for call in asked.into_iter().flatten() {
         let result = answer.clone();
-        second.send(&FromConsensus::Proposed {
-            call,
-            result,
-            steps: None,
-        });
+        second.send(&FromConsensus::Proposed { call, result, steps: None });
     }
     pump.turn().unwrap();
     let result = proposal.await.result;
@@ -147,11 +130,7 @@ async fn a_proposal_for_another_node_is_forgotten_when_its_time_is_over() {
     let done = Bytes::from(encode(&Outcome::Ticked));
     while let Some(call) = consensus.next_proposal() {
         let result = Ok(done.clone());
-        consensus.send(&FromConsensus::Proposed {
-            call,
-            result,
-            steps: None,
-        });
+        consensus.send(&FromConsensus::Proposed { call, result, steps: None });
     }
     pump.turn().unwrap();
     assert_eq!(open.await.unwrap(), Ok(done));
@@ -170,10 +149,7 @@ async fn once_1_a_refusal_after_a_restart_does_not_show_that_nothing_was_propose
         assert_eq!(result, Err(ConsensusError::Uncertain));
     }
     let lost = encode(&Outcome::SessionUnknown).into();
-    assert_eq!(
-        proposed_twice(Ok(lost)).await,
-        Err(ConsensusError::Uncertain)
-    );
+    assert_eq!(proposed_twice(Ok(lost)).await, Err(ConsensusError::Uncertain));
     let done = Bytes::from(encode(&Outcome::Ticked));
     assert_eq!(proposed_twice(Ok(done.clone())).await, Ok(done));
 }
@@ -181,12 +157,7 @@ async fn once_1_a_refusal_after_a_restart_does_not_show_that_nothing_was_propose
 #[tokio::test]
 async fn an_answer_to_the_previous_gatewayd_is_ignored() {
     let node = NodeInProcess::small("{}");
-    let read = || ReadRequest {
-        group: FIRST_DATA_GROUP,
-        epoch: 0,
-        min_index: 0,
-        query: Query::Elections,
-    };
+    let read = || ReadRequest { group: FIRST_DATA_GROUP, epoch: 0, min_index: 0, query: Query::Elections };
     let reply = |applied_index| ReadResponse {
         items: Vec::new(),
         elections: Vec::new(),
@@ -198,10 +169,7 @@ async fn an_answer_to_the_previous_gatewayd_is_ignored() {
     let mut sender = storage.sender(Role::Gateway, Lane::Read(0));
     let mut receiver = storage.receiver(Role::Gateway, Lane::Read(0));
     let mut next_call = || {
-        let (sent, end) = receiver
-            .try_recv::<SentReadCall>()
-            .unwrap()
-            .expect("a call");
+        let (sent, end) = receiver.try_recv::<SentReadCall>().unwrap().expect("a call");
         receiver.release(end);
         sent.call.call
     };
@@ -236,21 +204,13 @@ async fn a_call_to_a_reader_has_the_time_that_is_left() {
     let node = NodeInProcess::small("{}");
     let mut pump = gateway(&node);
     let calls = pump.calls.clone();
-    let read = ReadRequest {
-        group: FIRST_DATA_GROUP,
-        epoch: 0,
-        min_index: 0,
-        query: Query::Elections,
-    };
+    let read = ReadRequest { group: FIRST_DATA_GROUP, epoch: 0, min_index: 0, query: Query::Elections };
     let waiting = calls.read(read, Instant::now() + Duration::from_millis(50));
     assert!(futures::poll!(std::pin::pin!(waiting)).is_pending());
     pump.turn().unwrap();
     let mut storage = node.attach(Role::Storage);
     let mut receiver = storage.receiver(Role::Gateway, Lane::Read(0));
-    let (sent, _) = receiver
-        .try_recv::<SentReadCall>()
-        .unwrap()
-        .expect("a call");
+    let (sent, _) = receiver.try_recv::<SentReadCall>().unwrap().expect("a call");
     assert!(sent.call.wait_ms <= 51, "{sent:?}");
 }
 
@@ -266,10 +226,7 @@ async fn calls_that_are_too_large_for_a_ring_are_refused() {
         group: FIRST_DATA_GROUP,
         epoch: 0,
         min_index: 0,
-        query: Query::Get {
-            key: large,
-            revision: None,
-        },
+        query: Query::Get { key: large, revision: None },
     };
     let refused = pump.calls.read(read, later()).await;
     assert!(matches!(refused, Err(ConsensusError::TooLarge(_))));
@@ -285,10 +242,7 @@ async fn calls_beyond_the_capacity_are_refused_and_the_others_are_sent() {
         group: FIRST_DATA_GROUP,
         epoch: 0,
         min_index: 0,
-        query: Query::Get {
-            key: Bytes::from(vec![b'k'; 4 << 10]),
-            revision: None,
-        },
+        query: Query::Get { key: Bytes::from(vec![b'k'; 4 << 10]), revision: None },
     };
     // Nobody takes anything from the ring, and callers give up at once.
     let mut taken = 0;
@@ -357,17 +311,11 @@ async fn a_call_without_a_stream_fails_as_not_sent() {
 fn events_of_streams_are_sent_however_full_the_ring_is() {
     let node = NodeInProcess::small("{}");
     let mut pump = gateway(&node);
-    let frame = || PeerIn::Frame {
-        from: Box::new(hello()),
-        frame: Bytes::from(vec![0; 64 << 10]),
-    };
+    let frame = || PeerIn::Frame { from: Box::new(hello()), frame: Bytes::from(vec![0; 64 << 10]) };
     for _ in 0..200 {
         deliver(&pump.peer, &frame());
     }
-    let up = PeerIn::Up {
-        addr: "a".into(),
-        peer: Box::new(hello()),
-    };
+    let up = PeerIn::Up { addr: "a".into(), peer: Box::new(hello()) };
     deliver(&pump.peer, &up);
     let mut consensus = node.attach(Role::Consensus);
     let mut receiver = consensus.receiver(Role::Gateway, Lane::Peer);

@@ -17,9 +17,7 @@ use mareedb_ipc::wire::gateway::{AdminRequest, Until, WriteSteps};
 use mareedb_ipc::wire::lasting::command::Command;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PeerHello};
-use mareedb_ipc::wire::lasting::members::{
-    MembersAction, MembersError, MembersRequest, RefusalKind,
-};
+use mareedb_ipc::wire::lasting::members::{MembersAction, MembersError, MembersRequest, RefusalKind};
 use mareedb_ipc::wire::peer::{PeerIn, Way};
 use mareedb_ipc::wire::{GroupId, NodeId, decode_record};
 use std::io;
@@ -50,52 +48,37 @@ pub(crate) async fn serve(
 ) -> io::Result<()> {
     let from = client.address.ok_or(io::ErrorKind::NotConnected)?;
     let mut framed = Framed::new(stream, Codec);
-    let first = timeout(HELLO_LIMIT, framed.next())
-        .await
-        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
+    let first = timeout(HELLO_LIMIT, framed.next()).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
     let Some(Frame::Open(open)) = first.transpose()? else {
         return Err(io::Error::other("a peer stream begins with a hello"));
     };
     let (purpose, hello) = *open;
     let certificate = client.certificate.as_ref();
     let tls_problem = match (client.transport, certificate) {
-        (Transport::Node, Some(certificate)) => {
-            peers.tls.why_not_of(certificate, &hello.identity.name)
+        (Transport::Node, Some(certificate)) => peers.tls.why_not_of(certificate, &hello.identity.name),
+        (Transport::Plain, _) => {
+            peers.tls.why_not_plain().map(|why| format!("the node that was dialled takes no stream without: {why}"))
         }
-        (Transport::Plain, _) => peers
-            .tls
-            .why_not_plain()
-            .map(|why| format!("the node that was dialled takes no stream without: {why}")),
         // SEC-4
         _ => Some("a stream between nodes needs a node's certificate".into()),
     };
     if let Some(why) = tls_problem {
-        core.audit
-            .peer_refused(from, &format!("{}: {TLS}{why}", hello.identity.name));
+        core.audit.peer_refused(from, &format!("{}: {TLS}{why}", hello.identity.name));
         // Release 0.1 would take a rejection for that of another cluster.
-        return if hello.has_release(0, 2) {
-            framed.send(Frame::Reject(format!("{TLS}{why}"))).await
-        } else {
-            Ok(())
-        };
+        return if hello.has_release(0, 2) { framed.send(Frame::Reject(format!("{TLS}{why}"))).await } else { Ok(()) };
     }
-    let _plain = certificate
-        .is_none()
-        .then(|| peers.tls.plain.open(PlainKind::Peer, from));
+    let _plain = certificate.is_none().then(|| peers.tls.plain.open(PlainKind::Peer, from));
     // The port is older than this process, and consensusd may need a moment to report this node's identity. A rejection would look like
     // another cluster, and make the peer wait longer.
     let _ = timeout(HELLO_LIMIT, peers.wait_for_identity()).await;
     let mut identities = peers.identities();
     let Some(mine) = peers.hello(hello.identity.id) else {
-        return Err(io::Error::other(
-            "consensusd has not reported this node's identity yet",
-        ));
+        return Err(io::Error::other("consensusd has not reported this node's identity yet"));
     };
     let recovered = peers.recovered_without(&hello);
     if let Some(why) = recovered.or_else(|| rejection(&mine.identity, &hello)) {
         if peers.is_news(&hello.identity.addr, &why) {
-            core.audit
-                .peer_refused(from, &format!("{}: {why}", hello.identity.name));
+            core.audit.peer_refused(from, &format!("{}: {why}", hello.identity.name));
             tracing::warn!(
                 peer = hello.identity.name,
                 addr = hello.identity.addr,
@@ -113,15 +96,7 @@ pub(crate) async fn serve(
             Some(way) => serve_frames(&peers, hello, way, framed).await,
             // BFT-10: what another node asks for would be signed by this one.
             None if core.is_bft() => framed.for_each(async |_| {}).map(Ok).await,
-            None => {
-                serve_calls(
-                    core,
-                    connected_at,
-                    (&hello.identity, certificate.is_some()),
-                    framed,
-                )
-                .await
-            }
+            None => serve_calls(core, connected_at, (&hello.identity, certificate.is_some()), framed).await,
         }
     };
     tokio::select! {
@@ -132,19 +107,12 @@ pub(crate) async fn serve(
         }
 }
 
-async fn serve_frames(
-    peers: &Peers,
-    hello: PeerHello,
-    way: Way,
-    mut framed: Framed<Socket, Codec>,
-) -> io::Result<()> {
+async fn serve_frames(peers: &Peers, hello: PeerHello, way: Way, mut framed: Framed<Socket, Codec>) -> io::Result<()> {
     // Moved into each message and back, not copied.
     let mut from = Box::new(hello);
     while let Some(frame) = framed.next().await {
         let Frame::Peer(frame) = frame? else {
-            return Err(io::Error::other(
-                "a stream of peer frames has another frame",
-            ));
+            return Err(io::Error::other("a stream of peer frames has another frame"));
         };
         let message = PeerIn::Frame { from, frame };
         peers.send_to_consensus(&message, way);
@@ -169,8 +137,7 @@ impl ReplyBacklog {
             let refused = Reply::Read(Err(ConsensusError::Overloaded));
             frame = Frame::Reply(number, Box::new(refused));
         }
-        self.0
-            .fetch_add(approximate_bytes(&frame), Ordering::Relaxed);
+        self.0.fetch_add(approximate_bytes(&frame), Ordering::Relaxed);
         frame
     }
 
@@ -180,28 +147,18 @@ impl ReplyBacklog {
     }
 
     fn remove(&self, frame: &Frame) {
-        self.0
-            .fetch_sub(approximate_bytes(frame), Ordering::Relaxed);
+        self.0.fetch_sub(approximate_bytes(frame), Ordering::Relaxed);
     }
 }
 
 /// SEC-4: the reply to a call that a node may not make; `None`: it may. Only members ask, and who was removed still has its certificate.
 fn refusal(core: &Core, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -> Option<Reply> {
     let is_member = core.view().is_some_and(|view| {
-        let member = caller
-            .id
-            .filter(|id| Some(*id) != view.me.id)
-            .and_then(|id| view.member(id));
+        let member = caller.id.filter(|id| Some(*id) != view.me.id).and_then(|id| view.member(id));
         caller.cluster == view.me.cluster && member.is_some_and(|member| member.name == caller.name)
     });
     // ACCESS-3
-    let sets_policy = matches!(
-        call,
-        Call::Members(MembersRequest {
-            action: MembersAction::SetPolicy { .. },
-            ..
-        })
-    );
+    let sets_policy = matches!(call, Call::Members(MembersRequest { action: MembersAction::SetPolicy { .. }, .. }));
     if is_member && (has_tls || !sets_policy) {
         return None;
     }
@@ -285,9 +242,7 @@ async fn serve_calls(
                                 }
                                 answer(written.result);
                             };
-                            calls
-                                .calls()
-                                .propose_then(group, command, propose_until, until, then);
+                            calls.calls().propose_then(group, command, propose_until, until, then);
                         }
                         Err(refused) => answer(Err(refused)),
                     }
@@ -319,15 +274,9 @@ fn complete(call: Call, large: &mut Bytes) -> Option<Call> {
             *large = command;
             None
         }
-        Call::ProposeSoon {
-            group,
-            command,
-            clock_us_min,
-        } if command.is_empty() => Some(Call::ProposeSoon {
-            group,
-            command: std::mem::take(large),
-            clock_us_min,
-        }),
+        Call::ProposeSoon { group, command, clock_us_min } if command.is_empty() => {
+            Some(Call::ProposeSoon { group, command: std::mem::take(large), clock_us_min })
+        }
         call => Some(call),
     }
 }
@@ -344,15 +293,9 @@ async fn serve_call(core: &Core, backlog: &ReplyBacklog, call: Call, until: Inst
 fn proposal(call: Call, until: Until) -> Result<(GroupId, Bytes, Until), Call> {
     match call {
         Call::Propose { group, command } => Ok((group, command, until)),
-        Call::ProposeSoon {
-            group,
-            command,
-            clock_us_min,
-        } => Ok((
-            group,
-            command,
-            until.min(clock::propose_until(clock_us_min)),
-        )),
+        Call::ProposeSoon { group, command, clock_us_min } => {
+            Ok((group, command, until.min(clock::propose_until(clock_us_min))))
+        }
         call => Err(call),
     }
 }
@@ -375,23 +318,13 @@ async fn carry_out(core: &Core, call: Call, until: Instant) -> Reply {
         }
         Call::Transfer { to } => {
             let to = to.map(NodeId);
-            Reply::Transferred(
-                core.calls()
-                    .admin(AdminRequest::TransferLeadership { to })
-                    .await,
-            )
+            Reply::Transferred(core.calls().admin(AdminRequest::TransferLeadership { to }).await)
         }
     }
 }
 
 /// Counts the steps of a write that came from another node, and keeps them if it was among the slowest.
-fn note_steps(
-    metrics: &Metrics,
-    group: GroupId,
-    write: Option<WriteId>,
-    began: Instant,
-    steps: &WriteSteps,
-) {
+fn note_steps(metrics: &Metrics, group: GroupId, write: Option<WriteId>, began: Instant, steps: &WriteSteps) {
     metrics.record_steps(steps);
     let ended = Instant::now();
     let took = ended.saturating_duration_since(began);
@@ -414,9 +347,7 @@ fn check(core: &Core, group: GroupId, command: &Bytes) -> Result<Option<WriteId>
             Err(ConsensusError::Refused(why.into()))
         }
         // All replicas apply what is in the log: only commands that decode, and that gateways send, get there.
-        Ok(Command::Write { origin, .. } | Command::WriteBy { origin, .. }) => {
-            Ok(Some(origin.into()))
-        }
+        Ok(Command::Write { origin, .. } | Command::WriteBy { origin, .. }) => Ok(Some(origin.into())),
         Ok(Command::OpenSession { .. }) => Ok(None),
         Ok(_) => Err(ConsensusError::Refused("no command of a gateway".into())),
         Err(error) => Err(ConsensusError::Refused(error.to_string())),
@@ -494,11 +425,7 @@ mod tests {
 
     #[test]
     fn live_6_a_large_command_goes_with_the_call_after_it() {
-        let soon = |command| Call::ProposeSoon {
-            group: FIRST_DATA_GROUP,
-            command,
-            clock_us_min: 7,
-        };
+        let soon = |command| Call::ProposeSoon { group: FIRST_DATA_GROUP, command, clock_us_min: 7 };
         let (large, small) = (Bytes::from_static(b"large"), Bytes::from_static(b"s"));
         let mut held = Bytes::new();
         assert_eq!(complete(Call::Command(large.clone()), &mut held), None);
@@ -523,14 +450,8 @@ mod tests {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let core = node.core.clone();
-        let read = || {
-            Call::Read(ReadRequest {
-                group: FIRST_DATA_GROUP,
-                epoch: 1,
-                min_index: 0,
-                query: Query::Elections,
-            })
-        };
+        let read =
+            || Call::Read(ReadRequest { group: FIRST_DATA_GROUP, epoch: 1, min_index: 0, query: Query::Elections });
         let (full, free) = (ReplyBacklog::default(), ReplyBacklog::default());
         fill(&full);
         let served = poll!(pin!(serve_call(&core, &full, read(), later())));

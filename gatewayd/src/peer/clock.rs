@@ -46,10 +46,7 @@ impl Clock {
     /// The clock of a node with this start id. After another start it may be on another machine.
     pub(super) fn for_start(&mut self, start: RandomId) -> &mut Clock {
         if self.start != Some(start) {
-            *self = Clock {
-                start: Some(start),
-                ..Clock::default()
-            };
+            *self = Clock { start: Some(start), ..Clock::default() };
         }
         self
     }
@@ -99,9 +96,7 @@ fn shown_us(before: Option<(u64, u64)>, asked_us: u64, now: (u64, u64)) -> u64 {
     let passed = now.0.saturating_sub(asked_us);
     let most = now.1 + passed + passed / DRIFT;
     let before = before.map(|before| least_us(before, now.0));
-    before
-        .filter(|least| *least <= most)
-        .map_or(now.1, |least| least.max(now.1))
+    before.filter(|least| *least <= most).map_or(now.1, |least| least.max(now.1))
 }
 
 /// The time that passed there and not here, from a call and its reply (`before`) to the next reply (`now`).
@@ -143,10 +138,7 @@ mod tests {
     fn once_2_a_pause_that_another_peer_has_shown_is_not_noticed_again() {
         let now = up_us();
         for (ended_us, noticed) in [(0, true), (now, false)] {
-            let mut clock = Clock {
-                last_reply: Some((now - 1, 500)),
-                ..Clock::default()
-            };
+            let mut clock = Clock { last_reply: Some((now - 1, 500)), ..Clock::default() };
             let there = Reply::Clock(500 + 3_600_000_000);
             let missed = clock.on_reply(&there, ended_us).unwrap();
             assert_eq!(missed > Duration::from_secs(60), noticed, "{missed:?}");

@@ -2,10 +2,7 @@
 
 use super::clock::{ASK_INTERVAL, CLOCK_CALL, Clock};
 use super::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
-use super::{
-    LiveStream, Peers, RECOVERED, SendQueue, TLS, approximate_bytes, down_reason, rejection,
-    tls_problem,
-};
+use super::{LiveStream, Peers, RECOVERED, SendQueue, TLS, approximate_bytes, down_reason, rejection, tls_problem};
 use crate::pauses::ConnectedAt;
 use crate::tls::Socket;
 use futures::stream::SplitSink;
@@ -73,10 +70,7 @@ impl Drop for UpGuard<'_> {
 impl Dial {
     fn report_down(&self, why: DownReason) {
         if let Some(way) = self.purpose.way() {
-            let message = PeerIn::Down {
-                addr: self.addr.clone(),
-                why,
-            };
+            let message = PeerIn::Down { addr: self.addr.clone(), why };
             self.peers.send_to_consensus(&message, way);
         }
     }
@@ -88,11 +82,7 @@ impl Dial {
         loop {
             let renewals = self.peers.tls.renewals();
             match self.connect().await {
-                Ok(Connected {
-                    stream,
-                    hello,
-                    certificate,
-                }) => {
+                Ok(Connected { stream, hello, certificate }) => {
                     backoff = BACKOFF_MIN;
                     reported = None;
                     // Frames of the last stream are lost with it.
@@ -107,10 +97,7 @@ impl Dial {
                     });
                     let guard = UpGuard(&self);
                     if let Some(way) = self.purpose.way() {
-                        let message = PeerIn::Up {
-                            addr: self.addr.clone(),
-                            peer: hello,
-                        };
+                        let message = PeerIn::Up { addr: self.addr.clone(), peer: hello };
                         self.peers.send_to_consensus(&message, way);
                     }
                     let ended = tokio::select! {
@@ -148,26 +135,17 @@ impl Dial {
     async fn connect(&self) -> io::Result<Connected> {
         let tls = &self.peers.tls;
         let mut connected = match (tls.node(), tls.why_not_plain()) {
-            (None, Some(why)) => Err(io::Error::other(format!(
-                "{TLS}{why}, and tls.mode is off here"
-            ))),
+            (None, Some(why)) => Err(io::Error::other(format!("{TLS}{why}, and tls.mode is off here"))),
             (node, _) => self.connect_by(node.is_some()).await,
         };
         let mut problem = connected.as_ref().err().and_then(tls_problem);
         if problem.is_some() && tls.node().is_some() && tls.why_not_plain().is_none() {
-            let has_none = connected
-                .as_ref()
-                .err()
-                .and_then(mareedb_tls::failure)
-                .is_some_and(mareedb_tls::is_plain);
+            let has_none = connected.as_ref().err().and_then(mareedb_tls::failure).is_some_and(mareedb_tls::is_plain);
             problem.take_if(|_| has_none);
             connected = self.connect_by(false).await;
         }
         let mut known = self.queue.tls_problem.lock();
-        if let Some(why) = problem
-            .as_ref()
-            .filter(|_| problem != *known && self.purpose == Purpose::Peer)
-        {
+        if let Some(why) = problem.as_ref().filter(|_| problem != *known && self.purpose == Purpose::Peer) {
             tracing::warn!(addr = self.addr, "TLS with that node fails: {why}");
         }
         *known = problem;
@@ -177,32 +155,19 @@ impl Dial {
     /// Connects and exchanges hellos; asks for the peer's clock, if its release has one.
     async fn connect_by(&self, has_tls: bool) -> io::Result<Connected> {
         let late = |_| io::Error::from(io::ErrorKind::TimedOut);
-        let mine = self
-            .peers
-            .hello(self.node)
-            .ok_or_else(|| io::Error::other("no identity yet"))?;
-        let stream = timeout(CONNECT_LIMIT, TcpStream::connect(&self.addr))
-            .await
-            .map_err(late)??;
+        let mine = self.peers.hello(self.node).ok_or_else(|| io::Error::other("no identity yet"))?;
+        let stream = timeout(CONNECT_LIMIT, TcpStream::connect(&self.addr)).await.map_err(late)??;
         stream.set_nodelay(true)?;
-        nix::sys::socket::setsockopt(
-            &stream,
-            nix::sys::socket::sockopt::TcpUserTimeout,
-            &UNACKNOWLEDGED_MS,
-        )?;
+        nix::sys::socket::setsockopt(&stream, nix::sys::socket::sockopt::TcpUserTimeout, &UNACKNOWLEDGED_MS)?;
         if self.purpose == Purpose::Client {
             SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
         }
         let (stream, certificate): (Socket, _) = if has_tls {
-            let connected = timeout(CONNECT_LIMIT, self.peers.tls.connect(stream))
-                .await
-                .map_err(late)?;
+            let connected = timeout(CONNECT_LIMIT, self.peers.tls.connect(stream)).await.map_err(late)?;
             // A node without TLS takes a handshake for a client's, and closes it if it has enough of those.
             let may_be_full = |error: &io::Error| {
-                matches!(
-                    error.kind(),
-                    io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
-                ) && self.peers.tls.why_not_plain().is_none()
+                matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
+                    && self.peers.tls.why_not_plain().is_none()
             };
             let (stream, certificate) = connected.map_err(|error| match may_be_full(&error) {
                 true => io::Error::other(format!("{TLS}it has closed the connection")),
@@ -216,9 +181,7 @@ impl Dial {
         let mut framed = Framed::new(stream, Codec);
         // In one write with the hello: a second one would meet the reset of a node that refuses the certificate, and hide why.
         framed.write_buffer_mut().extend_from_slice(MAGIC);
-        framed
-            .send(Frame::Open(Box::new((self.purpose, mine))))
-            .await?;
+        framed.send(Frame::Open(Box::new((self.purpose, mine)))).await?;
         let answer = timeout(HELLO_LIMIT, framed.next()).await.map_err(late)?;
         let hello = match answer {
             Some(Ok(Frame::Accept(hello))) => match rejection(&me, &hello) {
@@ -228,13 +191,9 @@ impl Dial {
             // SEC-4: who believes that serves no more, for good.
             Some(Ok(Frame::Reject(why)))
                 if why.starts_with(RECOVERED)
-                    && certificate
-                        .as_ref()
-                        .is_some_and(|it| !self.peers.is_of_member(it)) =>
+                    && certificate.as_ref().is_some_and(|it| !self.peers.is_of_member(it)) =>
             {
-                return Err(io::Error::other(
-                    "a node that is no member tells of a recovery",
-                ));
+                return Err(io::Error::other("a node that is no member tells of a recovery"));
             }
             Some(Ok(Frame::Reject(why))) => {
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
@@ -243,30 +202,22 @@ impl Dial {
             Some(Err(error)) => return Err(error),
             None => return Err(io::ErrorKind::ConnectionReset.into()),
         };
-        if let Some(why) = certificate
-            .as_ref()
-            .and_then(|it| self.peers.why_not_there(&self.addr, &hello.identity, it))
+        if let Some(why) = certificate.as_ref().and_then(|it| self.peers.why_not_there(&self.addr, &hello.identity, it))
         {
             return Err(io::Error::other(format!("{TLS}{why}")));
         }
         if !self.has_clock(&hello) {
             // The node may be back at an older release.
             *self.clock.lock() = Clock::default();
-            return Ok(Connected {
-                stream: framed,
-                hello,
-                certificate,
-            });
+            return Ok(Connected { stream: framed, hello, certificate });
         }
         let ask = self.clock.lock().for_start(hello.start).ask();
         framed.send(ask).await?;
         let answer = timeout(HELLO_LIMIT, framed.next()).await.map_err(late)?;
         match answer.transpose()? {
-            Some(Frame::Reply(CLOCK_CALL, reply)) if self.on_clock_reply(&reply) => Ok(Connected {
-                stream: framed,
-                hello,
-                certificate,
-            }),
+            Some(Frame::Reply(CLOCK_CALL, reply)) if self.on_clock_reply(&reply) => {
+                Ok(Connected { stream: framed, hello, certificate })
+            }
             _ => Err(io::Error::other("the peer does not answer with its clock")),
         }
     }
@@ -279,19 +230,12 @@ impl Dial {
     fn on_clock_reply(&self, reply: &Reply) -> bool {
         let pauses = &self.peers.pauses;
         let missed_pause = self.clock.lock().on_reply(reply, pauses.last_end_us());
-        missed_pause
-            .inspect(|missed_pause| pauses.on_missed_pause(*missed_pause))
-            .is_some()
+        missed_pause.inspect(|missed_pause| pauses.on_missed_pause(*missed_pause)).is_some()
     }
 
     /// Writes a frame. A command goes with the peer's own clock, by which that notices if it comes late (ONCE-2). The clock goes last,
     /// since a large command takes as long as the link needs (LIVE-6).
-    async fn write(
-        &self,
-        sink: &mut Sink,
-        frame: Frame,
-        connected_at: ConnectedAt,
-    ) -> io::Result<()> {
+    async fn write(&self, sink: &mut Sink, frame: Frame, connected_at: ConnectedAt) -> io::Result<()> {
         let (number, ms, call) = match frame {
             Frame::Call(number, ms, call) if number != CLOCK_CALL => (number, ms, call),
             other => return sink.feed(other).await,
@@ -316,11 +260,7 @@ impl Dial {
             if self.peers.pauses.permit(connected_at).is_none() {
                 return Err(io::Error::other("this node has stood still"));
             }
-            call = Call::ProposeSoon {
-                group,
-                command,
-                clock_us_min: clock_us,
-            };
+            call = Call::ProposeSoon { group, command, clock_us_min: clock_us };
         }
         sink.feed(Frame::Call(number, ms, Box::new(call))).await?;
         self.queue.on_sent(number);
@@ -344,9 +284,7 @@ impl Dial {
                     break;
                 }
                 for frame in batch.drain(..) {
-                    self.queue
-                        .bytes
-                        .fetch_sub(approximate_bytes(&frame), Ordering::Relaxed);
+                    self.queue.bytes.fetch_sub(approximate_bytes(&frame), Ordering::Relaxed);
                     self.write(&mut sink, frame, connected_at).await?;
                 }
                 sink.flush().await?;

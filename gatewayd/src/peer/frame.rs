@@ -29,10 +29,7 @@ const HEAD_BYTES: usize = 5;
 const ITEMS_BYTES_MAX: usize = bounds::REQUEST_BYTES_MAX + ITEM_EXTRA_BYTES;
 /// What an item takes beside its key and value, at most.
 const ITEM_EXTRA_BYTES: usize = 64;
-const _: () = assert!(
-    ITEMS_BYTES_MAX + 1024 <= FRAME_BYTES_MAX,
-    "items, and what is around them, fit a frame"
-);
+const _: () = assert!(ITEMS_BYTES_MAX + 1024 <= FRAME_BYTES_MAX, "items, and what is around them, fit a frame");
 
 /// What a stream is for. Sent between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -191,12 +188,7 @@ fn invalid(what: &str) -> io::Error {
 }
 
 /// Puts a frame with so many bytes of payload behind others.
-fn put<'a>(
-    kind: u8,
-    bytes: usize,
-    payload: impl IntoIterator<Item = &'a [u8]>,
-    out: &mut BytesMut,
-) -> io::Result<()> {
+fn put<'a>(kind: u8, bytes: usize, payload: impl IntoIterator<Item = &'a [u8]>, out: &mut BytesMut) -> io::Result<()> {
     let len = bytes + 1;
     if len > FRAME_BYTES_MAX {
         return Err(invalid("a frame beyond the limit"));
@@ -284,14 +276,7 @@ mod tests {
         let frames = [
             Frame::Reject("no".into()),
             Frame::Peer(Bytes::from_static(b"abc")),
-            Frame::Call(
-                7,
-                100,
-                Box::new(Call::Propose {
-                    group: GroupId(1),
-                    command: Bytes::from_static(b"c"),
-                }),
-            ),
+            Frame::Call(7, 100, Box::new(Call::Propose { group: GroupId(1), command: Bytes::from_static(b"c") })),
             Frame::Reply(7, Box::new(Reply::Proposed(Err(ConsensusError::NoQuorum)))),
         ];
         let mut wire = BytesMut::new();
@@ -364,10 +349,7 @@ mod tests {
     #[test]
     fn a_reply_that_no_frame_carries_fails_its_call_and_not_the_stream() {
         let read = sent_and_decoded(read_of(1, FRAME_BYTES_MAX));
-        assert!(
-            matches!(&read, Reply::Read(Err(ConsensusError::TooLarge(_)))),
-            "{read:?}"
-        );
+        assert!(matches!(&read, Reply::Read(Err(ConsensusError::TooLarge(_)))), "{read:?}");
         let outcome = Bytes::from(vec![0; FRAME_BYTES_MAX]);
         let proposed = sent_and_decoded(Reply::Proposed(Ok(outcome)));
         assert_eq!(proposed, Reply::Proposed(Err(ConsensusError::Uncertain)));

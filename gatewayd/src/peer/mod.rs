@@ -177,18 +177,13 @@ impl Peers {
     pub(crate) fn recovered_without(&self, hello: &PeerHello) -> Option<String> {
         let theirs = hello.identity.cluster?;
         let before = self.inner.lock().recovered_from;
-        (before == Some(theirs))
-            .then(|| format!("{RECOVERED}: cluster {theirs} goes on without this node"))
+        (before == Some(theirs)).then(|| format!("{RECOVERED}: cluster {theirs} goes on without this node"))
     }
 
     /// Waits until consensusd has reported this node's identity.
     pub(crate) async fn wait_for_identity(&self) {
         // The sender lives in `self`.
-        let _ = self
-            .identities
-            .subscribe()
-            .wait_for(|identities| *identities > 0)
-            .await;
+        let _ = self.identities.subscribe().wait_for(|identities| *identities > 0).await;
     }
 
     /// Notifies of each change of this node's identity.
@@ -218,10 +213,7 @@ impl Peers {
         let targets = &targets[..targets.len().min(TARGETS_MAX)];
         inner.dialled.retain(|addr, streams| {
             streams.retain(|_, dialled| {
-                let kept = !redial
-                    && targets
-                        .iter()
-                        .any(|target| target.addr == *addr && target.node == dialled.node);
+                let kept = !redial && targets.iter().any(|target| target.addr == *addr && target.node == dialled.node);
                 if !kept {
                     dialled.task.abort();
                 }
@@ -233,9 +225,7 @@ impl Peers {
         for target in targets {
             let streams = inner.dialled.entry(target.addr.clone()).or_default();
             for purpose in [Purpose::Peer, Purpose::Bulk].into_iter().chain(calls) {
-                streams
-                    .entry(purpose)
-                    .or_insert_with(|| self.dial(target, purpose));
+                streams.entry(purpose).or_insert_with(|| self.dial(target, purpose));
             }
         }
     }
@@ -258,11 +248,7 @@ impl Peers {
             clock: Mutex::default(),
         };
         let task = tokio::spawn(dial.run(waiting)).abort_handle();
-        DialledStream {
-            node: target.node,
-            queue,
-            task,
-        }
+        DialledStream { node: target.node, queue, task }
     }
 
     fn queue(&self, addr: &str, purpose: Purpose) -> Option<SendQueue> {
@@ -274,9 +260,7 @@ impl Peers {
     /// Sends a frame of consensusd, or reports that it was not sent.
     pub fn send(&self, message: PeerOut, way: Way) {
         let PeerOut::Frame { addr, frame } = message;
-        let is_sent = self
-            .queue(&addr, way.into())
-            .is_some_and(|queue| queue.push(Frame::Peer(frame)));
+        let is_sent = self.queue(&addr, way.into()).is_some_and(|queue| queue.push(Frame::Peer(frame)));
         if !is_sent {
             self.send_to_consensus(&PeerIn::Unsent { addr }, way);
         }
@@ -296,8 +280,7 @@ impl Peers {
         let queue = self.queue(addr, Purpose::Client);
         queue.is_some_and(|queue| {
             let live = queue.live.lock();
-            live.as_ref()
-                .is_some_and(|live| live.hello.has_release(major, minor))
+            live.as_ref().is_some_and(|live| live.hello.has_release(major, minor))
         })
     }
 
@@ -305,16 +288,8 @@ impl Peers {
     ///
     /// # Errors
     /// The stream is down, full, or was lost before the answer; or there is none in time.
-    pub async fn call(
-        &self,
-        addr: &str,
-        deadline: Instant,
-        within: Duration,
-        call: Call,
-    ) -> Result<Reply, CallError> {
-        let queue = self
-            .queue(addr, Purpose::Client)
-            .ok_or(CallError::NotSent)?;
+    pub async fn call(&self, addr: &str, deadline: Instant, within: Duration, call: Call) -> Result<Reply, CallError> {
+        let queue = self.queue(addr, Purpose::Client).ok_or(CallError::NotSent)?;
         let number = self.next_call.fetch_add(1, Ordering::Relaxed);
         let (reply, mut answer) = oneshot::channel();
         let sent_at = None;
@@ -356,10 +331,7 @@ impl Peers {
                 if let Some(way) = purpose.way()
                     && let Some(live) = &*dialled.queue.live.lock()
                 {
-                    let message = PeerIn::Up {
-                        addr: addr.clone(),
-                        peer: live.hello.clone(),
-                    };
+                    let message = PeerIn::Up { addr: addr.clone(), peer: live.hello.clone() };
                     events.push((message, way));
                 }
             }
@@ -384,50 +356,32 @@ impl Peers {
     pub(crate) fn tls_problems(&self) -> Vec<String> {
         let inner = self.inner.lock();
         let problems = inner.dialled.iter().filter_map(|(addr, streams)| {
-            let why = streams
-                .get(&Purpose::Peer)?
-                .queue
-                .tls_problem
-                .lock()
-                .clone()?;
+            let why = streams.get(&Purpose::Peer)?.queue.tls_problem.lock().clone()?;
             Some(format!("{addr}: {why}"))
         });
         problems.collect()
     }
 
     /// SEC-4: why a dialled node is not the one that its certificate names; `None`: it is. A member's place and incarnation go with its name.
-    fn why_not_there(
-        &self,
-        addr: &str,
-        identity: &NodeIdentity,
-        certificate: &Certificate,
-    ) -> Option<String> {
+    fn why_not_there(&self, addr: &str, identity: &NodeIdentity, certificate: &Certificate) -> Option<String> {
         let inner = self.inner.lock();
         let members = inner.targets.iter().filter_map(|target| {
             let (name, incarnation) = target.member.as_ref()?;
-            (*incarnation == identity.incarnation || (target.addr == addr && target.node.is_some()))
-                .then_some(name)
+            (*incarnation == identity.incarnation || (target.addr == addr && target.node.is_some())).then_some(name)
         });
-        members
-            .chain([&identity.name])
-            .find_map(|name| self.tls.why_not_of(certificate, name))
+        members.chain([&identity.name]).find_map(|name| self.tls.why_not_of(certificate, name))
     }
 
     /// Whether a certificate is that of a member.
     fn is_of_member(&self, certificate: &Certificate) -> bool {
         let inner = self.inner.lock();
-        let mut members = inner
-            .targets
-            .iter()
-            .filter_map(|target| target.member.as_ref());
+        let mut members = inner.targets.iter().filter_map(|target| target.member.as_ref());
         members.any(|(name, _)| self.tls.why_not_of(certificate, name).is_none())
     }
 
     /// Whether a node is to be asked without TLS, as its stream shows.
     pub(crate) fn is_plain(&self, addr: &str) -> bool {
-        let live = self
-            .queue(addr, Purpose::Peer)
-            .and_then(|queue| Some(queue.live.lock().as_ref()?.is_plain));
+        let live = self.queue(addr, Purpose::Peer).and_then(|queue| Some(queue.live.lock().as_ref()?.is_plain));
         live.unwrap_or(self.tls.node().is_none())
     }
 
@@ -453,16 +407,14 @@ impl SendQueue {
         if self.live.lock().is_none() {
             return false;
         }
-        self.bytes
-            .fetch_add(approximate_bytes(&frame), Ordering::Relaxed);
+        self.bytes.fetch_add(approximate_bytes(&frame), Ordering::Relaxed);
         self.frames.send(frame).is_ok()
     }
 
     /// Whether a call still waits for its reply.
     fn is_open(&self, number: u64) -> bool {
         let live = self.live.lock();
-        live.as_ref()
-            .is_some_and(|live| live.calls.contains_key(&number))
+        live.as_ref().is_some_and(|live| live.calls.contains_key(&number))
     }
 
     /// A call was written to the stream.
@@ -493,9 +445,7 @@ pub(crate) fn approximate_bytes(frame: &Frame) -> usize {
             Reply::Proposed(Ok(outcome)) => bytes(outcome),
             Reply::Read(Ok(Ok(response))) => {
                 let items = response.items.iter();
-                items
-                    .map(|item| size_of::<Item>() + item.key.len() + item.value.len())
-                    .sum::<usize>()
+                items.map(|item| size_of::<Item>() + item.key.len() + item.value.len()).sum::<usize>()
             }
             _ => 64,
         },
@@ -506,10 +456,7 @@ pub(crate) fn approximate_bytes(frame: &Frame) -> usize {
 /// Why a peer is rejected, by its hello; `None`: it is accepted.
 pub(crate) fn rejection(me: &NodeIdentity, hello: &PeerHello) -> Option<String> {
     if hello.protocol != PEER_PROTOCOL {
-        return Some(format!(
-            "peer protocol {} is spoken there, {PEER_PROTOCOL} here",
-            hello.protocol
-        ));
+        return Some(format!("peer protocol {} is spoken there, {PEER_PROTOCOL} here", hello.protocol));
     }
     // FORM-2
     if let (Some(mine), Some(theirs)) = (me.cluster, hello.identity.cluster)
@@ -527,14 +474,8 @@ pub(crate) fn rejection(me: &NodeIdentity, hello: &PeerHello) -> Option<String> 
 
 /// Why a connection has failed for TLS, at this end or by the other one's word; `None`: for something else.
 fn tls_problem(error: &std::io::Error) -> Option<String> {
-    let told = || {
-        Some(crate::judge::words::bounded(
-            error.to_string().strip_prefix(TLS)?,
-        ))
-    };
-    mareedb_tls::failure(error)
-        .map(mareedb_tls::explain)
-        .or_else(told)
+    let told = || Some(crate::judge::words::bounded(error.to_string().strip_prefix(TLS)?));
+    mareedb_tls::failure(error).map(mareedb_tls::explain).or_else(told)
 }
 
 /// What consensusd is to know of why a connection failed.
@@ -542,12 +483,8 @@ pub(crate) fn down_reason(error: &std::io::Error) -> DownReason {
     match error.kind() {
         _ if tls_problem(error).is_some() => DownReason::Tls,
         std::io::ErrorKind::ConnectionRefused => DownReason::Refused,
-        std::io::ErrorKind::ConnectionReset | std::io::ErrorKind::UnexpectedEof => {
-            DownReason::Closed
-        }
-        std::io::ErrorKind::PermissionDenied if error.to_string().starts_with(RECOVERED) => {
-            DownReason::Recovered
-        }
+        std::io::ErrorKind::ConnectionReset | std::io::ErrorKind::UnexpectedEof => DownReason::Closed,
+        std::io::ErrorKind::PermissionDenied if error.to_string().starts_with(RECOVERED) => DownReason::Recovered,
         std::io::ErrorKind::PermissionDenied => DownReason::Rejected,
         _ => DownReason::Unreachable,
     }

@@ -19,15 +19,8 @@ pub(super) fn routes() -> Router<App> {
         .route("/v1/auth/acts", get(acts))
 }
 
-async fn status(
-    State(app): State<App>,
-    Extension(who): Extension<Who>,
-    params: Params,
-) -> Result<Response, Failure> {
-    let request = v1::GetAuthRequest {
-        secrets: params.flag("secrets")?,
-        timeout_ms: params.timeout_ms(),
-    };
+async fn status(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
+    let request = v1::GetAuthRequest { secrets: params.flag("secrets")?, timeout_ms: params.timeout_ms() };
     params.finish()?;
     Ok(json(&app.core.auth_status(&who, request).await?))
 }
@@ -39,38 +32,19 @@ async fn change(
     body: Body,
 ) -> Result<Response, Failure> {
     params.finish()?;
-    let (body, timeout_ms) =
-        read_body(&app.core, body, app.core.deadline(params.timeout_ms())?).await?;
-    let change: v1::AuthChange =
-        serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body))
-            .map_err(|error| ApiError::bad_request(format!("the body is no change: {error}")))?;
-    Ok(json(
-        &app.core
-            .change_policy(
-                &who,
-                v1::AuthChange {
-                    timeout_ms,
-                    ..change
-                },
-            )
-            .await?,
-    ))
+    let (body, timeout_ms) = read_body(&app.core, body, app.core.deadline(params.timeout_ms())?).await?;
+    let change: v1::AuthChange = serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body))
+        .map_err(|error| ApiError::bad_request(format!("the body is no change: {error}")))?;
+    Ok(json(&app.core.change_policy(&who, v1::AuthChange { timeout_ms, ..change }).await?))
 }
 
-async fn who_am_i(
-    State(app): State<App>,
-    Extension(who): Extension<Who>,
-    params: Params,
-) -> Result<Response, Failure> {
+async fn who_am_i(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
     Ok(json(&app.core.who_am_i(&who).await?))
 }
 
 async fn acts(State(app): State<App>, params: Params) -> Result<Response, Failure> {
-    let request = v1::ActsRequest {
-        limit: params.number("limit")?.unwrap_or(0),
-        timeout_ms: params.timeout_ms(),
-    };
+    let request = v1::ActsRequest { limit: params.number("limit")?.unwrap_or(0), timeout_ms: params.timeout_ms() };
     params.finish()?;
     Ok(json(&app.core.acts(request).await?))
 }

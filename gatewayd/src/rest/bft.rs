@@ -19,22 +19,12 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
     Ok(json(&bft::status(&app.core)?))
 }
 
-async fn approve(
-    app: &App,
-    who: &Who,
-    params: &Params,
-    keys: Vec<Bytes>,
-) -> Result<Response, Failure> {
+async fn approve(app: &App, who: &Who, params: &Params, keys: Vec<Bytes>) -> Result<Response, Failure> {
     let prefix = params.bytes("prefix");
     params.finish()?;
-    let prefix = prefix.ok_or_else(|| {
-        ApiError::bad_request("parameter prefix is missing; an empty one means all keys")
-    })?;
-    let request = v1::GuardRequest {
-        prefix,
-        keys,
-        timeout_ms: params.timeout_ms(),
-    };
+    let prefix =
+        prefix.ok_or_else(|| ApiError::bad_request("parameter prefix is missing; an empty one means all keys"))?;
+    let request = v1::GuardRequest { prefix, keys, timeout_ms: params.timeout_ms() };
     Ok(json(&bft::set_guard(&app.core, who, request).await?))
 }
 
@@ -45,12 +35,10 @@ pub(super) async fn set_guard(
 ) -> Result<Response, Failure> {
     // A plus of base64 that was not percent-encoded has become a space.
     let keys = params.text("keys").unwrap_or_default().replace(' ', "+");
+    let keys = keys.split(',').map(|key| STANDARD.decode(key).map(Bytes::from));
     let keys = keys
-        .split(',')
-        .map(|key| STANDARD.decode(key).map(Bytes::from));
-    let keys = keys.collect::<Result<_, _>>().map_err(|_| {
-        ApiError::bad_request("keys are public keys in base64, with commas between them")
-    })?;
+        .collect::<Result<_, _>>()
+        .map_err(|_| ApiError::bad_request("keys are public keys in base64, with commas between them"))?;
     approve(&app, &who, &params, keys).await
 }
 

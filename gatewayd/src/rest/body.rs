@@ -10,16 +10,10 @@ use std::error::Error;
 use tokio::time::{Instant, timeout_at};
 
 /// Reads a body until `deadline`. Returns it with the milliseconds that are left of the request's time.
-pub(super) async fn read_body(
-    core: &Core,
-    body: Body,
-    deadline: Instant,
-) -> Result<(Bytes, u64), ApiError> {
+pub(super) async fn read_body(core: &Core, body: Body, deadline: Instant) -> Result<(Bytes, u64), ApiError> {
     let Ok(result) = timeout_at(deadline, to_bytes(body, core.body_bytes_max())).await else {
-        return Err(ApiError::bad_request(
-            "the body was not whole within timeout_ms; nothing was done",
-        )
-        .with_remedy("Send the body sooner, or allow more time with timeout_ms."));
+        return Err(ApiError::bad_request("the body was not whole within timeout_ms; nothing was done")
+            .with_remedy("Send the body sooner, or allow more time with timeout_ms."));
     };
     let body = result.map_err(|error| read_error(core, &error))?;
     Ok((body, left_ms(deadline)))
@@ -29,9 +23,7 @@ pub(super) async fn read_body(
 /// other clients would see the connection end while they send, and not the answer.
 pub(super) fn expected_bytes(headers: &HeaderMap, body: &Body) -> Option<u64> {
     let expect = headers.get(header::EXPECT)?.to_str().ok()?;
-    expect
-        .eq_ignore_ascii_case("100-continue")
-        .then(|| body.size_hint().lower())
+    expect.eq_ignore_ascii_case("100-continue").then(|| body.size_hint().lower())
 }
 
 /// The error for a body that is too large, was refused by the gate, or broke off.
@@ -41,10 +33,7 @@ fn read_error(core: &Core, error: &(dyn Error + 'static)) -> ApiError {
         if error.is::<LengthLimitError>() {
             return core.too_large("body");
         }
-        if let Some(error) = error
-            .downcast_ref::<tonic::Status>()
-            .and_then(ApiError::from_status)
-        {
+        if let Some(error) = error.downcast_ref::<tonic::Status>().and_then(ApiError::from_status) {
             return error;
         }
         cause = error.source();

@@ -15,11 +15,7 @@ pub(super) fn condition(headers: &HeaderMap) -> Result<Condition, ApiError> {
     })
 }
 
-fn versions(
-    headers: &HeaderMap,
-    name: &HeaderName,
-    allows_weak: bool,
-) -> Result<Option<Versions>, ApiError> {
+fn versions(headers: &HeaderMap, name: &HeaderName, allows_weak: bool) -> Result<Option<Versions>, ApiError> {
     let mut revisions = Vec::new();
     let mut given = false;
     for value in headers.get_all(name) {
@@ -29,9 +25,7 @@ fn versions(
             return Ok(Some(Versions::Any));
         }
         tags(&text, allows_weak, &mut revisions).ok_or_else(|| {
-            ApiError::bad_request(format!(
-                "{name} is '{text}': *, or revisions in quotes as ETag has them"
-            ))
+            ApiError::bad_request(format!("{name} is '{text}': *, or revisions in quotes as ETag has them"))
         })?;
     }
     revisions.sort_unstable();
@@ -100,11 +94,7 @@ mod tests {
             // Tags of other servers.
             (&["\"xyzzy\", \"a,b\", \"\""], of(&[]), of(&[])),
         ] {
-            assert_eq!(
-                read(header::IF_MATCH, values).unwrap().if_match,
-                strong,
-                "{values:?}"
-            );
+            assert_eq!(read(header::IF_MATCH, values).unwrap().if_match, strong, "{values:?}");
             let not = read(header::IF_NONE_MATCH, values).unwrap().if_none_match;
             assert_eq!(not, weak, "{values:?}");
         }

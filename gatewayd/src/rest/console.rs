@@ -47,11 +47,8 @@ fn takes_gzip(headers: &HeaderMap) -> bool {
 }
 
 pub(super) async fn page(headers: HeaderMap) -> Response {
-    let (body, coding) = if takes_gzip(&headers) {
-        (Body::from(compressed()), Some("gzip"))
-    } else {
-        (Body::from(PAGE), None)
-    };
+    let (body, coding) =
+        if takes_gzip(&headers) { (Body::from(compressed()), Some("gzip")) } else { (Body::from(PAGE), None) };
     let mut response = body.into_response();
     let headers = response.headers_mut();
     let fixed = [
@@ -93,24 +90,14 @@ pub(super) async fn events(
     let last = headers.get("last-event-id");
     let last = last.and_then(|id| id.to_str().ok()?.trim().parse().ok());
     // ACCESS-1
-    let events = app.console.events(last).await?.take_while(move |_| {
-        let (core, who) = (app.core.clone(), who.clone());
-        async move {
-            core.allow(
-                &who,
-                "monitor",
-                Need::Power(Power::Monitor),
-                Fresh::Local,
-                Instant::now(),
-            )
-            .await
-            .is_ok()
-        }
-    });
-    let headers = [
-        (header::CONTENT_TYPE, "text/event-stream"),
-        (header::CACHE_CONTROL, "no-store"),
-    ];
+    let events =
+        app.console.events(last).await?.take_while(move |_| {
+            let (core, who) = (app.core.clone(), who.clone());
+            async move {
+                core.allow(&who, "monitor", Need::Power(Power::Monitor), Fresh::Local, Instant::now()).await.is_ok()
+            }
+        });
+    let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];
     // Proxies such as nginx would collect them otherwise.
     let unbuffered = [("x-accel-buffering", "no")];
     Ok((headers, unbuffered, Body::from_stream(events)).into_response())

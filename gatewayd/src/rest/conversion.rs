@@ -15,10 +15,7 @@ const LARGE_BYTES: usize = 64 << 10;
 static THREADS: Semaphore = Semaphore::const_new(2);
 
 /// Converts a request's document, or an answer that is never refused, of about so many bytes.
-pub(super) async fn convert<T: Send + 'static>(
-    bytes: usize,
-    convert: impl FnOnce() -> T + Send + 'static,
-) -> T {
+pub(super) async fn convert<T: Send + 'static>(bytes: usize, convert: impl FnOnce() -> T + Send + 'static) -> T {
     if bytes < LARGE_BYTES {
         return convert();
     }

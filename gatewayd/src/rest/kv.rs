@@ -14,12 +14,12 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use mareedb_api::rest::{
-    Change, CountAnswer, Decimal, DeleteAnswer, DeleteRangeAnswer, Order, PutAnswer, RangeAnswer,
-    Retention, TextError, TxnAnswer, TxnBody, Versions, decode_key,
+    Change, CountAnswer, Decimal, DeleteAnswer, DeleteRangeAnswer, Order, PutAnswer, RangeAnswer, Retention, TextError,
+    TxnAnswer, TxnBody, Versions, decode_key,
 };
 use mareedb_api::{
-    AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, IDEMPOTENCY_HEADER, LEASE_HEADER,
-    REVISION_HEADER, SIGNATURE_HEADER, v1,
+    AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, IDEMPOTENCY_HEADER, LEASE_HEADER, REVISION_HEADER,
+    SIGNATURE_HEADER, v1,
 };
 use prost::Message;
 
@@ -34,22 +34,18 @@ fn key_of(uri: &Uri) -> Result<bytes::Bytes, ApiError> {
     decode_key(raw).map_err(|error| ApiError::bad_request(format!("the key in the path: {error}")))
 }
 
-pub(super) fn header_text<'a>(
-    headers: &'a HeaderMap,
-    name: &str,
-) -> Result<Option<&'a str>, ApiError> {
+pub(super) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, ApiError> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else {
         return Ok(None);
     };
     if values.next().is_some() {
-        return Err(ApiError::bad_request(format!(
-            "header {name} stands there twice"
-        )));
+        return Err(ApiError::bad_request(format!("header {name} stands there twice")));
     }
-    value.to_str().map(Some).map_err(|_| {
-        ApiError::bad_request(format!("header {name} has bytes that are no ASCII text"))
-    })
+    value
+        .to_str()
+        .map(Some)
+        .map_err(|_| ApiError::bad_request(format!("header {name} has bytes that are no ASCII text")))
 }
 
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, ApiError> {
@@ -77,15 +73,9 @@ pub(super) async fn put(
     let answer = async {
         let deadline = app.core.deadline(params.timeout_ms())?;
         let (ttl_ms, lease) = (params.positive("ttl_ms")?, params.positive("lease")?);
-        let on_expiry = match (
-            params.bytes("on_expiry_key"),
-            params.bytes("on_expiry_value"),
-        ) {
+        let on_expiry = match (params.bytes("on_expiry_key"), params.bytes("on_expiry_value")) {
             (None, None) => None,
-            (key, value) => Some(v1::OnExpiry {
-                key: key.map_or_else(|| key_of(&uri), Ok)?,
-                value,
-            }),
+            (key, value) => Some(v1::OnExpiry { key: key.map_or_else(|| key_of(&uri), Ok)?, value }),
         };
         params.finish()?;
         let condition = condition(&headers)?;
@@ -105,10 +95,7 @@ pub(super) async fn put(
         }
         (request.value, request.timeout_ms) = read_body(&app.core, body, deadline).await?;
         let done = app.core.put_if(&who, request, &condition).await?;
-        Ok(json(&PutAnswer {
-            key,
-            revision: Decimal(done.revision),
-        }))
+        Ok(json(&PutAnswer { key, revision: Decimal(done.revision) }))
     };
     app.core.metrics.measure("put", answer, Failure::code).await
 }
@@ -126,14 +113,8 @@ pub(super) async fn get(
         let key = key_of(&uri)?;
         if let Some(nonce) = params.text("attest") {
             params.finish()?;
-            let request = v1::AttestRequest {
-                key,
-                nonce,
-                timeout_ms: params.timeout_ms(),
-            };
-            return Ok(json(
-                &Box::pin(crate::bft::attest(&app.core, &who, request)).await?,
-            ));
+            let request = v1::AttestRequest { key, nonce, timeout_ms: params.timeout_ms() };
+            return Ok(json(&Box::pin(crate::bft::attest(&app.core, &who, request)).await?));
         }
         if let Some(limit) = params.number("history")? {
             return Box::pin(versions(&app, &who, &params, key, limit)).await;
@@ -149,13 +130,8 @@ pub(super) async fn get(
         params.finish()?;
         let v1::GetResponse { item, age_ms } = app.core.get(&who, request).await?;
         let item = item.ok_or_else(|| {
-            let age = age_ms
-                .map(|ms| format!(" (as of at most {ms} ms ago)"))
-                .unwrap_or_default();
-            ApiError::new(
-                ErrorCode::NotFound,
-                format!("{} does not exist{age}", crate::kv::display_key(&key)),
-            )
+            let age = age_ms.map(|ms| format!(" (as of at most {ms} ms ago)")).unwrap_or_default();
+            ApiError::new(ErrorCode::NotFound, format!("{} does not exist{age}", crate::kv::display_key(&key)))
         })?;
         let given = |number| Some(number).filter(|number| *number != 0);
         let more = number_headers([
@@ -165,23 +141,14 @@ pub(super) async fn get(
         ]);
         let revision = item.mod_revision;
         let headers = [
-            (
-                header::ETAG,
-                HeaderValue::try_from(format!("\"{revision}\"")).unwrap_or(revision.into()),
-            ),
+            (header::ETAG, HeaderValue::try_from(format!("\"{revision}\"")).unwrap_or(revision.into())),
             revision_header(revision),
         ];
-        if condition
-            .if_match
-            .is_some_and(|versions| !versions.matches(revision))
-        {
+        if condition.if_match.is_some_and(|versions| !versions.matches(revision)) {
             let what = format!("{} is at revision {revision}", crate::kv::display_key(&key));
             return Err(ApiError::new(ErrorCode::PreconditionFailed, what).into());
         }
-        if condition
-            .if_none_match
-            .is_some_and(|versions| versions.matches(revision))
-        {
+        if condition.if_none_match.is_some_and(|versions| versions.matches(revision)) {
             return Ok((StatusCode::NOT_MODIFIED, headers, more).into_response());
         }
         let kind = [(header::CONTENT_TYPE, "application/octet-stream")];
@@ -191,13 +158,7 @@ pub(super) async fn get(
 }
 
 /// `GET /v1/kv/{key}?history=N`
-async fn versions(
-    app: &App,
-    who: &Who,
-    params: &Params,
-    key: bytes::Bytes,
-    limit: u64,
-) -> Result<Response, Failure> {
+async fn versions(app: &App, who: &Who, params: &Params, key: bytes::Bytes, limit: u64) -> Result<Response, Failure> {
     let request = v1::VersionsRequest {
         key,
         limit,
@@ -207,19 +168,14 @@ async fn versions(
     params.finish()?;
     let (found, encoding) = (app.core.versions(who, request).await?, params.encoding());
     let document = convert_answer(&app.core, found.encoded_len(), move || {
-        Ok(Json::of(&Versions {
-            changes: Change::all(&found.changes, encoding)?,
-            more: found.more,
-        }))
+        Ok(Json::of(&Versions { changes: Change::all(&found.changes, encoding)?, more: found.more }))
     });
     Ok(document.await?.map_err(not_text)?.into_response())
 }
 
 /// Headers with numbers, of those that are given.
 fn number_headers<const N: usize>(all: [(&'static str, Option<u64>); N]) -> HeaderMap {
-    let given = all
-        .into_iter()
-        .filter_map(|(name, number)| Some((HeaderName::from_static(name), number?.into())));
+    let given = all.into_iter().filter_map(|(name, number)| Some((HeaderName::from_static(name), number?.into())));
     given.collect()
 }
 
@@ -243,23 +199,14 @@ pub(super) async fn delete_range(
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        if condition(&headers)? != crate::kv::Condition::default()
-            || !signature(&headers)?.is_empty()
-        {
-            return Err(ApiError::bad_request(
-                "the deletion of a range takes no condition and no signature",
-            )
-            .with_remedy("Use delete_range in a transaction.")
-            .into());
+        if condition(&headers)? != crate::kv::Condition::default() || !signature(&headers)?.is_empty() {
+            return Err(ApiError::bad_request("the deletion of a range takes no condition and no signature")
+                .with_remedy("Use delete_range in a transaction.")
+                .into());
         }
-        Ok(json(&DeleteRangeAnswer::from(
-            app.core.delete_range(&who, request).await?,
-        )))
+        Ok(json(&DeleteRangeAnswer::from(app.core.delete_range(&who, request).await?)))
     };
-    app.core
-        .metrics
-        .measure("delete", answer, Failure::code)
-        .await
+    app.core.metrics.measure("delete", answer, Failure::code).await
 }
 
 /// Reads how far back the past can be read; PUT and DELETE set that for a prefix first.
@@ -271,45 +218,20 @@ pub(super) async fn retention(
 ) -> Result<Response, Failure> {
     let answer = async {
         let missing = |name| {
-            ApiError::bad_request(format!(
-                "{name} is missing: PUT /v1/retention?prefix=settings/&history_ms=86400000"
-            ))
+            ApiError::bad_request(format!("{name} is missing: PUT /v1/retention?prefix=settings/&history_ms=86400000"))
         };
         let prefix = || params.bytes("prefix").ok_or_else(|| missing("prefix"));
         let set = match method {
-            Method::PUT => Some((
-                prefix()?,
-                params
-                    .number("history_ms")?
-                    .ok_or_else(|| missing("history_ms"))?,
-            )),
+            Method::PUT => Some((prefix()?, params.number("history_ms")?.ok_or_else(|| missing("history_ms"))?)),
             Method::DELETE => Some((prefix()?, 0)),
             _ => None,
         };
         params.finish()?;
-        let set = set.map(|(prefix, history_ms)| v1::RetainedPrefix {
-            prefix,
-            history_ms,
-            oldest_revision: 0,
-        });
-        let kept = app
-            .core
-            .retention(
-                &who,
-                v1::RetentionRequest {
-                    set,
-                    timeout_ms: params.timeout_ms(),
-                },
-            )
-            .await?;
-        Ok(json(
-            &Retention::from_proto(&kept, params.encoding()).map_err(not_text)?,
-        ))
+        let set = set.map(|(prefix, history_ms)| v1::RetainedPrefix { prefix, history_ms, oldest_revision: 0 });
+        let kept = app.core.retention(&who, v1::RetentionRequest { set, timeout_ms: params.timeout_ms() }).await?;
+        Ok(json(&Retention::from_proto(&kept, params.encoding()).map_err(not_text)?))
     };
-    app.core
-        .metrics
-        .measure("retention", answer, Failure::code)
-        .await
+    app.core.metrics.measure("retention", answer, Failure::code).await
 }
 
 /// The header with a revision.
@@ -338,10 +260,7 @@ pub(super) async fn delete(
         let done = app.core.delete_if(&who, request, &condition).await?;
         Ok(json(&DeleteAnswer::from(&done)))
     };
-    app.core
-        .metrics
-        .measure("delete", answer, Failure::code)
-        .await
+    app.core.metrics.measure("delete", answer, Failure::code).await
 }
 
 pub(super) async fn list(
@@ -373,11 +292,7 @@ pub(super) async fn list(
         params.finish()?;
         if counts {
             let count = Box::pin(app.core.count(&who, request)).await?;
-            return Ok((
-                [revision_header(count.revision)],
-                json(&CountAnswer::from(count)),
-            )
-                .into_response());
+            return Ok(([revision_header(count.revision)], json(&CountAnswer::from(count))).into_response());
         }
         if let Some(token) = token {
             let (revision, next) = token::read(&token)?;
@@ -385,34 +300,18 @@ pub(super) async fn list(
         }
         let limit = app.core.page_items(request.limit);
         let page = app.core.page(&who, &request, limit).await?;
-        let Page {
-            items,
-            revision,
-            next,
-            age_ms,
-        } = page;
+        let Page { items, revision, next, age_ms } = page;
         let token = next.map(|next| token::write(revision, &next));
         let encoding = params.encoding();
-        let bytes = items
-            .iter()
-            .map(|item| item.key.len() + item.value.len())
-            .sum();
+        let bytes = items.iter().map(|item| item.key.len() + item.value.len()).sum();
         let document = convert_answer(&app.core, bytes, move || {
             let document = RangeAnswer::from_proto(&items, revision, token, encoding)?;
             Ok(Json::of(&document))
         });
         let document = document.await?.map_err(not_text)?;
-        Ok((
-            [revision_header(revision)],
-            number_headers([(AGE_HEADER, age_ms)]),
-            document,
-        )
-            .into_response())
+        Ok(([revision_header(revision)], number_headers([(AGE_HEADER, age_ms)]), document).into_response())
     };
-    app.core
-        .metrics
-        .measure("range", answer, Failure::code)
-        .await
+    app.core.metrics.measure("range", answer, Failure::code).await
 }
 
 pub(super) async fn txn(
@@ -426,17 +325,14 @@ pub(super) async fn txn(
         let deadline = app.core.deadline(params.timeout_ms())?;
         params.finish()?;
         let (idempotency_key, signature) = (idempotency_key(&headers)?, signature(&headers)?);
-        if expected_bytes(&headers, &body)
-            .is_some_and(|bytes| bytes > app.core.body_bytes_max() as u64)
-        {
+        if expected_bytes(&headers, &body).is_some_and(|bytes| bytes > app.core.body_bytes_max() as u64) {
             return Err(app.core.too_large("body").into());
         }
         let (body, _) = read_body(&app.core, body, deadline).await?;
         let encoding = params.encoding();
         let request = convert(body.len(), move || {
-            let body = TxnBody::from_json(&body).map_err(|error| {
-                ApiError::bad_request(format!("the body is no transaction: {error}"))
-            })?;
+            let body = TxnBody::from_json(&body)
+                .map_err(|error| ApiError::bad_request(format!("the body is no transaction: {error}")))?;
             let request = body.to_proto(encoding);
             request.map_err(|error| ApiError::bad_request(error.to_string()))
         });
@@ -446,8 +342,7 @@ pub(super) async fn txn(
         request.timeout_ms = left_ms(deadline);
         let done = app.core.txn(&who, request).await?;
         let document = convert(done.encoded_len(), move || {
-            let document = TxnAnswer::from_proto(&done, encoding)
-                .map_err(|error| encoding_error(&done, error))?;
+            let document = TxnAnswer::from_proto(&done, encoding).map_err(|error| encoding_error(&done, error))?;
             Ok::<_, ApiError>(Json::of(&document))
         });
         Ok(document.await?.into_response())
@@ -458,10 +353,7 @@ pub(super) async fn txn(
 /// The error for results that the encoding cannot show. If the transaction wrote, an error that says that nothing was done would be false.
 fn encoding_error(done: &v1::TxnResponse, error: TextError) -> ApiError {
     use v1::op_result::Result::{Delete, DeleteRange, Put, Take};
-    let mut results = done
-        .results
-        .iter()
-        .filter_map(|result| result.result.as_ref());
+    let mut results = done.results.iter().filter_map(|result| result.result.as_ref());
     let wrote = results.any(|result| match result {
         Put(_) => true,
         Delete(delete) => delete.deleted,
@@ -490,9 +382,7 @@ mod tests {
         use v1::op_result::{self, Result};
         let done = |result| v1::TxnResponse {
             revision: 7,
-            results: vec![v1::OpResult {
-                result: Some(result),
-            }],
+            results: vec![v1::OpResult { result: Some(result) }],
             ..v1::TxnResponse::default()
         };
         let deleted = |deleted| Result::Delete(op_result::Delete { deleted });
@@ -500,17 +390,11 @@ mod tests {
             (Result::Put(op_result::Put {}), ErrorCode::OutcomeUnknown),
             (deleted(true), ErrorCode::OutcomeUnknown),
             (deleted(false), ErrorCode::BadRequest),
-            (
-                Result::Get(op_result::Get::default()),
-                ErrorCode::BadRequest,
-            ),
+            (Result::Get(op_result::Get::default()), ErrorCode::BadRequest),
         ] {
             let error = encoding_error(&done(result), TextError::NotUtf8);
             assert_eq!(error.code, code, "{error}");
-            assert_eq!(
-                error.message.contains("at revision 7"),
-                code == ErrorCode::OutcomeUnknown
-            );
+            assert_eq!(error.message.contains("at revision 7"), code == ErrorCode::OutcomeUnknown);
         }
     }
 }

@@ -30,16 +30,10 @@ async fn add_body(app: &App, params: &mut Params, body: Body) -> Result<(), ApiE
     params.add_body(&read_body(&app.core, body, deadline).await?.0)
 }
 
-fn lease_request(
-    id: &str,
-    params: &Params,
-    headers: &HeaderMap,
-) -> Result<v1::LeaseRequest, ApiError> {
+fn lease_request(id: &str, params: &Params, headers: &HeaderMap) -> Result<v1::LeaseRequest, ApiError> {
     params.finish()?;
     Ok(v1::LeaseRequest {
-        lease: id
-            .parse()
-            .map_err(|_| ApiError::bad_request(format!("'{id}' is no id of a lease")))?,
+        lease: id.parse().map_err(|_| ApiError::bad_request(format!("'{id}' is no id of a lease")))?,
         idempotency_key: idempotency_key(headers)?,
         timeout_ms: params.timeout_ms(),
     })
@@ -61,21 +55,13 @@ async fn grant(
         let ttl_ms = params.number("ttl_ms")?;
         params.finish()?;
         let request = v1::GrantRequest {
-            ttl_ms: ttl_ms.ok_or_else(|| {
-                ApiError::bad_request("ttl_ms is missing: POST /v1/leases?ttl_ms=10000")
-            })?,
+            ttl_ms: ttl_ms.ok_or_else(|| ApiError::bad_request("ttl_ms is missing: POST /v1/leases?ttl_ms=10000"))?,
             idempotency_key: idempotency_key(&headers)?,
             timeout_ms: params.timeout_ms(),
         };
-        Ok(json(&document(
-            &app.core.grant(&who, request).await?,
-            &params,
-        )?))
+        Ok(json(&document(&app.core.grant(&who, request).await?, &params)?))
     };
-    app.core
-        .metrics
-        .measure("grant", answer, Failure::code)
-        .await
+    app.core.metrics.measure("grant", answer, Failure::code).await
 }
 
 async fn renew(
@@ -86,16 +72,10 @@ async fn renew(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let lease = app
-            .core
-            .renew(&who, lease_request(&id, &params, &headers)?)
-            .await?;
+        let lease = app.core.renew(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
-    app.core
-        .metrics
-        .measure("renew", answer, Failure::code)
-        .await
+    app.core.metrics.measure("renew", answer, Failure::code).await
 }
 
 async fn revoke(
@@ -106,18 +86,10 @@ async fn revoke(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let done = app
-            .core
-            .revoke(&who, lease_request(&id, &params, &headers)?)
-            .await?;
-        Ok(json(&RevokeAnswer {
-            revision: Decimal(done.revision),
-        }))
+        let done = app.core.revoke(&who, lease_request(&id, &params, &headers)?).await?;
+        Ok(json(&RevokeAnswer { revision: Decimal(done.revision) }))
     };
-    app.core
-        .metrics
-        .measure("revoke", answer, Failure::code)
-        .await
+    app.core.metrics.measure("revoke", answer, Failure::code).await
 }
 
 async fn look(
@@ -128,23 +100,13 @@ async fn look(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let lease = app
-            .core
-            .look_at_lease(&who, lease_request(&id, &params, &headers)?)
-            .await?;
+        let lease = app.core.look_at_lease(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
-    app.core
-        .metrics
-        .measure("leases", answer, Failure::code)
-        .await
+    app.core.metrics.measure("leases", answer, Failure::code).await
 }
 
-async fn list(
-    State(app): State<App>,
-    Extension(who): Extension<Who>,
-    params: Params,
-) -> Result<Response, Failure> {
+async fn list(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
     let answer = async {
         let request = v1::ListLeasesRequest {
             after: params.number("after")?.unwrap_or(0),
@@ -154,14 +116,9 @@ async fn list(
         params.finish()?;
         let found = app.core.list_leases(&who, request).await?.leases;
         let leases = found.iter().map(|lease| document(lease, &params));
-        Ok(json(&Leases {
-            leases: leases.collect::<Result<_, _>>()?,
-        }))
+        Ok(json(&Leases { leases: leases.collect::<Result<_, _>>()? }))
     };
-    app.core
-        .metrics
-        .measure("leases", answer, Failure::code)
-        .await
+    app.core.metrics.measure("leases", answer, Failure::code).await
 }
 
 fn name_of(uri: &Uri) -> Result<Bytes, ApiError> {
@@ -194,16 +151,9 @@ async fn lock(
         params.encoding().write(&request.name).map_err(not_text)?;
         let held = app.core.lock(&who, request).await?;
         let key = params.encoding().write(&held.key).map_err(not_text)?;
-        Ok(json(&LockAnswer {
-            key,
-            lease: Decimal(held.lease),
-            token: Decimal(held.token),
-        }))
+        Ok(json(&LockAnswer { key, lease: Decimal(held.lease), token: Decimal(held.token) }))
     };
-    app.core
-        .metrics
-        .measure("lock", answer, Failure::code)
-        .await
+    app.core.metrics.measure("lock", answer, Failure::code).await
 }
 
 async fn holders(
@@ -216,20 +166,9 @@ async fn holders(
         params.finish()?;
         let found = app
             .core
-            .holders(
-                &who,
-                v1::HoldersRequest {
-                    name: name_of(&uri)?,
-                    timeout_ms: params.timeout_ms(),
-                },
-            )
+            .holders(&who, v1::HoldersRequest { name: name_of(&uri)?, timeout_ms: params.timeout_ms() })
             .await?;
-        Ok(json(
-            &Holders::from_proto(&found, params.encoding()).map_err(not_text)?,
-        ))
+        Ok(json(&Holders::from_proto(&found, params.encoding()).map_err(not_text)?))
     };
-    app.core
-        .metrics
-        .measure("range", answer, Failure::code)
-        .await
+    app.core.metrics.measure("range", answer, Failure::code).await
 }

@@ -49,12 +49,7 @@ impl FromRequestParts<App> for Name {
     }
 }
 
-async fn change(
-    app: &App,
-    who: &Who,
-    params: Params,
-    action: MembersAction,
-) -> Result<Response, Failure> {
+async fn change(app: &App, who: &Who, params: Params, action: MembersAction) -> Result<Response, Failure> {
     let deadline = app.core.deadline(params.timeout_ms())?;
     params.finish()?;
     let jobs = app.core.change_members(who, action, deadline).await?;
@@ -127,12 +122,7 @@ pub(super) async fn install_licence(
     Ok(json(&Licence::from(&licence)))
 }
 
-async fn set_drained(
-    app: &App,
-    name: &str,
-    params: Params,
-    drains: bool,
-) -> Result<Response, Failure> {
+async fn set_drained(app: &App, name: &str, params: Params, drains: bool) -> Result<Response, Failure> {
     let dry_run = params.flag("dry_run")?;
     let deadline = app.core.deadline(params.timeout_ms())?;
     params.finish()?;

@@ -28,16 +28,8 @@ pub(super) fn text(core: &Core, boards: &Boards) -> String {
     let name = "mareedb_answers_refused_total";
     out.family(name, "counter", "Answers that found no room.");
     out.sample(name, &[], core.answer_bytes.refusals() as f64);
-    out.gauge(
-        "mareedb_watches",
-        "Open watches, waits for locks included.",
-        core.feed.watches() as u64,
-    );
-    out.gauge(
-        "mareedb_peers_connected",
-        "Peers with a live stream.",
-        core.peers().connected() as u64,
-    );
+    out.gauge("mareedb_watches", "Open watches, waits for locks included.", core.feed.watches() as u64);
+    out.gauge("mareedb_peers_connected", "Peers with a live stream.", core.peers().connected() as u64);
     let view = core.view();
     let view = view.as_deref();
     out.gauge(
@@ -54,9 +46,7 @@ pub(super) fn text(core: &Core, boards: &Boards) -> String {
     if let Some(view) = view
         && let Some(bft) = &view.bft
     {
-        bft::votes(&mut out, bft, |node| {
-            crate::tamperlock::node_name(view, node)
-        });
+        bft::votes(&mut out, bft, |node| crate::tamperlock::node_name(view, node));
     }
     if let Ok(node) = status::node(core, boards) {
         daemons(&mut out, &node);
@@ -118,36 +108,12 @@ fn appends(out: &mut Text, appends: &[(NodeId, Counted)], view: Option<&ClusterV
 fn storage(out: &mut Text, boards: &Boards) {
     let board = |gauge| boards.storage.get(gauge);
     let gauges = [
-        (
-            "mareedb_data_bytes",
-            "Bytes of the state machines on disk.",
-            Gauge::DataBytes,
-        ),
-        (
-            "mareedb_log_file_bytes",
-            "Bytes of the files that the log takes.",
-            Gauge::LogFileBytes,
-        ),
-        (
-            "mareedb_free_bytes",
-            "Free bytes of the data directory's file system.",
-            Gauge::FreeBytes,
-        ),
-        (
-            "mareedb_log_fsync_us_p50",
-            "Median duration of recent log writes.",
-            Gauge::FsyncUsP50,
-        ),
-        (
-            "mareedb_log_fsync_us_p99",
-            "99th percentile of recent log writes.",
-            Gauge::FsyncUsP99,
-        ),
-        (
-            "mareedb_disk_stalled",
-            "1: a log write takes longer than storage.stall_limit_ms.",
-            Gauge::DiskStalled,
-        ),
+        ("mareedb_data_bytes", "Bytes of the state machines on disk.", Gauge::DataBytes),
+        ("mareedb_log_file_bytes", "Bytes of the files that the log takes.", Gauge::LogFileBytes),
+        ("mareedb_free_bytes", "Free bytes of the data directory's file system.", Gauge::FreeBytes),
+        ("mareedb_log_fsync_us_p50", "Median duration of recent log writes.", Gauge::FsyncUsP50),
+        ("mareedb_log_fsync_us_p99", "99th percentile of recent log writes.", Gauge::FsyncUsP99),
+        ("mareedb_disk_stalled", "1: a log write takes longer than storage.stall_limit_ms.", Gauge::DiskStalled),
     ];
     for (name, help, gauge) in gauges {
         // storaged reports a full disk as one free byte: 0 means not known yet, and must not alarm.
@@ -158,21 +124,9 @@ fn storage(out: &mut Text, boards: &Boards) {
         }
     }
     let counters = [
-        (
-            "mareedb_entries_applied",
-            "Entries applied since the node started.",
-            Gauge::Applied,
-        ),
-        (
-            "mareedb_log_writes",
-            "Log writes since the node started.",
-            Gauge::Flushes,
-        ),
-        (
-            "mareedb_log_written_bytes",
-            "Bytes written to the log since the node started.",
-            Gauge::LogBytes,
-        ),
+        ("mareedb_entries_applied", "Entries applied since the node started.", Gauge::Applied),
+        ("mareedb_log_writes", "Log writes since the node started.", Gauge::Flushes),
+        ("mareedb_log_written_bytes", "Bytes written to the log since the node started.", Gauge::LogBytes),
     ];
     for (old_name, help, gauge) in counters {
         // They restart at 0 with the node, as counters may. The old names lack their suffix.
@@ -194,39 +148,20 @@ fn storage(out: &mut Text, boards: &Boards) {
 }
 
 /// A metric family: name, kind, help, and the value of each `T`, if it has one.
-type Family<T> = (
-    &'static str,
-    &'static str,
-    &'static str,
-    fn(&T) -> Option<f64>,
-);
+type Family<T> = (&'static str, &'static str, &'static str, fn(&T) -> Option<f64>);
 
 fn daemons(out: &mut Text, node: &v1::NodeStatusResponse) {
     let families: [Family<v1::Daemon>; 4] = [
-        (
-            "mareedb_daemon_running",
-            "gauge",
-            "1: the daemon runs.",
-            |daemon| Some(zero_or_one(daemon.state == DaemonState::Running.as_str())),
-        ),
-        (
-            "mareedb_daemon_restarts_total",
-            "counter",
-            "Restarts since the supervisor started.",
-            |daemon| Some(daemon.restarts as f64),
-        ),
-        (
-            "mareedb_daemon_rss_bytes",
-            "gauge",
-            "Resident memory.",
-            |daemon| Some(daemon.rss_bytes as f64),
-        ),
-        (
-            "mareedb_daemon_heartbeat_age_seconds",
-            "gauge",
-            "Age of the last heartbeat.",
-            |daemon| Some(daemon.heartbeat_age_ms as f64 / 1000.0),
-        ),
+        ("mareedb_daemon_running", "gauge", "1: the daemon runs.", |daemon| {
+            Some(zero_or_one(daemon.state == DaemonState::Running.as_str()))
+        }),
+        ("mareedb_daemon_restarts_total", "counter", "Restarts since the supervisor started.", |daemon| {
+            Some(daemon.restarts as f64)
+        }),
+        ("mareedb_daemon_rss_bytes", "gauge", "Resident memory.", |daemon| Some(daemon.rss_bytes as f64)),
+        ("mareedb_daemon_heartbeat_age_seconds", "gauge", "Age of the last heartbeat.", |daemon| {
+            Some(daemon.heartbeat_age_ms as f64 / 1000.0)
+        }),
     ];
     for (name, kind, help, value) in families {
         out.family(name, kind, help);
@@ -240,18 +175,8 @@ fn daemons(out: &mut Text, node: &v1::NodeStatusResponse) {
 
 fn rings(out: &mut Text, node: &v1::NodeStatusResponse) {
     let families: [Family<v1::Link>; 2] = [
-        (
-            "mareedb_ring_used_bytes",
-            "gauge",
-            "Bytes in a ring.",
-            |link| Some(link.used_bytes as f64),
-        ),
-        (
-            "mareedb_ring_capacity_bytes",
-            "gauge",
-            "Bytes that a ring holds.",
-            |link| Some(link.capacity_bytes as f64),
-        ),
+        ("mareedb_ring_used_bytes", "gauge", "Bytes in a ring.", |link| Some(link.used_bytes as f64)),
+        ("mareedb_ring_capacity_bytes", "gauge", "Bytes that a ring holds.", |link| Some(link.capacity_bytes as f64)),
     ];
     let shown = fullest(&node.links);
     for (name, kind, help, value) in families {
@@ -267,9 +192,7 @@ fn rings(out: &mut Text, node: &v1::NodeStatusResponse) {
 /// The ring that is shown for two daemons, which have one for each lane: the fullest by its size, of equally full ones the largest.
 fn fullest(links: &[v1::Link]) -> BTreeMap<(&str, &str), &v1::Link> {
     // Compares used / capacity of two rings without dividing.
-    let fill = |of: &v1::Link, beside: &v1::Link| {
-        u128::from(of.used_bytes) * u128::from(beside.capacity_bytes)
-    };
+    let fill = |of: &v1::Link, beside: &v1::Link| u128::from(of.used_bytes) * u128::from(beside.capacity_bytes);
     let mut shown: BTreeMap<(&str, &str), &v1::Link> = BTreeMap::new();
     for link in links {
         let best = shown.entry((&link.from, &link.to)).or_insert(link);
@@ -286,47 +209,25 @@ type LocalGroup<'a> = (&'a v1::LocalReplica, bool);
 
 fn groups(out: &mut Text, node: &v1::NodeStatusResponse, view: Option<&ClusterView>) {
     let families: [Family<LocalGroup<'_>>; 5] = [
-        (
-            "mareedb_raft_term",
-            "gauge",
-            "Term of the group.",
-            |(group, _)| Some(group.term as f64),
-        ),
-        (
-            "mareedb_raft_leader",
-            "gauge",
-            "1: this node leads the group, and a quorum follows.",
-            |(_, leads)| Some(zero_or_one(*leads)),
-        ),
-        (
-            "mareedb_raft_durable_index",
-            "gauge",
-            "Last entry on this node's disk.",
-            |(group, _)| group.durable_index.map(|index| index as f64),
-        ),
-        (
-            "mareedb_raft_commit_index",
-            "gauge",
-            "Last committed entry known.",
-            |(group, _)| group.commit_index.map(|index| index as f64),
-        ),
-        (
-            "mareedb_raft_applied_index",
-            "gauge",
-            "Last applied entry.",
-            |(group, _)| group.applied_index.map(|index| index as f64),
-        ),
+        ("mareedb_raft_term", "gauge", "Term of the group.", |(group, _)| Some(group.term as f64)),
+        ("mareedb_raft_leader", "gauge", "1: this node leads the group, and a quorum follows.", |(_, leads)| {
+            Some(zero_or_one(*leads))
+        }),
+        ("mareedb_raft_durable_index", "gauge", "Last entry on this node's disk.", |(group, _)| {
+            group.durable_index.map(|index| index as f64)
+        }),
+        ("mareedb_raft_commit_index", "gauge", "Last committed entry known.", |(group, _)| {
+            group.commit_index.map(|index| index as f64)
+        }),
+        ("mareedb_raft_applied_index", "gauge", "Last applied entry.", |(group, _)| {
+            group.applied_index.map(|index| index as f64)
+        }),
     ];
     let replicas = node.groups.iter();
-    let replicas: Vec<LocalGroup<'_>> = replicas
-        .map(|replica| (replica, view.is_some_and(|view| leads(view, replica))))
-        .collect();
+    let replicas: Vec<LocalGroup<'_>> =
+        replicas.map(|replica| (replica, view.is_some_and(|view| leads(view, replica)))).collect();
     // In BFT mode there are neither terms nor leaders, and a 0 would raise an alert.
-    let without = if view.is_some_and(|view| view.bft.is_some()) {
-        2
-    } else {
-        0
-    };
+    let without = if view.is_some_and(|view| view.bft.is_some()) { 2 } else { 0 };
     for (name, kind, help, value) in families.into_iter().skip(without) {
         out.family(name, kind, help);
         for shown in &replicas {

@@ -68,16 +68,10 @@ pub fn router(app: App) -> Router {
     Router::new()
         .route(KEYS, get(kv::list).delete(kv::delete_range))
         .route(&format!("{KEYS}/"), get(kv::list))
-        .route(
-            &format!("{KEYS}/{{*key}}"),
-            get(kv::get).put(kv::put).delete(kv::delete),
-        )
+        .route(&format!("{KEYS}/{{*key}}"), get(kv::get).put(kv::put).delete(kv::delete))
         .route(TXN, post(kv::txn))
         .route(WATCH, get(watch::watch))
-        .route(
-            "/v1/retention",
-            get(kv::retention).put(kv::retention).delete(kv::retention),
-        )
+        .route("/v1/retention", get(kv::retention).put(kv::retention).delete(kv::retention))
         .merge(lease::routes())
         .merge(auth::routes())
         .route("/v1/cluster", get(cluster))
@@ -94,10 +88,7 @@ pub fn router(app: App) -> Router {
         .route("/v1/cluster/nodes/{name}/undrain", post(members::undrain))
         .route("/v1/cluster/finalize", post(members::finalize))
         .route("/v1/cluster/licence", put(members::install_licence))
-        .route(
-            "/v1/cluster/guards",
-            put(bft::set_guard).delete(bft::end_guard),
-        )
+        .route("/v1/cluster/guards", put(bft::set_guard).delete(bft::end_guard))
         .route("/v1/bft", get(bft::status))
         .merge(tamperlock::routes())
         .route("/v1/node", get(node))
@@ -121,10 +112,7 @@ async fn not_found(method: Method, uri: Uri) -> Response {
         return StatusCode::NO_CONTENT.into_response();
     }
     let what = format!("there is nothing at {}", uri.path());
-    failure(
-        ApiError::new(ErrorCode::NotFound, what)
-            .with_remedy("See /openapi.json for what there is."),
-    )
+    failure(ApiError::new(ErrorCode::NotFound, what).with_remedy("See /openapi.json for what there is."))
 }
 
 /// The router adds the allowed methods, as `Allow`.
@@ -142,10 +130,7 @@ async fn method_not_allowed(method: Method, uri: Uri) -> Response {
 
 /// Forbids caches to store answers, which are soon out of date.
 async fn no_store(mut response: Response) -> Response {
-    response
-        .headers_mut()
-        .entry(header::CACHE_CONTROL)
-        .or_insert(HeaderValue::from_static("no-store"));
+    response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     response
 }
 
@@ -168,10 +153,7 @@ async fn transfer(State(app): State<App>, params: Params) -> Result<Response, Fa
     let to = params.text("to");
     let deadline = app.core.deadline(params.timeout_ms())?;
     params.finish()?;
-    let leader = app
-        .core
-        .transfer_to(to.as_deref().unwrap_or_default(), deadline)
-        .await?;
+    let leader = app.core.transfer_to(to.as_deref().unwrap_or_default(), deadline).await?;
     Ok(json(&TransferAnswer { leader }))
 }
 
@@ -185,10 +167,7 @@ async fn node(State(app): State<App>, params: Params) -> Result<Response, Failur
 async fn manual(Path(page): Path<String>) -> Response {
     match pages::manual(&page) {
         Some(text) => text.into_response(),
-        None => failure(ApiError::new(
-            ErrorCode::NotFound,
-            format!("this node has no page docs/{page}"),
-        )),
+        None => failure(ApiError::new(ErrorCode::NotFound, format!("this node has no page docs/{page}"))),
     }
 }
 

@@ -24,10 +24,7 @@ const PREFLIGHT_CACHE_S: u32 = 600;
 pub(super) async fn check_origin(State(app): State<App>, request: Request, next: Next) -> Response {
     let allowed = &app.core.config.server.origins;
     let (method, headers) = (request.method(), request.headers());
-    let Some(origin) = headers
-        .get(header::ORIGIN)
-        .filter(|origin| is_allowed(allowed, origin))
-    else {
+    let Some(origin) = headers.get(header::ORIGIN).filter(|origin| is_allowed(allowed, origin)) else {
         let host = request.uri().authority().map(|host| host.as_str());
         if is_cross_site(method, headers, host) || may_be_rebound(&app.core, method, headers) {
             return forbidden(headers).into_response();
@@ -37,17 +34,12 @@ pub(super) async fn check_origin(State(app): State<App>, request: Request, next:
     let origin = origin.clone();
     let wanted = headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned();
     let is_preflight = headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
-    let mut response = if method == Method::OPTIONS && is_preflight {
-        preflight_answer(wanted)
-    } else {
-        next.run(request).await
-    };
+    let mut response =
+        if method == Method::OPTIONS && is_preflight { preflight_answer(wanted) } else { next.run(request).await };
     let headers = response.headers_mut();
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.append(header::VARY, HeaderValue::from_static("origin"));
-    let shown = format!(
-        "etag, retry-after, {REVISION_HEADER}, {AGE_HEADER}, {EXPIRES_HEADER}, {LEASE_HEADER}"
-    );
+    let shown = format!("etag, retry-after, {REVISION_HEADER}, {AGE_HEADER}, {EXPIRES_HEADER}, {LEASE_HEADER}");
     if let Ok(shown) = HeaderValue::try_from(shown) {
         headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, shown);
     }
@@ -100,35 +92,19 @@ fn is_cross_site(method: &Method, headers: &HeaderMap, http2_host: Option<&str>)
 fn may_be_rebound(core: &Core, method: &Method, headers: &HeaderMap) -> bool {
     let origin = headers.get(header::ORIGIN).filter(|_| !method.is_safe());
     let origin = origin.and_then(|origin| Uri::try_from(origin.as_bytes()).ok());
-    let Some(host) = origin
-        .as_ref()
-        .filter(|it| it.scheme_str() != Some("https"))
-        .and_then(Uri::host)
-    else {
+    let Some(host) = origin.as_ref().filter(|it| it.scheme_str() != Some("https")).and_then(Uri::host) else {
         return false;
     };
-    let (name, machine) = (
-        core.view().map(|view| view.me.name.clone()),
-        nix::unistd::gethostname().unwrap_or_default(),
-    );
-    let own = [
-        Some("localhost"),
-        name.as_deref(),
-        core.config.server.advertise_addr.as_deref(),
-        machine.to_str(),
-    ];
+    let (name, machine) =
+        (core.view().map(|view| view.me.name.clone()), nix::unistd::gethostname().unwrap_or_default());
+    let own = [Some("localhost"), name.as_deref(), core.config.server.advertise_addr.as_deref(), machine.to_str()];
     host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
-        && !own
-            .into_iter()
-            .flatten()
-            .any(|own| own.eq_ignore_ascii_case(host))
+        && !own.into_iter().flatten().any(|own| own.eq_ignore_ascii_case(host))
 }
 
 fn forbidden(headers: &HeaderMap) -> Failure {
     let origin = headers.get(header::ORIGIN);
-    let origin = origin.map_or("another site".into(), |origin| {
-        String::from_utf8_lossy(origin.as_bytes())
-    });
+    let origin = origin.map_or("another site".into(), |origin| String::from_utf8_lossy(origin.as_bytes()));
     let what = format!("a page of {origin} has a browser make this request; nothing was done");
     ApiError::new(ErrorCode::Forbidden, what).into()
 }
@@ -159,74 +135,23 @@ mod tests {
             (&post, &[host], false),
             (&get, &[host, ("origin", "http://a.example")], false),
             // Over HTTPS, or on localhost.
-            (
-                &post,
-                &[
-                    ("sec-fetch-site", "same-origin"),
-                    ("origin", "https://proxy"),
-                ],
-                false,
-            ),
+            (&post, &[("sec-fetch-site", "same-origin"), ("origin", "https://proxy")], false),
             (&post, &[("sec-fetch-site", "none")], false),
-            (
-                &post,
-                &[
-                    ("sec-fetch-site", "cross-site"),
-                    ("origin", "https://a.example"),
-                ],
-                true,
-            ),
+            (&post, &[("sec-fetch-site", "cross-site"), ("origin", "https://a.example")], true),
             (&post, &[("sec-fetch-site", "same-site")], true),
-            (
-                &get,
-                &[
-                    ("sec-fetch-site", "cross-site"),
-                    ("sec-fetch-mode", "no-cors"),
-                ],
-                true,
-            ),
-            (
-                &get,
-                &[
-                    ("sec-fetch-site", "cross-site"),
-                    ("sec-fetch-mode", "navigate"),
-                ],
-                false,
-            ),
-            (
-                &post,
-                &[
-                    ("sec-fetch-site", "cross-site"),
-                    ("sec-fetch-mode", "navigate"),
-                ],
-                true,
-            ),
+            (&get, &[("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "no-cors")], true),
+            (&get, &[("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate")], false),
+            (&post, &[("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate")], true),
             // Over plain HTTP.
             (&post, &[host, ("origin", "http://db1:8080")], false),
             (&post, &[host, ("origin", "http://db1:8081")], true),
             (&post, &[host, ("origin", "http://a.example")], true),
             (&post, &[host, ("origin", "null")], true),
-            (
-                &post,
-                &[
-                    ("host", "maree"),
-                    ("x-forwarded-host", "db"),
-                    ("origin", "https://db"),
-                ],
-                false,
-            ),
-            (
-                &Method::DELETE,
-                &[host, ("origin", "http://a.example")],
-                true,
-            ),
+            (&post, &[("host", "maree"), ("x-forwarded-host", "db"), ("origin", "https://db")], false),
+            (&Method::DELETE, &[host, ("origin", "http://a.example")], true),
         ];
         for (method, pairs, expected) in cases {
-            assert_eq!(
-                is_cross_site(method, &headers(pairs), None),
-                expected,
-                "{method} {pairs:?}"
-            );
+            assert_eq!(is_cross_site(method, &headers(pairs), None), expected, "{method} {pairs:?}");
         }
         // Over HTTP/2, where the host is no header.
         let own = headers(&[("origin", "http://db1:8080")]);

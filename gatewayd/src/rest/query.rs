@@ -40,32 +40,24 @@ impl Params {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             // In query strings a plus is a space, as HTML forms write it.
             let value = value.replace('+', "%20");
-            let decoded = decode_key(&value)
-                .map_err(|error| ApiError::bad_request(format!("parameter {name}: {error}")))?;
+            let decoded =
+                decode_key(&value).map_err(|error| ApiError::bad_request(format!("parameter {name}: {error}")))?;
             let all = values.entry(name.to_owned()).or_default();
             all.push(decoded);
             if all.len() > 1 && !repeatable.contains(&name) {
                 return Err(twice(name));
             }
         }
-        let mut params = Params {
-            timeout_ms: 0,
-            encoding: Encoding::default(),
-            values,
-            seen: Mutex::default(),
-        };
+        let mut params = Params { timeout_ms: 0, encoding: Encoding::default(), values, seen: Mutex::default() };
         params.timeout_ms = match params.number("timeout_ms")? {
             Some(0) => {
-                return Err(ApiError::bad_request(
-                    "timeout_ms is 0, at least 1 is wanted",
-                ));
+                return Err(ApiError::bad_request("timeout_ms is 0, at least 1 is wanted"));
             }
             given => given.unwrap_or(0),
         };
         if let Some(text) = params.text("encoding") {
-            params.encoding = text
-                .parse()
-                .map_err(|error| ApiError::bad_request(format!("encoding is '{text}', {error}")))?;
+            params.encoding =
+                text.parse().map_err(|error| ApiError::bad_request(format!("encoding is '{text}', {error}")))?;
         }
         Ok(params)
     }
@@ -88,22 +80,14 @@ impl Params {
         if body.trim_ascii().is_empty() {
             return Ok(());
         }
-        let fields: serde_json::Map<_, _> = serde_json::from_slice(body).map_err(|error| {
-            ApiError::bad_request(format!("the body is no JSON object of parameters: {error}"))
-        })?;
+        let fields: serde_json::Map<_, _> = serde_json::from_slice(body)
+            .map_err(|error| ApiError::bad_request(format!("the body is no JSON object of parameters: {error}")))?;
         // `finish` would take them for read.
-        if let Some(name) = ["timeout_ms", "encoding"]
-            .into_iter()
-            .find(|name| fields.contains_key(*name))
-        {
-            return Err(ApiError::bad_request(format!(
-                "{name} belongs into the query, not into the body"
-            )));
+        if let Some(name) = ["timeout_ms", "encoding"].into_iter().find(|name| fields.contains_key(*name)) {
+            return Err(ApiError::bad_request(format!("{name} belongs into the query, not into the body")));
         }
         for (name, value) in fields {
-            let text = value
-                .as_str()
-                .map_or_else(|| value.to_string(), str::to_owned);
+            let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             if self.values.contains_key(&name) {
                 return Err(twice(&name));
             }
@@ -115,37 +99,30 @@ impl Params {
     /// A whole number for which 0 would mean that it is not given; 0 when it is not.
     pub(super) fn positive(&self, name: &'static str) -> Result<u64, ApiError> {
         match self.number(name)? {
-            Some(0) => Err(ApiError::bad_request(format!(
-                "{name} is 0: more is wanted, or leave it out"
-            ))),
+            Some(0) => Err(ApiError::bad_request(format!("{name} is 0: more is wanted, or leave it out"))),
             given => Ok(given.unwrap_or(0)),
         }
     }
 
     /// A time in milliseconds since 1970; 0 when it is not given.
     pub fn time(&self, name: &'static str) -> Result<u64, ApiError> {
-        let time = self
-            .text(name)
-            .map(|text| mareedb_api::time::parse(&text))
-            .transpose();
-        Ok(time
-            .map_err(|error| ApiError::bad_request(format!("{name}: {error}")))?
-            .unwrap_or(0))
+        let time = self.text(name).map(|text| mareedb_api::time::parse(&text)).transpose();
+        Ok(time.map_err(|error| ApiError::bad_request(format!("{name}: {error}")))?.unwrap_or(0))
     }
 
     /// A parameter's text. Bytes that are no UTF-8 are replaced, since no text parameter has any.
     pub fn text(&self, name: &'static str) -> Option<String> {
-        self.bytes(name)
-            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+        self.bytes(name).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// A whole number.
     pub fn number(&self, name: &'static str) -> Result<Option<u64>, ApiError> {
         match self.text(name) {
             None => Ok(None),
-            Some(text) => text.parse().map(Some).map_err(|_| {
-                ApiError::bad_request(format!("{name} is '{text}', a whole number is wanted"))
-            }),
+            Some(text) => text
+                .parse()
+                .map(Some)
+                .map_err(|_| ApiError::bad_request(format!("{name} is '{text}', a whole number is wanted"))),
         }
     }
 
@@ -154,9 +131,7 @@ impl Params {
         match self.text(name).as_deref() {
             None | Some("false" | "0") => Ok(false),
             Some("true" | "1" | "") => Ok(true),
-            Some(other) => Err(ApiError::bad_request(format!(
-                "{name} is '{other}': true or false"
-            ))),
+            Some(other) => Err(ApiError::bad_request(format!("{name} is '{other}': true or false"))),
         }
     }
 
@@ -173,9 +148,7 @@ impl Params {
     /// `revision`; 0 when it is not given.
     pub fn revision(&self) -> Result<u64, ApiError> {
         match self.number("revision")? {
-            Some(0) => Err(ApiError::bad_request(
-                "revision is 0; leave it out to read the present",
-            )),
+            Some(0) => Err(ApiError::bad_request("revision is 0; leave it out to read the present")),
             given => Ok(given.unwrap_or(0)),
         }
     }
@@ -186,9 +159,7 @@ impl Params {
         match self.text("consistency").as_deref() {
             None | Some("linearizable") => Ok(Consistency::Linearizable.into()),
             Some("stale") => Ok(Consistency::Stale.into()),
-            Some(other) => Err(ApiError::bad_request(format!(
-                "consistency is '{other}': linearizable or stale"
-            ))),
+            Some(other) => Err(ApiError::bad_request(format!("consistency is '{other}': linearizable or stale"))),
         }
     }
 
@@ -198,14 +169,14 @@ impl Params {
             return Ok(0);
         };
         if ms == 0 {
-            return Err(ApiError::bad_request(
-                "max_staleness_ms is 0; leave it out for a linearizable read",
-            ));
+            return Err(ApiError::bad_request("max_staleness_ms is 0; leave it out for a linearizable read"));
         }
         if self.text("consistency").as_deref() == Some("linearizable") {
-            let why = "a linearizable read shows everything, and max_staleness_ms allows it to show less: both are given";
-            return Err(ApiError::bad_request(why)
-                .with_remedy("Leave the consistency out: max_staleness_ms is enough."));
+            let why =
+                "a linearizable read shows everything, and max_staleness_ms allows it to show less: both are given";
+            return Err(
+                ApiError::bad_request(why).with_remedy("Leave the consistency out: max_staleness_ms is enough.")
+            );
         }
         Ok(ms)
     }
@@ -216,19 +187,12 @@ impl Params {
     /// An unknown parameter.
     pub fn finish(&self) -> Result<(), ApiError> {
         let seen = self.seen.lock();
-        match self
-            .values
-            .keys()
-            .find(|name| !seen.contains(&name.as_str()))
-        {
+        match self.values.keys().find(|name| !seen.contains(&name.as_str())) {
             None => Ok(()),
             Some(name) => {
                 let mut known = seen.clone();
                 known.sort_unstable();
-                Err(ApiError::bad_request(format!(
-                    "parameter {name} is not known here; known: {}",
-                    known.join(", ")
-                )))
+                Err(ApiError::bad_request(format!("parameter {name} is not known here; known: {}", known.join(", "))))
             }
         }
     }
@@ -259,22 +223,14 @@ mod tests {
         assert!(Params::parse("a=%zz").is_err());
         let params = Params::parse("colour=red").unwrap();
         assert!(params.finish().is_err());
-        assert!(
-            Params::parse("limit=many")
-                .unwrap()
-                .number("limit")
-                .is_err()
-        );
+        assert!(Params::parse("limit=many").unwrap().number("limit").is_err());
     }
 
     #[test]
     fn parameters_of_every_request_are_always_known() {
         let params = Params::parse("timeout_ms=7&encoding=utf8").unwrap();
         assert!(params.finish().is_ok());
-        assert_eq!(
-            (params.timeout_ms(), params.encoding()),
-            (7, Encoding::Utf8)
-        );
+        assert_eq!((params.timeout_ms(), params.encoding()), (7, Encoding::Utf8));
         let none = Params::parse("").unwrap();
         assert_eq!((none.timeout_ms(), none.encoding()), (0, Encoding::Base64));
         for wrong in ["timeout_ms=0", "timeout_ms=soon", "encoding=UTF8"] {

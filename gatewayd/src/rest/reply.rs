@@ -27,9 +27,7 @@ impl Json {
 
     fn with_status(self, status: StatusCode) -> Response {
         match self.0 {
-            Ok(body) => {
-                (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
-            }
+            Ok(body) => (status, [(header::CONTENT_TYPE, "application/json")], body).into_response(),
             Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
         }
     }
@@ -61,8 +59,7 @@ impl Failure {
 
 impl From<ApiError> for Failure {
     fn from(error: ApiError) -> Failure {
-        let status = StatusCode::from_u16(error.code.http_status())
-            .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let status = StatusCode::from_u16(error.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         Failure { status, error }
     }
 }
@@ -71,16 +68,12 @@ impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let mut response = with_status(self.status, &self.error.to_body());
         if let Some(seconds) = self.error.code.retry_after_s() {
-            response
-                .headers_mut()
-                .insert(header::RETRY_AFTER, seconds.into());
+            response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
         }
         if self.status == StatusCode::UNAUTHORIZED {
             // A browser then asks for user and password.
             let challenge = HeaderValue::from_static("Basic realm=\"Maree-DB\", charset=\"UTF-8\"");
-            response
-                .headers_mut()
-                .insert(header::WWW_AUTHENTICATE, challenge);
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
         }
         // For the audit log.
         response.extensions_mut().insert(self.error.code);

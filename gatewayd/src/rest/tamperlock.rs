@@ -74,14 +74,10 @@ fn wants_json(params: &Params, headers: &HeaderMap) -> Result<bool, ApiError> {
     match params.text("format").as_deref() {
         Some("json") => Ok(true),
         Some("text") => Ok(false),
-        Some(other) => Err(ApiError::bad_request(format!(
-            "format is '{other}': text or json"
-        ))),
+        Some(other) => Err(ApiError::bad_request(format!("format is '{other}': text or json"))),
         None => {
             // Only the first choice counts.
-            let accept = headers
-                .get(header::ACCEPT)
-                .and_then(|one| one.to_str().ok());
+            let accept = headers.get(header::ACCEPT).and_then(|one| one.to_str().ok());
             let first = accept.and_then(|accept| accept.split([',', ';']).next());
             Ok(first.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json")))
         }
@@ -96,10 +92,7 @@ async fn checkpoint(
 ) -> Result<Response, Failure> {
     let wants_json = wants_json(&params, &headers)?;
     params.finish()?;
-    let request = v1::CheckpointRequest {
-        group: Some(named.group),
-        timeout_ms: params.timeout_ms(),
-    };
+    let request = v1::CheckpointRequest { group: Some(named.group), timeout_ms: params.timeout_ms() };
     let signed = tamperlock::checkpoint(&app.core, request).await?;
     if wants_json {
         return Ok(json(&signed));
@@ -107,11 +100,7 @@ async fn checkpoint(
     Ok(signed.checkpoint.into_response())
 }
 
-async fn receipt(
-    State(app): State<App>,
-    named: Named,
-    params: Params,
-) -> Result<Response, Failure> {
+async fn receipt(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
     let request = v1::ReceiptRequest {
         group: Some(named.group),
         revision: required(&params, "revision")?,
@@ -132,11 +121,7 @@ async fn proof(State(app): State<App>, named: Named, params: Params) -> Result<R
     Ok(json(&tamperlock::proof(&app.core, request).await?))
 }
 
-async fn consistency(
-    State(app): State<App>,
-    named: Named,
-    params: Params,
-) -> Result<Response, Failure> {
+async fn consistency(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
     let request = v1::ConsistencyRequest {
         group: Some(named.group),
         from: required(&params, "from")?,
@@ -150,9 +135,8 @@ async fn consistency(
 async fn tile(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
     params.finish()?;
     let path = TilePath::parse(&named.tile).ok_or_else(|| {
-        ApiError::new(ErrorCode::NotFound, "this is not the path of a tile").with_remedy(
-            "Tiles are named as in tile/0/005, tile/1/x001/x234/067.p/8 and tile/entries/005.",
-        )
+        ApiError::new(ErrorCode::NotFound, "this is not the path of a tile")
+            .with_remedy("Tiles are named as in tile/0/005, tile/1/x001/x234/067.p/8 and tile/entries/005.")
     })?;
     let request = v1::TileRequest {
         group: Some(named.group),

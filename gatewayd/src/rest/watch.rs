@@ -36,10 +36,8 @@ fn ranges(params: &Params) -> Result<Vec<v1::KeyRange>, ApiError> {
         key: None,
     });
     let keys = params.all("key").iter().map(v1::KeyRange::of_key);
-    let mut ranges: Vec<_> = keys
-        .chain(params.all("prefix").iter().map(v1::KeyRange::of_prefix))
-        .chain(bounded)
-        .collect();
+    let mut ranges: Vec<_> =
+        keys.chain(params.all("prefix").iter().map(v1::KeyRange::of_prefix)).chain(bounded).collect();
     if ranges.is_empty() {
         ranges.push(v1::KeyRange::default());
     }
@@ -53,9 +51,7 @@ fn request(params: &Params, headers: &HeaderMap) -> Result<v1::WatchRequest, Api
         Some("delete") => Only::Delete,
         Some("expired") => Only::Expired,
         Some(other) => {
-            return Err(ApiError::bad_request(format!(
-                "only is '{other}': put, delete or expired"
-            )));
+            return Err(ApiError::bad_request(format!("only is '{other}': put, delete or expired")));
         }
     };
     let mut request = v1::WatchRequest {
@@ -71,24 +67,15 @@ fn request(params: &Params, headers: &HeaderMap) -> Result<v1::WatchRequest, Api
     let mut from = params.text("from");
     params.finish()?;
     // A browser comes back with the URL that it has begun with.
-    if let Some(last) = header_text(headers, "last-event-id")?
-        .map(str::trim)
-        .filter(|id| !id.is_empty())
-    {
+    if let Some(last) = header_text(headers, "last-event-id")?.map(str::trim).filter(|id| !id.is_empty()) {
         (from, request.from_unix_ms) = (Some(last.to_owned()), 0);
     }
     if let Some(from) = from {
         let (revision, cluster) = from.split_once('@').unwrap_or((&from, ""));
-        request.from_revision = revision
-            .parse()
-            .ok()
-            .filter(|revision| *revision > 0)
-            .ok_or_else(|| {
-                ApiError::bad_request(format!("'{from}' is no revision and no id of an event"))
-                    .with_remedy(
-                        "Give the revision of a list, or leave it out to watch from now on.",
-                    )
-            })?;
+        request.from_revision = revision.parse().ok().filter(|revision| *revision > 0).ok_or_else(|| {
+            ApiError::bad_request(format!("'{from}' is no revision and no id of an event"))
+                .with_remedy("Give the revision of a list, or leave it out to watch from now on.")
+        })?;
         cluster.clone_into(&mut request.cluster_id);
     }
     Ok(request)
@@ -98,10 +85,7 @@ fn add_event(out: &mut String, name: &str, id: Option<(u64, &str)>, data: &impl 
     // Neither can fail: into memory, and documents of strings and numbers.
     let data = serde_json::to_string(data).unwrap_or_default();
     let _ = match id {
-        Some((revision, cluster)) => write!(
-            out,
-            "event: {name}\nid: {revision}@{cluster}\ndata: {data}\n\n"
-        ),
+        Some((revision, cluster)) => write!(out, "event: {name}\nid: {revision}@{cluster}\ndata: {data}\n\n"),
         None => write!(out, "event: {name}\ndata: {data}\n\n"),
     };
 }
@@ -115,23 +99,10 @@ fn add_events(
 ) -> Result<(), ApiError> {
     let (more, stale) = (message.more, message.stale);
     if message.changes.is_empty() {
-        let progress = Changes {
-            revision: Decimal(message.revision),
-            changes: Vec::new(),
-            more: false,
-            stale,
-        };
-        add_event(
-            out,
-            "progress",
-            Some((message.revision, cluster)),
-            &progress,
-        );
+        let progress = Changes { revision: Decimal(message.revision), changes: Vec::new(), more: false, stale };
+        add_event(out, "progress", Some((message.revision, cluster)), &progress);
     }
-    for changes in message
-        .changes
-        .chunk_by(|one, next| one.revision == next.revision)
-    {
+    for changes in message.changes.chunk_by(|one, next| one.revision == next.revision) {
         let revision = changes[0].revision;
         let event = Changes {
             revision: Decimal(revision),
@@ -140,12 +111,7 @@ fn add_events(
             stale,
         };
         // The id moves with the last part of a revision.
-        add_event(
-            out,
-            "change",
-            (!more).then_some((revision, cluster)),
-            &event,
-        );
+        add_event(out, "change", (!more).then_some((revision, cluster)), &event);
     }
     Ok(())
 }
@@ -157,43 +123,22 @@ pub(super) async fn watch(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let opened = async {
-        let params = Params::parse_with(
-            uri.query().unwrap_or_default(),
-            &["key", "prefix", "start", "end"],
-        )?;
-        Ok((
-            Watch::open(&app.core, &who, request(&params, &headers)?).await?,
-            params.encoding(),
-        ))
+        let params = Params::parse_with(uri.query().unwrap_or_default(), &["key", "prefix", "start", "end"])?;
+        Ok((Watch::open(&app.core, &who, request(&params, &headers)?).await?, params.encoding()))
     };
-    let (watch, encoding) = app
-        .core
-        .metrics
-        .measure("watch", opened, Failure::code)
-        .await?;
+    let (watch, encoding) = app.core.metrics.measure("watch", opened, Failure::code).await?;
     let mut cluster = app.core.cluster_id();
     cluster.truncate(CLUSTER_DIGITS);
     let first = (watch, cluster, format!("retry: {RETRY_MS}\n"));
     let events = futures::stream::unfold(Some(first), move |state| async move {
         let (mut watch, cluster, mut out) = state?;
-        let added = watch
-            .next()
-            .await
-            .and_then(|message| add_events(&mut out, &message, &cluster, encoding));
+        let added = watch.next().await.and_then(|message| add_events(&mut out, &message, &cluster, encoding));
         if let Err(error) = &added {
             add_event(&mut out, "error", None, &error.to_body());
         }
-        Some((
-            Ok::<_, Infallible>(out),
-            added.is_ok().then(|| (watch, cluster, String::new())),
-        ))
+        Some((Ok::<_, Infallible>(out), added.is_ok().then(|| (watch, cluster, String::new()))))
     });
     // Proxies such as nginx would collect them otherwise.
     let unbuffered = [("x-accel-buffering", "no")];
-    Ok((
-        [(header::CONTENT_TYPE, "text/event-stream")],
-        unbuffered,
-        Body::from_stream(events),
-    )
-        .into_response())
+    Ok(([(header::CONTENT_TYPE, "text/event-stream")], unbuffered, Body::from_stream(events)).into_response())
 }

@@ -19,10 +19,7 @@ impl Origins {
     pub(super) fn of(view: &ClusterView, group: GroupId) -> Origins {
         let cluster = view.me.cluster.map(|id| id.to_string());
         let cluster = cluster.unwrap_or_default();
-        Origins {
-            chain: chain_origin(&cluster, group.0),
-            seal: seal_origin(&cluster, group.0),
-        }
+        Origins { chain: chain_origin(&cluster, group.0), seal: seal_origin(&cluster, group.0) }
     }
 }
 
@@ -33,11 +30,7 @@ pub(crate) fn verifier_key(view: &ClusterView, node: NodeId, key: &[u8]) -> Opti
 }
 
 fn unsigned(origin: &str, head: Head) -> Note {
-    Note::new(Checkpoint {
-        origin: origin.to_owned(),
-        size: head.size,
-        root: head.root,
-    })
+    Note::new(Checkpoint { origin: origin.to_owned(), size: head.size, root: head.root })
 }
 
 /// A head with the signature of one node.

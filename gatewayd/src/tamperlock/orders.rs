@@ -11,10 +11,7 @@ use mareedb_ipc::wire::{GroupId, NodeId};
 use tokio::time::Instant;
 
 /// Begins a seal in each group that has a chain.
-pub(crate) async fn seal(
-    core: &Core,
-    request: v1::SealRequest,
-) -> Result<v1::SealResponse, ApiError> {
+pub(crate) async fn seal(core: &Core, request: v1::SealRequest) -> Result<v1::SealResponse, ApiError> {
     let deadline = core.deadline(request.timeout_ms)?;
     let chains = core.calls().chains();
     if chains.is_empty() {
@@ -31,10 +28,7 @@ pub(crate) async fn seal(
 }
 
 /// Has a node replace its copy.
-pub(crate) async fn rebuild(
-    core: &Core,
-    request: v1::RebuildRequest,
-) -> Result<v1::OrderResponse, ApiError> {
+pub(crate) async fn rebuild(core: &Core, request: v1::RebuildRequest) -> Result<v1::OrderResponse, ApiError> {
     let deadline = core.deadline(request.timeout_ms)?;
     let view = formed_view(core)?;
     let node = node_named(&view, &request.node)?;
@@ -44,9 +38,8 @@ pub(crate) async fn rebuild(
     };
     if from == Some(node) {
         let what = format!("{} cannot get a copy from itself", request.node);
-        return Err(ApiError::bad_request(what).with_remedy(
-            "Name another node as the source. To keep its copy as it is, release it.",
-        ));
+        return Err(ApiError::bad_request(what)
+            .with_remedy("Name another node as the source. To keep its copy as it is, release it."));
     }
     let is_odd = |chain: &ChainView| is_quarantined(chain, node) || differs(chain, node);
     let mut groups = groups_where(core, is_odd)?;
@@ -59,10 +52,7 @@ pub(crate) async fn rebuild(
 }
 
 /// Ends a node's quarantine, with its copy as it is.
-pub(crate) async fn release(
-    core: &Core,
-    request: v1::ReleaseRequest,
-) -> Result<v1::OrderResponse, ApiError> {
+pub(crate) async fn release(core: &Core, request: v1::ReleaseRequest) -> Result<v1::OrderResponse, ApiError> {
     let deadline = core.deadline(request.timeout_ms)?;
     let view = formed_view(core)?;
     let node = node_named(&view, &request.node)?;
@@ -110,12 +100,7 @@ fn differs(chain: &ChainView, node: NodeId) -> bool {
     mismatch.is_some_and(|mismatch| mismatch.nodes.contains(&node))
 }
 
-async fn give(
-    core: &Core,
-    groups: &[GroupId],
-    order: ChainCall,
-    deadline: Instant,
-) -> Result<(), ApiError> {
+async fn give(core: &Core, groups: &[GroupId], order: ChainCall, deadline: Instant) -> Result<(), ApiError> {
     for group in groups {
         core.give_order(*group, order, deadline).await?;
         tracing::info!(%group, ?order, "an operator's order is taken");

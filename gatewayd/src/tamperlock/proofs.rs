@@ -11,10 +11,7 @@ use mareedb_trust::leaf::LEAF_BYTES;
 use mareedb_trust::tiles::{HEIGHT, WIDTH};
 
 /// A head that covers all acknowledged writes, signed by a majority of the voters.
-pub(crate) async fn checkpoint(
-    core: &Core,
-    request: v1::CheckpointRequest,
-) -> Result<v1::Checkpoint, ApiError> {
+pub(crate) async fn checkpoint(core: &Core, request: v1::CheckpointRequest) -> Result<v1::Checkpoint, ApiError> {
     let deadline = core.deadline(request.timeout_ms)?;
     let view = formed_view(core)?;
     let group = group_of(&view, request.group)?;
@@ -25,14 +22,9 @@ pub(crate) async fn checkpoint(
 }
 
 /// The leaf of a write, in the tree of a checkpoint.
-pub(crate) async fn receipt(
-    core: &Core,
-    request: v1::ReceiptRequest,
-) -> Result<v1::Receipt, ApiError> {
+pub(crate) async fn receipt(core: &Core, request: v1::ReceiptRequest) -> Result<v1::Receipt, ApiError> {
     if request.revision == 0 {
-        return Err(ApiError::bad_request(
-            "revision is 0; the one that a write was answered with is wanted",
-        ));
+        return Err(ApiError::bad_request("revision is 0; the one that a write was answered with is wanted"));
     }
     let deadline = core.deadline(request.timeout_ms)?;
     let view = formed_view(core)?;
@@ -54,10 +46,7 @@ pub(crate) async fn receipt(
 }
 
 /// The proof that a leaf is in the tree of a size.
-pub(crate) async fn proof(
-    core: &Core,
-    request: v1::ProofRequest,
-) -> Result<v1::InclusionProof, ApiError> {
+pub(crate) async fn proof(core: &Core, request: v1::ProofRequest) -> Result<v1::InclusionProof, ApiError> {
     let (leaf, size) = (request.index, request.size);
     if leaf >= size {
         return Err(ApiError::bad_request(format!(
@@ -114,8 +103,7 @@ pub(crate) async fn tile(core: &Core, request: v1::TileRequest) -> Result<v1::Ti
     let tile = request.index;
     if size_for_tile(request.level.unwrap_or(0), tile, width).is_none() {
         let what = "no chain is long enough for this tile";
-        return Err(ApiError::new(ErrorCode::NotFound, what)
-            .with_remedy("Ask for the tiles of a checkpoint's size."));
+        return Err(ApiError::new(ErrorCode::NotFound, what).with_remedy("Ask for the tiles of a checkpoint's size."));
     }
     let query = match request.level {
         Some(level) => ChainQuery::Hashes { level, tile, width },
@@ -150,12 +138,7 @@ fn bundle(leaves: &[u8]) -> Bytes {
 }
 
 /// Asks this node's chain.
-async fn ask(
-    core: &Core,
-    group: Option<u64>,
-    query: ChainQuery,
-    timeout_ms: u64,
-) -> Result<ChainAnswer, ApiError> {
+async fn ask(core: &Core, group: Option<u64>, query: ChainQuery, timeout_ms: u64) -> Result<ChainAnswer, ApiError> {
     let deadline = core.deadline(timeout_ms)?;
     let group = group_of(&*formed_view(core)?, group)?;
     let reply = core.ask_chain(group, ChainCall::Query(query), deadline);

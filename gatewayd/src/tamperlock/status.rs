@@ -38,14 +38,9 @@ pub(crate) fn chains(core: &Core, view: &ClusterView) -> Vec<v1::Chain> {
 
 pub(super) fn chain(view: &ClusterView, chain: &ChainView) -> v1::Chain {
     let origins = Origins::of(view, chain.group);
-    let kind = if chain.group.is_meta() {
-        GroupKind::Meta
-    } else {
-        GroupKind::Data
-    };
+    let kind = if chain.group.is_meta() { GroupKind::Meta } else { GroupKind::Data };
     let (own, replicas) = (chain.chain.as_ref(), &chain.replicas);
-    let agrees =
-        |one: &&ReplicaChain| matches!(one.agreement, Agreement::Equal | Agreement::Behind);
+    let agrees = |one: &&ReplicaChain| matches!(one.agreement, Agreement::Equal | Agreement::Behind);
     let nodes = replicas.iter().map(|one| copy(view, &origins, one));
     v1::Chain {
         group: chain.group.0.into(),
@@ -92,11 +87,7 @@ fn seal(mark: SealMark, replicas: &[ReplicaChain]) -> v1::Seal {
 
 fn difference(difference: Difference) -> v1::Difference {
     let (kind, leaf, log_index, revision) = match difference {
-        Difference::Chain {
-            leaf,
-            index,
-            revision,
-        } => (DifferenceKind::Chain, leaf, Some(index), revision),
+        Difference::Chain { leaf, index, revision } => (DifferenceKind::Chain, leaf, Some(index), revision),
         Difference::Seal(seal) => {
             let leaf = seal.size.saturating_sub(1);
             (DifferenceKind::Seal, leaf, None, Some(seal.revision))

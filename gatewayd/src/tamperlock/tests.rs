@@ -18,10 +18,7 @@ use mareedb_trust::leaf::LEAF_BYTES;
 use std::fmt::Debug;
 use std::pin::{Pin, pin};
 
-const HEAD: Head = Head {
-    size: 300,
-    root: [7; 32],
-};
+const HEAD: Head = Head { size: 300, root: [7; 32] };
 
 fn signed(head: Head) -> Option<SignedHead> {
     let signature = vec![9; 64].into();
@@ -56,19 +53,10 @@ pub(crate) fn sound(group: GroupId) -> ChainView {
 }
 
 /// Puts a node's replica into quarantine.
-pub(crate) fn quarantine(
-    chain: &mut ChainView,
-    node: usize,
-    cause: QuarantineCause,
-    healing: Healing,
-) {
+pub(crate) fn quarantine(chain: &mut ChainView, node: usize, cause: QuarantineCause, healing: Healing) {
     let replica = &mut chain.replicas[node - 1];
     (replica.agreement, replica.healing) = (Agreement::Quarantined, Some(healing));
-    replica.standing.quarantine = Some(Quarantine {
-        cause,
-        since_unix_ms: 5_000,
-        order: None,
-    });
+    replica.standing.quarantine = Some(Quarantine { cause, since_unix_ms: 5_000, order: None });
 }
 
 /// A chain as the status has it.
@@ -96,11 +84,7 @@ async fn answer<T: Debug>(
     result: Result<ChainReply, ChainError>,
 ) -> (GroupId, ChainCall) {
     match node.next_call(request).await {
-        ToConsensus::Chain {
-            call,
-            group,
-            request,
-        } => {
+        ToConsensus::Chain { call, group, request } => {
             let result = result.map(Box::new);
             node.consensus_sends(&FromConsensus::Chain { call, result });
             (group, request)
@@ -109,11 +93,7 @@ async fn answer<T: Debug>(
     }
 }
 
-async fn answer_read_index<T: Debug>(
-    node: &mut TestNode,
-    request: Pin<&mut impl Future<Output = T>>,
-    index: u64,
-) {
+async fn answer_read_index<T: Debug>(node: &mut TestNode, request: Pin<&mut impl Future<Output = T>>, index: u64) {
     match node.next_call(request).await {
         ToConsensus::ReadIndex { call, .. } => {
             let result = Ok(index);
@@ -124,12 +104,7 @@ async fn answer_read_index<T: Debug>(
 }
 
 fn proof_request(index: u64, size: u64) -> v1::ProofRequest {
-    v1::ProofRequest {
-        group: None,
-        index,
-        size,
-        timeout_ms: 60_000,
-    }
+    v1::ProofRequest { group: None, index, size, timeout_ms: 60_000 }
 }
 
 #[tokio::test]
@@ -142,37 +117,16 @@ async fn lin_1_a_checkpoint_covers_a_read_index_and_has_the_keys_of_all_voters()
         public_key: vec![id; key_bytes].into(),
         signature: has_signed.then(|| vec![id; 64].into()),
     };
-    let signers = vec![
-        signer(1, 32, true),
-        signer(2, 32, false),
-        signer(3, 32, true),
-        signer(4, 0, false),
-    ];
-    let reply = ChainReply::Checkpoint(Cosigned {
-        head: HEAD,
-        signers,
-    });
+    let signers = vec![signer(1, 32, true), signer(2, 32, false), signer(3, 32, true), signer(4, 0, false)];
+    let reply = ChainReply::Checkpoint(Cosigned { head: HEAD, signers });
     let call = answer(&mut node, asked.as_mut(), Ok(reply)).await;
-    assert_eq!(
-        call,
-        (FIRST_DATA_GROUP, ChainCall::Checkpoint { min_index: 77 })
-    );
+    assert_eq!(call, (FIRST_DATA_GROUP, ChainCall::Checkpoint { min_index: 77 }));
     let signed = asked.await.unwrap();
     let lines: Vec<&str> = signed.checkpoint.lines().collect();
-    assert_eq!(
-        lines[..2],
-        ["maree-db/00000000000000000000000000000002/1", "300"]
-    );
-    let signers: Vec<_> = lines[4..]
-        .iter()
-        .filter_map(|line| line.split(' ').nth(1))
-        .collect();
+    assert_eq!(lines[..2], ["maree-db/00000000000000000000000000000002/1", "300"]);
+    let signers: Vec<_> = lines[4..].iter().filter_map(|line| line.split(' ').nth(1)).collect();
     assert_eq!(signers, ["node1", "node3"]);
-    let keys: Vec<_> = signed
-        .keys
-        .iter()
-        .filter_map(|key| key.split('+').next())
-        .collect();
+    let keys: Vec<_> = signed.keys.iter().filter_map(|key| key.split('+').next()).collect();
     assert_eq!((keys, signed.voters), (vec!["node1", "node2", "node3"], 4));
 }
 
@@ -181,10 +135,7 @@ async fn a_size_is_not_found_only_when_all_acknowledged_writes_are_applied() {
     let (mut node, core) = sound_node();
     let not_reached = || Err(ChainError::NotReached { size: 300 });
     let mut asked = pin!(proof(&core, proof_request(0, 301)));
-    for newest in [
-        not_reached(),
-        Ok(ChainReply::Answer(ChainAnswer::Head(HEAD))),
-    ] {
+    for newest in [not_reached(), Ok(ChainReply::Answer(ChainAnswer::Head(HEAD)))] {
         answer(&mut node, asked.as_mut(), not_reached()).await;
         answer_read_index(&mut node, asked.as_mut(), 77).await;
         let (_, call) = answer(&mut node, asked.as_mut(), newest).await;
@@ -199,26 +150,10 @@ async fn final_errors_have_a_code_and_a_way_out() {
     let (mut node, core) = sound_node();
     let since = Revision(5);
     for (error, code, way_out) in [
-        (
-            ChainError::Off,
-            ErrorCode::PreconditionFailed,
-            "cluster finalize",
-        ),
-        (
-            ChainError::Quarantined("rot".into()),
-            ErrorCode::NotReady,
-            "another node",
-        ),
-        (
-            ChainError::Pruned { oldest: 256 },
-            ErrorCode::RevisionCompacted,
-            "proofs_bytes",
-        ),
-        (
-            ChainError::BeforeChain { since },
-            ErrorCode::RevisionCompacted,
-            "again",
-        ),
+        (ChainError::Off, ErrorCode::PreconditionFailed, "cluster finalize"),
+        (ChainError::Quarantined("rot".into()), ErrorCode::NotReady, "another node"),
+        (ChainError::Pruned { oldest: 256 }, ErrorCode::RevisionCompacted, "proofs_bytes"),
+        (ChainError::BeforeChain { since }, ErrorCode::RevisionCompacted, "again"),
         (ChainError::Overloaded, ErrorCode::Overloaded, "pause"),
     ] {
         let mut asked = pin!(proof(&core, proof_request(0, 300)));
@@ -232,12 +167,7 @@ async fn final_errors_have_a_code_and_a_way_out() {
 #[tokio::test]
 async fn a_call_is_sent_again_to_a_restarted_consensusd_and_until_that_is_ready() {
     let (mut node, core) = sound_node();
-    let request = v1::TileRequest {
-        index: 1,
-        width: 2,
-        timeout_ms: 60_000,
-        ..v1::TileRequest::default()
-    };
+    let request = v1::TileRequest { index: 1, width: 2, timeout_ms: 60_000, ..v1::TileRequest::default() };
     let mut asked = pin!(tile(&core, request));
     let lost = node.next_call(asked.as_mut()).await;
     assert!(matches!(lost, ToConsensus::Chain { .. }), "{lost:?}");
@@ -247,10 +177,7 @@ async fn a_call_is_sent_again_to_a_restarted_consensusd_and_until_that_is_ready(
     let leaves = [[1; LEAF_BYTES], [2; LEAF_BYTES]];
     let reply = ChainReply::Answer(ChainAnswer::Tile(leaves.concat().into()));
     let (_, call) = answer(&mut node, asked.as_mut(), Ok(reply)).await;
-    assert_eq!(
-        call,
-        ChainCall::Query(ChainQuery::Leaves { tile: 1, width: 2 })
-    );
+    assert_eq!(call, ChainCall::Query(ChainQuery::Leaves { tile: 1, width: 2 }));
     let bundle = [&[0, 50][..], &leaves[0], &[0, 50], &leaves[1]].concat();
     assert_eq!(asked.await.unwrap().data, bundle);
 }
@@ -259,26 +186,14 @@ async fn a_call_is_sent_again_to_a_restarted_consensusd_and_until_that_is_ready(
 async fn what_makes_no_sense_does_not_reach_consensusd() {
     let (mut node, core) = sound_node();
     let of_tile = async |group, level, index, width| {
-        let request = v1::TileRequest {
-            group,
-            level,
-            index,
-            width,
-            timeout_ms: 0,
-        };
+        let request = v1::TileRequest { group, level, index, width, timeout_ms: 0 };
         tile(&core, request).await.unwrap_err().code
     };
     assert_eq!(of_tile(None, None, 0, 257).await, ErrorCode::BadRequest);
     assert_eq!(of_tile(None, None, u64::MAX, 1).await, ErrorCode::NotFound);
     assert_eq!(of_tile(None, Some(7), 0, 0).await, ErrorCode::NotFound);
-    assert_eq!(
-        of_tile(None, Some(u32::MAX), 0, 1).await,
-        ErrorCode::NotFound
-    );
-    assert_eq!(
-        of_tile(Some((1 << 32) + 1), None, 0, 1).await,
-        ErrorCode::NotFound
-    );
+    assert_eq!(of_tile(None, Some(u32::MAX), 0, 1).await, ErrorCode::NotFound);
+    assert_eq!(of_tile(Some((1 << 32) + 1), None, 0, 1).await, ErrorCode::NotFound);
     let beyond = proof(&core, proof_request(5, 5)).await;
     assert_eq!(beyond.unwrap_err().code, ErrorCode::BadRequest);
     assert!(node.has_no_call());
@@ -297,10 +212,7 @@ async fn requests_are_bounded_in_number_and_in_time() {
     };
     assert_eq!((open.len(), refused.code), (256, ErrorCode::Overloaded));
     open.clear();
-    let hurried = v1::ProofRequest {
-        timeout_ms: 1,
-        ..proof_request(0, 1)
-    };
+    let hurried = v1::ProofRequest { timeout_ms: 1, ..proof_request(0, 1) };
     let late = proof(&core, hurried).await.unwrap_err();
     assert_eq!(late.code, ErrorCode::NotReady);
 }
@@ -314,29 +226,14 @@ async fn a_seal_is_proposed_only_where_there_is_a_chain() {
 
     node.consensus_sends(&FromConsensus::Chains(vec![sound(META_GROUP)]));
     let mut asked = pin!(seal(&core, v1::SealRequest { timeout_ms: 60_000 }));
-    for result in [
-        Err(ConsensusError::Uncertain),
-        Ok(&Outcome::Sealed { size: 9 }),
-    ] {
-        let ToConsensus::Propose {
-            call,
-            group,
-            command,
-            ..
-        } = node.next_call(asked.as_mut()).await
-        else {
+    for result in [Err(ConsensusError::Uncertain), Ok(&Outcome::Sealed { size: 9 })] {
+        let ToConsensus::Propose { call, group, command, .. } = node.next_call(asked.as_mut()).await else {
             panic!("no proposal");
         };
-        assert_eq!(
-            (group, decode(&command).ok()),
-            (META_GROUP, Some(Command::Seal))
-        );
+        assert_eq!((group, decode(&command).ok()), (META_GROUP, Some(Command::Seal)));
         node.answer_proposal(call, result);
     }
-    assert_eq!(
-        asked.await.unwrap().seals,
-        [v1::SealBegun { group: 0, size: 9 }]
-    );
+    assert_eq!(asked.await.unwrap().seals, [v1::SealBegun { group: 0, size: 9 }]);
     assert!(node.has_no_call());
 }
 
@@ -347,32 +244,15 @@ async fn an_order_goes_to_the_groups_where_the_node_is_odd() {
     quarantine(&mut meta, 3, QuarantineCause::Ordered, waits);
     let (mut node, core) = node_with(vec![meta, sound(FIRST_DATA_GROUP)]);
     for (id, group) in [(3, META_GROUP), (2, FIRST_DATA_GROUP)] {
-        let request = v1::RebuildRequest {
-            node: format!("node{id}"),
-            from: "node1".into(),
-            ..v1::RebuildRequest::default()
-        };
+        let request =
+            v1::RebuildRequest { node: format!("node{id}"), from: "node1".into(), ..v1::RebuildRequest::default() };
         let mut asked = pin!(rebuild(&core, request));
         let given = answer(&mut node, asked.as_mut(), Ok(ChainReply::Done)).await;
-        let order = Order::Rebuild(RebuildOrder {
-            from: Some(NodeId(1)),
-        });
-        assert_eq!(
-            given,
-            (
-                group,
-                ChainCall::Order {
-                    node: NodeId(id),
-                    order
-                }
-            )
-        );
+        let order = Order::Rebuild(RebuildOrder { from: Some(NodeId(1)) });
+        assert_eq!(given, (group, ChainCall::Order { node: NodeId(id), order }));
         assert_eq!(asked.await.unwrap().groups, [u64::from(group.0)]);
     }
-    let release_of = |name: &str| v1::ReleaseRequest {
-        node: name.into(),
-        ..v1::ReleaseRequest::default()
-    };
+    let release_of = |name: &str| v1::ReleaseRequest { node: name.into(), ..v1::ReleaseRequest::default() };
     let serves = release(&core, release_of("node2")).await.unwrap_err();
     assert_eq!(serves.code, ErrorCode::PreconditionFailed);
     let mut asked = pin!(release(&core, release_of("node3")));
@@ -397,10 +277,7 @@ async fn a_node_in_quarantine_is_not_ready_and_refuses_stale_reads_at_once() {
     let std::task::Poll::Ready(Err(refused)) = stale else {
         panic!("{stale:?}");
     };
-    assert_eq!(
-        (refused.code, &*refused.message),
-        (ErrorCode::NotReady, why)
-    );
+    assert_eq!((refused.code, &*refused.message), (ErrorCode::NotReady, why));
     assert!(refused.remedy.contains("tamperlock status"), "{refused:?}");
     // The leader is asked as ever.
     let linearizable = pin!(core.get(Who::itself(), get(v1::Consistency::Linearizable)));
@@ -410,12 +287,7 @@ async fn a_node_in_quarantine_is_not_ready_and_refuses_stale_reads_at_once() {
 #[tokio::test]
 async fn leadership_is_not_handed_to_a_node_in_quarantine() {
     let mut data = sound(FIRST_DATA_GROUP);
-    quarantine(
-        &mut data,
-        3,
-        QuarantineCause::Ordered,
-        Healing::Waiting("a moment".into()),
-    );
+    quarantine(&mut data, 3, QuarantineCause::Ordered, Healing::Waiting("a moment".into()));
     let (_node, core) = node_with(vec![data]);
     let refused = core.transfer_to("node3", later()).await.unwrap_err();
     assert_eq!(refused.code, ErrorCode::PreconditionFailed);
@@ -445,18 +317,12 @@ async fn the_last_sound_copy_is_not_drained_and_hands_over_to_nobody() {
 #[test]
 fn only_equal_roots_of_the_last_seal_count_for_it() {
     let mut chain = sound(FIRST_DATA_GROUP);
-    chain.chain.as_mut().unwrap().seal = Some(SealMark {
-        size: 200,
-        revision: Revision::from_unix_ms(4_000),
-        previous: 100,
-    });
+    chain.chain.as_mut().unwrap().seal =
+        Some(SealMark { size: 200, revision: Revision::from_unix_ms(4_000), previous: 100 });
     let agreeing = |seals: [(u64, u8); 3]| {
         let mut chain = chain.clone();
         for (replica, (size, byte)) in chain.replicas.iter_mut().zip(seals) {
-            replica.seal = signed(Head {
-                size,
-                root: [byte; 32],
-            });
+            replica.seal = signed(Head { size, root: [byte; 32] });
         }
         let shown = document(&view(1, 1), &chain);
         let first_line = shown.nodes[0].signed_seal.lines().next();

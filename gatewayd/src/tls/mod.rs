@@ -102,35 +102,19 @@ impl Tls {
             state if state.files == files => return Ok(()),
             state if (&state.files.own, &state.files.public) == (&files.own, &files.public) => None,
             state => {
-                let (own, public) = (
-                    Bundle::parse(&files.own)?,
-                    files.public.as_deref().map(Bundle::parse).transpose()?,
-                );
-                Some(NodeTls::new(
-                    &own,
-                    public.as_ref(),
-                    &state.cluster,
-                    &files.node,
-                    files.checked_unix_s,
-                )?)
+                let (own, public) =
+                    (Bundle::parse(&files.own)?, files.public.as_deref().map(Bundle::parse).transpose()?);
+                Some(NodeTls::new(&own, public.as_ref(), &state.cluster, &files.node, files.checked_unix_s)?)
             }
         };
         self.state.send_modify(|state| {
             state.files = files;
             let Some(node) = node else { return };
             let until = mareedb_api::time::show(node.expires_unix_s.saturating_mul(1_000));
-            tracing::info!(
-                certificate = node.certificate.fingerprint,
-                until,
-                "TLS is {}",
-                state.mode.as_str()
-            );
+            tracing::info!(certificate = node.certificate.fingerprint, until, "TLS is {}", state.mode.as_str());
             let mut before = state.node.iter().flat_map(|before| &before.authorities);
             let lacks_one = before.any(|authority| !node.authorities.contains(authority));
-            state.renewals = (
-                state.renewals.0 + 1,
-                state.renewals.1 + u64::from(lacks_one),
-            );
+            state.renewals = (state.renewals.0 + 1, state.renewals.1 + u64::from(lacks_one));
             state.node = Some(Arc::new(node));
         });
         Ok(())
@@ -138,9 +122,8 @@ impl Tls {
 
     /// Takes what the policy says.
     pub(crate) fn set_rules(&self, has_users: bool, refused: &[String]) {
-        self.state.send_modify(|state| {
-            (state.has_users, state.refused) = (has_users, refused.iter().cloned().collect())
-        });
+        self.state
+            .send_modify(|state| (state.has_users, state.refused) = (has_users, refused.iter().cloned().collect()));
     }
 
     pub(crate) fn mode(&self) -> TlsMode {
@@ -160,14 +143,9 @@ impl Tls {
     /// Why this node has no stream without TLS; `None`: it may.
     pub(crate) fn why_not_plain(&self) -> Option<&'static str> {
         match *self.state.borrow() {
-            State {
-                mode: TlsMode::Required,
-                ..
-            } => Some("tls.mode is required"),
+            State { mode: TlsMode::Required, .. } => Some("tls.mode is required"),
             // ACCESS-3
-            State {
-                has_users: true, ..
-            } => Some("the cluster has users"),
+            State { has_users: true, .. } => Some("the cluster has users"),
             _ => None,
         }
     }
@@ -177,18 +155,11 @@ impl Tls {
         let state = self.state.borrow();
         // SEC-7
         if state.refused.contains(&certificate.fingerprint) {
-            return Some(format!(
-                "the certificate of {name} is refused (maree-db-cli auth show)"
-            ));
+            return Some(format!("the certificate of {name} is refused (maree-db-cli auth show)"));
         }
         // SEC-4
         let named = certificate.name_of(Kind::Node, &state.cluster);
-        (named != Some(name)).then(|| {
-            format!(
-                "{name} shows the certificate of {}",
-                named.unwrap_or("no node")
-            )
-        })
+        (named != Some(name)).then(|| format!("{name} shows the certificate of {}", named.unwrap_or("no node")))
     }
 
     /// To be read before a handshake.
@@ -198,19 +169,12 @@ impl Tls {
 
     /// Completes when a connection has to be made anew: its certificate is refused, or may be of a CA that is gone. One between nodes that has no
     /// certificate: when that is forbidden, or TLS may work now.
-    pub(crate) async fn outdated(
-        &self,
-        Renewals(since): Renewals,
-        certificate: Option<&Certificate>,
-    ) {
+    pub(crate) async fn outdated(&self, Renewals(since): Renewals, certificate: Option<&Certificate>) {
         // A client is told so at its next request.
-        let ends_if_refused = certificate
-            .is_some_and(|it| it.identity.as_ref().is_some_and(|it| it.kind == Kind::Node));
+        let ends_if_refused =
+            certificate.is_some_and(|it| it.identity.as_ref().is_some_and(|it| it.kind == Kind::Node));
         let is_outdated = |state: &State| match certificate {
-            Some(it) => {
-                state.renewals.1 != since.1
-                    || (ends_if_refused && state.refused.contains(&it.fingerprint))
-            }
+            Some(it) => state.renewals.1 != since.1 || (ends_if_refused && state.refused.contains(&it.fingerprint)),
             None => state.renewals.0 != since.0 || state.has_users,
         };
         // The sender lives in `self`.
@@ -239,20 +203,14 @@ impl Tls {
             self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
         })?;
         let certificate = certificate_of(stream.get_ref().1);
-        Ok(Secured {
-            socket: Box::new(stream),
-            certificate,
-            is_node,
-        })
+        Ok(Secured { socket: Box::new(stream), certificate, is_node })
     }
 
     /// Makes the handshake with another node. Whether that takes this one's certificate, the first read shows.
     pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<(Socket, Certificate)> {
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
         let address = ServerName::from(stream.peer_addr()?.ip());
-        let stream = TlsConnector::from(node.dial.clone())
-            .connect(address, stream)
-            .await?;
+        let stream = TlsConnector::from(node.dial.clone()).connect(address, stream).await?;
         let certificate = certificate_of(stream.get_ref().1).ok_or(io::ErrorKind::InvalidData)?;
         Ok((Box::new(stream), certificate))
     }

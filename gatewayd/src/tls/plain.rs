@@ -41,9 +41,7 @@ impl Plain {
 
     /// How many were opened, and how many are open.
     pub(crate) fn count(&self, kind: PlainKind) -> (u64, u64) {
-        let [opened, closed] = self.counts[kind as usize]
-            .each_ref()
-            .map(|count| count.load(Ordering::Relaxed));
+        let [opened, closed] = self.counts[kind as usize].each_ref().map(|count| count.load(Ordering::Relaxed));
         (opened, opened.saturating_sub(closed))
     }
 

@@ -55,12 +55,7 @@ impl Method {
 }
 
 /// Carries out a call whose whole body this is, and counts it.
-pub async fn carry_out(
-    core: Arc<Core>,
-    who: Who,
-    head: Head,
-    body: Bytes,
-) -> Result<Answer, ApiError> {
+pub async fn carry_out(core: Arc<Core>, who: Who, head: Head, body: Bytes) -> Result<Answer, ApiError> {
     let message = message(body, core.body_bytes_max()).map_err(|error| match error {
         Unreadable::TooLarge => core.too_large("message"),
         Unreadable::Broken(error) => error,
@@ -71,10 +66,7 @@ pub async fn carry_out(
         ($request:ty, $answer:path, $call:ident) => {{
             let mut request: $request = decode(message)?;
             grpc::fill_timeout(&core, head.timeout_ms, &mut request.timeout_ms);
-            let answer = core
-                .metrics
-                .measure(what, core.$call(&who, request), code)
-                .await;
+            let answer = core.metrics.measure(what, core.$call(&who, request), code).await;
             answer.map($answer)
         }};
     }
@@ -110,10 +102,7 @@ fn message(mut body: Bytes, max: usize) -> Result<Bytes, Unreadable> {
     match body.get_u8() {
         0 => {}
         1 => {
-            return Err(ApiError::bad_request(
-                "the message is compressed, and grpc-encoding does not say how",
-            )
-            .into());
+            return Err(ApiError::bad_request("the message is compressed, and grpc-encoding does not say how").into());
         }
         other => {
             return Err(ApiError::bad_request(format!(

@@ -7,8 +7,7 @@
 //! - A client is told that there is no table for headers: blocks that are taken out would be missing in hyper's.
 
 use super::frames::{
-    self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, code, data_bytes, flag, kind, setting,
-    whole_frames,
+    self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, code, data_bytes, flag, kind, setting, whole_frames,
 };
 use super::headers::{Head, Headers, put_number};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -191,15 +190,9 @@ impl Connection {
                 // Trailers say nothing, but end the body.
                 let whole = flag::END_HEADERS | flag::END_STREAM;
                 if header.flags != whole || !self.headers.is_plain(&frame[HEADER_BYTES..]) {
-                    return Err(Violation(
-                        "trailers of a request that hyper would have to see",
-                    ));
+                    return Err(Violation("trailers of a request that hyper would have to see"));
                 }
-                return Ok(Some(Event::Body {
-                    stream,
-                    bytes: BytesMut::new(),
-                    is_end: true,
-                }));
+                return Ok(Some(Event::Body { stream, bytes: BytesMut::new(), is_end: true }));
             }
             kind::HEADERS => {
                 let is_new = stream > self.last;
@@ -276,20 +269,11 @@ impl Connection {
             return None;
         }
         if self.streams.len() >= STREAMS_MAX {
-            frames::put_number(
-                &mut self.out,
-                kind::RST_STREAM,
-                stream,
-                code::REFUSED_STREAM,
-            );
+            frames::put_number(&mut self.out, kind::RST_STREAM, stream, code::REFUSED_STREAM);
             return None;
         }
         self.last_taken = stream;
-        let open = Stream {
-            window: self.stream_window,
-            unacknowledged: 0,
-            answer: None,
-        };
+        let open = Stream { window: self.stream_window, unacknowledged: 0, answer: None };
         self.streams.insert(stream, open);
         Some(Event::Begun { stream, head })
     }
@@ -440,13 +424,7 @@ impl Connection {
                     self.held_since = Instant::now();
                     let header = Header::of(&frame).expect("it is whole");
                     let rest = frame.split_off(HEADER_BYTES + part);
-                    frames::put(
-                        &mut self.out,
-                        kind::DATA,
-                        0,
-                        header.stream,
-                        &frame[HEADER_BYTES..],
-                    );
+                    frames::put(&mut self.out, kind::DATA, 0, header.stream, &frame[HEADER_BYTES..]);
                     self.window = 0;
                     self.held_bytes -= part;
                     frame.clear();
@@ -523,8 +501,7 @@ impl Connection {
         {
             let mut frame = self.from_hyper.split_to(len);
             let header = Header::of(&frame).expect("it is whole");
-            let has_end =
-                matches!(header.kind, kind::DATA | kind::HEADERS) && header.has(flag::END_STREAM);
+            let has_end = matches!(header.kind, kind::DATA | kind::HEADERS) && header.has(flag::END_STREAM);
             if has_end || header.kind == kind::RST_STREAM {
                 self.on_ended(header.stream);
             }

@@ -54,12 +54,7 @@ impl Header {
             return None;
         }
         let len = usize::try_from(bytes.get_uint(3)).expect("three bytes");
-        Some(Header {
-            len,
-            kind: bytes.get_u8(),
-            flags: bytes.get_u8(),
-            stream: bytes.get_u32() & (u32::MAX >> 1),
-        })
+        Some(Header { len, kind: bytes.get_u8(), flags: bytes.get_u8(), stream: bytes.get_u32() & (u32::MAX >> 1) })
     }
 
     pub fn has(&self, flag: u8) -> bool {
@@ -117,9 +112,7 @@ pub fn data_bytes(frame: &[u8]) -> i64 {
 pub fn whole_frames(bytes: &[u8]) -> Option<usize> {
     let mut header = Header::of(bytes)?;
     let mut end = HEADER_BYTES + header.len;
-    while matches!(header.kind, kind::HEADERS | kind::CONTINUATION)
-        && !header.has(flag::END_HEADERS)
-    {
+    while matches!(header.kind, kind::HEADERS | kind::CONTINUATION) && !header.has(flag::END_HEADERS) {
         header = Header::of(bytes.get(end..)?)?;
         if header.kind != kind::CONTINUATION {
             break;

@@ -62,8 +62,7 @@ impl Headers {
             return Some(head.clone());
         }
         if block.first().is_some_and(|first| first & 0xe0 == 0x20) {
-            self.has_no_table =
-                block[0] == NO_TABLE && block.get(1).is_none_or(|b| b & 0xe0 != 0x20);
+            self.has_no_table = block[0] == NO_TABLE && block.get(1).is_none_or(|b| b & 0xe0 != 0x20);
             self.known.clear();
             return None;
         }
@@ -101,9 +100,7 @@ impl Headers {
         let prefix = match rest.0.first()? {
             0x80.. => {
                 let index = rest.number(7)?;
-                return (1..=STATIC_MAX)
-                    .contains(&index)
-                    .then_some(Field::Indexed(index));
+                return (1..=STATIC_MAX).contains(&index).then_some(Field::Indexed(index));
             }
             0x40.. if !self.has_no_table => return None,
             0x40.. => 6,
@@ -145,10 +142,7 @@ impl Headers {
                     method = Some(method_of(&value.short())?);
                 }
                 Name::ContentType => {
-                    is_grpc = matches!(
-                        &value.short()[..],
-                        b"application/grpc" | b"application/grpc+proto"
-                    );
+                    is_grpc = matches!(&value.short()[..], b"application/grpc" | b"application/grpc+proto");
                 }
                 Name::Timeout => {
                     let text = String::from_utf8(value.short()).ok()?;
@@ -165,11 +159,7 @@ impl Headers {
                 Name::Other => {}
             }
         }
-        let head = Head {
-            method: method?,
-            timeout_ms,
-            token,
-        };
+        let head = Head { method: method?, timeout_ms, token };
         (is_post && is_grpc).then_some(head)
     }
 }
@@ -205,8 +195,8 @@ impl Name {
             b"authorization" => Name::Authorization,
             b"grpc-encoding" => Name::Encoding,
             b"te" | b"user-agent" | b"grpc-accept-encoding" => Name::Other,
-            b"content-length" | b"content-encoding" | b"connection" | b"transfer-encoding"
-            | b"upgrade" | b"host" | b"expect" => Name::Unusual,
+            b"content-length" | b"content-encoding" | b"connection" | b"transfer-encoding" | b"upgrade" | b"host"
+            | b"expect" => Name::Unusual,
             [b':', ..] => Name::Unusual,
             // Names are in lower case, and empty ones are none.
             name if name.is_empty() || name.iter().any(u8::is_ascii_uppercase) => Name::Unusual,
@@ -346,11 +336,7 @@ mod tests {
     }
 
     fn head(method: Method, timeout_ms: Option<u64>) -> Option<Head> {
-        Some(Head {
-            method,
-            timeout_ms,
-            token: None,
-        })
+        Some(Head { method, timeout_ms, token: None })
     }
 
     #[test]
@@ -358,18 +344,9 @@ mod tests {
         let put = "/mareedb.v1.Kv/Put";
         let cases = [
             (block(put, &[("te", "trailers")]), head(Method::Put, None)),
-            (
-                block("/mareedb.v1.Kv/Get", &[("grpc-timeout", "2S")]),
-                head(Method::Get, Some(2000)),
-            ),
-            (
-                block("/mareedb.v1.Kv/Delete", &[("x-trace", "1")]),
-                head(Method::Delete, None),
-            ),
-            (
-                block("/mareedb.v1.Kv/Txn", &[("grpc-encoding", "identity")]),
-                head(Method::Txn, None),
-            ),
+            (block("/mareedb.v1.Kv/Get", &[("grpc-timeout", "2S")]), head(Method::Get, Some(2000))),
+            (block("/mareedb.v1.Kv/Delete", &[("x-trace", "1")]), head(Method::Delete, None)),
+            (block("/mareedb.v1.Kv/Txn", &[("grpc-encoding", "identity")]), head(Method::Txn, None)),
             (block("/mareedb.v1.Kv/Range", &[]), None),
             (block("/mareedb.v1.Cluster/Status", &[]), None),
             (block(put, &[("grpc-encoding", "gzip")]), None),
@@ -383,12 +360,7 @@ mod tests {
         ];
         for (block, expected) in cases {
             let mut headers = Headers::default();
-            assert_eq!(
-                headers.recognise(&block),
-                expected,
-                "{}",
-                block.escape_ascii()
-            );
+            assert_eq!(headers.recognise(&block), expected, "{}", block.escape_ascii());
             assert_eq!(headers.recognise(&block), expected, "when it is known");
         }
     }
@@ -401,16 +373,9 @@ mod tests {
         let mut headers = Headers::default();
         assert_eq!(headers.recognise(&adds), None);
         let with_update = |update: &[u8]| [update, &adds].concat();
-        assert_eq!(
-            headers.recognise(&with_update(&[NO_TABLE])),
-            None,
-            "hyper has to know"
-        );
+        assert_eq!(headers.recognise(&with_update(&[NO_TABLE])), None, "hyper has to know");
         assert_eq!(headers.recognise(&adds), head(Method::Put, None));
-        assert_eq!(
-            headers.recognise(&with_update(&[NO_TABLE, 0x3f, 0x01])),
-            None
-        );
+        assert_eq!(headers.recognise(&with_update(&[NO_TABLE, 0x3f, 0x01])), None);
         assert_eq!(headers.recognise(&adds), None, "there is one again");
     }
 
@@ -426,10 +391,7 @@ mod tests {
             &text(&huffman::encode(b"application/grpc")),
         ]
         .concat();
-        assert_eq!(
-            Headers::default().recognise(&block),
-            head(Method::Get, None)
-        );
+        assert_eq!(Headers::default().recognise(&block), head(Method::Get, None));
     }
 
     proptest! {

@@ -28,10 +28,7 @@ struct Codes {
 static CODES: Codes = codes();
 
 const fn codes() -> Codes {
-    let mut codes = Codes {
-        lengths: [(0, 0, 0); BITS_MAX + 1],
-        symbols: [0; 257],
-    };
+    let mut codes = Codes { lengths: [(0, 0, 0); BITS_MAX + 1], symbols: [0; 257] };
     let (mut code, mut next, mut bits) = (0, 0, 1);
     while bits <= BITS_MAX {
         code <<= 1;
@@ -81,9 +78,7 @@ pub fn encode(text: &[u8]) -> Vec<u8> {
         let len = usize::from(BITS[usize::from(*byte)]);
         let (first, _, symbols) = CODES.lengths[len];
         let of_length = &CODES.symbols[symbols..];
-        let number = of_length
-            .iter()
-            .position(|symbol| *symbol == u16::from(*byte));
+        let number = of_length.iter().position(|symbol| *symbol == u16::from(*byte));
         let code = first + u32::try_from(number.unwrap()).unwrap();
         bits.extend((0..len).rev().map(|bit| code >> bit & 1 == 1));
     }
@@ -116,11 +111,7 @@ mod tests {
             assert_eq!(decode(code, text.len() - 1), None);
         }
         assert_eq!(decode(b"", 0), Some(Vec::new()));
-        assert_eq!(
-            decode(b"\xff\xff\xff\xff", 100),
-            None,
-            "the end of a string"
-        );
+        assert_eq!(decode(b"\xff\xff\xff\xff", 100), None, "the end of a string");
         assert_eq!(decode(b"\x00", 100), None, "padding has to be ones");
     }
 

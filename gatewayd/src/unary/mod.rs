@@ -221,17 +221,10 @@ impl ClientSocket {
     fn release_written(&mut self) {
         if !self.waiting.is_empty() {
             let (connection, end) = (&self.connection, self.queued());
-            let gone = self
-                .waiting
-                .extract_if(.., |stream, _| !connection.is_waiting(*stream));
-            self.unwritten
-                .extend(gone.map(|(_, capacity)| (end, capacity)));
+            let gone = self.waiting.extract_if(.., |stream, _| !connection.is_waiting(*stream));
+            self.unwritten.extend(gone.map(|(_, capacity)| (end, capacity)));
         }
-        while self
-            .unwritten
-            .front()
-            .is_some_and(|(end, _)| *end <= self.written)
-        {
+        while self.unwritten.front().is_some_and(|(end, _)| *end <= self.written) {
             self.unwritten.pop_front();
         }
     }
@@ -298,19 +291,13 @@ impl ClientSocket {
                     first.get_or_insert(stream);
                     self.begin(stream, head);
                 }
-                Event::Body {
-                    stream,
-                    bytes,
-                    is_end,
-                } => self.take_body(stream, bytes, is_end),
+                Event::Body { stream, bytes, is_end } => self.take_body(stream, bytes, is_end),
                 Event::Reset { stream } => {
                     if first.is_some_and(|first| stream >= first) {
                         self.cancelled_at_once += 1;
                     }
                     if self.cancelled_at_once > CANCELLED_AT_ONCE_MAX {
-                        return Err(io::Error::other(
-                            "the client only begins calls and cancels them",
-                        ));
+                        return Err(io::Error::other("the client only begins calls and cancels them"));
                     }
                     self.incoming.remove(&stream);
                     self.waiting.remove(&stream);
@@ -332,8 +319,7 @@ impl ClientSocket {
     fn begin(&mut self, stream: u32, head: Head) {
         self.client.count_if_plain(&self.core.peers().tls.plain);
         if self.core.admission.is_full() {
-            let overloaded =
-                OVERLOADED.get_or_init(|| error_headers(&self.core.overloaded()).freeze());
+            let overloaded = OVERLOADED.get_or_init(|| error_headers(&self.core.overloaded()).freeze());
             let (what, code) = (head.method.operation(), ErrorCode::Overloaded.as_str());
             self.core.metrics.count_request(what, code, Duration::ZERO);
             return self.connection.fail(stream, overloaded);
@@ -402,13 +388,7 @@ impl ClientSocket {
         let Some(incoming) = self.incoming.remove(&stream) else {
             return;
         };
-        let Incoming {
-            mut head,
-            capacity,
-            body,
-            _open,
-            ..
-        } = incoming;
+        let Incoming { mut head, capacity, body, _open, .. } = incoming;
         let who = Who::new(self.client.clone(), head.token.take());
         let (core, body) = (self.core.clone(), body.freeze());
         let (abort, registration) = AbortHandle::new_pair();
@@ -435,8 +415,7 @@ impl ClientSocket {
             let error = answers::no_capacity();
             return self.connection.fail(stream, &error_headers(&error));
         };
-        self.connection
-            .answer(stream, len, |out| answer.encode(out));
+        self.connection.answer(stream, len, |out| answer.encode(out));
         if self.connection.is_waiting(stream) {
             self.waiting.insert(stream, capacity);
         } else {
@@ -466,13 +445,9 @@ impl ClientSocket {
         }
         self.timer = None;
         if unread_since.is_some_and(|since| now >= since + self.limit) {
-            return Err(io::Error::other(
-                "the client does not read what it has asked for",
-            ));
+            return Err(io::Error::other("the client does not read what it has asked for"));
         }
-        let late = |(stream, since)| {
-            (now >= answers::late_at(since, self.progress, self.limit)).then_some(stream)
-        };
+        let late = |(stream, since)| (now >= answers::late_at(since, self.progress, self.limit)).then_some(stream);
         let unread: Vec<u32> = self.connection.waiting().filter_map(late).collect();
         for stream in unread {
             tracing::debug!("a stream is reset whose client does not read");

@@ -70,21 +70,12 @@ async fn connect(core: Arc<Core>, buffer: u32) -> (ClientSocket, TcpStream, Dupl
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = TcpSocket::new_v4().unwrap();
     client.set_recv_buffer_size(buffer).unwrap();
-    let client = client
-        .connect(listener.local_addr().unwrap())
-        .await
-        .unwrap();
+    let client = client.connect(listener.local_addr().unwrap()).await.unwrap();
     let (socket, _) = listener.accept().await.unwrap();
-    SockRef::from(&socket)
-        .set_send_buffer_size(buffer as usize)
-        .unwrap();
+    SockRef::from(&socket).set_send_buffer_size(buffer as usize).unwrap();
     let (near, hyper) = duplex(64 << 10);
     let answers = Watchdog::new(Duration::from_secs(60)).answers();
-    (
-        ClientSocket::new(core, local(), Box::new(socket), near, answers),
-        client,
-        hyper,
-    )
+    (ClientSocket::new(core, local(), Box::new(socket), near, answers), client, hyper)
 }
 
 /// The byte budget counts no more than its bytes.

@@ -86,11 +86,7 @@ impl Asker {
     }
 
     /// Asks all members for a series, for windows that this node does not keep of others.
-    pub(super) async fn series(
-        &self,
-        series: Series,
-        since_unix_ms: u64,
-    ) -> BTreeMap<String, Vec<v1::Sample>> {
+    pub(super) async fn series(&self, series: Series, since_unix_ms: u64) -> BTreeMap<String, Vec<v1::Sample>> {
         let step_s = u32::try_from(series.step_ms() / 1_000).unwrap_or(0);
         let questions = self.members.iter().map(|(name, asked)| {
             let mut client = asked.client.clone();
@@ -130,13 +126,8 @@ impl Asker {
             let Some(client) = client(core, member, is_plain) else {
                 continue;
             };
-            let asked = Asked {
-                addr: member.addr.clone(),
-                client,
-                is_plain,
-                next: Instant::now(),
-                has_told_others: false,
-            };
+            let asked =
+                Asked { addr: member.addr.clone(), client, is_plain, next: Instant::now(), has_told_others: false };
             self.members.insert(member.name.clone(), asked);
         }
     }
@@ -158,32 +149,21 @@ fn client(core: &Core, member: &MemberView, is_plain: bool) -> Option<VitalsClie
             peers
                 .tls
                 .why_not_of(&certificate, &member.name)
-                .map_or(Ok(TokioIo::new(stream)), |why| {
-                    Err(std::io::Error::other(why))
-                })
+                .map_or(Ok(TokioIo::new(stream)), |why| Err(std::io::Error::other(why)))
         }
     });
-    let channel = endpoint
-        .connect_timeout(ANSWER_LIMIT)
-        .connect_with_connector_lazy(connect);
+    let channel = endpoint.connect_timeout(ANSWER_LIMIT).connect_with_connector_lazy(connect);
     Some(VitalsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))
 }
 
 /// Asks all other members now. Returns their names, each with its answer if it gave one.
-pub(crate) async fn ask_others(
-    core: &Core,
-    request: v1::VitalsRequest,
-) -> Vec<(String, Option<v1::VitalsResponse>)> {
+pub(crate) async fn ask_others(core: &Core, request: v1::VitalsRequest) -> Vec<(String, Option<v1::VitalsResponse>)> {
     let Some(view) = core.view() else {
         return Vec::new();
     };
-    let others = view
-        .members
-        .iter()
-        .filter(|member| Some(member.id) != view.me.id);
+    let others = view.members.iter().filter(|member| Some(member.id) != view.me.id);
     let answers = others.map(|member| {
-        let client =
-            client(core, member, core.peers().is_plain(&member.addr)).filter(|_| member.online);
+        let client = client(core, member, core.peers().is_plain(&member.addr)).filter(|_| member.online);
         let (name, request) = (member.name.clone(), request.clone());
         async move {
             let told = match client {
@@ -203,10 +183,7 @@ enum Silence {
     NoAnswer,
 }
 
-async fn ask(
-    client: &mut VitalsClient<Channel>,
-    request: v1::VitalsRequest,
-) -> Result<Told, Silence> {
+async fn ask(client: &mut VitalsClient<Channel>, request: v1::VitalsRequest) -> Result<Told, Silence> {
     let began = Instant::now();
     match timeout(ANSWER_LIMIT, client.read(request)).await {
         Ok(Ok(answer)) => Ok(Told {
@@ -221,11 +198,8 @@ async fn ask(
 
 /// Leaves out what no node tells: what is kept, and what is made of it, must not take more memory than that. `None`: nothing is left.
 fn bounded(mut vitals: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
-    let (mut samples, mut slow, mut others) = (
-        std::mem::take(&mut vitals.samples),
-        std::mem::take(&mut vitals.slow),
-        std::mem::take(&mut vitals.others),
-    );
+    let (mut samples, mut slow, mut others) =
+        (std::mem::take(&mut vitals.samples), std::mem::take(&mut vitals.slow), std::mem::take(&mut vitals.others));
     if vitals.encoded_len() > REST_BYTES_MAX {
         return None;
     }
@@ -234,12 +208,7 @@ fn bounded(mut vitals: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
     for node in &mut others {
         node.samples.retain(is_sound);
     }
-    Some(v1::VitalsResponse {
-        samples,
-        slow,
-        others,
-        ..vitals
-    })
+    Some(v1::VitalsResponse { samples, slow, others, ..vitals })
 }
 
 /// Whether a node can have kept such a sample.

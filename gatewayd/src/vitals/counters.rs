@@ -89,11 +89,7 @@ impl Counters {
             reads: self.reads,
             writes: self.writes,
             failed: self.failed.iter().sum(),
-            failures: if self.failed == [0; FAILURES.len()] {
-                Vec::new()
-            } else {
-                self.failed.into()
-            },
+            failures: if self.failed == [0; FAILURES.len()] { Vec::new() } else { self.failed.into() },
             first_bucket: u32::try_from(first).unwrap_or(0),
             write_counts,
             step_us: self.step_us(),
@@ -124,19 +120,12 @@ fn grown(now: u64, before: u64) -> u64 {
 
 fn counted_since(now: &Counted, before: &Counted) -> Counted {
     let is_anew = before.buckets.len() != now.buckets.len()
-        || now
-            .buckets
-            .iter()
-            .zip(&before.buckets)
-            .any(|(now, before)| now < before);
+        || now.buckets.iter().zip(&before.buckets).any(|(now, before)| now < before);
     if is_anew {
         return now.clone();
     }
     let buckets = now.buckets.iter().zip(&before.buckets);
-    Counted {
-        buckets: buckets.map(|(now, before)| now - before).collect(),
-        sum_us: grown(now.sum_us, before.sum_us),
-    }
+    Counted { buckets: buckets.map(|(now, before)| now - before).collect(), sum_us: grown(now.sum_us, before.sum_us) }
 }
 
 /// A sample as it is kept. One that is too long for its slot is told with one bucket a doubling.
@@ -161,10 +150,7 @@ mod tests {
     use super::*;
 
     fn counted(buckets: &[u64]) -> Counted {
-        Counted {
-            buckets: buckets.to_vec(),
-            sum_us: 0,
-        }
+        Counted { buckets: buckets.to_vec(), sum_us: 0 }
     }
 
     #[test]
@@ -176,18 +162,8 @@ mod tests {
 
     #[test]
     fn a_counter_that_began_anew_counts_from_there() {
-        let before = Counters {
-            reads: 10,
-            writes: 3,
-            write_times: counted(&[5, 1]),
-            ..Counters::default()
-        };
-        let now = Counters {
-            reads: 4,
-            writes: 7,
-            write_times: counted(&[1, 2]),
-            ..Counters::default()
-        };
+        let before = Counters { reads: 10, writes: 3, write_times: counted(&[5, 1]), ..Counters::default() };
+        let now = Counters { reads: 4, writes: 7, write_times: counted(&[1, 2]), ..Counters::default() };
         let since = now.since(&before);
         assert_eq!((since.reads, since.writes), (4, 4));
         assert_eq!(since.write_times.buckets, [1, 2]);
@@ -195,15 +171,9 @@ mod tests {
 
     #[test]
     fn a_sample_begins_with_its_first_bucket() {
-        let counters = Counters {
-            write_times: counted(&[0, 0, 3, 0, 1, 0]),
-            ..Counters::default()
-        };
+        let counters = Counters { write_times: counted(&[0, 0, 3, 0, 1, 0]), ..Counters::default() };
         let sample = counters.sample();
-        assert_eq!(
-            (sample.first_bucket, &*sample.write_counts),
-            (2, &[3, 0, 1][..])
-        );
+        assert_eq!((sample.first_bucket, &*sample.write_counts), (2, &[3, 0, 1][..]));
     }
 
     #[test]

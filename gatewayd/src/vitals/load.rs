@@ -52,16 +52,10 @@ impl Processors {
             .take(8)
             .filter_map(|number| number.parse().ok())
             .collect();
-        let now = (
-            numbers.iter().sum(),
-            numbers.iter().skip(3).take(2).sum::<u64>(),
-        );
+        let now = (numbers.iter().sum(), numbers.iter().skip(3).take(2).sum::<u64>());
         let before = self.before.replace(now);
         let Some((all, idle)) = before else { return 0 };
-        permille(
-            (now.0 - all.min(now.0)).saturating_sub(now.1 - idle.min(now.1)),
-            now.0 - all.min(now.0),
-        )
+        permille((now.0 - all.min(now.0)).saturating_sub(now.1 - idle.min(now.1)), now.0 - all.min(now.0))
     }
 }
 
@@ -99,9 +93,8 @@ mod tests {
     #[test]
     fn processors_are_busy_when_they_are_not_idle() {
         let mut processors = Processors::default();
-        let line = |user: u64, idle: u64, waiting: u64| {
-            format!("cpu  {user} 0 10 {idle} {waiting} 0 0 0 5 0\ncpu0 1 2 3\n")
-        };
+        let line =
+            |user: u64, idle: u64, waiting: u64| format!("cpu  {user} 0 10 {idle} {waiting} 0 0 0 5 0\ncpu0 1 2 3\n");
         assert_eq!(processors.busy_by(&line(100, 100, 0)), 0);
         assert_eq!(processors.busy_by(&line(130, 160, 10)), 300);
         assert_eq!(processors.busy_by(""), 0);

@@ -141,9 +141,7 @@ impl Vitals {
         let hours = others.hours.iter();
         let restarts = hours.map(|(node, hour)| {
             let count = |daemon: usize| {
-                let counts = hour
-                    .range(since..)
-                    .filter_map(|(_, sample)| sample.restarts.get(daemon));
+                let counts = hour.range(since..).filter_map(|(_, sample)| sample.restarts.get(daemon));
                 counts.copied().fold((0, None), |(sum, before), now| {
                     // A count that is less began anew with the node.
                     let grown = before.map_or(0, |before| now.checked_sub(before).unwrap_or(now));
@@ -164,19 +162,13 @@ impl Vitals {
     pub(crate) fn tell(&self, request: &v1::VitalsRequest) -> v1::VitalsResponse {
         let now_ms = wall_ms();
         let mut told = self.own(now_ms);
-        let asked = Series::ALL
-            .into_iter()
-            .find(|series| series.step_ms() == u64::from(request.step_s) * 1_000);
+        let asked = Series::ALL.into_iter().find(|series| series.step_ms() == u64::from(request.step_s) * 1_000);
         if let Some(series) = asked {
             let recorder = self.recorder.lock();
             told.samples = recorder.samples(series, request.since_unix_ms, now_ms);
         }
         let hour_ago = now_ms.saturating_sub(HOUR_MS);
-        told.slow = self
-            .core
-            .metrics
-            .slow
-            .parts(request.slow_since_unix_ms.max(hour_ago));
+        told.slow = self.core.metrics.slow.parts(request.slow_since_unix_ms.max(hour_ago));
         // What is later is from before the clock was set back, and was told then.
         told.slow.retain(|part| part.at_unix_ms <= now_ms);
         if request.anonymous {
@@ -186,10 +178,7 @@ impl Vitals {
             let others = self.others.lock();
             let others = others.hours.iter().filter(|(node, _)| **node != told.node);
             told.others = others
-                .map(|(node, hour)| v1::NodeSamples {
-                    node: node.clone(),
-                    samples: hour.values().cloned().collect(),
-                })
+                .map(|(node, hour)| v1::NodeSamples { node: node.clone(), samples: hour.values().cloned().collect() })
                 .collect();
         }
         told
@@ -200,8 +189,7 @@ impl Vitals {
         let (minute, usual_us, full_in_s, lately) = {
             let recorder = self.recorder.lock();
             let minute = recorder.last_minute(&self.core, &self.boards);
-            let lately =
-                recorder.samples(Series::Seconds, now_ms.saturating_sub(LATELY_MS), now_ms);
+            let lately = recorder.samples(Series::Seconds, now_ms.saturating_sub(LATELY_MS), now_ms);
             let usual_us = recorder.usual_us().to_vec();
             (minute, usual_us, recorder.full_in_s(), sum(&lately))
         };
@@ -214,17 +202,11 @@ impl Vitals {
         let heard = heard.map(|member| v1::Heard {
             node: member.name.clone(),
             last_contact_ms: member.last_contact_ms,
-            round_trip_us: others
-                .told
-                .get(&member.name)
-                .filter(|_| member.online)
-                .map(|told| told.round_trip_us),
+            round_trip_us: others.told.get(&member.name).filter(|_| member.online).map(|told| told.round_trip_us),
         });
         v1::VitalsResponse {
             at_unix_ms: now_ms,
-            node: view
-                .as_ref()
-                .map_or_else(String::new, |view| view.me.name.clone()),
+            node: view.as_ref().map_or_else(String::new, |view| view.me.name.clone()),
             // The supervisor's board is filled before gatewayd starts.
             status: status::node(&self.core, &self.boards).ok(),
             step_us: minute.step_us(),
@@ -249,9 +231,7 @@ impl Vitals {
             let view = view.as_ref();
             view.is_some_and(|view| view.member_named(name).is_some())
         };
-        let memories = memories
-            .into_iter()
-            .filter(|memory| is_member(&memory.node));
+        let memories = memories.into_iter().filter(|memory| is_member(&memory.node));
         let mut others = self.others.lock();
         others.keep(node, samples);
         others.keep_slow(node, std::mem::take(&mut told.vitals.slow));
@@ -281,9 +261,8 @@ impl Vitals {
     pub(crate) fn slow(&self, now_ms: u64) -> BTreeMap<String, Vec<v1::SlowPart>> {
         let others = self.others.lock();
         let nodes = others.slow.iter();
-        let mut parts: BTreeMap<String, Vec<v1::SlowPart>> = nodes
-            .map(|(node, parts)| (node.clone(), parts.values().cloned().collect()))
-            .collect();
+        let mut parts: BTreeMap<String, Vec<v1::SlowPart>> =
+            nodes.map(|(node, parts)| (node.clone(), parts.values().cloned().collect())).collect();
         drop(others);
         let own = self.core.metrics.slow.parts(now_ms.saturating_sub(HOUR_MS));
         parts.insert(self.name(), own);
@@ -295,11 +274,7 @@ impl Vitals {
         let now_ms = wall_ms();
         let own = self.own(now_ms);
         let mut told = self.others.lock().told.clone();
-        let own = Told {
-            vitals: own,
-            at_ms: now_ms,
-            round_trip_us: 0,
-        };
+        let own = Told { vitals: own, at_ms: now_ms, round_trip_us: 0 };
         told.insert(own.vitals.node.clone(), own);
         told
     }
@@ -308,18 +283,11 @@ impl Vitals {
     pub(crate) fn hour(&self) -> SamplesByNode {
         let others = self.others.lock();
         let hours = others.hours.iter();
-        hours
-            .map(|(node, hour)| (node.clone(), hour.values().cloned().collect()))
-            .collect()
+        hours.map(|(node, hour)| (node.clone(), hour.values().cloned().collect())).collect()
     }
 
     /// The samples of all nodes that answer, from a window of `window_ms`.
-    pub(crate) async fn series(
-        &self,
-        series: Series,
-        now_ms: u64,
-        window_ms: u64,
-    ) -> SamplesByNode {
+    pub(crate) async fn series(&self, series: Series, now_ms: u64, window_ms: u64) -> SamplesByNode {
         let fresh_ms = series.step_ms().max(FRESH_MS_MIN);
         let known = |others: &Others| {
             let asked = others.series.get(&series)?;
@@ -336,11 +304,7 @@ impl Vitals {
                 let mut told = asker.series(series, now_ms.saturating_sub(window_ms)).await;
                 // Its own, too: to read thousands takes some milliseconds, and clients wait meanwhile.
                 told.insert(self.name(), self.own_series(series, now_ms, window_ms));
-                let asked = Asked {
-                    at_ms: now_ms,
-                    window_ms,
-                    samples: told.clone(),
-                };
+                let asked = Asked { at_ms: now_ms, window_ms, samples: told.clone() };
                 self.others.lock().series.insert(series, asked);
                 samples = Some(told);
             }

@@ -92,11 +92,7 @@ impl Recorder {
             if let Err(error) = self.store.put(series, number - 1, &encode(sample)) {
                 tracing::debug!(%error, "a sample of this node's history is lost");
             }
-            *span = Span {
-                number,
-                counters: counters.clone(),
-                load,
-            };
+            *span = Span { number, counters: counters.clone(), load };
             if series == Series::TenSeconds {
                 self.minute.push_back(counters.clone());
                 if self.minute.len() > MINUTE_LOOKS {
@@ -211,9 +207,7 @@ fn describe(sample: &mut v1::Sample, core: &Core, boards: &Boards) {
     sample.leader = data.and_then(|group| group.leader).map_or(0, |id| id.0);
     let restarts = Role::DAEMONS.map(|role| {
         let status: Option<DaemonStatus> = boards.supervisor.read(Cell::Daemon(role));
-        status.map_or(0, |status| {
-            u32::try_from(status.restarts).unwrap_or(u32::MAX)
-        })
+        status.map_or(0, |status| u32::try_from(status.restarts).unwrap_or(u32::MAX))
     });
     sample.restarts = restarts.into();
     sample.free_bytes = gauge(Gauge::FreeBytes);
@@ -236,9 +230,7 @@ mod tests {
     #[test]
     fn a_disk_that_fills_has_a_day_on_which_it_is_full() {
         let gigabyte = 1_000_000_000;
-        let day: Vec<_> = (0..289)
-            .map(|at| disk(at * 5, 100 * gigabyte - at * gigabyte / 28))
-            .collect();
+        let day: Vec<_> = (0..289).map(|at| disk(at * 5, 100 * gigabyte - at * gigabyte / 28)).collect();
         let hours = full_in_s(&day).unwrap() / 3_600;
         assert!((208..212).contains(&hours), "{hours}");
         assert_eq!(full_in_s(&day[..12]), None, "an hour is too short");
@@ -248,13 +240,8 @@ mod tests {
 
     #[test]
     fn usual_is_the_middle_of_the_hour() {
-        let step = |us: u64| v1::Sample {
-            step_us: vec![us],
-            ..v1::Sample::default()
-        };
-        let hour: Vec<_> = [900, 1_100, 0, 1_000, 70_000, 80_000, 1_200]
-            .map(step)
-            .into();
+        let step = |us: u64| v1::Sample { step_us: vec![us], ..v1::Sample::default() };
+        let hour: Vec<_> = [900, 1_100, 0, 1_000, 70_000, 80_000, 1_200].map(step).into();
         assert_eq!(usual(&hour, 0), 1_200);
         assert_eq!(usual(&hour[..5], 0), 0);
         assert_eq!(usual(&hour, 1), 0);

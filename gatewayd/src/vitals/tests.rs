@@ -34,11 +34,7 @@ fn sample(now_ms: u64, ago_ms: u64) -> v1::Sample {
 /// What a node tells.
 fn told(now_ms: u64, samples: Vec<v1::Sample>) -> Told {
     Told {
-        vitals: v1::VitalsResponse {
-            at_unix_ms: now_ms,
-            samples,
-            ..v1::VitalsResponse::default()
-        },
+        vitals: v1::VitalsResponse { at_unix_ms: now_ms, samples, ..v1::VitalsResponse::default() },
         at_ms: now_ms,
         round_trip_us: 1,
     }
@@ -52,10 +48,7 @@ impl<A> Service for Other<A>
 where
     A: Fn(&v1::VitalsRequest) -> v1::VitalsResponse + Send + Sync + 'static,
 {
-    async fn read(
-        &self,
-        request: Request<v1::VitalsRequest>,
-    ) -> Result<Response<v1::VitalsResponse>, Status> {
+    async fn read(&self, request: Request<v1::VitalsRequest>) -> Result<Response<v1::VitalsResponse>, Status> {
         Ok(Response::new(self.0(request.get_ref())))
     }
 }
@@ -113,12 +106,7 @@ async fn samples_of_others_are_not_so_old_that_they_look_dead() {
     let now_ms = wall_ms();
     asked.store(0, Ordering::Relaxed);
     // A node without samples for three steps was down. And clocks may be set back.
-    for at_ms in [
-        now_ms,
-        now_ms + 1_000,
-        now_ms + 2 * STEP_MS,
-        now_ms - HOUR_MS,
-    ] {
+    for at_ms in [now_ms, now_ms + 1_000, now_ms + 2 * STEP_MS, now_ms - HOUR_MS] {
         vitals.series(Series::TenSeconds, at_ms, 6 * HOUR_MS).await;
     }
     assert_eq!(asked.load(Ordering::Relaxed), 3);
@@ -133,13 +121,8 @@ async fn a_node_that_is_gone_is_forgotten_after_an_hour() {
         let mut others = vitals.others.lock();
         let hour = [(old, sample(old, 0))].into();
         others.hours.insert("gone".into(), hour);
-        let part = v1::SlowPart {
-            at_unix_ms: old,
-            ..v1::SlowPart::default()
-        };
-        others
-            .slow
-            .insert("gone".into(), [((old, 0, 0), part)].into());
+        let part = v1::SlowPart { at_unix_ms: old, ..v1::SlowPart::default() };
+        others.slow.insert("gone".into(), [((old, 0, 0), part)].into());
     }
     vitals.hear("node2", told(now_ms, vec![sample(now_ms, 0)]));
     let hour = vitals.hour();
@@ -158,9 +141,7 @@ async fn a_clock_that_is_set_back_ends_no_history() {
     vitals.look(now_ms);
     vitals.look(now_ms + STEP_MS);
     let hour = &vitals.hour()["node1"];
-    let lately = hour
-        .iter()
-        .find(|sample| sample.at_unix_ms <= now_ms + STEP_MS);
+    let lately = hour.iter().find(|sample| sample.at_unix_ms <= now_ms + STEP_MS);
     assert!(lately.is_some(), "its own: {hour:?}");
     // Another node tells that it is an hour earlier than it was: it is asked for what it did since then.
     vitals.hear("node2", told(now_ms, vec![sample(now_ms, 0)]));
@@ -168,11 +149,7 @@ async fn a_clock_that_is_set_back_ends_no_history() {
     vitals.hear("node2", told(earlier, Vec::new()));
     assert!(vitals.newest_of("node2").0 <= earlier);
     // What it tells again is known.
-    let part = v1::SlowPart {
-        at_unix_ms: now_ms,
-        took_us: 7,
-        ..v1::SlowPart::default()
-    };
+    let part = v1::SlowPart { at_unix_ms: now_ms, took_us: 7, ..v1::SlowPart::default() };
     for _ in 0..2 {
         let mut again = told(earlier, Vec::new());
         again.vitals.slow = vec![part.clone()];
@@ -190,10 +167,7 @@ async fn a_node_gets_its_past_back_also_after_its_first_sample() {
     vitals.look(now_ms + STEP_MS);
     assert_eq!(vitals.hour()["node1"].len(), 1);
     let mut other = told(now_ms, Vec::new());
-    other.vitals.others = vec![v1::NodeSamples {
-        node: "node1".into(),
-        samples: vec![sample(now_ms, HOUR_MS / 2)],
-    }];
+    other.vitals.others = vec![v1::NodeSamples { node: "node1".into(), samples: vec![sample(now_ms, HOUR_MS / 2)] }];
     vitals.hear("node2", other);
     assert_eq!(vitals.hour()["node1"].len(), 2);
 }
@@ -202,28 +176,12 @@ async fn a_node_gets_its_past_back_also_after_its_first_sample() {
 async fn what_another_node_tells_takes_no_more_memory_than_a_node_has_to_tell() {
     let now_ms = wall_ms();
     let answer = move |_: &v1::VitalsRequest| {
-        let wide = v1::Sample {
-            first_bucket: 4_000_000_000,
-            write_counts: vec![1],
-            ..sample(now_ms, 0)
-        };
-        let far = v1::Sample {
-            at_unix_ms: u64::MAX / STEP_MS * STEP_MS,
-            ..v1::Sample::default()
-        };
-        let many = (1..5_000).map(|ms| v1::Sample {
-            at_unix_ms: now_ms - ms,
-            ..v1::Sample::default()
-        });
-        let strangers = (0..100).map(|number| v1::NodeSamples {
-            node: format!("stranger{number}"),
-            samples: vec![sample(now_ms, 0)],
-        });
-        let long = v1::SlowPart {
-            at_unix_ms: now_ms,
-            key: "k".repeat(100_000),
-            ..v1::SlowPart::default()
-        };
+        let wide = v1::Sample { first_bucket: 4_000_000_000, write_counts: vec![1], ..sample(now_ms, 0) };
+        let far = v1::Sample { at_unix_ms: u64::MAX / STEP_MS * STEP_MS, ..v1::Sample::default() };
+        let many = (1..5_000).map(|ms| v1::Sample { at_unix_ms: now_ms - ms, ..v1::Sample::default() });
+        let strangers = (0..100)
+            .map(|number| v1::NodeSamples { node: format!("stranger{number}"), samples: vec![sample(now_ms, 0)] });
+        let long = v1::SlowPart { at_unix_ms: now_ms, key: "k".repeat(100_000), ..v1::SlowPart::default() };
         v1::VitalsResponse {
             samples: [wide, far].into_iter().chain(many).collect(),
             others: strangers.collect(),
@@ -234,11 +192,7 @@ async fn what_another_node_tells_takes_no_more_memory_than_a_node_has_to_tell() 
     let (_node, vitals, _serving) = beside(answer).await;
     let hour = vitals.hour();
     let kept = hour.get("node2").map_or(0, Vec::len);
-    assert!(
-        (hour.len(), kept) <= (1, 2),
-        "{} nodes, {kept} samples",
-        hour.len()
-    );
+    assert!((hour.len(), kept) <= (1, 2), "{} nodes, {kept} samples", hour.len());
     let buckets = |sample: &v1::Sample| sample.first_bucket as usize + sample.write_counts.len();
     assert!(hour.values().flatten().all(|sample| buckets(sample) < 100));
     assert_eq!(vitals.slow(now_ms).get("node2"), None);

@@ -44,9 +44,10 @@ impl Wanted {
     fn part_of(&self, page: &ChangesPage) -> Option<ChangesPage> {
         (page.upto.key.is_none() && page.upto.revision > self.after.revision).then(|| {
             // WATCH-4
-            let own = page.changes.iter().filter(|it| {
-                it.revision > self.after.revision && self.wish.filter.matches(&it.key, it.kind)
-            });
+            let own = page
+                .changes
+                .iter()
+                .filter(|it| it.revision > self.after.revision && self.wish.filter.matches(&it.key, it.kind));
             ChangesPage {
                 changes: own.map(|change| self.wish.shape(change)).collect(),
                 upto: page.upto.clone(),
@@ -61,13 +62,7 @@ fn question(all: &[&Wanted]) -> ChangesQuestion {
     let wishes = || all.iter().map(|wanted| &wanted.wish);
     let filter = match all {
         [one] => one.wish.filter.clone(),
-        _ => Filter::new(
-            wishes()
-                .flat_map(|wish| wish.filter.ranges())
-                .cloned()
-                .collect(),
-            None,
-        ),
+        _ => Filter::new(wishes().flat_map(|wish| wish.filter.ranges()).cloned().collect(), None),
     };
     let (values, previous) = (wishes().any(|it| it.values), wishes().any(|it| it.previous));
     ChangesQuestion {
@@ -103,17 +98,10 @@ impl Behind {
             return None;
         };
         let (mut others, mut size) = (Vec::new(), first.0.wish.size());
-        for _ in 0..if waiting.len() >= SHARE_FROM {
-            waiting.len()
-        } else {
-            0
-        } {
+        for _ in 0..if waiting.len() >= SHARE_FROM { waiting.len() } else { 0 } {
             let next = waiting.pop_front()?;
             let (ranges, bytes) = next.0.wish.size();
-            if next.0.can_share(&first.0)
-                && size.0 + ranges <= RANGES_MAX
-                && size.1 + bytes <= RANGES_BYTES_MAX
-            {
+            if next.0.can_share(&first.0) && size.0 + ranges <= RANGES_MAX && size.1 + bytes <= RANGES_BYTES_MAX {
                 size = (size.0 + ranges, size.1 + bytes);
                 others.push(next);
             } else {

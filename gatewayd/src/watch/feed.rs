@@ -8,8 +8,7 @@ use crate::shutdown::Phase;
 use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::inquiry::{
-    Answer, Change, ChangesPage, ChangesQuestion, Detail, Filter, Inquiry, InquiryError, Position,
-    Question,
+    Answer, Change, ChangesPage, ChangesQuestion, Detail, Filter, Inquiry, InquiryError, Position, Question,
 };
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
@@ -107,10 +106,7 @@ async fn feed(core: &Core) {
         match error {
             InquiryError::Quarantined(_) => core.feed.watchers.lock().distrust(),
             InquiryError::Read(ReadError::Compacted { .. }) => {
-                if let Ok(status) = core
-                    .replica_status(Fresh::Local, Instant::now() + WAIT)
-                    .await
-                {
+                if let Ok(status) = core.replica_status(Fresh::Local, Instant::now() + WAIT).await {
                     core.feed.watchers.lock().skip_to(status.revision);
                 }
             }
@@ -134,15 +130,9 @@ async fn read_index(core: &Core, after: Revision) -> Result<ChangesPage, Inquiry
             detail: Detail::Index,
             enough_bytes: INDEX_BYTES,
         };
-        let inquiry = Inquiry {
-            group: FIRST_DATA_GROUP,
-            min_index: 0,
-            question: Question::Changes(question),
-        };
+        let inquiry = Inquiry { group: FIRST_DATA_GROUP, min_index: 0, question: Question::Changes(question) };
         let until = Instant::now() + WAIT;
-        let Ok(Ok(answer)) =
-            timeout_at(until + WAIT, core.calls().inquire(inquiry, until, true)).await
-        else {
+        let Ok(Ok(answer)) = timeout_at(until + WAIT, core.calls().inquire(inquiry, until, true)).await else {
             return Err(ReadError::NotApplied.into());
         };
         let Answer::Changes(mut page) = answer? else {
@@ -182,20 +172,11 @@ async fn read_items(core: &Core, wanted: &[Change], previous: bool) -> (Vec<Chan
     let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else {
         return (Vec::new(), Revision(0));
     };
-    let keys = wanted
-        .iter()
-        .map(|change| (change.key.clone(), next_key(&change.key)));
+    let keys = wanted.iter().map(|change| (change.key.clone(), next_key(&change.key)));
     let (filter, deadline) = (Filter::new(keys.collect(), None), Instant::now() + WAIT);
-    let (mut after, mut read, mut bytes) = (
-        Position::after(Revision(first.revision.0 - 1)),
-        Vec::<Change>::new(),
-        0,
-    );
+    let (mut after, mut read, mut bytes) = (Position::after(Revision(first.revision.0 - 1)), Vec::<Change>::new(), 0);
     while after.whole() < last.revision && bytes < BUFFER_BYTES / 4 {
-        let detail = Detail::Items {
-            values: true,
-            previous,
-        };
+        let detail = Detail::Items { values: true, previous };
         let question = ChangesQuestion {
             after: after.clone(),
             until: last.revision,
@@ -204,12 +185,7 @@ async fn read_items(core: &Core, wanted: &[Change], previous: bool) -> (Vec<Chan
             enough_bytes: u32::MAX,
         };
         // After an error each watch reads for itself, and is told what stays wrong.
-        let Some(page) = core
-            .changes(question, deadline)
-            .await
-            .ok()
-            .filter(|page| page.upto != after)
-        else {
+        let Some(page) = core.changes(question, deadline).await.ok().filter(|page| page.upto != after) else {
             break;
         };
         bytes += page.changes.iter().map(Change::bytes).sum::<usize>();

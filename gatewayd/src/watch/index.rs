@@ -33,11 +33,7 @@ impl RangeIndex {
 
     pub(super) fn remove(&mut self, id: u64, ranges: &[(Bytes, Bytes)]) {
         for prefix in ranges.iter().map(shared_prefix) {
-            if self
-                .by_prefix
-                .get_mut(&prefix)
-                .is_some_and(|ids| ids.remove(&id) && ids.is_empty())
-            {
+            if self.by_prefix.get_mut(&prefix).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
                 self.by_prefix.remove(&prefix);
                 *self.lengths.entry(prefix.len()).or_default() -= 1;
                 self.lengths.retain(|_, count| *count > 0);
@@ -48,9 +44,6 @@ impl RangeIndex {
     /// All watches that have the key, and some others. One may come more than once.
     pub(super) fn candidates<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = u64> + 'a {
         let lengths = self.lengths.range(..=key.len());
-        lengths
-            .filter_map(|(length, _)| self.by_prefix.get(&key[..*length]))
-            .flatten()
-            .copied()
+        lengths.filter_map(|(length, _)| self.by_prefix.get(&key[..*length])).flatten().copied()
     }
 }

@@ -68,27 +68,13 @@ impl Core {
     }
 
     /// Reads a page of changes from this node's replica.
-    async fn changes(
-        &self,
-        question: ChangesQuestion,
-        deadline: Instant,
-    ) -> Result<ChangesPage, ApiError> {
-        let Answer::Changes(mut page) = self
-            .inquire(Question::Changes(question), Fresh::Local, deadline)
-            .await?
-        else {
+    async fn changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<ChangesPage, ApiError> {
+        let Answer::Changes(mut page) = self.inquire(Question::Changes(question), Fresh::Local, deadline).await? else {
             return Err(unexpected_answer());
         };
         if let Some(change) = page.changes.first_mut().filter(|_| page.lacks_previous) {
-            let query = Query::Get {
-                key: change.key.clone(),
-                revision: Some(Revision(change.revision.0 - 1)),
-            };
-            let mut previous = self
-                .read_local(FIRST_DATA_GROUP, query, deadline)
-                .await?
-                .items
-                .pop();
+            let query = Query::Get { key: change.key.clone(), revision: Some(Revision(change.revision.0 - 1)) };
+            let mut previous = self.read_local(FIRST_DATA_GROUP, query, deadline).await?.items.pop();
             // As in other changes: the end of a lease is not a part of the past.
             let expiry = previous.as_mut().and_then(|item| item.expiry.as_mut());
             if let Some(expiry) = expiry.filter(|expiry| expiry.lease != 0) {
@@ -103,34 +89,15 @@ impl Core {
 fn wish(request: &v1::WatchRequest) -> Result<Wish, ApiError> {
     use v1::watch_request::Only as Given;
     if !(1..=RANGES_MAX).contains(&request.ranges.len()) {
-        return Err(ApiError::bad_request(format!(
-            "the watch has {} ranges, 1 to {RANGES_MAX}",
-            request.ranges.len()
-        )));
+        return Err(ApiError::bad_request(format!("the watch has {} ranges, 1 to {RANGES_MAX}", request.ranges.len())));
     }
-    let ranges = request
-        .ranges
-        .iter()
-        .enumerate()
-        .map(|(at, range)| key_range(format_args!("ranges[{at}]"), range));
+    let ranges = request.ranges.iter().enumerate().map(|(at, range)| key_range(format_args!("ranges[{at}]"), range));
     let ranges: Vec<_> = ranges.collect::<Result<_, _>>()?;
-    if let Some(at) = ranges
-        .iter()
-        .position(|(start, end)| !end.is_empty() && end <= start)
-    {
-        return Err(ApiError::bad_request(format!(
-            "ranges[{at}] has no keys: its end is not after its start"
-        )));
+    if let Some(at) = ranges.iter().position(|(start, end)| !end.is_empty() && end <= start) {
+        return Err(ApiError::bad_request(format!("ranges[{at}] has no keys: its end is not after its start")));
     }
-    if ranges
-        .iter()
-        .map(|(start, end)| start.len() + end.len())
-        .sum::<usize>()
-        > RANGES_BYTES_MAX
-    {
-        return Err(ApiError::bad_request(format!(
-            "the bounds of the ranges have more than {RANGES_BYTES_MAX} bytes"
-        )));
+    if ranges.iter().map(|(start, end)| start.len() + end.len()).sum::<usize>() > RANGES_BYTES_MAX {
+        return Err(ApiError::bad_request(format!("the bounds of the ranges have more than {RANGES_BYTES_MAX} bytes")));
     }
     let only = match Given::try_from(request.only) {
         Ok(Given::All) => None,
@@ -138,17 +105,10 @@ fn wish(request: &v1::WatchRequest) -> Result<Wish, ApiError> {
         Ok(Given::Delete) => Some(Only::Deletions),
         Ok(Given::Expired) => Some(Only::Expired),
         Err(_) => {
-            return Err(ApiError::bad_request(format!(
-                "only is {}, which is no kind of changes",
-                request.only
-            )));
+            return Err(ApiError::bad_request(format!("only is {}, which is no kind of changes", request.only)));
         }
     };
-    Ok(Wish {
-        filter: Filter::new(ranges, only),
-        values: !request.keys_only,
-        previous: request.previous,
-    })
+    Ok(Wish { filter: Filter::new(ranges, only), values: !request.keys_only, previous: request.previous })
 }
 
 /// A watch, which ends when it is dropped.
@@ -180,35 +140,18 @@ async fn beginning(
     request: &v1::WatchRequest,
     deadline: Instant,
 ) -> Result<(Revision, Revision), ApiError> {
-    let Some(from) = core
-        .revision_for(who, request.from_revision, request.from_unix_ms, deadline)
-        .await?
-    else {
-        let newest = core
-            .status_at_watch_level(Fresh::Linearizable, deadline)
-            .await?
-            .revision;
+    let Some(from) = core.revision_for(who, request.from_revision, request.from_unix_ms, deadline).await? else {
+        let newest = core.status_at_watch_level(Fresh::Linearizable, deadline).await?.revision;
         return Ok((newest, newest));
     };
-    let newest = core
-        .status_at_watch_level(Fresh::Local, deadline)
-        .await?
-        .revision;
+    let newest = core.status_at_watch_level(Fresh::Local, deadline).await?.revision;
     core.check_cluster(&request.cluster_id)?;
     if from > newest
-        && let Ok(status) = core
-            .replica_status(
-                Fresh::Linearizable,
-                deadline.min(Instant::now() + FUTURE_LIMIT),
-            )
-            .await
+        && let Ok(status) = core.replica_status(Fresh::Linearizable, deadline.min(Instant::now() + FUTURE_LIMIT)).await
         && from > status.revision
     {
         // WATCH-5: it would wait, and miss all changes until then.
-        let why = format!(
-            "revision {from} is none of this cluster, whose newest is {}",
-            status.revision
-        );
+        let why = format!("revision {from} is none of this cluster, whose newest is {}", status.revision);
         return Err(ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW));
     }
     Ok((from, newest))
@@ -216,34 +159,14 @@ async fn beginning(
 
 impl Watch {
     /// Begins a watch.
-    pub(crate) async fn open(
-        core: &Arc<Core>,
-        who: &Who,
-        request: v1::WatchRequest,
-    ) -> Result<Watch, ApiError> {
-        let (wish, deadline) = (
-            Arc::new(wish(&request)?),
-            core.deadline(request.timeout_ms)?,
-        );
-        let progress_ms = if request.progress_ms == 0 {
-            PROGRESS_MS
-        } else {
-            request.progress_ms
-        };
+    pub(crate) async fn open(core: &Arc<Core>, who: &Who, request: v1::WatchRequest) -> Result<Watch, ApiError> {
+        let (wish, deadline) = (Arc::new(wish(&request)?), core.deadline(request.timeout_ms)?);
+        let progress_ms = if request.progress_ms == 0 { PROGRESS_MS } else { request.progress_ms };
         if !PROGRESS_MS_RANGE.contains(&progress_ms) {
-            return Err(ApiError::bad_request(format!(
-                "progress_ms is {progress_ms}, from 100 to 60000"
-            )));
+            return Err(ApiError::bad_request(format!("progress_ms is {progress_ms}, from 100 to 60000")));
         }
-        let (_, entry) = core
-            .allow_keys(
-                who,
-                "watch",
-                Need::Ranges(wish.filter.ranges()),
-                Fresh::Local,
-                deadline,
-            )
-            .await?;
+        let (_, entry) =
+            core.allow_keys(who, "watch", Need::Ranges(wish.filter.ranges()), Fresh::Local, deadline).await?;
         let begun = beginning(core, who, &request, deadline).await;
         if let Some(mut entry) = entry {
             entry.end(begun.as_ref().map(|(from, _)| from.0));
@@ -257,11 +180,7 @@ impl Watch {
             detail: Detail::Index,
             enough_bytes: 0,
         };
-        let rebuild = core
-            .changes(first, deadline)
-            .await
-            .map_err(with_remedy)?
-            .rebuild;
+        let rebuild = core.changes(first, deadline).await.map_err(with_remedy)?.rebuild;
         let wake = Arc::new(Notify::new());
         Ok(Watch {
             id: Feed::add(core, wish.clone(), from, wake.clone(), (newest, rebuild))?,
@@ -281,30 +200,22 @@ impl Watch {
         if let Some(from) = self.first.take() {
             let is_stale = self.core.feed.watchers.lock().is_stale;
             let first = self.message(Vec::new(), &Position::after(from), is_stale);
-            return Ok(v1::WatchResponse {
-                cluster_id: self.core.cluster_id(),
-                ..first
-            });
+            return Ok(v1::WatchResponse { cluster_id: self.core.cluster_id(), ..first });
         }
         let progress_at = Instant::now() + self.progress;
         loop {
             let fits = |bytes| answers::has_capacity_for_stream(&self.core.answer_bytes, bytes);
             let (next, is_stale) = {
                 let mut watchers = self.core.feed.watchers.lock();
-                (
-                    watchers.next(self.id, ENOUGH_BYTES as usize, fits)?,
-                    watchers.is_stale,
-                )
+                (watchers.next(self.id, ENOUGH_BYTES as usize, fits)?, watchers.is_stale)
             };
             let (changes, cursor) = match next {
                 Next::Changes(changes, cursor) => (changes, cursor),
                 // Boxed, since most watches wait, and would keep the memory of these.
-                Next::Behind(cursor) => {
-                    match Box::pin(self.own_page(cursor)).await.map_err(with_remedy)? {
-                        Some(page) => page,
-                        None => continue,
-                    }
-                }
+                Next::Behind(cursor) => match Box::pin(self.own_page(cursor)).await.map_err(with_remedy)? {
+                    Some(page) => page,
+                    None => continue,
+                },
                 Next::NoCapacity => {
                     sleep(answers::POLL_INTERVAL).await;
                     continue;
@@ -314,11 +225,7 @@ impl Watch {
             if !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at {
                 // ACCESS-1: after the changes were read. Boxed like the above.
                 let need = Need::Ranges(self.wish.filter.ranges());
-                Box::pin(
-                    self.core
-                        .allow(&self.who, "watch", need, Fresh::Local, progress_at),
-                )
-                .await?;
+                Box::pin(self.core.allow(&self.who, "watch", need, Fresh::Local, progress_at)).await?;
                 return Ok(self.message(changes, &cursor, is_stale));
             }
             if self.core.feed.watchers.lock().is_idle(self.id) {
@@ -331,9 +238,7 @@ impl Watch {
     }
 
     /// Its messages. An error is the last one.
-    pub(crate) fn into_stream(
-        self,
-    ) -> impl futures::Stream<Item = Result<v1::WatchResponse, ApiError>> {
+    pub(crate) fn into_stream(self) -> impl futures::Stream<Item = Result<v1::WatchResponse, ApiError>> {
         futures::stream::unfold(Some(self), async |watch| {
             let mut watch = watch?;
             let message = watch.next().await;
@@ -355,12 +260,7 @@ impl Watch {
             }
             return Ok(None);
         }
-        let has_moved =
-            self.core
-                .feed
-                .watchers
-                .lock()
-                .advance(self.id, &page.upto, page.rebuild)?;
+        let has_moved = self.core.feed.watchers.lock().advance(self.id, &page.upto, page.rebuild)?;
         if !has_moved {
             // storaged has restarted, and applies again what it had.
             sleep(feed::RETRY_DELAY).await;
@@ -368,12 +268,7 @@ impl Watch {
         Ok(Some((page.changes, page.upto)))
     }
 
-    fn message(
-        &mut self,
-        changes: Vec<Change>,
-        cursor: &Position,
-        is_stale: bool,
-    ) -> v1::WatchResponse {
+    fn message(&mut self, changes: Vec<Change>, cursor: &Position, is_stale: bool) -> v1::WatchResponse {
         self.was_stale = is_stale;
         v1::WatchResponse {
             revision: cursor.whole().0,

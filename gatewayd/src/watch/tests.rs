@@ -28,8 +28,7 @@ fn key(number: u8) -> Bytes {
 }
 
 fn a_step() -> impl Strategy<Value = Step> {
-    let only =
-        prop_oneof![3 => Just(None), 1 => Just(Some(Only::Puts)), 1 => Just(Some(Only::Deletions))];
+    let only = prop_oneof![3 => Just(None), 1 => Just(Some(Only::Puts)), 1 => Just(Some(Only::Deletions))];
     prop_oneof![
         8 => prop::collection::btree_map(0_u8..9, any::<bool>(), 0..8).prop_map(Step::Write),
         8 => (0_usize..6).prop_map(Step::Feed),
@@ -58,30 +57,22 @@ struct World {
 impl World {
     fn wanted(&self, client: &Client, upto: Revision) -> Vec<Change> {
         let is_wanted = |it: &&Change| {
-            client.from < it.revision
-                && it.revision <= upto
-                && client.wish.filter.matches(&it.key, it.kind)
+            client.from < it.revision && it.revision <= upto && client.wish.filter.matches(&it.key, it.kind)
         };
         self.log.iter().filter(is_wanted).cloned().collect()
     }
 
     fn feed(&mut self, revisions: usize) {
         let Some((mut read, upto)) = self.matched.take() else {
-            let mut new: Vec<Change> = self
-                .log
-                .iter()
-                .filter(|it| it.revision > self.watchers.published())
-                .cloned()
-                .collect();
+            let mut new: Vec<Change> =
+                self.log.iter().filter(|it| it.revision > self.watchers.published()).cloned().collect();
             self.watchers.keep_wanted(&mut new, self.newest);
             self.matched = Some((new, self.newest));
             return;
         };
         let all: BTreeSet<Revision> = read.iter().map(|it| it.revision).collect();
         let first_unread = all.iter().nth(revisions);
-        let unread = read.split_off(
-            read.partition_point(|it| first_unread.is_none_or(|first| it.revision < *first)),
-        );
+        let unread = read.split_off(read.partition_point(|it| first_unread.is_none_or(|first| it.revision < *first)));
         self.watchers.publish(read, &unread, upto);
     }
 
@@ -97,19 +88,12 @@ impl World {
                 (page, upto)
             }
         };
-        assert!(
-            cursor.key.is_none() || changes.iter().all(|it| it.revision == cursor.revision),
-            "a part stands alone"
-        );
+        assert!(cursor.key.is_none() || changes.iter().all(|it| it.revision == cursor.revision), "a part stands alone");
         assert!(cursor.whole() >= client.told, "WATCH-4");
         client.got.extend(changes);
         client.told = cursor.whole();
         let whole = client.got.iter().filter(|it| it.revision <= client.told);
-        assert_eq!(
-            whole.cloned().collect::<Vec<_>>(),
-            self.wanted(client, client.told),
-            "WATCH-3"
-        );
+        assert_eq!(whole.cloned().collect::<Vec<_>>(), self.wanted(client, client.told), "WATCH-3");
     }
 }
 
@@ -155,17 +139,10 @@ proptest! {
 #[test]
 fn watch_6_a_rebuild_ends_all_watches() {
     let mut watchers = Watchers::default();
-    let wish = Arc::new(Wish {
-        filter: Filter::all(),
-        values: true,
-        previous: false,
-    });
+    let wish = Arc::new(Wish { filter: Filter::all(), values: true, previous: false });
     let id = watchers.add(wish, Revision(0), Arc::default());
     watchers.check_rebuild(None);
     assert!(watchers.next(id, 1, |_| true).is_ok());
     watchers.check_rebuild(Some(3));
-    assert_eq!(
-        watchers.next(id, 1, |_| true).err().map(|error| error.code),
-        Some(ErrorCode::RevisionCompacted)
-    );
+    assert_eq!(watchers.next(id, 1, |_| true).err().map(|error| error.code), Some(ErrorCode::RevisionCompacted));
 }

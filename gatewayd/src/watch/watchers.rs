@@ -26,25 +26,14 @@ impl Wish {
     /// How many ranges it has, and the bytes of their bounds.
     pub(super) fn size(&self) -> (usize, usize) {
         let ranges = self.filter.ranges();
-        (
-            ranges.len(),
-            ranges
-                .iter()
-                .map(|(start, end)| start.len() + end.len())
-                .sum(),
-        )
+        (ranges.len(), ranges.iter().map(|(start, end)| start.len() + end.len()).sum())
     }
 
     /// A change that was read for several, without what is not wanted.
     pub(super) fn shape(&self, change: &Change) -> Change {
         let mut change = change.clone();
         change.previous.take_if(|_| !self.previous);
-        for item in change
-            .item
-            .iter_mut()
-            .chain(&mut change.previous)
-            .filter(|_| !self.values)
-        {
+        for item in change.item.iter_mut().chain(&mut change.previous).filter(|_| !self.values) {
             item.value.clear();
         }
         change
@@ -118,13 +107,7 @@ pub(super) struct Watchers {
 impl Watchers {
     /// Without watches, at this revision of a replica with this last rebuild.
     pub(super) fn begin(&mut self, newest: Revision, rebuild: Option<u64>) {
-        *self = Watchers {
-            next_id: self.next_id,
-            matched: newest,
-            published: newest,
-            rebuild,
-            ..Watchers::default()
-        };
+        *self = Watchers { next_id: self.next_id, matched: newest, published: newest, rebuild, ..Watchers::default() };
     }
 
     pub(super) fn len(&self) -> usize {
@@ -139,14 +122,8 @@ impl Watchers {
     pub(super) fn add(&mut self, wish: Arc<Wish>, from: Revision, wake: Arc<Notify>) -> u64 {
         self.next_id += 1;
         self.index.add(self.next_id, wish.filter.ranges());
-        let watcher = Watcher {
-            wish,
-            cursor: Position::after(from),
-            unbuffered: self.matched,
-            pending: 0..0,
-            wake,
-            error: None,
-        };
+        let watcher =
+            Watcher { wish, cursor: Position::after(from), unbuffered: self.matched, pending: 0..0, wake, error: None };
         self.all.insert(self.next_id, watcher);
         self.next_id
     }
@@ -162,15 +139,10 @@ impl Watchers {
         self.matched = self.matched.max(upto);
         let mut previous = false;
         changes.retain(|change| {
-            let wishes = self
-                .index
-                .candidates(&change.key)
-                .map(|id| &self.all[&id].wish);
+            let wishes = self.index.candidates(&change.key).map(|id| &self.all[&id].wish);
             let mut is_wanted = false;
             for wish in wishes {
-                if (!is_wanted || (wish.previous && !previous))
-                    && wish.filter.matches(&change.key, change.kind)
-                {
+                if (!is_wanted || (wish.previous && !previous)) && wish.filter.matches(&change.key, change.kind) {
                     (is_wanted, previous) = (true, previous || wish.previous);
                 }
             }
@@ -184,36 +156,26 @@ impl Watchers {
         for change in read {
             let number = self.first + self.buffer.len() as u64;
             self.notify(&change, |watcher| {
-                let start = if watcher.pending.is_empty() {
-                    number
-                } else {
-                    watcher.pending.start
-                };
+                let start = if watcher.pending.is_empty() { number } else { watcher.pending.start };
                 watcher.pending = start..number + 1;
             });
             self.bytes += change.bytes();
             self.buffer.push_back(change);
         }
         for change in unread {
-            self.notify(change, |watcher| {
-                watcher.unbuffered = watcher.unbuffered.max(change.revision)
-            });
+            self.notify(change, |watcher| watcher.unbuffered = watcher.unbuffered.max(change.revision));
         }
         while self.bytes > BUFFER_BYTES
             && let Some(oldest) = self.buffer.pop_front()
         {
-            (self.first, self.bytes, self.evicted) =
-                (self.first + 1, self.bytes - oldest.bytes(), oldest.revision);
+            (self.first, self.bytes, self.evicted) = (self.first + 1, self.bytes - oldest.bytes(), oldest.revision);
         }
         self.published = self.published.max(upto);
     }
 
     fn notify(&mut self, change: &Change, mark: impl Fn(&mut Watcher)) {
         for id in self.index.candidates(&change.key) {
-            let watcher = self
-                .all
-                .get_mut(&id)
-                .filter(|it| it.wish.filter.matches(&change.key, change.kind));
+            let watcher = self.all.get_mut(&id).filter(|it| it.wish.filter.matches(&change.key, change.kind));
             if let Some(watcher) = watcher {
                 watcher.catch_up(self.published);
                 if watcher.is_idle() {
@@ -262,9 +224,7 @@ impl Watchers {
 
     pub(super) fn set_stale(&mut self, is_stale: bool) {
         if std::mem::replace(&mut self.is_stale, is_stale) != is_stale {
-            self.all
-                .values()
-                .for_each(|watcher| watcher.wake.notify_one());
+            self.all.values().for_each(|watcher| watcher.wake.notify_one());
         }
     }
 
@@ -274,17 +234,9 @@ impl Watchers {
     }
 
     /// Moves a cursor to the end of a page that the watch has read for itself. Returns whether that is further.
-    pub(super) fn advance(
-        &mut self,
-        id: u64,
-        upto: &Position,
-        rebuild: Option<u64>,
-    ) -> Result<bool, ApiError> {
+    pub(super) fn advance(&mut self, id: u64, upto: &Position, rebuild: Option<u64>) -> Result<bool, ApiError> {
         self.check_rebuild(rebuild);
-        let watcher = self
-            .all
-            .get_mut(&id)
-            .expect("a watch is removed when it is dropped");
+        let watcher = self.all.get_mut(&id).expect("a watch is removed when it is dropped");
         match &watcher.error {
             Some(error) => Err(ApiError::clone(error)),
             None => Ok(std::mem::replace(&mut watcher.cursor, upto.clone()) != *upto),
@@ -298,10 +250,7 @@ impl Watchers {
         enough_bytes: usize,
         fits: impl Fn(usize) -> bool,
     ) -> Result<Next, ApiError> {
-        let watcher = self
-            .all
-            .get_mut(&id)
-            .expect("a watch is removed when it is dropped");
+        let watcher = self.all.get_mut(&id).expect("a watch is removed when it is dropped");
         if let Some(error) = &watcher.error {
             return Err(ApiError::clone(error));
         }
@@ -316,8 +265,7 @@ impl Watchers {
         // Where the last revision among them begins, there and in the buffer, and the bytes before.
         let mut last_begins = (0, 0, 0);
         for number in watcher.pending.clone() {
-            let change =
-                &self.buffer[usize::try_from(number - self.first).expect("it is in memory")];
+            let change = &self.buffer[usize::try_from(number - self.first).expect("it is in memory")];
             if !watcher.cursor.is_before(change.revision, &change.key)
                 || !watcher.wish.filter.matches(&change.key, change.kind)
             {
@@ -327,22 +275,12 @@ impl Watchers {
             let before = Position::after(Revision(change.revision.0 - 1));
             let is_full = bytes + change.bytes() > MESSAGE_BYTES_MAX;
             match last {
-                Some(last)
-                    if last.revision != change.revision && (is_full || bytes >= enough_bytes) =>
-                {
+                Some(last) if last.revision != change.revision && (is_full || bytes >= enough_bytes) => {
                     end = Some((before, number))
                 }
-                Some(last) if last.revision != change.revision => {
-                    last_begins = (changes.len(), number, bytes)
-                }
+                Some(last) if last.revision != change.revision => last_begins = (changes.len(), number, bytes),
                 Some(last) if is_full && last_begins.0 == 0 => {
-                    end = Some((
-                        Position {
-                            revision: last.revision,
-                            key: Some(last.key.clone()),
-                        },
-                        number,
-                    ));
+                    end = Some((Position { revision: last.revision, key: Some(last.key.clone()) }, number));
                 }
                 Some(_) if is_full => {
                     changes.truncate(last_begins.0);

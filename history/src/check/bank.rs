@@ -54,12 +54,7 @@ fn check_bank(object: Object<'_>, operations: &[&Operation], report: &mut Report
                 opened_twice |= opened.is_some();
                 opened = Some((operation, accounts));
             }
-            (
-                Call::Transfer {
-                    from, to, amount, ..
-                },
-                outcome,
-            ) => {
+            (Call::Transfer { from, to, amount, .. }, outcome) => {
                 let amount = i128::from(*amount);
                 let (began, done) = (operation.start_ns, operation.end_ns);
                 let done = done.filter(|_| matches!(outcome, Outcome::Ok(_)));
@@ -94,39 +89,26 @@ fn check_bank(object: Object<'_>, operations: &[&Operation], report: &mut Report
         })
         .collect();
     if let Some(name) = flows.keys().next() {
-        return report.undecided(
-            object,
-            format!("a transfer names '{name}', which was never opened"),
-        );
+        return report.undecided(object, format!("a transfer names '{name}', which was never opened"));
     }
     for operation in operations {
         if let (Call::BankRead { consistency, .. }, Outcome::Ok(Answer::Accounts { balances })) =
             (&operation.call, &operation.outcome)
         {
             let shown_until = consistency.shown_until(operation.start_ns);
-            check_read(
-                object,
-                (operation, balances, shown_until),
-                open,
-                &accounts,
-                report,
-            );
+            check_read(object, (operation, balances, shown_until), open, &accounts, report);
         }
     }
 }
 
 /// Checks that a bank without a successful opening has no accounts.
 fn never_opened(object: Object<'_>, operations: &[&Operation], report: &mut Report) {
-    let attempt = operations
-        .iter()
-        .find(|operation| matches!(operation.call, Call::BankOpen { .. }));
-    let found = operations
-        .iter()
-        .find(|operation| match &operation.outcome {
-            Outcome::Ok(Answer::Accounts { balances }) => !balances.is_empty(),
-            Outcome::Ok(_) => true,
-            Outcome::Failed(_) | Outcome::Unknown(_) => false,
-        });
+    let attempt = operations.iter().find(|operation| matches!(operation.call, Call::BankOpen { .. }));
+    let found = operations.iter().find(|operation| match &operation.outcome {
+        Outcome::Ok(Answer::Accounts { balances }) => !balances.is_empty(),
+        Outcome::Ok(_) => true,
+        Outcome::Failed(_) | Outcome::Unknown(_) => false,
+    });
     match (attempt, found) {
         (Some(attempt), Some(found)) => {
             let why = "there are accounts, and opening the bank failed";
@@ -149,11 +131,7 @@ fn check_read(
     if balances.is_empty() && !surely_open {
         return;
     }
-    if !balances
-        .keys()
-        .map(String::as_str)
-        .eq(accounts.keys().copied())
-    {
+    if !balances.keys().map(String::as_str).eq(accounts.keys().copied()) {
         let why = "the accounts that are there are not those that were opened";
         return report.violate("wrong accounts", object, why, &[operation, open]);
     }
@@ -172,8 +150,7 @@ fn check_read(
         let balance = i128::from(*balance);
         let end = operation.end_ns.unwrap_or(u64::MAX);
         let began = shown_until.unwrap_or(0);
-        let least =
-            account.opened_with + account.must_in.before(began) - account.can_out.until(end);
+        let least = account.opened_with + account.must_in.before(began) - account.can_out.until(end);
         let most = account.opened_with + account.can_in.until(end) - account.must_out.before(began);
         if balance < least || balance > most {
             let why = format!(

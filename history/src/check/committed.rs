@@ -40,38 +40,27 @@ impl Version<'_> {
     /// The version that an operation wrote or showed, if its answer had the revision.
     fn of(operation: &Operation) -> Option<Version<'_>> {
         let (revision, until) = match (&operation.call, &operation.outcome) {
-            (
-                Call::Get { consistency, .. },
-                Outcome::Ok(Answer::Value {
-                    revision: Some(revision),
-                    ..
-                }),
-            ) => match consistency {
-                // A read that shows a newer version than it asked for is a violation, and no evidence.
-                Consistency::At(at) if at < revision => return None,
-                Consistency::At(at) => (*revision, *at),
-                _ => (*revision, *revision),
-            },
+            (Call::Get { consistency, .. }, Outcome::Ok(Answer::Value { revision: Some(revision), .. })) => {
+                match consistency {
+                    // A read that shows a newer version than it asked for is a violation, and no evidence.
+                    Consistency::At(at) if at < revision => return None,
+                    Consistency::At(at) => (*revision, *at),
+                    _ => (*revision, *revision),
+                }
+            }
             _ if has_changed(operation) => {
                 let revision = operation.write_revision()?;
                 (revision, revision)
             }
             _ => return None,
         };
-        Some(Version {
-            revision,
-            until,
-            operation,
-        })
+        Some(Version { revision, until, operation })
     }
 }
 
 /// All known versions of a key, by revision, each once: from its write if that is known, otherwise from a read.
 fn versions<'a>(operations: &[&'a Operation]) -> Vec<Version<'a>> {
-    let mut known: Vec<Version<'_>> = operations
-        .iter()
-        .filter_map(|operation| Version::of(operation))
-        .collect();
+    let mut known: Vec<Version<'_>> = operations.iter().filter_map(|operation| Version::of(operation)).collect();
     known.sort_by_key(|known| (known.revision, known.operation.call.is_read()));
     known.dedup_by(|later, kept| {
         let same = later.revision == kept.revision;
@@ -88,13 +77,7 @@ fn unnumbered_deletion(operations: &[&Operation]) -> Option<u64> {
     let unnumbered = operations.iter().filter(|operation| {
         matches!(operation.call, Call::Delete { .. })
             && (matches!(operation.outcome, Outcome::Unknown(_))
-                || matches!(
-                    operation.outcome,
-                    Outcome::Ok(Answer::Deleted {
-                        deleted: true,
-                        revision: None
-                    })
-                ))
+                || matches!(operation.outcome, Outcome::Ok(Answer::Deleted { deleted: true, revision: None })))
     });
     unnumbered.map(|operation| operation.start_ns).min()
 }
@@ -130,13 +113,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
             }
         }
         if let Consistency::At(at) = consistency {
-            check_read_at(
-                object,
-                (operation, *at, *revision),
-                &versions,
-                unnumbered_deletion,
-                report,
-            );
+            check_read_at(object, (operation, *at, *revision), &versions, unnumbered_deletion, report);
         }
     }
 }
@@ -173,8 +150,7 @@ fn check_read_at(
         Some(shown) => shown < newest.revision,
         None => {
             let gone = newest.until < at
-                && unnumbered_deletion
-                    .is_some_and(|start| read.end_ns.is_none_or(|end| start <= end));
+                && unnumbered_deletion.is_some_and(|start| read.end_ns.is_none_or(|end| start <= end));
             !deleted && !gone
         }
     };
@@ -186,10 +162,7 @@ fn check_read_at(
         );
         report.violate("missed write", object, why, &[read, newest.operation]);
     } else if deleted && shown == Some(newest.revision) {
-        let why = format!(
-            "it shows a value at revision {}, which is a deletion",
-            newest.revision
-        );
+        let why = format!("it shows a value at revision {}, which is a deletion", newest.revision);
         report.violate("deleted value", object, why, &[read, newest.operation]);
     }
 }

@@ -48,10 +48,7 @@ fn check_counter(object: Object<'_>, operations: &[&Operation], report: &mut Rep
                 }
                 if let (Outcome::Ok(answer), Some(end)) = (outcome, operation.end_ns) {
                     must.push((end, i128::from(*amount)));
-                    if let Answer::Incremented {
-                        value: Some(value), ..
-                    } = answer
-                    {
+                    if let Answer::Incremented { value: Some(value), .. } = answer {
                         observations.push(Observation {
                             operation,
                             value: *value,
@@ -81,22 +78,13 @@ fn check_counter(object: Object<'_>, operations: &[&Operation], report: &mut Rep
 }
 
 /// Checks a value against the increments that must and that can have been applied.
-fn check_bounds(
-    object: Object<'_>,
-    observation: &Observation<'_>,
-    must: &Sums,
-    can: &Sums,
-    report: &mut Report,
-) {
+fn check_bounds(object: Object<'_>, observation: &Observation<'_>, must: &Sums, can: &Sums, report: &mut Report) {
     let operation = observation.operation;
     let value = i128::from(observation.value);
-    let least = observation.shown_until.map_or(0, |moment| {
-        must.before(moment) + i128::from(observation.own)
-    });
+    let least = observation.shown_until.map_or(0, |moment| must.before(moment) + i128::from(observation.own));
     let most = can.until(operation.end_ns.unwrap_or(u64::MAX));
     if value < least {
-        let why =
-            format!("the counter was at {value}, and increments by {least} were acknowledged");
+        let why = format!("the counter was at {value}, and increments by {least} were acknowledged");
         report.violate("lost increment", object, why, &[operation]);
     } else if value > most {
         let why = format!(
@@ -111,17 +99,13 @@ fn check_bounds(
 fn check_order(object: Object<'_>, observations: &[Observation<'_>], report: &mut Report) {
     let mut by_end: Vec<&Observation<'_>> = observations.iter().collect();
     by_end.sort_by_key(|observation| observation.operation.end_ns);
-    let mut by_start: Vec<&Observation<'_>> = observations
-        .iter()
-        .filter(|observation| observation.shown_until.is_some())
-        .collect();
+    let mut by_start: Vec<&Observation<'_>> =
+        observations.iter().filter(|observation| observation.shown_until.is_some()).collect();
     by_start.sort_by_key(|observation| observation.shown_until);
     let mut ended = by_end.into_iter().peekable();
     let mut highest: Option<&Observation<'_>> = None;
     for observation in by_start {
-        while let Some(earlier) =
-            ended.next_if(|earlier| earlier.operation.end_ns < observation.shown_until)
-        {
+        while let Some(earlier) = ended.next_if(|earlier| earlier.operation.end_ns < observation.shown_until) {
             if highest.is_none_or(|highest| highest.value < earlier.value) {
                 highest = Some(earlier);
             }
@@ -133,18 +117,9 @@ fn check_order(object: Object<'_>, observations: &[Observation<'_>], report: &mu
                 "the counter was at {} and later at {}{}",
                 earlier.value,
                 observation.value,
-                if observation.own > 0 {
-                    format!(", after another {}", observation.own)
-                } else {
-                    String::new()
-                }
+                if observation.own > 0 { format!(", after another {}", observation.own) } else { String::new() }
             );
-            report.violate(
-                "went backwards",
-                object,
-                why,
-                &[earlier.operation, observation.operation],
-            );
+            report.violate("went backwards", object, why, &[earlier.operation, observation.operation]);
         }
     }
 }

@@ -41,10 +41,7 @@ impl Watch {
 
     /// The revision up to which it knows all.
     pub fn told(&self) -> u64 {
-        self.messages
-            .iter()
-            .map(|(revision, _)| *revision)
-            .fold(self.from, u64::max)
+        self.messages.iter().map(|(revision, _)| *revision).fold(self.from, u64::max)
     }
 
     /// All its changes.
@@ -61,9 +58,7 @@ pub fn check(watches: &[Watch], writes: &[Change]) -> Report {
     let mut report = Report::new(NAME);
     let mut known = Known::new();
     for change in writes.iter().chain(watches.iter().flat_map(Watch::changes)) {
-        known
-            .entry((change.revision, &change.key))
-            .or_insert(&change.value);
+        known.entry((change.revision, &change.key)).or_insert(&change.value);
     }
     for watch in watches {
         report.objects += 1;
@@ -76,13 +71,9 @@ pub fn check(watches: &[Watch], writes: &[Change]) -> Report {
 }
 
 fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, String)> {
-    let mut due = known
-        .iter()
-        .filter(|((revision, key), _)| *revision > watch.from && watch.wants(key))
-        .peekable();
+    let mut due = known.iter().filter(|((revision, key), _)| *revision > watch.from && watch.wants(key)).peekable();
     let (mut told, mut last, mut before) = (watch.from, (0, &[][..]), BTreeMap::new());
-    let at =
-        |(revision, key): (u64, &[u8])| format!("'{}' at revision {revision}", key.escape_ascii());
+    let at = |(revision, key): (u64, &[u8])| format!("'{}' at revision {revision}", key.escape_ascii());
     for (revision, changes) in &watch.messages {
         for change in changes {
             let this = (change.revision, &change.key[..]);
@@ -90,25 +81,16 @@ fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, Stri
                 return Err(("unwanted event", at(this)));
             }
             if this <= last {
-                return Err((
-                    "event twice or out of order",
-                    format!("{} after {}", at(this), at(last)),
-                ));
+                return Err(("event twice or out of order", format!("{} after {}", at(this), at(last))));
             }
             // WATCH-3
             if change.revision <= told {
-                return Err((
-                    "event after its progress",
-                    format!("{} after all up to {told}", at(this)),
-                ));
+                return Err(("event after its progress", format!("{} after all up to {told}", at(this))));
             }
             // WATCH-1, WATCH-2
             match due.next() {
                 Some((next, _)) if *next != this => {
-                    return Err((
-                        "event missing",
-                        format!("{} before {}", at(*next), at(this)),
-                    ));
+                    return Err(("event missing", format!("{} before {}", at(*next), at(this))));
                 }
                 Some((_, value)) if **value != change.value => {
                     return Err(("event that others saw otherwise", at(this)));
@@ -134,18 +116,8 @@ fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, Stri
             return Err(("progress goes back", format!("{revision} after {told}")));
         }
         told = *revision;
-        if let Some((next, _)) = due
-            .peek()
-            .filter(|((revision, _), _)| *revision <= told.max(last.0))
-        {
-            return Err((
-                "event missing",
-                format!(
-                    "{}, though all up to {} was told",
-                    at(**next),
-                    told.max(last.0)
-                ),
-            ));
+        if let Some((next, _)) = due.peek().filter(|((revision, _), _)| *revision <= told.max(last.0)) {
+            return Err(("event missing", format!("{}, though all up to {} was told", at(**next), told.max(last.0))));
         }
     }
     Ok(())
@@ -156,12 +128,7 @@ mod tests {
     use super::*;
 
     fn change(revision: u64, key: &str, previous: Option<u64>) -> Change {
-        Change {
-            revision,
-            key: key.into(),
-            value: Some(vec![1]),
-            previous,
-        }
+        Change { revision, key: key.into(), value: Some(vec![1]), previous }
     }
 
     #[test]
@@ -171,55 +138,22 @@ mod tests {
             (3, vec![]),
             (4, vec![change(4, "a", Some(2))]),
         ];
-        let right = Watch {
-            name: "w".into(),
-            prefixes: vec!["a".into()],
-            from: 1,
-            messages,
-        };
-        let writes: Vec<Change> = right
-            .changes()
-            .cloned()
-            .chain([change(3, "b", None)])
-            .collect();
+        let right = Watch { name: "w".into(), prefixes: vec!["a".into()], from: 1, messages };
+        let writes: Vec<Change> = right.changes().cloned().chain([change(3, "b", None)]).collect();
         type Messages = Vec<(u64, Vec<Change>)>;
         let found = |plant: &dyn Fn(&mut Messages)| {
             let mut watch = right.clone();
             plant(&mut watch.messages);
-            check(&[watch], &writes)
-                .violations
-                .pop()
-                .map(|it| it.anomaly)
-                .unwrap_or_default()
+            check(&[watch], &writes).violations.pop().map(|it| it.anomaly).unwrap_or_default()
         };
         assert_eq!(found(&|_| {}), "");
-        assert_eq!(
-            found(&|all| drop(all[0].1.pop())),
-            "event missing",
-            "half a transaction"
-        );
+        assert_eq!(found(&|all| drop(all[0].1.pop())), "event missing", "half a transaction");
         assert_eq!(found(&|all| drop(all.remove(0))), "event missing");
-        assert_eq!(
-            found(&|all| all.push(all[2].clone())),
-            "event twice or out of order"
-        );
-        assert_eq!(
-            found(&|all| all[1].0 = 4),
-            "event missing",
-            "progress before its events"
-        );
+        assert_eq!(found(&|all| all.push(all[2].clone())), "event twice or out of order");
+        assert_eq!(found(&|all| all[1].0 = 4), "event missing", "progress before its events");
         assert_eq!(found(&|all| all[1].0 = 1), "progress goes back");
-        assert_eq!(
-            found(&|all| all[1].1.push(change(3, "b", None))),
-            "unwanted event"
-        );
-        assert_eq!(
-            found(&|all| all[2].1[0].value = None),
-            "event that others saw otherwise"
-        );
-        assert_eq!(
-            found(&|all| all[2].1[0].previous = None),
-            "wrong previous value"
-        );
+        assert_eq!(found(&|all| all[1].1.push(change(3, "b", None))), "unwanted event");
+        assert_eq!(found(&|all| all[2].1[0].value = None), "event that others saw otherwise");
+        assert_eq!(found(&|all| all[2].1[0].previous = None), "wrong previous value");
     }
 }

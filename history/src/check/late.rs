@@ -48,11 +48,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
         }
     }
     for read in operations {
-        let Outcome::Ok(Answer::Value {
-            value: Some(value),
-            revision: Some(revision),
-        }) = &read.outcome
-        else {
+        let Outcome::Ok(Answer::Value { value: Some(value), revision: Some(revision) }) = &read.outcome else {
             continue;
         };
         // If several operations write the same value, it is unknown which one the read shows.

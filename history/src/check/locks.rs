@@ -33,8 +33,7 @@ pub struct End {
 /// Checks the holds of one lock, and ends of keys.
 pub fn check(holds: &[Hold], ends: &[End]) -> Report {
     let mut report = Report::new(NAME);
-    (report.objects, report.operations) =
-        (1 + ends.len() as u64, (holds.len() + ends.len()) as u64);
+    (report.objects, report.operations) = (1 + ends.len() as u64, (holds.len() + ends.len()) as u64);
     let mut holds: Vec<&Hold> = holds.iter().collect();
     holds.sort_by_key(|hold| hold.token);
     // The last of all that holders with smaller tokens did.
@@ -45,33 +44,18 @@ pub fn check(holds: &[Hold], ends: &[End]) -> Report {
             report.violate("token twice", &object, "LEASE-5: two holders have it", &[]);
         }
         if hold.sure_ns.is_some() && sure_ns > Some(hold.from_ns) {
-            let why = format!(
-                "LEASE-4: it was held from {} ns, and a smaller one until {sure_ns:?}",
-                hold.from_ns
-            );
+            let why = format!("LEASE-4: it was held from {} ns, and a smaller one until {sure_ns:?}", hold.from_ns);
             report.violate("two holders", &object, why, &[]);
         }
-        if let Some(first) = hold
-            .writes
-            .iter()
-            .min()
-            .filter(|first| written > Some(**first))
-        {
-            let why =
-                format!("it has written at revision {first}, and a smaller one at {written:?}");
+        if let Some(first) = hold.writes.iter().min().filter(|first| written > Some(**first)) {
+            let why = format!("it has written at revision {first}, and a smaller one at {written:?}");
             report.violate("write under an old token", &object, why, &[]);
         }
-        (token, sure_ns, written) = (
-            Some(hold.token),
-            sure_ns.max(hold.sure_ns),
-            written.max(hold.writes.iter().copied().max()),
-        );
+        (token, sure_ns, written) =
+            (Some(hold.token), sure_ns.max(hold.sure_ns), written.max(hold.writes.iter().copied().max()));
     }
     for end in ends.iter().filter(|end| end.seen_ns < end.not_before_ns) {
-        let why = format!(
-            "LEASE-1: it had ended at {} ns, and was to live until {}",
-            end.seen_ns, end.not_before_ns
-        );
+        let why = format!("LEASE-1: it had ended at {} ns, and was to live until {}", end.seen_ns, end.not_before_ns);
         report.violate("early end", &end.key, why, &[]);
     }
     report
@@ -83,62 +67,15 @@ mod tests {
 
     #[test]
     fn each_planted_anomaly_is_named() {
-        let hold = |token: u64| Hold {
-            token,
-            from_ns: 10 * token,
-            sure_ns: Some(10 * token + 5),
-            writes: vec![token],
-        };
+        let hold = |token: u64| Hold { token, from_ns: 10 * token, sure_ns: Some(10 * token + 5), writes: vec![token] };
         let found = |first: Hold, ends: &[End]| {
-            check(&[hold(2), first], ends)
-                .violations
-                .first()
-                .map(|it| it.anomaly.clone())
-                .unwrap_or_default()
+            check(&[hold(2), first], ends).violations.first().map(|it| it.anomaly.clone()).unwrap_or_default()
         };
         assert_eq!(found(hold(1), &[]), "");
-        assert_eq!(
-            found(
-                Hold {
-                    sure_ns: Some(21),
-                    ..hold(1)
-                },
-                &[]
-            ),
-            "two holders"
-        );
-        assert_eq!(
-            found(
-                Hold {
-                    token: 3,
-                    ..hold(1)
-                },
-                &[]
-            ),
-            "two holders",
-            "a token that does not grow"
-        );
-        assert_eq!(
-            found(
-                Hold {
-                    writes: vec![1, 3],
-                    ..hold(1)
-                },
-                &[]
-            ),
-            "write under an old token"
-        );
+        assert_eq!(found(Hold { sure_ns: Some(21), ..hold(1) }, &[]), "two holders");
+        assert_eq!(found(Hold { token: 3, ..hold(1) }, &[]), "two holders", "a token that does not grow");
+        assert_eq!(found(Hold { writes: vec![1, 3], ..hold(1) }, &[]), "write under an old token");
         assert_eq!(found(hold(2), &[]), "token twice");
-        assert_eq!(
-            found(
-                hold(1),
-                &[End {
-                    key: "k".into(),
-                    not_before_ns: 2,
-                    seen_ns: 1
-                }]
-            ),
-            "early end"
-        );
+        assert_eq!(found(hold(1), &[End { key: "k".into(), not_before_ns: 2, seen_ns: 1 }]), "early end");
     }
 }

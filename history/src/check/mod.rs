@@ -39,10 +39,7 @@ pub enum Within {
 
 impl Default for Options {
     fn default() -> Self {
-        Options {
-            positions_max: 2_000_000,
-            revisions_grow: Within::Group,
-        }
+        Options { positions_max: 2_000_000, revisions_grow: Within::Group }
     }
 }
 
@@ -62,9 +59,5 @@ pub fn all(history: &History, options: &Options) -> Vec<Report> {
 
 /// The worst verdict of several reports.
 pub fn verdict(reports: &[Report]) -> Verdict {
-    reports
-        .iter()
-        .map(Report::verdict)
-        .max()
-        .unwrap_or(Verdict::Holds)
+    reports.iter().map(Report::verdict).max().unwrap_or(Verdict::Holds)
 }

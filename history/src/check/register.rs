@@ -58,10 +58,7 @@ impl Model for Register {
     }
 
     fn is_read(&self, step: &Step) -> bool {
-        matches!(
-            step,
-            Step::Read(_) | Step::Delete(Some(false)) | Step::Swap(_, _, Some(false))
-        )
+        matches!(step, Step::Read(_) | Step::Delete(Some(false)) | Step::Swap(_, _, Some(false)))
     }
 }
 
@@ -77,10 +74,7 @@ const OTHER: &str = "(a value that nobody read)";
 impl<'a> Values<'a> {
     /// Numbers the values that answers show or that swaps expect.
     fn new(operations: &[&'a Operation]) -> Values<'a> {
-        let mut values = Values {
-            numbers: HashMap::new(),
-            texts: vec![OTHER],
-        };
+        let mut values = Values { numbers: HashMap::new(), texts: vec![OTHER] };
         for operation in operations {
             let found = match (&operation.call, &operation.outcome) {
                 (Call::CompareAndSwap { expected, .. }, _) => expected.as_deref(),
@@ -123,12 +117,7 @@ pub fn check(history: &History, options: &Options) -> Report {
     report
 }
 
-fn check_key(
-    object: Object<'_>,
-    operations: &[&Operation],
-    options: &Options,
-    report: &mut Report,
-) {
+fn check_key(object: Object<'_>, operations: &[&Operation], options: &Options, report: &mut Report) {
     let values = Values::new(operations);
     let mut timed: Vec<Timed<Step>> = Vec::with_capacity(operations.len());
     let mut shown: Vec<&Operation> = Vec::with_capacity(operations.len());
@@ -138,24 +127,17 @@ fn check_key(
             _ => Some(operation.start_ns),
         };
         if let (Some(start), Some(step)) = (start, step(operation, &values)) {
-            timed.push(Timed {
-                start,
-                end: operation.done_ns(),
-                step,
-            });
+            timed.push(Timed { start, end: operation.done_ns(), step });
             shown.push(operation);
         }
     }
     match linearize(&Register, &timed, options.positions_max) {
         Linearization::Exists => {}
-        Linearization::GivenUp(positions) => report.undecided(
-            object,
-            format!("no order was found in {positions} positions of the search"),
-        ),
+        Linearization::GivenUp(positions) => {
+            report.undecided(object, format!("no order was found in {positions} positions of the search"))
+        }
         Linearization::Impossible(conflict) => {
-            explain(
-                object, operations, &shown, &timed, &values, &conflict, report,
-            );
+            explain(object, operations, &shown, &timed, &values, &conflict, report);
         }
     }
 }
@@ -172,9 +154,7 @@ fn step(operation: &Operation, values: &Values<'_>) -> Option<Step> {
             Some(Step::Read(value.as_deref().map(|text| values.number(text))))
         }
         (Call::Put { value, .. }, _) => Some(Step::Write(values.number(value))),
-        (Call::Delete { .. }, Some(Answer::Deleted { deleted, .. })) => {
-            Some(Step::Delete(Some(*deleted)))
-        }
+        (Call::Delete { .. }, Some(Answer::Deleted { deleted, .. })) => Some(Step::Delete(Some(*deleted))),
         (Call::Delete { .. }, None) => Some(Step::Delete(None)),
         (Call::CompareAndSwap { expected, new, .. }, answer) => {
             let succeeded = match answer {
@@ -230,10 +210,7 @@ fn explain(
                 operations.extend(writers.into_iter().take(2));
                 let mut at = known;
                 while at < operations.len() {
-                    if operations[..known]
-                        .iter()
-                        .any(|other| std::ptr::eq(*other, operations[at]))
-                    {
+                    if operations[..known].iter().any(|other| std::ptr::eq(*other, operations[at])) {
                         operations.remove(at);
                     } else {
                         at += 1;
@@ -251,9 +228,6 @@ fn explain(
             && other.end.is_none_or(|end| end >= timed[stuck].start)
             && timed[stuck].end.is_none_or(|end| other.start <= end)
     });
-    explanation += &format!(
-        "; {} operations were open at the same time, and none of them helps",
-        open.count()
-    );
+    explanation += &format!("; {} operations were open at the same time, and none of them helps", open.count());
     report.violate("not linearizable", object, explanation, &operations);
 }

@@ -27,9 +27,7 @@ pub fn check(history: &History, options: &Options) -> Report {
             check_freshness(*object, operations, &mut report);
         }
         // Only these are known to be a single key.
-        if options.revisions_grow == Within::Key
-            && matches!(object, Object::Register(_) | Object::Counter(_))
-        {
+        if options.revisions_grow == Within::Key && matches!(object, Object::Register(_) | Object::Counter(_)) {
             let observations = operations.iter().copied().filter_map(Observation::of);
             check_order(&object.to_string(), observations.collect(), &mut report);
         }
@@ -81,11 +79,7 @@ impl Observation {
 /// Checks that revisions grow in real time, and that no two writes have the same.
 pub(crate) fn check_order(group: &str, mut observations: Vec<Observation>, report: &mut Report) {
     observations.sort_unstable_by_key(|observation| observation.end_ns);
-    let mut writes: Vec<Observation> = observations
-        .iter()
-        .filter(|observation| observation.write)
-        .copied()
-        .collect();
+    let mut writes: Vec<Observation> = observations.iter().filter(|observation| observation.write).copied().collect();
     writes.sort_unstable_by_key(|observation| observation.start_ns);
     let mut ended = observations.iter().peekable();
     let mut highest: Option<&Observation> = None;
@@ -105,11 +99,7 @@ pub(crate) fn check_order(group: &str, mut observations: Vec<Observation>, repor
     writes.sort_unstable_by_key(|observation| observation.revision);
     for pair in writes.windows(2) {
         if pair[0].revision == pair[1].revision {
-            let why = format!(
-                "{} and {} have one revision",
-                pair[0].show(),
-                pair[1].show()
-            );
+            let why = format!("{} and {} have one revision", pair[0].show(), pair[1].show());
             report.violate("revision used twice", group, why, &[]);
         }
     }
@@ -121,10 +111,7 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
     // For each value, the number of writes whose revision is unknown. Each explains one revision (ONCE-1).
     let mut unnumbered: HashMap<&str, u64> = HashMap::new();
     for operation in operations {
-        let deleted = matches!(
-            operation.outcome,
-            Outcome::Ok(Answer::Deleted { deleted: true, .. })
-        );
+        let deleted = matches!(operation.outcome, Outcome::Ok(Answer::Deleted { deleted: true, .. }));
         let value = written(&operation.call).filter(|_| may_have_written(operation));
         match (operation.write_revision(), value) {
             (Some(revision), Some(value)) => {
@@ -138,50 +125,41 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
         }
     }
     for operation in operations {
-        let Outcome::Ok(Answer::Value {
-            value: Some(value),
-            revision: Some(revision),
-        }) = &operation.outcome
-        else {
+        let Outcome::Ok(Answer::Value { value: Some(value), revision: Some(revision) }) = &operation.outcome else {
             continue;
         };
         match at.get(revision) {
             Some((found, _)) if *found == Some(value.as_str()) => {}
             Some((found, other)) => {
                 let found = found.map_or("no value".to_owned(), |found| format!("'{found}'"));
-                let why = format!(
-                    "at revision {revision} it has '{value}' for one and {found} for the other"
-                );
-                report.violate(
-                    "two values at one revision",
-                    object,
-                    why,
-                    &[operation, other],
-                );
+                let why = format!("at revision {revision} it has '{value}' for one and {found} for the other");
+                report.violate("two values at one revision", object, why, &[operation, other]);
             }
-            None => match unnumbered.get_mut(value.as_str()) {
-                Some(left) if *left > 0 => {
-                    *left -= 1;
-                    at.insert(*revision, (Some(value), operation));
-                }
-                Some(_) => {
-                    let why = format!(
-                        "it shows '{value}' at revision {revision}, and every write of '{value}' has another revision, that it \
+            None => {
+                match unnumbered.get_mut(value.as_str()) {
+                    Some(left) if *left > 0 => {
+                        *left -= 1;
+                        at.insert(*revision, (Some(value), operation));
+                    }
+                    Some(_) => {
+                        let why = format!(
+                            "it shows '{value}' at revision {revision}, and every write of '{value}' has another revision, that it \
                          was told or that a read showed: one took effect twice"
-                    );
-                    let mut shown = vec![*operation];
-                    shown.extend(operations.iter().copied().filter(|operation| {
-                        written(&operation.call) == Some(value) && may_have_written(operation)
-                    }));
-                    report.violate("written twice", object, why, &shown);
+                        );
+                        let mut shown = vec![*operation];
+                        shown.extend(operations.iter().copied().filter(|operation| {
+                            written(&operation.call) == Some(value) && may_have_written(operation)
+                        }));
+                        report.violate("written twice", object, why, &shown);
+                    }
+                    None => {
+                        let why = format!(
+                            "it shows '{value}' at revision {revision}, and no write of '{value}' can have that"
+                        );
+                        report.violate("revision of no write", object, why, &[operation]);
+                    }
                 }
-                None => {
-                    let why = format!(
-                        "it shows '{value}' at revision {revision}, and no write of '{value}' can have that"
-                    );
-                    report.violate("revision of no write", object, why, &[operation]);
-                }
-            },
+            }
         }
     }
 }
@@ -197,20 +175,13 @@ fn check_freshness(object: Object<'_>, operations: &[&Operation], report: &mut R
     let mut writes = writes.into_iter().peekable();
     let mut newest: Option<(u64, &Operation)> = None;
     for operation in operations {
-        while let Some((_, revision, write)) = writes.next_if(|&(end, ..)| end < operation.start_ns)
-        {
+        while let Some((_, revision, write)) = writes.next_if(|&(end, ..)| end < operation.start_ns) {
             if newest.is_none_or(|(newest, _)| newest < revision) {
                 newest = Some((revision, write));
             }
         }
-        if let Call::Get {
-            consistency: Consistency::Linearizable,
-            ..
-        } = operation.call
-            && let Outcome::Ok(Answer::Value {
-                revision: Some(revision),
-                ..
-            }) = operation.outcome
+        if let Call::Get { consistency: Consistency::Linearizable, .. } = operation.call
+            && let Outcome::Ok(Answer::Value { revision: Some(revision), .. }) = operation.outcome
             && let Some((acknowledged, write)) = newest
             && revision < acknowledged
         {

@@ -49,12 +49,7 @@ fn check_set(object: Object<'_>, operations: &[&Operation], report: &mut Report)
                     acknowledged.push((end, *element));
                 }
             }
-            (
-                Call::SetRead { consistency, .. },
-                Outcome::Ok(Answer::Set {
-                    elements: unordered,
-                }),
-            ) => {
+            (Call::SetRead { consistency, .. }, Outcome::Ok(Answer::Set { elements: unordered })) => {
                 let mut elements = unordered.clone();
                 elements.sort_unstable();
                 if let Some(pair) = elements.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -62,11 +57,7 @@ fn check_set(object: Object<'_>, operations: &[&Operation], report: &mut Report)
                     report.violate("duplicate", object, why, &[operation]);
                     elements.dedup();
                 }
-                reads.push(Read {
-                    operation,
-                    elements,
-                    shown_until: consistency.shown_until(operation.start_ns),
-                });
+                reads.push(Read { operation, elements, shown_until: consistency.shown_until(operation.start_ns) });
             }
             _ => {}
         }
@@ -81,12 +72,7 @@ fn check_set(object: Object<'_>, operations: &[&Operation], report: &mut Report)
 }
 
 /// Checks that each element of a read was added by an operation that can have taken effect.
-fn check_sources(
-    object: Object<'_>,
-    read: &Read<'_>,
-    adds: &HashMap<u64, &Operation>,
-    report: &mut Report,
-) {
+fn check_sources(object: Object<'_>, read: &Read<'_>, adds: &HashMap<u64, &Operation>, report: &mut Report) {
     for element in &read.elements {
         let Some(add) = adds.get(element) else {
             let why = format!("{element} is in the set and nobody ever added it");
@@ -111,11 +97,7 @@ fn check_losses(
     acknowledged: &[(u64, u64)],
     report: &mut Report,
 ) {
-    let newest = read
-        .elements
-        .iter()
-        .filter_map(|element| adds.get(element))
-        .max_by_key(|add| add.start_ns);
+    let newest = read.elements.iter().filter_map(|element| adds.get(element)).max_by_key(|add| add.start_ns);
     let moment = read.shown_until.max(newest.map(|add| add.start_ns));
     let Some(moment) = moment else {
         return;
@@ -138,9 +120,7 @@ fn check_losses(
                 "{element}{more} is not in the set, though its add was acknowledged before the add of something that is began"
             )
         }
-        _ => format!(
-            "{element}{more} is not in the set, though its add was acknowledged early enough for this read"
-        ),
+        _ => format!("{element}{more} is not in the set, though its add was acknowledged early enough for this read"),
     };
     report.violate("lost element", object, why, &operations);
 }
@@ -153,9 +133,7 @@ fn check_forks(object: Object<'_>, reads: &mut [Read<'_>], report: &mut Report) 
         if let Some(element) = first_missing(&small.elements, &large.elements) {
             let other = first_missing(&large.elements, &small.elements);
             let why = match other {
-                Some(other) => format!(
-                    "one read has {element} without {other}, the other {other} without {element}"
-                ),
+                Some(other) => format!("one read has {element} without {other}, the other {other} without {element}"),
                 None => format!("{element} is in one read and not in the other, which is as large"),
             };
             report.violate("fork", object, why, &[small.operation, large.operation]);
@@ -167,17 +145,12 @@ fn check_forks(object: Object<'_>, reads: &mut [Read<'_>], report: &mut Report) 
 fn check_order(object: Object<'_>, reads: &[Read<'_>], report: &mut Report) {
     let mut by_end: Vec<&Read<'_>> = reads.iter().collect();
     by_end.sort_by_key(|read| read.operation.end_ns);
-    let mut by_start: Vec<&Read<'_>> = reads
-        .iter()
-        .filter(|read| read.shown_until.is_some())
-        .collect();
+    let mut by_start: Vec<&Read<'_>> = reads.iter().filter(|read| read.shown_until.is_some()).collect();
     by_start.sort_by_key(|read| read.shown_until);
     let mut ended = by_end.into_iter().peekable();
     let mut largest: Option<&Read<'_>> = None;
     for read in by_start {
-        while let Some(earlier) =
-            ended.next_if(|earlier| earlier.operation.end_ns < read.shown_until)
-        {
+        while let Some(earlier) = ended.next_if(|earlier| earlier.operation.end_ns < read.shown_until) {
             if largest.is_none_or(|largest| largest.elements.len() < earlier.elements.len()) {
                 largest = Some(earlier);
             }

@@ -23,27 +23,16 @@ pub(super) fn written(call: &Call) -> Option<&str> {
 
 /// Whether the operation can have written its value, according to its outcome.
 pub(super) fn may_have_written(operation: &Operation) -> bool {
-    !matches!(
-        operation.outcome,
-        Outcome::Failed(_)
-            | Outcome::Ok(Answer::Swapped {
-                succeeded: false,
-                ..
-            })
-    )
+    !matches!(operation.outcome, Outcome::Failed(_) | Outcome::Ok(Answer::Swapped { succeeded: false, .. }))
 }
 
 /// Finds the operations that can have written the value that `seen` has read, among `all` on its key.
 pub(super) fn source<'a>(text: &str, seen: &Operation, all: &[&'a Operation]) -> Source<'a> {
-    let tried: Vec<&'a Operation> = all
-        .iter()
-        .copied()
-        .filter(|operation| written(&operation.call) == Some(text))
-        .collect();
-    let (possible, never): (Vec<&Operation>, Vec<&Operation>) =
-        tried.into_iter().partition(|tried| {
-            may_have_written(tried) && seen.end_ns.is_none_or(|end| tried.start_ns <= end)
-        });
+    let tried: Vec<&'a Operation> =
+        all.iter().copied().filter(|operation| written(&operation.call) == Some(text)).collect();
+    let (possible, never): (Vec<&Operation>, Vec<&Operation>) = tried
+        .into_iter()
+        .partition(|tried| may_have_written(tried) && seen.end_ns.is_none_or(|end| tried.start_ns <= end));
     match (possible.is_empty(), never.is_empty()) {
         (false, _) => Source::Possible(possible),
         (true, false) => Source::Never(never),
@@ -53,22 +42,14 @@ pub(super) fn source<'a>(text: &str, seen: &Operation, all: &[&'a Operation]) ->
 
 impl Source<'_> {
     /// Reports a value that no operation can have written; does nothing if one can.
-    pub(super) fn violate(
-        self,
-        object: Object<'_>,
-        text: &str,
-        seen: &Operation,
-        report: &mut Report,
-    ) {
+    pub(super) fn violate(self, object: Object<'_>, text: &str, seen: &Operation, report: &mut Report) {
         match self {
             Source::Nowhere => {
                 let why = format!("it saw '{text}', which nobody ever wrote");
                 report.violate("value from nowhere", object, why, &[seen]);
             }
             Source::Never(writers) => {
-                let why = format!(
-                    "it saw '{text}', and each write of that failed or began only after the answer"
-                );
+                let why = format!("it saw '{text}', and each write of that failed or began only after the answer");
                 let operations: Vec<&Operation> = [seen].into_iter().chain(writers).collect();
                 report.violate("dirty read", object, why, &operations);
             }

@@ -33,43 +33,25 @@ impl Anomaly {
                 !call.is_read() && !matches!(call, Call::BankOpen { .. })
             }
             Anomaly::Twice => {
-                matches!(
-                    call,
-                    Call::Increment { .. }
-                        | Call::Transfer { .. }
-                        | Call::Lists(_)
-                        | Call::Put { .. }
-                ) && !call.is_read()
+                matches!(call, Call::Increment { .. } | Call::Transfer { .. } | Call::Lists(_) | Call::Put { .. })
+                    && !call.is_read()
             }
             Anomaly::StaleRead => {
                 call.is_read()
                     && !matches!(
                         call,
-                        Call::Get {
-                            consistency: Consistency::Stale | Consistency::At(_),
-                            ..
-                        } | Call::SetRead {
-                            consistency: Consistency::Stale,
-                            ..
-                        } | Call::CounterRead {
-                            consistency: Consistency::Stale,
-                            ..
-                        } | Call::BankRead {
-                            consistency: Consistency::Stale,
-                            ..
-                        }
+                        Call::Get { consistency: Consistency::Stale | Consistency::At(_), .. }
+                            | Call::SetRead { consistency: Consistency::Stale, .. }
+                            | Call::CounterRead { consistency: Consistency::Stale, .. }
+                            | Call::BankRead { consistency: Consistency::Stale, .. }
                     )
             }
             Anomaly::BlindSwap => matches!(call, Call::CompareAndSwap { .. }),
             Anomaly::LostUpdate => matches!(call, Call::Lists(_)) && !call.is_read(),
             Anomaly::HalfTransfer => matches!(call, Call::Transfer { .. }),
-            Anomaly::Uncommitted => matches!(
-                call,
-                Call::Get {
-                    consistency: Consistency::Stale | Consistency::At(_),
-                    ..
-                }
-            ),
+            Anomaly::Uncommitted => {
+                matches!(call, Call::Get { consistency: Consistency::Stale | Consistency::At(_), .. })
+            }
         }
     }
 }

@@ -30,10 +30,7 @@ impl Generator {
                 let key = format!("key-{object}");
                 match self.random.below(10) {
                     0..4 => Call::Get { key, consistency },
-                    4..7 => Call::Put {
-                        key,
-                        value: format!("v{unique}"),
-                    },
+                    4..7 => Call::Put { key, value: format!("v{unique}") },
                     7 => Call::Delete { key },
                     _ => Call::CompareAndSwap {
                         expected: self.store.some_value(&key, &mut self.random),
@@ -45,15 +42,9 @@ impl Generator {
             Kind::Set => {
                 let set = format!("set-{object}");
                 if self.random.below(2) == 0 {
-                    Call::SetAdd {
-                        set,
-                        element: unique,
-                    }
+                    Call::SetAdd { set, element: unique }
                 } else {
-                    Call::SetRead {
-                        set,
-                        consistency: simple,
-                    }
+                    Call::SetRead { set, consistency: simple }
                 }
             }
             Kind::Lists => {
@@ -62,10 +53,7 @@ impl Generator {
                 let steps = (0..steps).map(|at| {
                     let key = format!("list-{}", first + self.random.below(self.plan.objects * 4));
                     if self.random.below(2) == 0 {
-                        Micro::Append {
-                            key,
-                            element: unique * 8 + at,
-                        }
+                        Micro::Append { key, element: unique * 8 + at }
                     } else {
                         Micro::Read { key }
                     }
@@ -75,25 +63,16 @@ impl Generator {
             Kind::Counter => {
                 let counter = format!("counter-{object}");
                 if self.random.below(2) == 0 {
-                    Call::Increment {
-                        counter,
-                        amount: 1 + self.random.below(3),
-                    }
+                    Call::Increment { counter, amount: 1 + self.random.below(3) }
                 } else {
-                    Call::CounterRead {
-                        counter,
-                        consistency: simple,
-                    }
+                    Call::CounterRead { counter, consistency: simple }
                 }
             }
             Kind::Bank => {
                 let bank = format!("bank-{object}");
                 if self.store.opens(&bank) {
                     let accounts = (0..4).map(|account| (format!("account-{account}"), 50));
-                    return Call::BankOpen {
-                        bank,
-                        accounts: BTreeMap::from_iter(accounts),
-                    };
+                    return Call::BankOpen { bank, accounts: BTreeMap::from_iter(accounts) };
                 }
                 if self.random.below(2) == 0 {
                     let from = self.random.below(4);
@@ -105,10 +84,7 @@ impl Generator {
                         amount: 1 + i64::try_from(self.random.below(30)).unwrap_or(0),
                     }
                 } else {
-                    Call::BankRead {
-                        bank,
-                        consistency: simple,
-                    }
+                    Call::BankRead { bank, consistency: simple }
                 }
             }
         }

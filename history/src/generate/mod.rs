@@ -34,13 +34,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds.
-    pub const ALL: [Kind; 5] = [
-        Kind::Register,
-        Kind::Set,
-        Kind::Lists,
-        Kind::Counter,
-        Kind::Bank,
-    ];
+    pub const ALL: [Kind; 5] = [Kind::Register, Kind::Set, Kind::Lists, Kind::Counter, Kind::Bank];
 }
 
 /// Parameters of a history.
@@ -213,11 +207,7 @@ impl Generator {
             Fate::Fails | Fate::Never => self.schedule(end, Event::Answer(id)),
         }
         let pause = self.random.below(20);
-        let next = if fate == Fate::Done {
-            effect.max(end)
-        } else {
-            end
-        };
+        let next = if fate == Fate::Done { effect.max(end) } else { end };
         self.schedule(next + 1 + pause, Event::Call(client));
         if fate == Fate::Fails && self.is_affected(Anomaly::FailedWrite, id) {
             self.copy_later(effect, id);
@@ -233,14 +223,12 @@ impl Generator {
 
     /// Schedules a copy of an operation that takes effect at `at`, whether the operation itself does or not.
     fn copy_later(&mut self, at: u64, id: usize) {
-        let copy = self.running[id - self.first]
-            .as_ref()
-            .map(|running| Running {
-                operation: running.operation.clone(),
-                fate: Fate::Never,
-                answer: None,
-                answered: false,
-            });
+        let copy = self.running[id - self.first].as_ref().map(|running| Running {
+            operation: running.operation.clone(),
+            fate: Fate::Never,
+            answer: None,
+            answered: false,
+        });
         let copied = self.first + self.running.len();
         self.running.push_back(copy);
         self.schedule(at, Event::Repeat(copied));
@@ -249,15 +237,8 @@ impl Generator {
     /// Whether the store has this anomaly, and it affects this operation.
     fn is_affected(&mut self, anomaly: Anomaly, id: usize) -> bool {
         let can_affect = self.plan.anomaly == Some(anomaly)
-            && self.running[id - self.first]
-                .as_ref()
-                .is_some_and(|running| anomaly.affects(&running.operation.call));
-        let is_affected = can_affect
-            && self.random.below(if anomaly == Anomaly::FailedWrite {
-                2
-            } else {
-                50
-            }) == 0;
+            && self.running[id - self.first].as_ref().is_some_and(|running| anomaly.affects(&running.operation.call));
+        let is_affected = can_affect && self.random.below(if anomaly == Anomaly::FailedWrite { 2 } else { 50 }) == 0;
         self.planted += u64::from(is_affected);
         is_affected
     }
@@ -272,10 +253,7 @@ impl Generator {
             return;
         };
         let answer = match anomaly {
-            Some(anomaly) => {
-                self.store
-                    .apply_faulty(&running.operation.call, anomaly, &mut self.random)
-            }
+            Some(anomaly) => self.store.apply_faulty(&running.operation.call, anomaly, &mut self.random),
             None => self.store.apply(&running.operation.call, &mut self.random),
         };
         running.answer = Some(answer);

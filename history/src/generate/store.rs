@@ -25,10 +25,7 @@ pub(super) struct Store {
 /// How many versions of sets, lists, counters and banks are kept, for reads of the past.
 const VERSIONS_KEPT: usize = 6;
 
-fn versions<'a, T: Default>(
-    of: &'a mut HashMap<String, Versions<T>>,
-    name: &str,
-) -> &'a mut Versions<T> {
+fn versions<'a, T: Default>(of: &'a mut HashMap<String, Versions<T>>, name: &str) -> &'a mut Versions<T> {
     if !of.contains_key(name) {
         of.insert(name.to_owned(), vec![(0, T::default())]);
     }
@@ -36,9 +33,7 @@ fn versions<'a, T: Default>(
 }
 
 fn newest<'a, T: Default>(of: &'a mut HashMap<String, Versions<T>>, name: &str) -> &'a (u64, T) {
-    versions(of, name)
-        .last()
-        .expect("it has a version from the start")
+    versions(of, name).last().expect("it has a version from the start")
 }
 
 fn push<T: Default>(of: &mut HashMap<String, Versions<T>>, name: &str, revision: u64, new: T) {
@@ -108,31 +103,23 @@ impl Store {
                     }
                     _ => behind(versions, back),
                 };
-                Answer::Value {
-                    value: value.clone(),
-                    revision: value.is_some().then_some(*revision),
-                }
+                Answer::Value { value: value.clone(), revision: value.is_some().then_some(*revision) }
             }
-            Call::SetRead { set, .. } => Answer::Set {
-                elements: behind(versions(&mut self.sets, set), back).1.clone(),
-            },
-            Call::CounterRead { counter, .. } => Answer::Count {
-                value: behind(versions(&mut self.counters, counter), back).1,
-            },
-            Call::BankRead { bank, .. } => Answer::Accounts {
-                balances: behind(versions(&mut self.banks, bank), back).1.clone(),
-            },
+            Call::SetRead { set, .. } => {
+                Answer::Set { elements: behind(versions(&mut self.sets, set), back).1.clone() }
+            }
+            Call::CounterRead { counter, .. } => {
+                Answer::Count { value: behind(versions(&mut self.counters, counter), back).1 }
+            }
+            Call::BankRead { bank, .. } => {
+                Answer::Accounts { balances: behind(versions(&mut self.banks, bank), back).1.clone() }
+            }
             Call::Lists(steps) => {
                 let results = steps.iter().map(|step| match step {
-                    Micro::Read { key } => {
-                        Some(behind(versions(&mut self.lists, key), back).1.clone())
-                    }
+                    Micro::Read { key } => Some(behind(versions(&mut self.lists, key), back).1.clone()),
                     Micro::Append { .. } => None,
                 });
-                Answer::Lists {
-                    results: results.collect(),
-                    revision: None,
-                }
+                Answer::Lists { results: results.collect(), revision: None }
             }
             _ => Answer::Written { revision: None },
         }
@@ -150,20 +137,14 @@ impl Store {
                 if deleted {
                     versions(&mut self.registers, key).push((revision, None));
                 }
-                Answer::Deleted {
-                    deleted,
-                    revision: returned.filter(|_| deleted),
-                }
+                Answer::Deleted { deleted, revision: returned.filter(|_| deleted) }
             }
             Call::CompareAndSwap { key, expected, new } => {
                 let succeeded = newest(&mut self.registers, key).1 == *expected;
                 if succeeded {
                     versions(&mut self.registers, key).push((revision, Some(new.clone())));
                 }
-                Answer::Swapped {
-                    succeeded,
-                    revision: returned,
-                }
+                Answer::Swapped { succeeded, revision: returned }
             }
             Call::SetAdd { set, element } => {
                 let mut elements = newest(&mut self.sets, set).1.clone();
@@ -174,21 +155,13 @@ impl Store {
             Call::Increment { counter, amount } => {
                 let value = newest(&mut self.counters, counter).1 + amount;
                 push(&mut self.counters, counter, revision, value);
-                Answer::Incremented {
-                    value: Some(value),
-                    revision: returned,
-                }
+                Answer::Incremented { value: Some(value), revision: returned }
             }
             Call::BankOpen { bank, accounts } => {
                 push(&mut self.banks, bank, revision, accounts.clone());
                 Answer::Written { revision: returned }
             }
-            Call::Transfer {
-                bank,
-                from,
-                to,
-                amount,
-            } => {
+            Call::Transfer { bank, from, to, amount } => {
                 let mut accounts = newest(&mut self.banks, bank).1.clone();
                 if accounts.get(from).is_none_or(|balance| balance < amount) {
                     return Answer::Accounts { balances: accounts };
@@ -198,10 +171,7 @@ impl Store {
                 push(&mut self.banks, bank, revision, accounts);
                 Answer::Written { revision: returned }
             }
-            Call::Lists(steps) => Answer::Lists {
-                results: self.transact(steps, revision, 0),
-                revision: returned,
-            },
+            Call::Lists(steps) => Answer::Lists { results: self.transact(steps, revision, 0), revision: returned },
             _ => Answer::Written { revision: returned },
         }
     }
@@ -212,9 +182,7 @@ impl Store {
         let mut results = Vec::new();
         for step in steps {
             let (Micro::Append { key, .. } | Micro::Read { key }) = step;
-            let now = changed
-                .entry(key)
-                .or_insert_with(|| behind(versions(&mut self.lists, key), back).1.clone());
+            let now = changed.entry(key).or_insert_with(|| behind(versions(&mut self.lists, key), back).1.clone());
             results.push(match step {
                 Micro::Append { element, .. } => {
                     now.push(*element);
@@ -232,43 +200,23 @@ impl Store {
     }
 
     /// Applies a call with an anomaly.
-    pub(super) fn apply_faulty(
-        &mut self,
-        call: &Call,
-        anomaly: Anomaly,
-        random: &mut Random,
-    ) -> Answer {
+    pub(super) fn apply_faulty(&mut self, call: &Call, anomaly: Anomaly, random: &mut Random) -> Answer {
         match (anomaly, call) {
             (Anomaly::StaleRead, _) => self.read(call, 1 + random.below(3)),
-            (Anomaly::Uncommitted, Call::Get { .. }) => Answer::Value {
-                value: Some(format!("never-{}", random.below(1 << 30))),
-                revision: Some(self.revision),
-            },
+            (Anomaly::Uncommitted, Call::Get { .. }) => {
+                Answer::Value { value: Some(format!("never-{}", random.below(1 << 30))), revision: Some(self.revision) }
+            }
             (Anomaly::BlindSwap, Call::CompareAndSwap { key, new, .. }) => {
                 self.revision += 1;
-                let put = Call::Put {
-                    key: key.clone(),
-                    value: new.clone(),
-                };
+                let put = Call::Put { key: key.clone(), value: new.clone() };
                 self.write(&put, self.revision);
-                Answer::Swapped {
-                    succeeded: true,
-                    revision: Some(self.revision),
-                }
+                Answer::Swapped { succeeded: true, revision: Some(self.revision) }
             }
             (Anomaly::LostUpdate, Call::Lists(steps)) => {
                 self.revision += 1;
-                Answer::Lists {
-                    results: self.transact(steps, self.revision, 1),
-                    revision: Some(self.revision),
-                }
+                Answer::Lists { results: self.transact(steps, self.revision, 1), revision: Some(self.revision) }
             }
-            (
-                Anomaly::HalfTransfer,
-                Call::Transfer {
-                    bank, to, amount, ..
-                },
-            ) => {
+            (Anomaly::HalfTransfer, Call::Transfer { bank, to, amount, .. }) => {
                 let answer = self.apply(call, random);
                 if matches!(answer, Answer::Written { .. }) {
                     let (revision, mut accounts) = newest(&mut self.banks, bank).clone();

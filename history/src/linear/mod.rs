@@ -71,10 +71,6 @@ pub struct Conflict<State> {
 }
 
 /// Looks for an order of `operations`, visiting at most `positions_max` positions.
-pub fn linearize<M: Model>(
-    model: &M,
-    operations: &[Timed<M::Step>],
-    positions_max: usize,
-) -> Linearization<M::State> {
+pub fn linearize<M: Model>(model: &M, operations: &[Timed<M::Step>], positions_max: usize) -> Linearization<M::State> {
     search::Search::new(model, operations, positions_max).run()
 }

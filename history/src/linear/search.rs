@@ -61,11 +61,7 @@ impl<'a, M: Model> Search<'a, M> {
         let mut order: Vec<usize> = (0..given.len()).collect();
         order.sort_by_key(|&index| {
             let operation = &given[index];
-            (
-                operation.end.is_none(),
-                operation.end.unwrap_or(operation.start),
-                operation.start,
-            )
+            (operation.end.is_none(), operation.end.unwrap_or(operation.start), operation.start)
         });
         let operations: Vec<&Timed<M::Step>> = order.iter().map(|&index| &given[index]).collect();
         let returning = operations.partition_point(|operation| operation.end.is_some());
@@ -101,8 +97,7 @@ impl<'a, M: Model> Search<'a, M> {
             running.retain(|&other| other as usize > index);
             self.concurrent.push(running.clone());
             let never = &self.operations[self.returning..];
-            self.open
-                .push(never.partition_point(|operation| operation.start <= now));
+            self.open.push(never.partition_point(|operation| operation.start <= now));
         }
     }
 
@@ -117,12 +112,7 @@ impl<'a, M: Model> Search<'a, M> {
     }
 
     pub(super) fn run(mut self) -> Linearization<M::State> {
-        let start = Position {
-            returned: 0,
-            placed: Vec::new(),
-            state: self.model.initial(),
-            unjustified: None,
-        };
+        let start = Position { returned: 0, placed: Vec::new(), state: self.model.initial(), unjustified: None };
         let mut stack: Vec<Frame<M::State>> = Vec::new();
         let mut furthest = 0;
         let mut stuck: Option<Conflict<M::State>> = None;
@@ -176,10 +166,7 @@ impl<'a, M: Model> Search<'a, M> {
             return false;
         }
         if frame.position.unjustified.is_some() {
-            let justified = Position {
-                unjustified: None,
-                ..frame.position.clone()
-            };
+            let justified = Position { unjustified: None, ..frame.position.clone() };
             if self.visited.get(&justified).is_some_and(less) {
                 return false;
             }
@@ -202,11 +189,7 @@ impl<'a, M: Model> Search<'a, M> {
             .map(|&index| self.given[index as usize])
             .collect();
         order.reverse();
-        Some(Conflict {
-            stuck: self.given[position.returned as usize],
-            order,
-            state: position.state.clone(),
-        })
+        Some(Conflict { stuck: self.given[position.returned as usize], order, state: position.state.clone() })
     }
 
     /// The operations that can be linearized next: those that can change the state and whose answer fits.
@@ -222,9 +205,7 @@ impl<'a, M: Model> Search<'a, M> {
             .filter(|other| position.placed.binary_search(other).is_err())
             .filter(|other| frame.taken.binary_search(other).is_err())
             .filter(|&other| {
-                let twin = (other as usize)
-                    .checked_sub(self.returning)
-                    .and_then(|never| self.twins[never]);
+                let twin = (other as usize).checked_sub(self.returning).and_then(|never| self.twins[never]);
                 twin.is_none_or(|twin| frame.taken.binary_search(&twin).is_ok())
             })
             .filter(|&other| !self.model.is_read(&self.operations[other as usize].step))
@@ -260,14 +241,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
         let never_returns = choice as usize >= self.returning;
         let (mut placed, mut taken) = (before.placed.clone(), from.taken.clone());
-        insert(
-            if never_returns {
-                &mut taken
-            } else {
-                &mut placed
-            },
-            choice,
-        );
+        insert(if never_returns { &mut taken } else { &mut placed }, choice);
         let position = Position {
             returned: before.returned,
             placed,
@@ -278,18 +252,10 @@ impl<'a, M: Model> Search<'a, M> {
     }
 
     /// Linearizes every read whose answer fits, and moves on past the returns of linearized operations.
-    fn settle(
-        &self,
-        mut position: Position<M::State>,
-        taken: Vec<u32>,
-        mut chosen: Vec<u32>,
-    ) -> Frame<M::State> {
+    fn settle(&self, mut position: Position<M::State>, taken: Vec<u32>, mut chosen: Vec<u32>) -> Frame<M::State> {
         while (position.returned as usize) < self.returning {
             let index = position.returned as usize;
-            for other in [position.returned]
-                .into_iter()
-                .chain(self.concurrent[index].iter().copied())
-            {
+            for other in [position.returned].into_iter().chain(self.concurrent[index].iter().copied()) {
                 let step = &self.operations[other as usize].step;
                 if position.placed.binary_search(&other).is_ok()
                     || self.model.apply(&position.state, step).as_ref() != Some(&position.state)
@@ -311,12 +277,7 @@ impl<'a, M: Model> Search<'a, M> {
             position.placed.remove(found);
             position.returned += 1;
         }
-        Frame {
-            position,
-            taken,
-            chosen,
-            options: None,
-        }
+        Frame { position, taken, chosen, options: None }
     }
 }
 

@@ -11,13 +11,7 @@ fn checked(pause: u64, second: u64, shown: &str, revision: u64) -> Report {
     let operations: Vec<Operation> = vec![
         done(1, 0, 10, put("k", "old"), unknown()),
         ok(2, begins, begins + 5, put("k", "new"), written(second)),
-        ok(
-            3,
-            begins + 10,
-            begins + 20,
-            get("k"),
-            value(Some(shown), Some(revision)),
-        ),
+        ok(3, begins + 10, begins + 20, get("k"), value(Some(shown), Some(revision))),
     ];
     check(&history(operations))
 }
@@ -39,20 +33,8 @@ fn late_of_all_later_writes_the_lowest_revision_counts() {
         done(1, 0, 10, put("k", "old"), unknown()),
         ok(2, after, after + 5, put("k", "a"), written(5)),
         ok(2, after + 10, after + 15, put("k", "b"), written(8)),
-        ok(
-            2,
-            after + 20,
-            after + 25,
-            get("k"),
-            value(Some("old"), Some(6)),
-        ),
-        ok(
-            2,
-            after + 30,
-            after + 35,
-            get("k"),
-            value(Some("old"), Some(6)),
-        ),
+        ok(2, after + 20, after + 25, get("k"), value(Some("old"), Some(6))),
+        ok(2, after + 30, after + 35, get("k"), value(Some("old"), Some(6))),
     ];
     let report = check(&history(operations));
     finds(&report, "late write", 3);

@@ -11,21 +11,14 @@ const RECENT: Consistency = Consistency::MaxStalenessMs(2);
 
 /// A write that is acknowledged after 1 ms, and a read, which begins after so many.
 fn read_after(ms: u64, write: (Call, Answer), read: (Call, Answer)) -> Vec<Operation> {
-    vec![
-        ok(1, 0, MS, write.0, write.1),
-        ok(2, ms * MS, ms * MS + 1, read.0, read.1),
-    ]
+    vec![ok(1, 0, MS, write.0, write.1), ok(2, ms * MS, ms * MS + 1, read.0, read.1)]
 }
 
 #[test]
 fn what_is_older_than_allowed_is_found() {
     let register = |ms| {
         let write = (put("k", "a"), written(1));
-        registers(read_after(
-            ms,
-            write,
-            (get_at("k", RECENT), value(None, None)),
-        ))
+        registers(read_after(ms, write, (get_at("k", RECENT), value(None, None))))
     };
     holds(&register(2));
     finds(&register(4), "not linearizable", 2);
@@ -46,14 +39,8 @@ fn what_is_older_than_allowed_is_found() {
     let bank = |ms| {
         let bank = || "b".to_owned();
         let accounts = BTreeMap::from([("x".to_owned(), 1)]);
-        let open = Call::BankOpen {
-            bank: bank(),
-            accounts,
-        };
-        let read = Call::BankRead {
-            bank: bank(),
-            consistency: RECENT,
-        };
+        let open = Call::BankOpen { bank: bank(), accounts };
+        let read = Call::BankRead { bank: bank(), consistency: RECENT };
         let balances = BTreeMap::new();
         let read = (read, Answer::Accounts { balances });
         bank::check(&history(read_after(ms, (open, written(1)), read)))

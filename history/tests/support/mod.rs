@@ -13,14 +13,7 @@ pub fn ok(process: u64, start_ns: u64, end_ns: u64, call: Call, answer: Answer) 
 
 /// An operation with any outcome.
 pub fn done(process: u64, start_ns: u64, end_ns: u64, call: Call, outcome: Outcome) -> Operation {
-    Operation {
-        process,
-        node: "node-1".to_owned(),
-        start_ns,
-        end_ns: Some(end_ns),
-        call,
-        outcome,
-    }
+    Operation { process, node: "node-1".to_owned(), start_ns, end_ns: Some(end_ns), call, outcome }
 }
 
 pub fn failed() -> Outcome {
@@ -36,74 +29,44 @@ pub fn history(operations: Vec<Operation>) -> History {
 }
 
 pub fn get(key: &str) -> Call {
-    Call::Get {
-        key: key.to_owned(),
-        consistency: Consistency::Linearizable,
-    }
+    Call::Get { key: key.to_owned(), consistency: Consistency::Linearizable }
 }
 
 pub fn get_at(key: &str, consistency: Consistency) -> Call {
-    Call::Get {
-        key: key.to_owned(),
-        consistency,
-    }
+    Call::Get { key: key.to_owned(), consistency }
 }
 
 pub fn put(key: &str, value: &str) -> Call {
-    Call::Put {
-        key: key.to_owned(),
-        value: value.to_owned(),
-    }
+    Call::Put { key: key.to_owned(), value: value.to_owned() }
 }
 
 pub fn swap(key: &str, expected: Option<&str>, new: &str) -> Call {
-    Call::CompareAndSwap {
-        key: key.to_owned(),
-        expected: expected.map(str::to_owned),
-        new: new.to_owned(),
-    }
+    Call::CompareAndSwap { key: key.to_owned(), expected: expected.map(str::to_owned), new: new.to_owned() }
 }
 
 pub fn value(value: Option<&str>, revision: Option<u64>) -> Answer {
-    Answer::Value {
-        value: value.map(str::to_owned),
-        revision,
-    }
+    Answer::Value { value: value.map(str::to_owned), revision }
 }
 
 pub fn written(revision: u64) -> Answer {
-    Answer::Written {
-        revision: Some(revision),
-    }
+    Answer::Written { revision: Some(revision) }
 }
 
 pub fn append(key: &str, element: u64) -> Micro {
-    Micro::Append {
-        key: key.to_owned(),
-        element,
-    }
+    Micro::Append { key: key.to_owned(), element }
 }
 
 pub fn read(key: &str) -> Micro {
-    Micro::Read {
-        key: key.to_owned(),
-    }
+    Micro::Read { key: key.to_owned() }
 }
 
 pub fn lists(results: Vec<Option<Vec<u64>>>) -> Answer {
-    Answer::Lists {
-        results,
-        revision: None,
-    }
+    Answer::Lists { results, revision: None }
 }
 
 /// Asserts that a report has this anomaly, with `shown` operations.
 pub fn finds(report: &Report, anomaly: &str, shown: usize) {
-    let found: Vec<_> = report
-        .violations
-        .iter()
-        .map(|v| (v.anomaly.as_str(), v.operations.len()))
-        .collect();
+    let found: Vec<_> = report.violations.iter().map(|v| (v.anomaly.as_str(), v.operations.len())).collect();
     assert!(
         found.contains(&(anomaly, shown)),
         "{anomaly} with {shown} operations was to be found in {}, and found was {found:?}: {report:#?}",
@@ -132,19 +95,13 @@ impl Sequential {
                 self.registers.insert(key.clone(), value.clone());
                 Answer::Written { revision }
             }
-            Call::Delete { key } => Answer::Deleted {
-                deleted: self.registers.remove(key).is_some(),
-                revision,
-            },
+            Call::Delete { key } => Answer::Deleted { deleted: self.registers.remove(key).is_some(), revision },
             Call::CompareAndSwap { key, expected, new } => {
                 let succeeded = self.registers.get(key) == expected.as_ref();
                 if succeeded {
                     self.registers.insert(key.clone(), new.clone());
                 }
-                Answer::Swapped {
-                    succeeded,
-                    revision,
-                }
+                Answer::Swapped { succeeded, revision }
             }
             Call::Lists(steps) => {
                 let mut results = Vec::new();
@@ -154,9 +111,7 @@ impl Sequential {
                             self.lists.entry(key.clone()).or_default().push(*element);
                             None
                         }
-                        Micro::Read { key } => {
-                            Some(self.lists.get(key).cloned().unwrap_or_default())
-                        }
+                        Micro::Read { key } => Some(self.lists.get(key).cloned().unwrap_or_default()),
                     });
                 }
                 Answer::Lists { results, revision }
@@ -167,51 +122,37 @@ impl Sequential {
                 elements.sort_unstable();
                 Answer::Written { revision }
             }
-            Call::SetRead { set, .. } => Answer::Set {
-                elements: self.sets.get(set).cloned().unwrap_or_default(),
-            },
+            Call::SetRead { set, .. } => Answer::Set { elements: self.sets.get(set).cloned().unwrap_or_default() },
             Call::Increment { counter, amount } => {
                 let value = self.counters.entry(counter.clone()).or_default();
                 *value += amount;
-                Answer::Incremented {
-                    value: Some(*value),
-                    revision,
-                }
+                Answer::Incremented { value: Some(*value), revision }
             }
-            Call::CounterRead { counter, .. } => Answer::Count {
-                value: self.counters.get(counter).copied().unwrap_or_default(),
-            },
+            Call::CounterRead { counter, .. } => {
+                Answer::Count { value: self.counters.get(counter).copied().unwrap_or_default() }
+            }
             Call::BankOpen { bank, accounts } => {
                 self.banks.insert(bank.clone(), accounts.clone());
                 Answer::Written { revision }
             }
-            Call::Transfer {
-                bank,
-                from,
-                to,
-                amount,
-            } => {
+            Call::Transfer { bank, from, to, amount } => {
                 let accounts = self.banks.get_mut(bank)?;
-                let payer = accounts
-                    .get_mut(from)
-                    .filter(|balance| **balance >= *amount)?;
+                let payer = accounts.get_mut(from).filter(|balance| **balance >= *amount)?;
                 *payer -= amount;
                 *accounts.get_mut(to)? += amount;
                 Answer::Written { revision }
             }
-            Call::BankRead { bank, .. } => Answer::Accounts {
-                balances: self.banks.get(bank).cloned().unwrap_or_default(),
-            },
+            Call::BankRead { bank, .. } => {
+                Answer::Accounts { balances: self.banks.get(bank).cloned().unwrap_or_default() }
+            }
         })
     }
 }
 
 /// Whether some order of the operations keeps real time and explains every answer, found by trying all.
 pub fn has_an_order(operations: &[Operation]) -> bool {
-    let left: Vec<&Operation> = operations
-        .iter()
-        .filter(|operation| !matches!(operation.outcome, Outcome::Failed(_)))
-        .collect();
+    let left: Vec<&Operation> =
+        operations.iter().filter(|operation| !matches!(operation.outcome, Outcome::Failed(_))).collect();
     search(&left, &Sequential::default())
 }
 
@@ -222,9 +163,7 @@ fn search(left: &[&Operation], state: &Sequential) -> bool {
     }
     (0..left.len()).any(|at| {
         let next = left[at];
-        let too_early = left
-            .iter()
-            .any(|other| other.done_ns().is_some_and(|end| end < next.start_ns));
+        let too_early = left.iter().any(|other| other.done_ns().is_some_and(|end| end < next.start_ns));
         if too_early {
             return false;
         }

@@ -137,9 +137,7 @@ pub struct OperationId {
 }
 
 /// A 64-bit hybrid logical clock: milliseconds since 1970 in the upper 46 bits, a counter in the lower 18.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, Default,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, Default)]
 pub struct Revision(pub u64);
 impl Revision {
     /// Bits of the counter.

@@ -71,10 +71,7 @@ pub struct Position {
 impl Position {
     /// The place behind a whole revision.
     pub fn after(revision: Revision) -> Position {
-        Position {
-            revision,
-            key: None,
-        }
+        Position { revision, key: None }
     }
 
     /// The last revision that lies before it as a whole.
@@ -147,10 +144,7 @@ impl Filter {
             Some(Only::Expired) => kind.is_expiry,
         };
         let before = &self.ranges[..self.ranges.partition_point(|(start, _)| **start <= *key)];
-        is_kind
-            && before
-                .last()
-                .is_some_and(|(_, end)| end.is_empty() || *key < **end)
+        is_kind && before.last().is_some_and(|(_, end)| end.is_empty() || *key < **end)
     }
 }
 

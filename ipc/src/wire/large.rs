@@ -22,10 +22,7 @@ thread_local! {
 }
 
 /// Sets a thread's variable while it lives.
-struct Scope<T: 'static>(
-    &'static std::thread::LocalKey<RefCell<Option<T>>>,
-    Option<T>,
-);
+struct Scope<T: 'static>(&'static std::thread::LocalKey<RefCell<Option<T>>>, Option<T>);
 
 impl<T> Scope<T> {
     fn set(key: &'static std::thread::LocalKey<RefCell<Option<T>>>, value: T) -> Scope<T> {
@@ -140,10 +137,7 @@ impl Encoded {
             drop(field);
             encode_into(message, &mut bytes);
         } else {
-            let parts = Parts {
-                small: Appender(&mut bytes),
-                large: &mut large,
-            };
+            let parts = Parts { small: Appender(&mut bytes), large: &mut large };
             postcard::serialize_with_flavor(message, parts).expect("wire types always encode");
         }
         let small = bytes;
@@ -161,8 +155,7 @@ impl Encoded {
         let before = self.small.len();
         self.small.extend_from_slice(&last.small);
         let large = last.large.into_iter();
-        self.large
-            .extend(large.map(|(at, part)| (before + at, part)));
+        self.large.extend(large.map(|(at, part)| (before + at, part)));
         let large = self.large.iter().map(|(_, part)| part.len());
         self.len = self.small.len() + large.sum::<usize>();
         self
@@ -197,11 +190,7 @@ impl Encoded {
 
 impl From<Vec<u8>> for Encoded {
     fn from(small: Vec<u8>) -> Encoded {
-        Encoded {
-            len: small.len(),
-            small,
-            large: Vec::new(),
-        }
+        Encoded { len: small.len(), small, large: Vec::new() }
     }
 }
 
@@ -240,8 +229,7 @@ pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, 
             let part = RECORD.with_borrow(|record| {
                 let record = record.as_ref()?;
                 let range = record.as_ptr_range();
-                let is_part =
-                    range.contains(&bytes.as_ptr()) && bytes.as_ptr_range().end <= range.end;
+                let is_part = range.contains(&bytes.as_ptr()) && bytes.as_ptr_range().end <= range.end;
                 is_part.then(|| record.slice_ref(bytes))
             });
             Ok(part.unwrap_or_else(|| Bytes::copy_from_slice(bytes)))
@@ -273,13 +261,7 @@ mod tests {
 
     fn message(first: usize, plain: usize, second: usize) -> Message {
         let bytes = |byte: u8, len: usize| Bytes::from(vec![byte; len]);
-        Message {
-            number: 300,
-            first: bytes(1, first),
-            plain: bytes(2, plain),
-            second: bytes(3, second),
-            end: 7,
-        }
+        Message { number: 300, first: bytes(1, first), plain: bytes(2, plain), second: bytes(3, second), end: 7 }
     }
 
     #[test]

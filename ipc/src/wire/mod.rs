@@ -101,10 +101,7 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, WireError> {
     if rest.is_empty() {
         Ok(message)
     } else {
-        Err(WireError {
-            what: std::any::type_name::<T>(),
-            source: postcard::Error::DeserializeBadEncoding,
-        })
+        Err(WireError { what: std::any::type_name::<T>(), source: postcard::Error::DeserializeBadEncoding })
     }
 }
 
@@ -114,10 +111,8 @@ mod tests {
 
     #[test]
     fn a_message_comes_back_and_leftover_bytes_are_an_error() {
-        let message = storage::ToStorage::Truncate {
-            group: FIRST_DATA_GROUP,
-            last: Some(LogPosition { term: 3, index: 9 }),
-        };
+        let message =
+            storage::ToStorage::Truncate { group: FIRST_DATA_GROUP, last: Some(LogPosition { term: 3, index: 9 }) };
         let mut bytes = encode(&message);
         assert_eq!(bytes.capacity(), bytes.len());
         assert_eq!(decode::<storage::ToStorage>(&bytes).unwrap(), message);

@@ -41,10 +41,7 @@ pub struct SentReadCall {
 impl SentReadCall {
     /// A call that is sent now.
     pub fn now(call: ReadCall) -> SentReadCall {
-        SentReadCall {
-            sent_us: machine_us(),
-            call,
-        }
+        SentReadCall { sent_us: machine_us(), call }
     }
 
     /// How much longer somebody waits for the reply.
@@ -57,8 +54,7 @@ impl SentReadCall {
 
 /// The machine's clock and not the simulation's, in which there are no readers.
 fn machine_us() -> u64 {
-    let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC)
-        .expect("CLOCK_MONOTONIC is always there");
+    let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC).expect("CLOCK_MONOTONIC is always there");
     u64::try_from(Duration::from(now).as_micros()).unwrap_or(u64::MAX)
 }
 

@@ -1,8 +1,6 @@
 //! TamperLock between the daemons of a node: gatewayd asks consensusd, which asks storaged and the other nodes.
 
-use super::lasting::tamperlock::{
-    Hash, Head, Order, QuarantineCause, SealMark, SignedHead, Standing,
-};
+use super::lasting::tamperlock::{Hash, Head, Order, QuarantineCause, SealMark, SignedHead, Standing};
 pub use super::lasting::tamperlock::{Healing, Mismatch};
 use super::{GroupId, NodeId, Revision};
 use bytes::Bytes;

@@ -138,11 +138,7 @@ impl Future for Timer {
             return Poll::Ready(());
         }
         let is_same_task = |waker: &Waker| waker.will_wake(context.waker());
-        if !self
-            .set
-            .as_ref()
-            .is_some_and(|(_, waker)| is_same_task(waker))
-        {
+        if !self.set.as_ref().is_some_and(|(_, waker)| is_same_task(waker)) {
             self.unset();
             let timer = world.wake_at(self.at, context.waker());
             self.set = Some((timer, context.waker().clone()));

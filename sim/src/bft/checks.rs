@@ -35,9 +35,7 @@ pub struct Watch {
 }
 
 fn require(holds: bool, id: &'static str, what: impl FnOnce() -> String) -> Result<(), Violation> {
-    holds
-        .then_some(())
-        .ok_or_else(|| Violation { id, what: what() })
+    holds.then_some(()).ok_or_else(|| Violation { id, what: what() })
 }
 
 /// Nodes get their ids in the order of their names.
@@ -51,22 +49,14 @@ fn has_old_disk(plan: &Plan) -> bool {
 
 impl Watch {
     /// Checks the last block of a node, and what waits in its memory.
-    pub fn check_validator(
-        &mut self,
-        number: usize,
-        validator: &Validator,
-        now_ms: u64,
-    ) -> Result<(), Violation> {
+    pub fn check_validator(&mut self, number: usize, validator: &Validator, now_ms: u64) -> Result<(), Violation> {
         let (tip, node) = (validator.tip(), number + 1);
         require(validator.fullness() <= 100, "BFT-14", || {
             format!("node{node} keeps more of another node than it may")
         })?;
         if let Some(known) = self.blocks.get(&tip.height) {
             return require(known.block == tip.block, "BFT-1", || {
-                format!(
-                    "a fork: node{node} has another block at height {}",
-                    tip.height
-                )
+                format!("a fork: node{node} has another block at height {}", tip.height)
             });
         }
         if tip.height == 0 {
@@ -76,51 +66,28 @@ impl Watch {
         require(tip.time_ms <= true_ms + AHEAD_MS_MAX, "BFT-8", || {
             format!("block {} is {} ms ahead", tip.height, tip.time_ms - true_ms)
         })?;
-        let before = self
-            .blocks
-            .get(&(tip.height - 1))
-            .into_iter()
-            .flat_map(|it| &it.numbers);
-        let grows =
-            |(author, last): (&NodeId, &u64)| tip.numbers.get(author).is_none_or(|now| now >= last);
-        require({ before }.all(grows), "BFT-12", || {
-            format!("block {} has a bundle again", tip.height)
-        })?;
-        self.blocks.insert(
-            tip.height,
-            Decided {
-                block: tip.block,
-                numbers: tip.numbers.clone(),
-            },
-        );
+        let before = self.blocks.get(&(tip.height - 1)).into_iter().flat_map(|it| &it.numbers);
+        let grows = |(author, last): (&NodeId, &u64)| tip.numbers.get(author).is_none_or(|now| now >= last);
+        require({ before }.all(grows), "BFT-12", || format!("block {} has a bundle again", tip.height))?;
+        self.blocks.insert(tip.height, Decided { block: tip.block, numbers: tip.numbers.clone() });
         Ok(())
     }
 
     /// Checks a frame that arrives: an honest node has one vote for each slot.
-    pub fn check_frame(
-        &mut self,
-        plan: &Plan,
-        (from, to): (usize, usize),
-        frame: &Bytes,
-    ) -> Result<(), Violation> {
+    pub fn check_frame(&mut self, plan: &Plan, (from, to): (usize, usize), frame: &Bytes) -> Result<(), Violation> {
         if plan.lie(from).is_some() {
             return Ok(());
         }
         let Ok(Frame::Authenticated { frame, .. }) = decode_record(frame) else {
             return Ok(());
         };
-        let Ok(Frame::Bft(Message::Vote(signed) | Message::Proposal(signed, _))) =
-            decode_record(&frame)
-        else {
+        let Ok(Frame::Bft(Message::Vote(signed) | Message::Proposal(signed, _))) = decode_record(&frame) else {
             return Ok(());
         };
         if number_of(signed.slot().validator) != from {
             return Ok(());
         }
-        let (first, holders) = self
-            .votes
-            .entry(signed.slot())
-            .or_insert((signed.vote, BTreeSet::new()));
+        let (first, holders) = self.votes.entry(signed.slot()).or_insert((signed.vote, BTreeSet::new()));
         if *first == signed.vote {
             holders.insert(to);
             return Ok(());
@@ -134,26 +101,16 @@ impl Watch {
     /// Checks what an honest node shows: it accuses no honest one, and none has forgotten a vote.
     pub fn check_view(plan: &Plan, number: usize, view: &BftView) -> Result<(), Violation> {
         let is_checked = plan.lie(number).is_none() && !has_old_disk(plan);
-        for validator in view
-            .validators
-            .iter()
-            .filter(|it| is_checked && plan.lie(number_of(it.node)).is_none())
-        {
+        for validator in view.validators.iter().filter(|it| is_checked && plan.lie(number_of(it.node)).is_none()) {
             let (by, of) = (number + 1, validator.node.0);
-            let is_accused = validator.has_lied
-                || validator.fault.is_some()
-                || validator.abstains == Some(Abstention::Cloned);
+            let is_accused =
+                validator.has_lied || validator.fault.is_some() || validator.abstains == Some(Abstention::Cloned);
             require(!is_accused, "ALARM", || {
-                format!(
-                    "node{by} accuses node{of}, which is honest: {:?}, {:?}",
-                    validator.fault, validator.abstains
-                )
+                format!("node{by} accuses node{of}, which is honest: {:?}, {:?}", validator.fault, validator.abstains)
             })?;
-            require(
-                validator.abstains != Some(Abstention::StaleDisk),
-                "BFT-2",
-                || format!("node{of} has sent a vote that its journal lacks"),
-            )?;
+            require(validator.abstains != Some(Abstention::StaleDisk), "BFT-2", || {
+                format!("node{of} has sent a vote that its journal lacks")
+            })?;
         }
         Ok(())
     }

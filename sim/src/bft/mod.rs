@@ -45,15 +45,8 @@ pub fn plan(seed: u64) -> Plan {
     let first = rng.index(NODES);
     let second = (first + 1 + rng.index(NODES - 1)) % NODES;
     let one = *rng.pick(&Lie::ALL);
-    let other = if rng.chance(600) {
-        one
-    } else {
-        *rng.pick(&Lie::ALL)
-    };
-    let mut faulty = vec![
-        (first, Some(one)),
-        (second, rng.chance(850).then_some(other)),
-    ];
+    let other = if rng.chance(600) { one } else { *rng.pick(&Lie::ALL) };
+    let mut faulty = vec![(first, Some(one)), (second, rng.chance(850).then_some(other))];
     let mut kinds = raft.kinds.clone();
     let needs_leader = [Kind::LateResponses, Kind::AfterElection, Kind::Transfer];
     kinds.retain(|kind| !needs_leader.contains(kind));
@@ -81,9 +74,7 @@ pub fn plan(seed: u64) -> Plan {
         value_bytes: *rng.pick(&[0, 100, 2_000]),
         byte_ns: 0,
         old: vec![false; NODES + spares],
-        drift_ppm: (0..NODES)
-            .map(|_| rng.below(401).cast_signed() - 200)
-            .collect(),
+        drift_ppm: (0..NODES).map(|_| rng.below(401).cast_signed() - 200).collect(),
         // A block has to fit.
         ring_bytes: 256 << 10,
         seal_interval_ms: *rng.pick(&[0, 3_000, 86_400_000]),

@@ -26,20 +26,14 @@ pub fn strike(cluster: &Rc<Cluster>, number: usize, rng: &mut Rng) -> bool {
     let (cluster, age) = (cluster.clone(), Duration::from_millis(rng.within(50..600)));
     cluster.world.clone().spawn(None, async move {
         Timer::after(age).await;
-        cluster
-            .world
-            .note(|| format!("node{} is back on an old disk", number + 1));
+        cluster.world.note(|| format!("node{} is back on an old disk", number + 1));
         cluster.kill_node(number, false);
         cluster.nodes[number].disk.copy_from(&disk);
         std::fs::remove_dir_all(&dir).expect("its directory");
         copy_dir(&kept, &dir);
         let slow = |by: Duration| {
             for other in 0..cluster.nodes.len() {
-                cluster.network.borrow_mut().slow(
-                    other,
-                    number,
-                    u64::try_from(by.as_nanos()).expect("short"),
-                );
+                cluster.network.borrow_mut().slow(other, number, u64::try_from(by.as_nanos()).expect("short"));
             }
         };
         slow(SLOW);

@@ -15,30 +15,18 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
         return;
     };
     let (mut rng, spare) = (Rng::new(seed, 21), cluster.plan.nodes);
-    let replaced = rng
-        .chance(500)
-        .then(|| cluster.nodes[faulty.any(&mut rng)].name());
+    let replaced = rng.chance(500).then(|| cluster.nodes[faulty.any(&mut rng)].name());
     let action = MembersAction::Add {
         addr: cluster.nodes[spare].addr(),
         replaces: replaced.unwrap_or_default(),
         reads_only: false,
     };
-    Timer::after(Duration::from_millis(
-        rng.below(cluster.plan.faulty_s * 1_000),
-    ))
-    .await;
+    Timer::after(Duration::from_millis(rng.below(cluster.plan.faulty_s * 1_000))).await;
     cluster.power_on(spare);
     while cluster.nodes[spare].gateway.borrow().id().is_none() {
         for node in (0..spare).filter(|node| faulty.lie(*node).is_none()) {
-            let request = MembersRequest {
-                by: String::new(),
-                wait_ms: 900,
-                action: action.clone(),
-            };
-            let _ = gateway::call(&cluster, node, |call| ToConsensus::Members {
-                call,
-                request,
-            });
+            let request = MembersRequest { by: String::new(), wait_ms: 900, action: action.clone() };
+            let _ = gateway::call(&cluster, node, |call| ToConsensus::Members { call, request });
         }
         Timer::after(Duration::from_secs(1)).await;
     }

@@ -5,9 +5,7 @@ use super::request::WriteResult;
 use super::{Client, EPOCH};
 use bytes::Bytes;
 use mareedb_history::{Answer, Call, Consistency, Outcome};
-use mareedb_ipc::wire::lasting::command::{
-    Compare, CompareOp, CompareTarget, Item, Op, OpResult, Txn, TxnResult,
-};
+use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Item, Op, OpResult, Txn, TxnResult};
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use std::collections::BTreeMap;
 
@@ -26,24 +24,16 @@ fn key(account: &str) -> Bytes {
 }
 
 fn put(account: &str, balance: i64) -> Op {
-    Op::Put {
-        key: key(account),
-        value: Bytes::from(balance.to_string()),
-    }
+    Op::Put { key: key(account), value: Bytes::from(balance.to_string()) }
 }
 
 fn compare(account: &str, target: CompareTarget) -> Compare {
-    Compare {
-        key: key(account),
-        target,
-        op: CompareOp::Equal,
-    }
+    Compare { key: key(account), target, op: CompareOp::Equal }
 }
 
 fn balance(item: &Item) -> i64 {
     let text = std::str::from_utf8(&item.value).ok();
-    text.and_then(|text| text.parse().ok())
-        .expect("only numbers are written")
+    text.and_then(|text| text.parse().ok()).expect("only numbers are written")
 }
 
 fn all() -> Query {
@@ -72,10 +62,7 @@ impl Transfer<'_> {
         let unchanged = |item: &Item| CompareTarget::ModRevision(item.mod_revision.0);
         let look = Op::Get { key: key(from) };
         Txn {
-            compare: vec![
-                compare(from, unchanged(self.from)),
-                compare(to, unchanged(self.to)),
-            ],
+            compare: vec![compare(from, unchanged(self.from)), compare(to, unchanged(self.to))],
             success: vec![
                 put(from, balance(self.from) - self.amount),
                 put(to, balance(self.to) + self.amount),
@@ -88,13 +75,8 @@ impl Transfer<'_> {
     /// Whether a result is possible: a transaction reads its own writes, at its revision.
     fn fits(&self, result: &TxnResult) -> bool {
         match &result.results[..] {
-            [
-                OpResult::Put,
-                OpResult::Put,
-                OpResult::Get { item: Some(item) },
-            ] if result.succeeded => {
-                item.mod_revision == result.revision
-                    && balance(item) == balance(self.from) - self.amount
+            [OpResult::Put, OpResult::Put, OpResult::Get { item: Some(item) }] if result.succeeded => {
+                item.mod_revision == result.revision && balance(item) == balance(self.from) - self.amount
             }
             [OpResult::Get { item: Some(_) }] => !result.succeeded,
             _ => false,
@@ -108,11 +90,7 @@ impl Client {
             return self.transfer().await;
         }
         let stale = self.rng.chance(300);
-        let consistency = if stale {
-            Consistency::Stale
-        } else {
-            Consistency::Linearizable
-        };
+        let consistency = if stale { Consistency::Stale } else { Consistency::Linearizable };
         self.accounts(consistency).await;
     }
 
@@ -126,19 +104,14 @@ impl Client {
         let start_ns = self.cluster.world.now_ns();
         let result = self.send(txn, EPOCH, None).await;
         let outcome = match result {
-            WriteResult::Done(result) => Outcome::Ok(Answer::Written {
-                revision: Some(result.revision.0),
-            }),
+            WriteResult::Done(result) => Outcome::Ok(Answer::Written { revision: Some(result.revision.0) }),
             WriteResult::Refused(why) => Outcome::Failed(why),
             WriteResult::Unknown(why) => Outcome::Unknown(why),
         };
         let has_failed = matches!(outcome, Outcome::Failed(_));
         self.clients.opened.set(!has_failed);
         let accounts = ACCOUNTS.map(|name| (name.to_owned(), OPENED_WITH));
-        let call = Call::BankOpen {
-            bank: BANK.into(),
-            accounts: accounts.into(),
-        };
+        let call = Call::BankOpen { bank: BANK.into(), accounts: accounts.into() };
         self.record(start_ns, call, outcome);
     }
 
@@ -148,12 +121,7 @@ impl Client {
         let names = (ACCOUNTS[from], ACCOUNTS[to]);
         let amount = self.rng.within(1..40).cast_signed();
         let start_ns = self.cluster.world.now_ns();
-        let call = Call::Transfer {
-            bank: BANK.into(),
-            from: names.0.into(),
-            to: names.1.into(),
-            amount,
-        };
+        let call = Call::Transfer { bank: BANK.into(), from: names.0.into(), to: names.1.into(), amount };
         let mut outcome = Outcome::Failed("the accounts change all the time".into());
         for _ in 0..ATTEMPTS {
             let (done, again) = self.try_transfer(names, amount).await;
@@ -179,12 +147,7 @@ impl Client {
         if balance(from) < amount {
             return (Outcome::Failed("too little".into()), false);
         }
-        let transfer = Transfer {
-            from,
-            to,
-            names,
-            amount,
-        };
+        let transfer = Transfer { from, to, names, amount };
         let result = match self.send(transfer.txn(), EPOCH, None).await {
             WriteResult::Done(result) => result,
             WriteResult::Refused(why) => return (Outcome::Failed(why), false),
@@ -204,11 +167,7 @@ impl Client {
     /// Reads all accounts at one revision.
     pub(super) async fn accounts(&mut self, consistency: Consistency) {
         let start_ns = self.cluster.world.now_ns();
-        let read = if consistency == Consistency::Stale {
-            self.read_anywhere(&all())
-        } else {
-            self.read(&all()).await
-        };
+        let read = if consistency == Consistency::Stale { self.read_anywhere(&all()) } else { self.read(&all()).await };
         let outcome = match read {
             Ok(items) => {
                 let named = |item: &Item| {
@@ -220,10 +179,7 @@ impl Client {
             }
             Err(why) => Outcome::Unknown(why),
         };
-        let call = Call::BankRead {
-            bank: BANK.into(),
-            consistency,
-        };
+        let call = Call::BankRead { bank: BANK.into(), consistency };
         self.record(start_ns, call, outcome);
     }
 }
@@ -248,24 +204,12 @@ mod tests {
     #[test]
     fn txn_1_a_transaction_reads_what_it_wrote_at_its_revision() {
         let (from, to) = (item("a", 100, 5), item("b", 50, 7));
-        let transfer = Transfer {
-            from: &from,
-            to: &to,
-            names: ("a", "b"),
-            amount: 30,
-        };
-        let answer = |succeeded, results| TxnResult {
-            succeeded,
-            revision: Revision(9),
-            results,
-        };
+        let transfer = Transfer { from: &from, to: &to, names: ("a", "b"), amount: 30 };
+        let answer = |succeeded, results| TxnResult { succeeded, revision: Revision(9), results };
         let read = |item| OpResult::Get { item: Some(item) };
         let wrote = |item| answer(true, vec![OpResult::Put, OpResult::Put, read(item)]);
         assert!(transfer.fits(&wrote(item("a", 70, 9))));
-        assert!(
-            !transfer.fits(&wrote(item("a", 100, 9))),
-            "its own write is not seen"
-        );
+        assert!(!transfer.fits(&wrote(item("a", 100, 9))), "its own write is not seen");
         assert!(!transfer.fits(&wrote(item("a", 70, 8))), "two revisions");
         assert!(transfer.fits(&answer(false, vec![read(item("a", 100, 6))])));
         let both = vec![OpResult::Put, OpResult::Put, read(item("a", 70, 9))];

@@ -12,14 +12,7 @@ use std::rc::Rc;
 pub async fn read_all(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64) {
     let mut client = Client::new(cluster, clients.clone(), seed, LAST);
     let mut keys: BTreeSet<String> = BTreeSet::from([STRAY.to_owned(), COUNTER.to_owned()]);
-    keys.extend(
-        client
-            .cluster
-            .plan
-            .bft
-            .as_ref()
-            .map(|_| INVENTED.to_owned()),
-    );
+    keys.extend(client.cluster.plan.bft.as_ref().map(|_| INVENTED.to_owned()));
     for operation in client.cluster.history.borrow().iter() {
         if let Object::Register(key) = operation.call.object() {
             keys.insert(key.to_owned());
@@ -41,17 +34,11 @@ fn violation(key: &str, item: &Item) -> Option<(&'static str, String)> {
         return Some(("EPOCH", what));
     }
     if key == INVENTED {
-        return Some((
-            "INVENTED",
-            "a liar has written in the name of another node".into(),
-        ));
+        return Some(("INVENTED", "a liar has written in the name of another node".into()));
     }
     // Such a key is written once, and never deleted.
     if key.starts_with(ONCE) && item.version != 1 {
-        let what = format!(
-            "the write of {key} with an idempotency key took effect {} times",
-            item.version
-        );
+        let what = format!("the write of {key} with an idempotency key took effect {} times", item.version);
         return Some(("ONCE-1", what));
     }
     None
@@ -74,17 +61,11 @@ impl Client {
         let (call, answer) = if key == COUNTER {
             let value = value.map_or(0, |text| text.parse().unwrap_or(0));
             let counter = key.to_owned();
-            let call = Call::CounterRead {
-                counter,
-                consistency,
-            };
+            let call = Call::CounterRead { counter, consistency };
             (call, Answer::Count { value })
         } else {
             let key = key.to_owned();
-            (
-                Call::Get { key, consistency },
-                Answer::Value { value, revision },
-            )
+            (Call::Get { key, consistency }, Answer::Value { value, revision })
         };
         self.record(start_ns, call, Outcome::Ok(answer));
     }

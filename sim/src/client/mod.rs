@@ -79,10 +79,7 @@ pub struct Clients {
 impl Clients {
     fn session(&self, sharers: Sharers) -> Rc<Session> {
         let mut sessions = self.sessions.borrow_mut();
-        sessions
-            .entry(sharers)
-            .or_insert_with(|| Session::new(sharers.1))
-            .clone()
+        sessions.entry(sharers).or_insert_with(|| Session::new(sharers.1)).clone()
     }
 
     /// A number for a client that writes at most two values.
@@ -138,13 +135,7 @@ pub async fn write_twice(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, 
 }
 
 /// Reads that key at a node for so many nanoseconds.
-pub async fn read_at(
-    cluster: Rc<Cluster>,
-    clients: Rc<Clients>,
-    seed: u64,
-    node: usize,
-    for_ns: u64,
-) {
+pub async fn read_at(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, node: usize, for_ns: u64) {
     let end = cluster.world.now_ns() + for_ns;
     let mut client = Client::new(cluster, clients.clone(), seed, READER);
     clients.busy.set(clients.busy.get() + 1);
@@ -154,10 +145,7 @@ pub async fn read_at(
         let start_ns = client.cluster.world.now_ns();
         if let Some(items) = client.read_once(&get("k0", None)).await {
             let (value, revision) = value_and_revision(items);
-            let call = Call::Get {
-                key: "k0".into(),
-                consistency: Consistency::Linearizable,
-            };
+            let call = Call::Get { key: "k0".into(), consistency: Consistency::Linearizable };
             let outcome = Outcome::Ok(Answer::Value { value, revision });
             client.record(start_ns, call, outcome);
         }
@@ -170,10 +158,7 @@ pub async fn read_at(
 pub async fn probe(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number: usize) {
     let mut client = Client::new(cluster, clients.clone(), seed, number);
     while clients.probed_ns.get().is_none() {
-        let call = Call::Put {
-            key: "probe".into(),
-            value: client.value(),
-        };
+        let call = Call::Put { key: "probe".into(), value: client.value() };
         let start_ns = client.cluster.world.now_ns();
         let outcome = client.change(&call).await;
         if matches!(outcome, Outcome::Ok(_)) {
@@ -186,16 +171,11 @@ pub async fn probe(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number
 /// This node, or the next one that does not lie: a plain client trusts the node that it talks to.
 fn trusted_node(cluster: &Cluster, from: usize) -> usize {
     let mut nodes = (0..cluster.nodes.len()).cycle().skip(from);
-    nodes
-        .find(|node| cluster.plan.lie(*node).is_none())
-        .expect("most are honest")
+    nodes.find(|node| cluster.plan.lie(*node).is_none()).expect("most are honest")
 }
 
 fn get(key: &str, revision: Option<u64>) -> Query {
-    Query::Get {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        revision: revision.map(Revision),
-    }
+    Query::Get { key: Bytes::copy_from_slice(key.as_bytes()), revision: revision.map(Revision) }
 }
 
 /// The result of reading one key, for the history.
@@ -253,16 +233,9 @@ impl Client {
     async fn put(&mut self, which: usize, draw: u64) {
         let key = format!("k{which}");
         let call = match draw {
-            ..80 => Call::Put {
-                key,
-                value: self.value(),
-            },
+            ..80 => Call::Put { key, value: self.value() },
             80..85 => Call::Delete { key },
-            _ => Call::CompareAndSwap {
-                key,
-                expected: self.known[which].clone(),
-                new: self.value(),
-            },
+            _ => Call::CompareAndSwap { key, expected: self.known[which].clone(), new: self.value() },
         };
         let start_ns = self.cluster.world.now_ns();
         let outcome = self.change(&call).await;
@@ -293,11 +266,7 @@ impl Client {
         let query = get(&key, at);
         // A past revision may be read at any replica that has reached it.
         let anywhere = consistency == Consistency::Stale || (at.is_some() && self.rng.chance(500));
-        let read = if anywhere {
-            self.read_anywhere(&query)
-        } else {
-            self.read(&query).await
-        };
+        let read = if anywhere { self.read_anywhere(&query) } else { self.read(&query).await };
         let outcome = match read {
             Ok(items) => {
                 let (value, revision) = value_and_revision(items);
@@ -354,10 +323,7 @@ impl Client {
     /// Increments a counter: reads it, and writes it by compare-and-swap, until that succeeds.
     async fn increment(&mut self) {
         let start_ns = self.cluster.world.now_ns();
-        let call = Call::Increment {
-            counter: COUNTER.into(),
-            amount: 1,
-        };
+        let call = Call::Increment { counter: COUNTER.into(), amount: 1 };
         let outcome = loop {
             let read = match self.read(&get(COUNTER, None)).await {
                 Ok(items) => value_and_revision(items).0,
@@ -365,17 +331,10 @@ impl Client {
                 Err(why) => break Outcome::Failed(why),
             };
             let value = read.as_ref().map_or(0, |text| text.parse().unwrap_or(0)) + 1_u64;
-            let swap = Call::CompareAndSwap {
-                key: COUNTER.into(),
-                expected: read,
-                new: value.to_string(),
-            };
+            let swap = Call::CompareAndSwap { key: COUNTER.into(), expected: read, new: value.to_string() };
             match self.send(txn_of(&swap), EPOCH, None).await {
                 WriteResult::Done(result) if result.succeeded => {
-                    break Outcome::Ok(Answer::Incremented {
-                        value: Some(value),
-                        revision: Some(result.revision.0),
-                    });
+                    break Outcome::Ok(Answer::Incremented { value: Some(value), revision: Some(result.revision.0) });
                 }
                 WriteResult::Done(_) => {}
                 WriteResult::Refused(why) => break Outcome::Failed(why),
@@ -390,14 +349,8 @@ impl Client {
     async fn repeat_write(&mut self) {
         let value = self.value();
         let number = format!("{}.{}", self.number, self.values);
-        let call = Call::Put {
-            key: format!("{ONCE}{number}"),
-            value,
-        };
-        let key = IdempotencyKey {
-            key: number,
-            fingerprint: 1,
-        };
+        let call = Call::Put { key: format!("{ONCE}{number}"), value };
+        let key = IdempotencyKey { key: number, fingerprint: 1 };
         let start_ns = self.cluster.world.now_ns();
         let mut first = None;
         let mut unanswered = Outcome::Failed("refused each time".into());
@@ -426,10 +379,7 @@ impl Client {
     /// Sends a command with a stale epoch, which must have no effect.
     async fn write_with_stale_epoch(&mut self) {
         let txn = Txn {
-            success: vec![Op::Put {
-                key: Bytes::from_static(STRAY.as_bytes()),
-                value: Bytes::from_static(b"x"),
-            }],
+            success: vec![Op::Put { key: Bytes::from_static(STRAY.as_bytes()), value: Bytes::from_static(b"x") }],
             ..Txn::default()
         };
         if let WriteResult::Done(_) = self.send(txn, EPOCH + 1, None).await {

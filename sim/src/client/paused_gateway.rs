@@ -28,10 +28,7 @@ impl Client {
     }
 
     async fn write_after_pause(&mut self, which: usize) {
-        let call = Call::Put {
-            key: format!("k{which}"),
-            value: self.value(),
-        };
+        let call = Call::Put { key: format!("k{which}"), value: self.value() };
         let command = encode_command(&Command::Write {
             origin: self.session.begin(),
             epoch: EPOCH,
@@ -48,16 +45,10 @@ impl Client {
         Timer::after(pause).await;
         for _ in 0..ATTEMPTS {
             let until = Until::after(clocks[self.leader], GOOD_FOR);
-            let propose = |call| ToConsensus::Propose {
-                call,
-                group: FIRST_DATA_GROUP,
-                command: command.clone(),
-                until,
-            };
+            let propose =
+                |call| ToConsensus::Propose { call, group: FIRST_DATA_GROUP, command: command.clone(), until };
             match self.call(propose).await {
-                Reply::Received(FromConsensus::Proposed {
-                    result: Err(error), ..
-                }) => self.follow_error(&error),
+                Reply::Received(FromConsensus::Proposed { result: Err(error), .. }) => self.follow_error(&error),
                 Reply::Received(_) => return,
                 Reply::Lost | Reply::Unsent => self.try_another_node(),
             }

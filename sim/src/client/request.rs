@@ -5,9 +5,7 @@ use crate::gateway;
 use bytes::Bytes;
 use futures::future::{Either, select};
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus, Until};
-use mareedb_ipc::wire::lasting::command::{
-    Command, IdempotencyKey, Item, Outcome, Txn, TxnResult, encode_command,
-};
+use mareedb_ipc::wire::lasting::command::{Command, IdempotencyKey, Item, Outcome, Txn, TxnResult, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, decode};
@@ -82,12 +80,7 @@ fn is_certain(error: &ConsensusError) -> bool {
 
 impl Client {
     /// Sends a transaction, which takes effect at most once.
-    pub(super) async fn send(
-        &mut self,
-        txn: Txn,
-        epoch: u64,
-        key: Option<&IdempotencyKey>,
-    ) -> WriteResult {
+    pub(super) async fn send(&mut self, txn: Txn, epoch: u64, key: Option<&IdempotencyKey>) -> WriteResult {
         if self.pin().is_none() {
             return self.send_in_session(txn, epoch, key).await;
         }
@@ -104,30 +97,18 @@ impl Client {
     pub(super) fn pin(&mut self) -> Option<NodeId> {
         self.cluster.plan.bft.as_ref()?;
         let node = Some(NodeId(self.leader as u64 + 1));
-        self.session = self
-            .clients
-            .session((self.number / self.cluster.plan.clients_per_session, node));
+        self.session = self.clients.session((self.number / self.cluster.plan.clients_per_session, node));
         self.is_pinned = true;
         node
     }
 
-    async fn send_in_session(
-        &mut self,
-        txn: Txn,
-        epoch: u64,
-        key: Option<&IdempotencyKey>,
-    ) -> WriteResult {
+    async fn send_in_session(&mut self, txn: Txn, epoch: u64, key: Option<&IdempotencyKey>) -> WriteResult {
         if !self.open_session().await {
             return WriteResult::Refused("no session".into());
         }
         let session = self.session.clone();
         let origin = session.begin();
-        let command = encode_command(&Command::Write {
-            origin,
-            epoch,
-            idempotency: key.cloned(),
-            txn,
-        });
+        let command = encode_command(&Command::Write { origin, epoch, idempotency: key.cloned(), txn });
         let outcome = self.propose(command).await;
         session.settle(origin);
         match outcome {
@@ -183,15 +164,10 @@ impl Client {
                 until: Until::after(now_us, GOOD_FOR),
             };
             match self.call(propose).await {
-                Reply::Received(FromConsensus::Proposed {
-                    result: Ok(bytes), ..
-                }) => {
-                    return decode::<Outcome>(&bytes)
-                        .map_err(|error| WriteResult::Unknown(error.to_string()));
+                Reply::Received(FromConsensus::Proposed { result: Ok(bytes), .. }) => {
+                    return decode::<Outcome>(&bytes).map_err(|error| WriteResult::Unknown(error.to_string()));
                 }
-                Reply::Received(FromConsensus::Proposed {
-                    result: Err(error), ..
-                }) => {
+                Reply::Received(FromConsensus::Proposed { result: Err(error), .. }) => {
                     attempts.refused(&error);
                     self.follow_error(&error);
                 }
@@ -217,16 +193,12 @@ impl Client {
         loop {
             let node = self.leader;
             match self.read_index().await {
-                Reply::Received(FromConsensus::ReadIndex {
-                    result: Ok(index), ..
-                }) => {
+                Reply::Received(FromConsensus::ReadIndex { result: Ok(index), .. }) => {
                     if let Some(read) = self.read_from(node, query, index).await {
                         return read;
                     }
                 }
-                Reply::Received(FromConsensus::ReadIndex {
-                    result: Err(error), ..
-                }) => self.follow_error(&error),
+                Reply::Received(FromConsensus::ReadIndex { result: Err(error), .. }) => self.follow_error(&error),
                 _ => self.try_another_node(),
             }
             if self.cluster.world.now_ns() > limit {
@@ -238,17 +210,11 @@ impl Client {
 
     async fn read_index(&mut self) -> Reply {
         let group = FIRST_DATA_GROUP;
-        self.call(|call| ToConsensus::ReadIndex { call, group })
-            .await
+        self.call(|call| ToConsensus::ReadIndex { call, group }).await
     }
 
     /// Reads at a node once an index is applied there. `None`: that takes too long.
-    async fn read_from(
-        &mut self,
-        node: usize,
-        query: &Query,
-        min_index: u64,
-    ) -> Option<Result<Vec<Item>, String>> {
+    async fn read_from(&mut self, node: usize, query: &Query, min_index: u64) -> Option<Result<Vec<Item>, String>> {
         for _ in 0..200 {
             match self.read_now(node, query, min_index)? {
                 Ok(items) => return Some(Ok(items)),
@@ -270,9 +236,9 @@ impl Client {
     pub(super) async fn read_once(&mut self, query: &Query) -> Option<Vec<Item>> {
         let node = self.leader;
         match self.read_index().await {
-            Reply::Received(FromConsensus::ReadIndex {
-                result: Ok(index), ..
-            }) => self.read_from(node, query, index).await?.ok(),
+            Reply::Received(FromConsensus::ReadIndex { result: Ok(index), .. }) => {
+                self.read_from(node, query, index).await?.ok()
+            }
             _ => None,
         }
     }
@@ -284,9 +250,7 @@ impl Client {
             None => Err("the replica does not serve".into()),
             Some(Ok(items)) => Ok(items),
             // That replica lags behind.
-            Some(Err(error @ (ReadError::NoReplica(_) | ReadError::FutureRevision { .. }))) => {
-                Err(error.to_string())
-            }
+            Some(Err(error @ (ReadError::NoReplica(_) | ReadError::FutureRevision { .. }))) => Err(error.to_string()),
             Some(Err(error)) if self.is_too_old(&error) => Err(error.to_string()),
             Some(Err(error)) => {
                 self.wrong_error(&error);
@@ -296,18 +260,8 @@ impl Client {
     }
 
     /// Reads at a node without waiting. `None`: its storaged does not run, or its replica is in quarantine.
-    fn read_now(
-        &self,
-        node: usize,
-        query: &Query,
-        min_index: u64,
-    ) -> Option<Result<Vec<Item>, ReadError>> {
-        let request = ReadRequest {
-            group: FIRST_DATA_GROUP,
-            epoch: EPOCH,
-            min_index,
-            query: query.clone(),
-        };
+    fn read_now(&self, node: usize, query: &Query, min_index: u64) -> Option<Result<Vec<Item>, ReadError>> {
+        let request = ReadRequest { group: FIRST_DATA_GROUP, epoch: EPOCH, min_index, query: query.clone() };
         let store = self.cluster.nodes[node].store()?;
         match store.read(&request) {
             Err(ReadError::Storage(_)) if store.is_quarantined(request.group) => None,
@@ -318,8 +272,7 @@ impl Client {
     /// Whether a read of the past came after its revision was collected.
     fn is_too_old(&self, error: &ReadError) -> bool {
         // A sealed snapshot has no old versions.
-        (self.cluster.plan.collects || self.cluster.plan.bft.is_some())
-            && matches!(error, ReadError::Compacted { .. })
+        (self.cluster.plan.collects || self.cluster.plan.bft.is_some()) && matches!(error, ReadError::Compacted { .. })
     }
 
     fn wrong_error(&self, error: &ReadError) {
@@ -350,9 +303,7 @@ impl Client {
     /// Chooses the node for the next call after an error, which may name the leader.
     pub(super) fn follow_error(&mut self, error: &ConsensusError) {
         match error {
-            ConsensusError::NotLeader {
-                leader: Some(leader),
-            } => match self.cluster.node_of(*leader) {
+            ConsensusError::NotLeader { leader: Some(leader) } => match self.cluster.node_of(*leader) {
                 Some(leader) => self.leader = leader,
                 None => self.try_another_node(),
             },
@@ -390,8 +341,7 @@ mod tests {
             &|attempts| attempts.refused(&ConsensusError::NotLeader { leader: None });
         let unsent: &dyn Fn(&mut Attempts) = &Attempts::unsent;
         let lost: &dyn Fn(&mut Attempts) = &Attempts::lost;
-        let uncertain: &dyn Fn(&mut Attempts) =
-            &|attempts| attempts.refused(&ConsensusError::Uncertain);
+        let uncertain: &dyn Fn(&mut Attempts) = &|attempts| attempts.refused(&ConsensusError::Uncertain);
         assert!(after(&[elsewhere, unsent, elsewhere]));
         assert!(!after(&[elsewhere, lost, elsewhere]));
         assert!(!after(&[uncertain, elsewhere, unsent]));

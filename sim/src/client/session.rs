@@ -27,23 +27,14 @@ struct State {
 impl State {
     fn new(owner: Option<NodeId>) -> State {
         let id = RandomId::draw();
-        State {
-            id: owner.map_or(id, |node| id.owned_by(node)),
-            open: false,
-            last: 0,
-            outstanding: BTreeSet::new(),
-        }
+        State { id: owner.map_or(id, |node| id.owned_by(node)), open: false, last: 0, outstanding: BTreeSet::new() }
     }
 }
 
 impl Session {
     /// A session that is not open yet.
     pub(super) fn new(owner: Option<NodeId>) -> Rc<Session> {
-        Rc::new(Session {
-            owner,
-            state: RefCell::new(State::new(owner)),
-            opening: futures::lock::Mutex::new(()),
-        })
+        Rc::new(Session { owner, state: RefCell::new(State::new(owner)), opening: futures::lock::Mutex::new(()) })
     }
 
     /// The session's id, if it is still to be opened.
@@ -72,11 +63,7 @@ impl Session {
         state.last += 1;
         let sequence = state.last;
         state.outstanding.insert(sequence);
-        SessionRef {
-            session: state.id,
-            sequence,
-            low_water: *state.outstanding.first().expect("just inserted"),
-        }
+        SessionRef { session: state.id, sequence, low_water: *state.outstanding.first().expect("just inserted") }
     }
 
     /// Ends a request that was answered or given up: a copy of it that comes later may be refused.
@@ -118,9 +105,6 @@ mod tests {
         session.forgotten(before.session);
         session.settle(before);
         assert_eq!(session.unopened(), Some(next));
-        assert_eq!(
-            (session.begin().sequence, session.begin().low_water),
-            (1, 1)
-        );
+        assert_eq!((session.begin().sequence, session.begin().low_water), (1, 1));
     }
 }

@@ -9,17 +9,10 @@ use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Op,
 pub(super) fn txn_of(call: &Call) -> Txn {
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
     match call {
-        Call::Put { key, value } => Txn {
-            success: vec![Op::Put {
-                key: bytes(key),
-                value: bytes(value),
-            }],
-            ..Txn::default()
-        },
-        Call::Delete { key } => Txn {
-            success: vec![Op::Delete { key: bytes(key) }],
-            ..Txn::default()
-        },
+        Call::Put { key, value } => {
+            Txn { success: vec![Op::Put { key: bytes(key), value: bytes(value) }], ..Txn::default() }
+        }
+        Call::Delete { key } => Txn { success: vec![Op::Delete { key: bytes(key) }], ..Txn::default() },
         Call::CompareAndSwap { key, expected, new } => Txn {
             compare: vec![Compare {
                 key: bytes(key),
@@ -29,10 +22,7 @@ pub(super) fn txn_of(call: &Call) -> Txn {
                 },
                 op: CompareOp::Equal,
             }],
-            success: vec![Op::Put {
-                key: bytes(key),
-                value: bytes(new),
-            }],
+            success: vec![Op::Put { key: bytes(key), value: bytes(new) }],
             failure: Vec::new(),
         },
         other => unreachable!("{other:?} is no write of one key"),
@@ -48,14 +38,10 @@ pub(super) fn outcome_of(call: &Call, result: WriteResult) -> Outcome {
     };
     let revision = Some(result.revision.0);
     Outcome::Ok(match call {
-        Call::Delete { .. } => Answer::Deleted {
-            deleted: matches!(result.results[..], [OpResult::Delete { deleted: true }]),
-            revision,
-        },
-        Call::CompareAndSwap { .. } => Answer::Swapped {
-            succeeded: result.succeeded,
-            revision,
-        },
+        Call::Delete { .. } => {
+            Answer::Deleted { deleted: matches!(result.results[..], [OpResult::Delete { deleted: true }]), revision }
+        }
+        Call::CompareAndSwap { .. } => Answer::Swapped { succeeded: result.succeeded, revision },
         _ => Answer::Written { revision },
     })
 }

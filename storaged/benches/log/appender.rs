@@ -7,9 +7,7 @@ use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, ReplicaId};
-use mareedb_ipc::{
-    Bell, BoardReader, Extras, Gauge, Lane, Receiver, RingSizes, Role, Sender, Topology, Waiter,
-};
+use mareedb_ipc::{Bell, BoardReader, Extras, Gauge, Lane, Receiver, RingSizes, Role, Sender, Topology, Waiter};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
@@ -48,9 +46,7 @@ impl Appender {
     /// Starts storaged with its data in this directory.
     pub fn start(dir: &Path) -> Appender {
         let mut config = Config::default();
-        dir.to_str()
-            .expect("a path in UTF-8")
-            .clone_into(&mut config.server.data_dir);
+        dir.to_str().expect("a path in UTF-8").clone_into(&mut config.server.data_dir);
         let ipc = &config.ipc;
         let topology = Topology {
             shards: 1,
@@ -92,10 +88,7 @@ impl Appender {
             kept: 0,
             _node: node,
         };
-        appender.send(&ToStorage::Hello {
-            attachment: 1,
-            number: 1,
-        });
+        appender.send(&ToStorage::Hello { attachment: 1, number: 1 });
         let end = appender.send(&ToStorage::CreateReplica {
             group: FIRST_DATA_GROUP,
             replica: ReplicaId(1),
@@ -107,10 +100,7 @@ impl Appender {
     }
 
     fn send(&mut self, message: &ToStorage) -> u64 {
-        self.sender
-            .try_send(message)
-            .expect("the ring is whole")
-            .expect("the ring has room for all that is ever open")
+        self.sender.try_send(message).expect("the ring is whole").expect("the ring has room for all that is ever open")
     }
 
     /// Waits until the head has passed `end`, and returns the head.
@@ -126,8 +116,7 @@ impl Appender {
                 panic!("storaged is gone: {:?}", self.child.try_wait());
             }
             // Answers that are not needed.
-            while let Some((_, end)) = self.receiver.try_recv_encoded().expect("the ring is whole")
-            {
+            while let Some((_, end)) = self.receiver.try_recv_encoded().expect("the ring is whole") {
                 self.receiver.release(end);
             }
         }
@@ -144,14 +133,8 @@ impl Appender {
         let index = self.next_index;
         self.next_index += 1;
         self.kept += body.len();
-        let entry = LogEntry {
-            position: LogPosition { term: 1, index },
-            body: EntryBody::Normal(body.clone()),
-        };
-        self.send(&ToStorage::Append {
-            group,
-            entries: vec![entry],
-        })
+        let entry = LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(body.clone()) };
+        self.send(&ToStorage::Append { group, entries: vec![entry] })
     }
 
     /// Keeps so many appends open for a while.

@@ -31,19 +31,11 @@ struct Arguments {
 
 impl Arguments {
     fn parse() -> Result<Arguments, String> {
-        let mut arguments = Arguments {
-            repeat: 5,
-            time: Duration::from_millis(500),
-            json: false,
-            only: None,
-        };
+        let mut arguments = Arguments { repeat: 5, time: Duration::from_millis(500), json: false, only: None };
         let mut words = std::env::args().skip(1);
         while let Some(word) = words.next() {
             let mut value = || words.next().ok_or(format!("{word}: a value is missing"));
-            let number = |text: String| {
-                text.parse()
-                    .map_err(|error| format!("{word} {text}: {error}"))
-            };
+            let number = |text: String| text.parse().map_err(|error| format!("{word} {text}: {error}"));
             match word.as_str() {
                 // What `cargo bench` adds.
                 "--bench" => {}
@@ -52,9 +44,7 @@ impl Arguments {
                 "--only" => arguments.only = Some(number(value()?)?),
                 "-o" | "--output" => arguments.json = value()? == "json",
                 _ => {
-                    return Err(format!(
-                        "{word}: known are --repeat N, --ms N, --only CONCURRENT, -o json"
-                    ));
+                    return Err(format!("{word}: known are --repeat N, --ms N, --only CONCURRENT, -o json"));
                 }
             }
         }
@@ -66,8 +56,7 @@ fn main() -> ExitCode {
     if Inheritance::present() {
         let exit = match Inheritance::from_env() {
             Ok(inheritance) => {
-                let config =
-                    serde_json::from_str(inheritance.config_json()).expect("a configuration");
+                let config = serde_json::from_str(inheritance.config_json()).expect("a configuration");
                 mareedb_storaged::run(inheritance, &config).code()
             }
             Err(_) => 1,
@@ -82,9 +71,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    std::io::stdout()
-        .write_all(text.as_bytes())
-        .expect("standard output");
+    std::io::stdout().write_all(text.as_bytes()).expect("standard output");
     ExitCode::SUCCESS
 }
 
@@ -98,12 +85,10 @@ fn measure(arguments: &Arguments) -> String {
     }
     let mut figures: Vec<(Case, Vec<Figure>)> = Vec::new();
     for _ in 0..arguments.repeat {
-        let mut note =
-            |case: Case, figure: Figure| match figures.iter_mut().find(|(known, _)| *known == case)
-            {
-                Some((_, figures)) => figures.push(figure),
-                None => figures.push((case, vec![figure])),
-            };
+        let mut note = |case: Case, figure: Figure| match figures.iter_mut().find(|(known, _)| *known == case) {
+            Some((_, figures)) => figures.push(figure),
+            None => figures.push((case, vec![figure])),
+        };
         for ((bytes, blocks), raw) in SIZES.into_iter().zip(&mut raws) {
             note(Case::Raw { bytes, blocks }, raw.run(arguments.time));
             for concurrent in CONCURRENT {
@@ -114,9 +99,5 @@ fn measure(arguments: &Arguments) -> String {
             }
         }
     }
-    if arguments.json {
-        report::json(&figures)
-    } else {
-        report::table(&figures)
-    }
+    if arguments.json { report::json(&figures) } else { report::table(&figures) }
 }

@@ -35,12 +35,7 @@ impl Raw {
             .custom_flags(libc::O_DSYNC | libc::O_DIRECT)
             .open(&path)
             .expect("a file for direct writes");
-        Raw {
-            file,
-            buffer: vec![b'r'; bytes + ALIGNED],
-            bytes,
-            next: 0,
-        }
+        Raw { file, buffer: vec![b'r'; bytes + ALIGNED], bytes, next: 0 }
     }
 
     /// Writes one block after the other for a while.
@@ -63,9 +58,7 @@ impl Raw {
             // No two writes are the same.
             self.buffer[start] = self.buffer[start].wrapping_add(1);
             let block = &self.buffer[start..start + self.bytes];
-            self.file
-                .write_all_at(block, self.next as u64)
-                .expect("the disk");
+            self.file.write_all_at(block, self.next as u64).expect("the disk");
             self.next += self.bytes;
             if first.is_some() {
                 took.push(u64::try_from(now.elapsed().as_nanos()).unwrap_or(u64::MAX));

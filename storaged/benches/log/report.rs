@@ -46,8 +46,7 @@ pub struct Figure {
 pub fn percentile(took: &mut [u64], percent: usize) -> f64 {
     took.sort_unstable();
     let last = took.len().saturating_sub(1);
-    took.get(last * percent / 100)
-        .map_or(0.0, |ns| *ns as f64 / 1000.0)
+    took.get(last * percent / 100).map_or(0.0, |ns| *ns as f64 / 1000.0)
 }
 
 struct Spread {
@@ -59,11 +58,7 @@ struct Spread {
 fn spread(figures: &[Figure], of: impl Fn(&Figure) -> f64) -> Spread {
     let mut values: Vec<f64> = figures.iter().map(of).collect();
     values.sort_unstable_by(f64::total_cmp);
-    Spread {
-        median: values[(values.len() - 1) / 2],
-        min: values[0],
-        max: values[values.len() - 1],
-    }
+    Spread { median: values[(values.len() - 1) / 2], min: values[0], max: values[values.len() - 1] }
 }
 
 /// The median of the repetitions' ratios: what changes between them stays out of it.
@@ -75,21 +70,14 @@ fn ratio(figures: &[(Case, Vec<Figure>)], of: &[Figure], to: impl Fn(Case) -> bo
 }
 
 fn to_disk(figures: &[(Case, Vec<Figure>)], case: Case, of: &[Figure]) -> Option<f64> {
-    ratio(
-        figures,
-        of,
-        |base| matches!(base, Case::Raw { bytes, .. } if bytes == case.bytes()),
-    )
+    ratio(figures, of, |base| matches!(base, Case::Raw { bytes, .. } if bytes == case.bytes()))
 }
 
 fn to_one(figures: &[(Case, Vec<Figure>)], case: Case, of: &[Figure]) -> Option<f64> {
     let Case::Append { bytes, .. } = case else {
         return None;
     };
-    let one = Case::Append {
-        bytes,
-        concurrent: 1,
-    };
+    let one = Case::Append { bytes, concurrent: 1 };
     ratio(figures, of, |base| base == one)
 }
 

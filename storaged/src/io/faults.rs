@@ -88,11 +88,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log").join("shard-0");
         assert_eq!(injected(&log), DiskFaults::default());
-        fs::write(
-            dir.path().join("faults"),
-            "delay_ms=1500\nfail_create\nroom=4096\nnonsense\n",
-        )
-        .unwrap();
+        fs::write(dir.path().join("faults"), "delay_ms=1500\nfail_create\nroom=4096\nnonsense\n").unwrap();
         let expected = DiskFaults {
             delay: Duration::from_millis(1500),
             fail_create: true,

@@ -27,10 +27,7 @@ pub fn free_bytes(dir: &Path) -> io::Result<u64> {
         return Ok(bytes);
     }
     let stat = nix::sys::statvfs::statvfs(dir)?;
-    #[allow(
-        clippy::useless_conversion,
-        reason = "its width differs between systems"
-    )]
+    #[allow(clippy::useless_conversion, reason = "its width differs between systems")]
     Ok(u64::from(stat.blocks_available()) * u64::from(stat.fragment_size()))
 }
 

@@ -51,10 +51,7 @@ impl CallResult {
 impl SimDisk {
     /// An empty disk whose crashes follow from `seed`.
     pub fn new(seed: u64) -> SimDisk {
-        SimDisk {
-            seed: seed.wrapping_mul(2) | 1,
-            ..SimDisk::default()
-        }
+        SimDisk { seed: seed.wrapping_mul(2) | 1, ..SimDisk::default() }
     }
 
     /// Stops the machine in the middle of a changing call, after so many others. All calls fail from there until [`SimDisk::crash`].
@@ -117,8 +114,7 @@ impl SimDisk {
     /// Starts a write.
     pub fn start(&mut self, segment: u64, offset: u64, bytes: &[u8]) -> u64 {
         self.last_write += 1;
-        self.in_flight
-            .insert(self.last_write, (segment, offset, bytes.to_vec()));
+        self.in_flight.insert(self.last_write, (segment, offset, bytes.to_vec()));
         self.last_write
     }
 
@@ -166,11 +162,7 @@ impl SimDisk {
 
     /// Flips a bit of a segment.
     pub fn flip(&mut self, segment: u64, bit: usize) {
-        if let Some(byte) = self
-            .files
-            .get_mut(&segment)
-            .and_then(|file| file.get_mut(bit / 8))
-        {
+        if let Some(byte) = self.files.get_mut(&segment).and_then(|file| file.get_mut(bit / 8)) {
             *byte ^= 1 << (bit % 8);
         }
     }
@@ -183,9 +175,7 @@ impl SimDisk {
     }
 
     fn file(&self, segment: u64) -> io::Result<&Vec<u8>> {
-        self.files
-            .get(&segment)
-            .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
+        self.files.get(&segment).ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
     }
 }
 
@@ -212,10 +202,7 @@ impl Disk for SimDisk {
             .ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
     }
     fn create(&mut self, segment: u64, bytes: u64) -> io::Result<()> {
-        if self
-            .capacity
-            .is_some_and(|capacity| self.taken() + bytes > capacity)
-        {
+        if self.capacity.is_some_and(|capacity| self.taken() + bytes > capacity) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let result = self.change()?;
@@ -226,10 +213,7 @@ impl Disk for SimDisk {
         result.into_result()
     }
     fn rename(&mut self, segment: u64, to: u64) -> io::Result<()> {
-        if self
-            .capacity
-            .is_some_and(|capacity| self.taken() >= capacity)
-        {
+        if self.capacity.is_some_and(|capacity| self.taken() >= capacity) {
             // A file system that copies on write needs room even for that.
             return Err(io::ErrorKind::StorageFull.into());
         }

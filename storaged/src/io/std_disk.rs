@@ -28,9 +28,7 @@ impl StdDisk {
                 sync_dir(parent)?;
             }
         }
-        let disk = StdDisk {
-            dir: dir.to_owned(),
-        };
+        let disk = StdDisk { dir: dir.to_owned() };
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             // A crash left it incomplete.
@@ -54,9 +52,7 @@ impl StdDisk {
 
     /// The directory of a log that this process has opened already.
     pub fn unlocked(dir: &Path) -> StdDisk {
-        StdDisk {
-            dir: dir.to_owned(),
-        }
+        StdDisk { dir: dir.to_owned() }
     }
 
     /// The path of a segment's file.
@@ -97,8 +93,9 @@ impl Disk for StdDisk {
             io::Error::new(io::ErrorKind::InvalidData, what)
         };
         match fs::read(&path) {
-            Ok(bytes) => number_in(&bytes, KEY_MAGIC)
-                .ok_or_else(|| damaged("the key of the log is not what was written")),
+            Ok(bytes) => {
+                number_in(&bytes, KEY_MAGIC).ok_or_else(|| damaged("the key of the log is not what was written"))
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if !self.segments()?.is_empty() {
                     return Err(damaged("segments are there, and their key is not"));
@@ -207,10 +204,7 @@ impl Disk for StdDisk {
     }
 
     fn write(&mut self, segment: u64, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let file = File::options()
-            .write(true)
-            .custom_flags(libc::O_DSYNC)
-            .open(self.path(segment))?;
+        let file = File::options().write(true).custom_flags(libc::O_DSYNC).open(self.path(segment))?;
         file.write_all_at(bytes, offset)
     }
 }

@@ -173,16 +173,10 @@ fn checksum(header: &[u8], key: &[u8], payload: &[u8]) -> u32 {
 /// Bytes that a record takes, about.
 fn bytes_of(record: &Record) -> usize {
     let entries: &[LogEntry] = match record {
-        Record::Operation {
-            change: Change::Append { entries, .. },
-            ..
-        }
-        | Record::Moved { entries, .. } => entries,
+        Record::Operation { change: Change::Append { entries, .. }, .. } | Record::Moved { entries, .. } => entries,
         _ => &[],
     };
-    let entries = entries
-        .iter()
-        .map(|entry| ENTRY_EXTRA_BYTES + entry.body.payload_bytes());
+    let entries = entries.iter().map(|entry| ENTRY_EXTRA_BYTES + entry.body.payload_bytes());
     entries.sum::<usize>() + RECORD_EXTRA_BYTES
 }
 
@@ -196,10 +190,7 @@ impl LogBatch {
         encode_into(&self.records, &mut out);
         let (header, payload) = out.split_at_mut(HEADER_BYTES);
         header[..8].copy_from_slice(MAGIC);
-        for (at, word) in [self.segment, self.lsn, self.durable, self.writer]
-            .into_iter()
-            .enumerate()
-        {
+        for (at, word) in [self.segment, self.lsn, self.durable, self.writer].into_iter().enumerate() {
             header[8 + 8 * at..16 + 8 * at].copy_from_slice(&word.to_le_bytes());
         }
         let len = u32::try_from(payload.len()).expect("batches are capped");
@@ -234,36 +225,21 @@ impl LogBatch {
         if &header[..8] != MAGIC || header[KEY_AT..KEY_AT + 8] != key.to_le_bytes() {
             return None;
         }
-        let word =
-            |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
-        let half =
-            |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
+        let word = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
+        let half = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
         let len = half(40) as usize;
         let end = HEADER_BYTES.checked_add(len)?;
         let payload = bytes.get(HEADER_BYTES..end)?;
-        if checksum(&header[..CRC_AT], &key.to_le_bytes(), payload) != half(CRC_AT)
-            && !failpoint(Failpoint::Checksum)
-        {
+        if checksum(&header[..CRC_AT], &key.to_le_bytes(), payload) != half(CRC_AT) && !failpoint(Failpoint::Checksum) {
             return None;
         }
         let (segment, lsn) = (word(8), word(16));
         // From here on the bytes are what some version wrote.
-        let records = if half(44) == VERSION {
-            decode(payload).ok()
-        } else {
-            None
-        };
+        let records = if half(44) == VERSION { decode(payload).ok() } else { None };
         let Some(records) = records else {
             return Some(Found::Foreign { segment, lsn });
         };
-        let batch = LogBatch {
-            segment,
-            lsn,
-            durable: word(24),
-            writer: word(32),
-            key,
-            records,
-        };
+        let batch = LogBatch { segment, lsn, durable: word(24), writer: word(32), key, records };
         Some(Found::Batch(batch, end.next_multiple_of(BLOCK)))
     }
 }
@@ -318,23 +294,16 @@ mod tests {
                 range: KeyRange::whole(),
             }),
             (group(), any::<u64>(), any::<bool>()).prop_map(|(group, term, committed)| {
-                let vote = Vote {
-                    term,
-                    voted_for: Some(ReplicaId(term)),
-                    committed,
-                };
+                let vote = Vote { term, voted_for: Some(ReplicaId(term)), committed };
                 Change::Vote { group, vote }
             }),
             (group(), entries()).prop_map(|(group, entries)| Change::Append { group, entries }),
-            (group(), prop::option::of(position()))
-                .prop_map(|(group, last)| Change::Truncate { group, last }),
+            (group(), prop::option::of(position())).prop_map(|(group, last)| Change::Truncate { group, last }),
             (group(), position()).prop_map(|(group, upto)| Change::Purge { group, upto }),
             (group(), prop::option::of(position()))
                 .prop_map(|(group, committed)| Change::Committed { group, committed }),
-            ("[a-z]{0,9}", entries()).prop_map(|(name, _)| Change::Node(NodeRecord {
-                name,
-                value: Bytes::from_static(b"value"),
-            })),
+            ("[a-z]{0,9}", entries())
+                .prop_map(|(name, _)| Change::Node(NodeRecord { name, value: Bytes::from_static(b"value") })),
         ]
     }
 
@@ -354,15 +323,13 @@ mod tests {
     }
 
     fn batch() -> impl Strategy<Value = LogBatch> {
-        (any::<[u64; 4]>(), prop::collection::vec(record(), 0..5)).prop_map(|(words, records)| {
-            LogBatch {
-                segment: words[0],
-                lsn: words[1],
-                durable: words[2],
-                writer: words[3],
-                key: KEY,
-                records,
-            }
+        (any::<[u64; 4]>(), prop::collection::vec(record(), 0..5)).prop_map(|(words, records)| LogBatch {
+            segment: words[0],
+            lsn: words[1],
+            durable: words[2],
+            writer: words[3],
+            key: KEY,
+            records,
         })
     }
 
@@ -408,31 +375,16 @@ mod tests {
 
     #[test]
     fn a_whole_batch_of_another_version_is_never_nothing() {
-        let batch = LogBatch {
-            segment: 3,
-            lsn: 9,
-            durable: 8,
-            writer: 1,
-            key: KEY,
-            records: vec![Record::Mark],
-        };
+        let batch = LogBatch { segment: 3, lsn: 9, durable: 8, writer: 1, key: KEY, records: vec![Record::Mark] };
         let foreign = Found::Foreign { segment: 3, lsn: 9 };
         let seal = |bytes: &mut Vec<u8>| {
             let end = covered(bytes);
-            let crc = checksum(
-                &bytes[..CRC_AT],
-                &KEY.to_le_bytes(),
-                &bytes[HEADER_BYTES..end],
-            );
+            let crc = checksum(&bytes[..CRC_AT], &KEY.to_le_bytes(), &bytes[HEADER_BYTES..end]);
             bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         };
         let mut newer = batch.encode();
         newer[44] = 1;
-        assert_eq!(
-            LogBatch::decode(&newer, KEY),
-            Found::Nothing,
-            "not what its checksum says"
-        );
+        assert_eq!(LogBatch::decode(&newer, KEY), Found::Nothing, "not what its checksum says");
         seal(&mut newer);
         assert_eq!(LogBatch::decode(&newer, KEY), foreign);
         // A record that this version does not know.
@@ -444,15 +396,9 @@ mod tests {
 
     #[test]
     fn what_a_client_writes_is_never_a_batch() {
-        let forged = LogBatch {
-            segment: 3,
-            lsn: u64::MAX,
-            durable: u64::MAX,
-            writer: 0,
-            key: 0,
-            records: vec![Record::Mark],
-        }
-        .encode();
+        let forged =
+            LogBatch { segment: 3, lsn: u64::MAX, durable: u64::MAX, writer: 0, key: 0, records: vec![Record::Mark] }
+                .encode();
         assert_eq!(LogBatch::decode(&forged, KEY), Found::Nothing);
         assert_eq!(LogBatch::claim(&forged, KEY), None);
         assert!(matches!(LogBatch::decode(&forged, 0), Found::Batch(..)));

@@ -57,21 +57,12 @@ pub struct Group {
 
 impl Group {
     fn new(replica: ReplicaId, range: KeyRange) -> Group {
-        Group {
-            replica,
-            range,
-            vote: None,
-            purged: None,
-            last: None,
-            committed: None,
-            entries: BTreeMap::new(),
-        }
+        Group { replica, range, vote: None, purged: None, last: None, committed: None, entries: BTreeMap::new() }
     }
 
     /// Whether the index lies after the purged ones, and up to the last one.
     fn contains(&self, index: u64) -> bool {
-        self.purged.is_none_or(|purged| purged.index < index)
-            && self.last.is_some_and(|last| index <= last.index)
+        self.purged.is_none_or(|purged| purged.index < index) && self.last.is_some_and(|last| index <= last.index)
     }
 }
 
@@ -111,10 +102,7 @@ pub fn entry_bytes(entry: &LogEntry) -> usize {
 impl Index {
     /// An empty index that caches so many bytes of entries.
     pub fn new(cache_bytes_max: usize) -> Index {
-        Index {
-            cache_bytes_max,
-            ..Index::default()
-        }
+        Index { cache_bytes_max, ..Index::default() }
     }
 
     /// The groups that have a state machine: all but journals.
@@ -137,9 +125,7 @@ impl Index {
             Record::Operation { id, change } => {
                 self.change(id, change, location)?;
                 // Commit positions are logged late (LOG-9).
-                let is_later = |last: &OperationId| {
-                    last.generation == id.generation && last.position > id.position
-                };
+                let is_later = |last: &OperationId| last.generation == id.generation && last.position > id.position;
                 if !self.last.as_ref().is_some_and(is_later) {
                     self.last = Some(id);
                 }
@@ -154,30 +140,16 @@ impl Index {
     }
 
     fn group(&mut self, group: GroupId) -> Result<&mut Group, String> {
-        self.groups
-            .get_mut(&group)
-            .ok_or_else(|| format!("{group} has no replica in this log"))
+        self.groups.get_mut(&group).ok_or_else(|| format!("{group} has no replica in this log"))
     }
 
-    fn change(
-        &mut self,
-        id: OperationId,
-        change: Change,
-        location: Location,
-    ) -> Result<(), String> {
+    fn change(&mut self, id: OperationId, change: Change, location: Location) -> Result<(), String> {
         match change {
-            Change::Create {
-                group,
-                replica,
-                range,
-            } => {
+            Change::Create { group, replica, range } => {
                 if self.dropped.contains(&(group, replica)) {
                     return Err(format!("RAFT-5: {group}: replica {replica} was dropped"));
                 }
-                let state = self
-                    .groups
-                    .entry(group)
-                    .or_insert_with(|| Group::new(replica, range.clone()));
+                let state = self.groups.entry(group).or_insert_with(|| Group::new(replica, range.clone()));
                 if state.replica != replica || state.range != range {
                     return Err(format!(
                         "RAFT-5: {group} is replica {} of {:?}, not {replica} of {range:?}",
@@ -215,17 +187,12 @@ impl Index {
         if let Some(purged) = state.purged
             && last.is_none_or(|last| last.index < purged.index)
         {
-            return Err(format!(
-                "{group}: truncation to {last:?} below the purge mark {purged}"
-            ));
+            return Err(format!("{group}: truncation to {last:?} below the purge mark {purged}"));
         }
         let keep = after(last)?;
         // RAFT-2: there would be a hole before the next entry.
         if keep > after(state.last)? {
-            return Err(format!(
-                "RAFT-2: {group}: truncation to {last:?} beyond the end {:?}",
-                state.last
-            ));
+            return Err(format!("RAFT-2: {group}: truncation to {last:?} beyond the end {:?}", state.last));
         }
         let removed = state.entries.split_off(&keep);
         state.last = last;
@@ -235,10 +202,7 @@ impl Index {
 
     fn purge(&mut self, group: GroupId, upto: LogPosition) -> Result<(), String> {
         let state = self.group(group)?;
-        if state
-            .purged
-            .is_some_and(|purged| purged.index >= upto.index)
-        {
+        if state.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
         let from = after(Some(upto))?;
@@ -255,10 +219,7 @@ impl Index {
     fn installed(&mut self, group: GroupId, upto: LogPosition, alone: bool) -> Result<(), String> {
         let state = self.group(group)?;
         // What was purged stays purged: the end of the log never lies below that.
-        if state
-            .purged
-            .is_some_and(|purged| purged.index >= upto.index)
-        {
+        if state.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
         if alone {
@@ -269,12 +230,7 @@ impl Index {
         self.purge(group, upto)
     }
 
-    fn moved(
-        &mut self,
-        group: GroupId,
-        entries: Vec<LogEntry>,
-        location: Location,
-    ) -> Result<(), String> {
+    fn moved(&mut self, group: GroupId, entries: Vec<LogEntry>, location: Location) -> Result<(), String> {
         self.group(group)?;
         let Some(state) = self.groups.get_mut(&group) else {
             return Ok(());
@@ -294,21 +250,13 @@ impl Index {
                     }
                 }
                 Some(slot) => {
-                    return Err(format!(
-                        "{group}: entry {} was moved where {} is",
-                        entry.position, slot.position
-                    ));
+                    return Err(format!("{group}: entry {} was moved where {} is", entry.position, slot.position));
                 }
                 // Its first batch was overwritten before this log was read.
                 None if is_needed => {
                     let bytes = entry_bytes(&entry);
                     self.live.add(location.segment, bytes);
-                    let slot = Slot {
-                        position: entry.position,
-                        location,
-                        cached: None,
-                        bytes,
-                    };
+                    let slot = Slot { position: entry.position, location, cached: None, bytes };
                     state.entries.insert(index, slot);
                 }
                 None => {}
@@ -317,12 +265,7 @@ impl Index {
         Ok(())
     }
 
-    fn append(
-        &mut self,
-        group: GroupId,
-        entries: Vec<LogEntry>,
-        location: Location,
-    ) -> Result<(), String> {
+    fn append(&mut self, group: GroupId, entries: Vec<LogEntry>, location: Location) -> Result<(), String> {
         for entry in entries {
             let bytes = entry_bytes(&entry);
             let index = entry.position.index;
@@ -330,18 +273,11 @@ impl Index {
             let expected = after(state.last)?;
             // RAFT-2
             if index != expected {
-                return Err(format!(
-                    "RAFT-2: {group}: entry {index} where {expected} is due"
-                ));
+                return Err(format!("RAFT-2: {group}: entry {index} where {expected} is due"));
             }
             after(Some(entry.position))?;
             state.last = Some(entry.position);
-            let slot = Slot {
-                position: entry.position,
-                location,
-                cached: Some(entry),
-                bytes,
-            };
+            let slot = Slot { position: entry.position, location, cached: Some(entry), bytes };
             state.entries.insert(index, slot);
             self.live.add(location.segment, bytes);
             self.cached_bytes += bytes;
@@ -356,10 +292,7 @@ impl Index {
             let Some((group, index, bytes)) = self.cache_order.front().copied() else {
                 break;
             };
-            let slot = self
-                .groups
-                .get_mut(&group)
-                .and_then(|state| state.entries.get_mut(&index));
+            let slot = self.groups.get_mut(&group).and_then(|state| state.entries.get_mut(&index));
             if let Some(slot) = slot {
                 // LOG-8
                 if slot.location.lsn > self.durable && !failpoint(Failpoint::Evicted) {
@@ -381,9 +314,7 @@ impl Index {
         }
         let lists = |name: &String| checkpoint.records.iter().any(|record| record.name == *name);
         if let Some(name) = self.records.keys().find(|name| !lists(name)) {
-            return Err(format!(
-                "a checkpoint without record '{name}', which was there"
-            ));
+            return Err(format!("a checkpoint without record '{name}', which was there"));
         }
         for mark in checkpoint.groups {
             let (from, to) = (after(mark.purged)?, after(mark.last)?);
@@ -394,10 +325,7 @@ impl Index {
                     mark.group, mark.last, mark.purged
                 ));
             }
-            let state = self
-                .groups
-                .entry(mark.group)
-                .or_insert_with(|| Group::new(mark.replica, mark.range.clone()));
+            let state = self.groups.entry(mark.group).or_insert_with(|| Group::new(mark.replica, mark.range.clone()));
             if state.replica != mark.replica || state.range != mark.range {
                 return Err(format!(
                     "RAFT-5: {}: a checkpoint of replica {} and {:?} after replica {} and {:?}",
@@ -464,9 +392,7 @@ impl Index {
         self.groups.iter().find_map(|(group, state)| {
             let from = state.purged.map_or(0, |purged| purged.index + 1);
             let to = state.last.map_or(0, |last| last.index + 1);
-            (from..to)
-                .find(|index| !state.entries.contains_key(index))
-                .map(|index| (*group, index))
+            (from..to).find(|index| !state.entries.contains_key(index)).map(|index| (*group, index))
         })
     }
 
@@ -506,11 +432,7 @@ impl Index {
     #[cfg(test)]
     pub fn recount(&self) -> (BTreeMap<u64, usize>, usize) {
         let mut segments: BTreeMap<u64, usize> = BTreeMap::new();
-        for slot in self
-            .groups
-            .values()
-            .flat_map(|state| state.entries.values())
-        {
+        for slot in self.groups.values().flat_map(|state| state.entries.values()) {
             *segments.entry(slot.location.segment).or_default() += slot.bytes;
         }
         let total = segments.values().sum();

@@ -82,11 +82,7 @@ impl FileWork {
     /// The disk.
     pub fn run(self, disk: &mut dyn Disk) -> std::io::Result<()> {
         match self {
-            FileWork::Prepare {
-                number,
-                from: Some(from),
-                bytes,
-            } => {
+            FileWork::Prepare { number, from: Some(from), bytes } => {
                 if disk.bytes(from)? == bytes {
                     return disk.rename(from, number);
                 }
@@ -94,11 +90,7 @@ impl FileWork {
                 disk.create(number, bytes)?;
                 disk.delete(from)
             }
-            FileWork::Prepare {
-                number,
-                from: None,
-                bytes,
-            } => disk.create(number, bytes),
+            FileWork::Prepare { number, from: None, bytes } => disk.create(number, bytes),
             FileWork::Delete { number } => disk.delete(number),
             FileWork::Begun { before, batch } => {
                 if let Some(before) = before {
@@ -188,9 +180,7 @@ impl Log {
 
     /// Whether an operation is in the log already (LOG-6).
     pub fn has(&self, id: OperationId) -> bool {
-        self.index
-            .last
-            .is_some_and(|last| last.generation == id.generation && id.position <= last.position)
+        self.index.last.is_some_and(|last| last.generation == id.generation && id.position <= last.position)
     }
 
     /// Bytes of the segments in use.
@@ -206,9 +196,7 @@ impl Log {
     /// Size of the open segment: smaller than others if it was begun on a full disk.
     fn open_bytes(&self) -> u64 {
         let open = self.segments.last();
-        open.and_then(|open| self.sizes.get(open))
-            .copied()
-            .unwrap_or(0)
+        open.and_then(|open| self.sizes.get(open)).copied().unwrap_or(0)
     }
 
     /// Whether a batch with so many bytes of records fits into the open segment.
@@ -239,18 +227,11 @@ impl Log {
         let number = self.next_number;
         self.next_number += 1;
         // LOG-7: a file that nobody reads. The oldest one, or none, so that the others have no gap.
-        let usable = self
-            .spare
-            .front()
-            .is_some_and(|oldest| !self.pins.holds(*oldest) || failpoint(Failpoint::Pinned));
+        let usable = self.spare.front().is_some_and(|oldest| !self.pins.holds(*oldest) || failpoint(Failpoint::Pinned));
         let from = if usable { self.spare.pop_front() } else { None };
         self.next = NextSegment::Requested(number, from);
         self.next_bytes = bytes;
-        Some(FileWork::Prepare {
-            number,
-            from,
-            bytes,
-        })
+        Some(FileWork::Prepare { number, from, bytes })
     }
 
     /// [`Log::prepare`]'s work is done.
@@ -268,10 +249,7 @@ impl Log {
             return None;
         }
         self.begun = Some(open);
-        Some(FileWork::Begun {
-            before: newest.next(),
-            batch: self.first + 1,
-        })
+        Some(FileWork::Begun { before: newest.next(), batch: self.first + 1 })
     }
 
     /// [`Log::prepare`]'s work has failed. The old file that was to be used is the oldest one again.
@@ -302,11 +280,7 @@ impl Log {
     /// # Panics
     /// A batch is still being written.
     pub fn begin_segment(&mut self) -> Option<Write> {
-        assert_eq!(
-            self.in_flight(),
-            0,
-            "LOG-4: a segment is begun with a batch in flight"
-        );
+        assert_eq!(self.in_flight(), 0, "LOG-4: a segment is begun with a batch in flight");
         let NextSegment::Ready(number) = self.next else {
             return None;
         };
@@ -334,31 +308,12 @@ impl Log {
         let lsn = self.next_lsn;
         self.next_lsn += 1;
         self.closed = matches!(records[..], [Record::Mark | Record::Checkpoint(_), ..]);
-        let batch = LogBatch {
-            segment,
-            lsn,
-            durable: self.durable,
-            writer: self.writer,
-            key: self.key,
-            records,
-        };
+        let batch = LogBatch { segment, lsn, durable: self.durable, writer: self.writer, key: self.key, records };
         let bytes = batch.encode();
-        let location = Location {
-            segment,
-            offset: self.offset,
-            bytes: bytes.len(),
-            lsn,
-        };
+        let location = Location { segment, offset: self.offset, bytes: bytes.len(), lsn };
         self.offset += bytes.len() as u64;
-        assert!(
-            self.offset <= self.open_bytes(),
-            "LOG-2: batch {lsn} reaches beyond segment {segment}"
-        );
-        let write = Write {
-            lsn,
-            location,
-            bytes,
-        };
+        assert!(self.offset <= self.open_bytes(), "LOG-2: batch {lsn} reaches beyond segment {segment}");
+        let write = Write { lsn, location, bytes };
         (write, batch.records)
     }
 
@@ -441,19 +396,12 @@ impl Log {
     /// changes, and durable before anything rests on it.
     pub fn installed(&self, group: GroupId, upto: LogPosition) -> Option<Record> {
         let state = self.index.groups.get(&group)?;
-        if state
-            .purged
-            .is_some_and(|purged| purged.index >= upto.index)
-        {
+        if state.purged.is_some_and(|purged| purged.index >= upto.index) {
             return None;
         }
         // RAFT-2: what follows an entry that the snapshot contradicts is of another history.
         let known = state.entries.get(&upto.index).map(|slot| slot.position);
-        Some(Record::Installed {
-            group,
-            upto,
-            alone: known.is_some_and(|known| known != upto),
-        })
+        Some(Record::Installed { group, upto, alone: known.is_some_and(|known| known != upto) })
     }
 
     /// The record that keeps entries when their segment is used again; `None`: all were purged or replaced since they were read. To be taken

@@ -31,11 +31,7 @@ impl Log {
     ///
     /// # Errors
     /// Damage, or the disk.
-    pub fn open(
-        disk: &mut dyn Disk,
-        options: LogOptions,
-        beat: &dyn Fn(),
-    ) -> Result<Log, LogError> {
+    pub fn open(disk: &mut dyn Disk, options: LogOptions, beat: &dyn Fn()) -> Result<Log, LogError> {
         Unsealed::read(disk, options, beat)?.seal(disk, beat, &|_| false)
     }
 
@@ -84,25 +80,13 @@ impl Unsealed {
     ///
     /// # Errors
     /// Damage, or the disk.
-    pub fn read(
-        disk: &mut dyn Disk,
-        options: LogOptions,
-        beat: &dyn Fn(),
-    ) -> Result<Unsealed, LogError> {
+    pub fn read(disk: &mut dyn Disk, options: LogOptions, beat: &dyn Fn()) -> Result<Unsealed, LogError> {
         let key = disk.key().map_err(LogError::of_key)?;
         // LOG-3: before anything is written that would hide what is missing.
-        let recovered = recover(
-            disk,
-            key,
-            options.cache_bytes_max,
-            options.acknowledged.max(disk.remembered()?),
-            beat,
-        )?;
+        let recovered =
+            recover(disk, key, options.cache_bytes_max, options.acknowledged.max(disk.remembered()?), beat)?;
         if recovered.discarded > 0 {
-            tracing::info!(
-                bytes = recovered.discarded,
-                "discarded the end of the log, which was never acknowledged"
-            );
+            tracing::info!(bytes = recovered.discarded, "discarded the end of the log, which was never acknowledged");
         }
         let numbers = disk.segments()?;
         let mut sizes = BTreeMap::new();
@@ -131,11 +115,7 @@ impl Unsealed {
             begun: None,
         };
         log.index.set_durable(log.durable);
-        Ok(Unsealed {
-            log,
-            left_over: recovered.left_over,
-            end: recovered.end,
-        })
+        Ok(Unsealed { log, left_over: recovered.left_over, end: recovered.end })
     }
 
     /// The content of the log.
@@ -164,9 +144,7 @@ impl Unsealed {
         beat: &dyn Fn(),
         await_room: &dyn Fn(&io::Error) -> bool,
     ) -> Result<Log, LogError> {
-        let Unsealed {
-            mut log, left_over, ..
-        } = self;
+        let Unsealed { mut log, left_over, .. } = self;
         // So that on a full disk the next segment can have the file of an old one.
         log.recycle();
         beat();

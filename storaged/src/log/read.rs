@@ -26,10 +26,7 @@ impl Pins {
 
     fn pin(self: &Arc<Self>, segment: u64) -> Pin {
         *self.0.lock().entry(segment).or_default() += 1;
-        Pin {
-            pins: self.clone(),
-            segment,
-        }
+        Pin { pins: self.clone(), segment }
     }
 }
 
@@ -72,12 +69,7 @@ impl Log {
     /// # Panics
     /// An entry was evicted from the cache before its batch was durable.
     pub fn plan(&self, group: GroupId, from: u64, to: u64, max_bytes: usize) -> Plan {
-        let mut plan = Plan {
-            group,
-            key: self.key,
-            sources: Vec::new(),
-            pins: Vec::new(),
-        };
+        let mut plan = Plan { group, key: self.key, sources: Vec::new(), pins: Vec::new() };
         let Some(state) = self.index.groups.get(&group) else {
             return plan;
         };
@@ -114,12 +106,7 @@ impl Log {
 
     /// Plans to read the entries of a group at these indexes, as far as they are there.
     pub(super) fn plan_of(&self, group: GroupId, indexes: &[u64]) -> Plan {
-        let mut plan = Plan {
-            group,
-            key: self.key,
-            sources: Vec::new(),
-            pins: Vec::new(),
-        };
+        let mut plan = Plan { group, key: self.key, sources: Vec::new(), pins: Vec::new() };
         for index in indexes {
             let one = self.plan(group, *index, index + 1, usize::MAX);
             plan.sources.extend(one.sources);
@@ -159,10 +146,7 @@ impl Plan {
             if batch.as_ref().is_none_or(|(at, _)| *at != location) {
                 batch = Some((location, entries_at(disk, self.key, self.group, location)?));
             }
-            let found = batch
-                .iter()
-                .flat_map(|(_, entries)| entries)
-                .find(|entry| entry.position == position);
+            let found = batch.iter().flat_map(|(_, entries)| entries).find(|entry| entry.position == position);
             let entry = found.cloned().ok_or_else(|| LogError::Damaged {
                 segment: location.segment,
                 offset: location.offset,
@@ -175,23 +159,14 @@ impl Plan {
 }
 
 /// Reads all entries of a group in a batch, in order.
-fn entries_at(
-    disk: &dyn Disk,
-    key: u64,
-    group: GroupId,
-    location: Location,
-) -> Result<Vec<LogEntry>, LogError> {
+fn entries_at(disk: &dyn Disk, key: u64, group: GroupId, location: Location) -> Result<Vec<LogEntry>, LogError> {
     let bytes = match disk.read_at(location.segment, location.offset, location.bytes) {
         // The file was cut short.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Vec::new(),
         read => read?,
     };
     let batch = match LogBatch::decode(&bytes, key) {
-        Found::Batch(batch, _)
-            if batch.segment == location.segment && batch.lsn == location.lsn =>
-        {
-            batch
-        }
+        Found::Batch(batch, _) if batch.segment == location.segment && batch.lsn == location.lsn => batch,
         _ => {
             return Err(LogError::Damaged {
                 segment: location.segment,
@@ -203,10 +178,7 @@ fn entries_at(
     let mut out = Vec::new();
     for record in batch.records {
         match record {
-            Record::Operation {
-                change: Change::Append { group: of, entries },
-                ..
-            }
+            Record::Operation { change: Change::Append { group: of, entries }, .. }
             | Record::Moved { group: of, entries }
                 if of == group =>
             {

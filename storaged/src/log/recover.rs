@@ -83,11 +83,7 @@ impl LogError {
     }
 
     fn damaged(segment: u64, offset: u64, what: String) -> LogError {
-        LogError::Damaged {
-            segment,
-            offset,
-            what,
-        }
+        LogError::Damaged { segment, offset, what }
     }
 }
 
@@ -144,10 +140,7 @@ pub fn recover(
         beat();
         let mut source = Source::new(disk, key, number, beat)?;
         let scanned = scan(&mut source)?;
-        let is_spare = scanned.batches.is_empty()
-            && beyond(&mut source, 0, SPARE_SEARCH_BYTES, 0)?
-                .durable
-                .is_none();
+        let is_spare = scanned.batches.is_empty() && beyond(&mut source, 0, SPARE_SEARCH_BYTES, 0)?.durable.is_none();
         if is_spare {
             recovered.spare.push(number);
         } else {
@@ -160,9 +153,8 @@ pub fn recover(
     if recovered.next_lsn <= acknowledged {
         let due = recovered.next_lsn;
         // LOG-10
-        let what = format!(
-            "the end of the log is missing: it ends before batch {due}, batch {acknowledged} was acknowledged"
-        );
+        let what =
+            format!("the end of the log is missing: it ends before batch {due}, batch {acknowledged} was acknowledged");
         return Err(LogError::damaged(segment, end, what));
     }
     // Last, for an end that cannot be read may have purged them.
@@ -199,12 +191,7 @@ struct Run {
 
 impl Run {
     fn new(cache_bytes_max: usize) -> Run {
-        Run {
-            waiting: None,
-            durable: 0,
-            cache_bytes_max,
-            broken: None,
-        }
+        Run { waiting: None, durable: 0, cache_bytes_max, broken: None }
     }
 
     fn add(&mut self, scanned: Scanned, recovered: &mut Recovered) -> Result<(), LogError> {
@@ -252,12 +239,7 @@ impl Run {
     }
 
     /// Up to LSN `limit`.
-    fn take(
-        &mut self,
-        scanned: Scanned,
-        limit: u64,
-        recovered: &mut Recovered,
-    ) -> Result<(), LogError> {
+    fn take(&mut self, scanned: Scanned, limit: u64, recovered: &mut Recovered) -> Result<(), LogError> {
         recovered.segments.push(scanned.segment);
         for (batch, location) in scanned.batches {
             if batch.lsn >= limit {
@@ -289,12 +271,7 @@ impl Run {
         let (segment, end) = (last.segment, last.end);
         let next = last.batches.last().map_or(0, |(batch, _)| batch.lsn + 1);
         recovered.first = last.batches.first().map_or(0, |(batch, _)| batch.lsn);
-        let beyond = beyond(
-            &mut Source::new(disk, key, segment, beat)?,
-            end,
-            u64::MAX,
-            next,
-        )?;
+        let beyond = beyond(&mut Source::new(disk, key, segment, beat)?, end, u64::MAX, next)?;
         recovered.end = (segment, end);
         recovered.discarded = beyond.end.saturating_sub(end);
         self.take(last, u64::MAX, recovered)?;
@@ -321,21 +298,8 @@ struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    fn new(
-        disk: &'a dyn Disk,
-        key: u64,
-        segment: u64,
-        beat: &'a dyn Fn(),
-    ) -> io::Result<Source<'a>> {
-        Ok(Source {
-            disk,
-            key,
-            segment,
-            beat,
-            bytes: disk.bytes(segment)?,
-            start: 0,
-            window: Vec::new(),
-        })
+    fn new(disk: &'a dyn Disk, key: u64, segment: u64, beat: &'a dyn Fn()) -> io::Result<Source<'a>> {
+        Ok(Source { disk, key, segment, beat, bytes: disk.bytes(segment)?, start: 0, window: Vec::new() })
     }
 
     /// The bytes from an offset on: at least so many, as far as the file goes.
@@ -382,32 +346,17 @@ fn scan(source: &mut Source) -> Result<Scanned, LogError> {
                     let what = "no number is left after its batch".to_owned();
                     return Err(LogError::damaged(segment, at, what));
                 }
-                let location = Location {
-                    segment,
-                    offset: at,
-                    bytes: len,
-                    lsn: batch.lsn,
-                };
+                let location = Location { segment, offset: at, bytes: len, lsn: batch.lsn };
                 batches.push((batch, location));
                 at = (at + len as u64).min(source.bytes);
             }
-            Found::Foreign { segment: of, lsn }
-                if of == segment && due.is_none_or(|due| lsn == due) =>
-            {
-                return Err(LogError::Newer {
-                    segment,
-                    offset: at,
-                    lsn,
-                });
+            Found::Foreign { segment: of, lsn } if of == segment && due.is_none_or(|due| lsn == due) => {
+                return Err(LogError::Newer { segment, offset: at, lsn });
             }
             _ => break,
         }
     }
-    Ok(Scanned {
-        segment,
-        batches,
-        end: at,
-    })
+    Ok(Scanned { segment, batches, end: at })
 }
 
 /// Searches so many bytes for valid batches with LSNs from `next` on.

@@ -42,9 +42,7 @@ pub(super) struct Calls {
 impl Calls {
     /// Says that the reader is up. `has_parked` tells the store whether it has to ring.
     pub(super) fn new(sender: Sender, receiver: Receiver, has_parked: Arc<AtomicBool>) -> Calls {
-        let up = ReadReply::Up {
-            attachment: sender.attachment(),
-        };
+        let up = ReadReply::Up { attachment: sender.attachment() };
         let mut calls = Calls {
             sender,
             receiver,
@@ -98,8 +96,7 @@ impl Calls {
             if newest.is_none_or(|newest| newest >= *revision) {
                 self.due.extend(calls.drain(..));
             } else {
-                self.due
-                    .extend(calls.extract_if(.., |(deadline, _)| *deadline <= now));
+                self.due.extend(calls.extract_if(.., |(deadline, _)| *deadline <= now));
             }
             !calls.is_empty()
         });
@@ -107,11 +104,7 @@ impl Calls {
 
     /// The next of the calls that [`Calls::look_at_parked`] has found.
     pub(super) fn next_due(&mut self) -> Option<Call> {
-        if self.has_room() {
-            self.due.pop_front()
-        } else {
-            None
-        }
+        if self.has_room() { self.due.pop_front() } else { None }
     }
 
     /// Sends the replies. `Some`: sleep so long, or until the doorbell rings.
@@ -122,15 +115,9 @@ impl Calls {
         }
         let now = Instant::now();
         let parked = self.awaiting_revision.values().flatten();
-        let sleep = parked
-            .chain(&self.awaiting_index)
-            .map(|(deadline, _)| deadline.saturating_duration_since(now))
-            .min();
-        let longest = if self.sender.keeps_memory() {
-            Duration::from_secs(1)
-        } else {
-            Duration::from_secs(60)
-        };
+        let sleep =
+            parked.chain(&self.awaiting_index).map(|(deadline, _)| deadline.saturating_duration_since(now)).min();
+        let longest = if self.sender.keeps_memory() { Duration::from_secs(1) } else { Duration::from_secs(60) };
         Ok(Some(sleep.unwrap_or(longest).min(longest)))
     }
 
@@ -144,25 +131,17 @@ impl Calls {
         let is_open = || Instant::now() < deadline;
         let is_behind = matches!(
             found,
-            Found::Keys(Err(ReadError::NotApplied))
-                | Found::Answer(Err(InquiryError::Read(ReadError::NotApplied)))
+            Found::Keys(Err(ReadError::NotApplied)) | Found::Answer(Err(InquiryError::Read(ReadError::NotApplied)))
         );
         if is_behind && is_open() {
             return self.awaiting_index.push((deadline, call));
         }
         if let Some(awaited) = awaited(&call, &found).filter(|_| is_open()) {
-            return self
-                .awaiting_revision
-                .entry(awaited)
-                .or_default()
-                .push((deadline, call));
+            return self.awaiting_revision.entry(awaited).or_default().push((deadline, call));
         }
         let call = call.call;
         let reply = match found {
-            Found::Keys(result) => ReadReply::Reply {
-                call,
-                result: truncate(result, self.message_bytes()),
-            },
+            Found::Keys(result) => ReadReply::Reply { call, result: truncate(result, self.message_bytes()) },
             Found::Answer(result) => ReadReply::Answer { call, result },
         };
         let encoded = Encoded::of(&reply);
@@ -186,16 +165,12 @@ fn awaited(call: &ReadCall, found: &Found) -> Option<(GroupId, Revision)> {
         (Read::Keys(read), Found::Keys(Err(ReadError::FutureRevision { .. }))) => {
             Some((read.group, read.query.revision()?))
         }
-        (Read::Inquiry(inquiry), Found::Answer(Ok(Answer::Changes(page)))) => {
-            match &inquiry.question {
-                Question::Changes(question)
-                    if question.after == page.upto && page.upto.whole() < question.until =>
-                {
-                    Some((inquiry.group, page.upto.whole().next()))
-                }
-                _ => None,
+        (Read::Inquiry(inquiry), Found::Answer(Ok(Answer::Changes(page)))) => match &inquiry.question {
+            Question::Changes(question) if question.after == page.upto && page.upto.whole() < question.until => {
+                Some((inquiry.group, page.upto.whole().next()))
             }
-        }
+            _ => None,
+        },
         _ => None,
     }
 }
@@ -205,10 +180,7 @@ fn too_large() -> ReadError {
 }
 
 /// Cuts a response to what fits into a message of the ring: the caller reads on from where it ends.
-fn truncate(
-    result: Result<ReadResponse, ReadError>,
-    max: usize,
-) -> Result<ReadResponse, ReadError> {
+fn truncate(result: Result<ReadResponse, ReadError>, max: usize) -> Result<ReadResponse, ReadError> {
     let mut response = result?;
     let mut bytes = 256;
     let fits = response

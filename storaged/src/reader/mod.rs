@@ -71,9 +71,7 @@ pub fn spawn(parts: Parts, name: &str) -> io::Result<Vec<JoinHandle<RingError>>>
     });
     let start = |number| {
         let reader = reader.clone();
-        std::thread::Builder::new()
-            .name(name.to_owned())
-            .spawn(move || reader.run(number == 0))
+        std::thread::Builder::new().name(name.to_owned()).spawn(move || reader.run(number == 0))
     };
     (0..THREADS).map(start).collect()
 }
@@ -157,11 +155,7 @@ impl Reader {
             Read::Keys(read) => !matches!(read.query, Query::Get { revision: None, .. }),
             Read::Inquiry(inquiry) => !matches!(
                 &inquiry.question,
-                Question::Status
-                    | Question::Changes(ChangesQuestion {
-                        detail: Detail::Index,
-                        ..
-                    })
+                Question::Status | Question::Changes(ChangesQuestion { detail: Detail::Index, .. })
             ),
         };
         let is_possible = !may_be_long || serving.spares > 0;

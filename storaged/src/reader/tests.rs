@@ -11,9 +11,7 @@ use mareedb_ipc::wire::lasting::command::{
 use mareedb_ipc::wire::lasting::forwarded::{ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
-use mareedb_ipc::wire::{
-    FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode,
-};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
 use mareedb_ipc::{Lane, Role, Waiter};
 use tempfile::TempDir;
 
@@ -38,15 +36,10 @@ impl Scene {
             cache_bytes: 1 << 20,
             unflushed_bytes_max: 1 << 20,
             proofs_bytes: 1 << 20,
-            first_rules: Rules {
-                history_ms: 1000,
-                ..Rules::default()
-            },
+            first_rules: Rules { history_ms: 1000, ..Rules::default() },
         })
         .unwrap();
-        store
-            .create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole())
-            .unwrap();
+        store.create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
         let node = NodeInProcess::small("");
         let mut gateway = node.attach(Role::Gateway);
         let mut scene = Scene {
@@ -58,10 +51,7 @@ impl Scene {
             next: 0,
             _dir: dir,
         };
-        scene.apply(&Command::OpenSession {
-            session: RandomId(1),
-            node: NodeId(1),
-        });
+        scene.apply(&Command::OpenSession { session: RandomId(1), node: NodeId(1) });
         scene
     }
 
@@ -78,41 +68,20 @@ impl Scene {
     }
 
     fn apply(&mut self, command: &Command) -> Outcome {
-        let position = LogPosition {
-            term: 1,
-            index: self.next,
-        };
+        let position = LogPosition { term: 1, index: self.next };
         self.next += 1;
         let payload = Stamp::at(Revision::from_unix_ms(self.next)).on(&encode_command(command));
-        let entry = LogEntry {
-            position,
-            body: EntryBody::Normal(payload),
-        };
+        let entry = LogEntry { position, body: EntryBody::Normal(payload) };
         let outcomes = self.store.apply(FIRST_DATA_GROUP, &[entry], 0).unwrap();
         decode(&outcomes[0].1).unwrap()
     }
 
     /// Gives the index of the entry.
     fn put(&mut self, key: &[u8], value: &[u8]) -> u64 {
-        let origin = SessionRef {
-            session: RandomId(1),
-            sequence: self.next,
-            low_water: self.next,
-        };
-        let op = Op::Put {
-            key: Bytes::copy_from_slice(key),
-            value: Bytes::copy_from_slice(value),
-        };
-        let txn = Txn {
-            success: vec![op],
-            ..Txn::default()
-        };
-        let outcome = self.apply(&Command::Write {
-            origin,
-            epoch: 1,
-            idempotency: None,
-            txn,
-        });
+        let origin = SessionRef { session: RandomId(1), sequence: self.next, low_water: self.next };
+        let op = Op::Put { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value) };
+        let txn = Txn { success: vec![op], ..Txn::default() };
+        let outcome = self.apply(&Command::Write { origin, epoch: 1, idempotency: None, txn });
         assert!(matches!(outcome, Outcome::Done(_)), "{outcome:?}");
         self.next - 1
     }
@@ -135,12 +104,7 @@ impl Scene {
             call,
             wait_ms: u32::try_from(wait.as_millis()).unwrap(),
             awaits_revision: false,
-            read: Read::Keys(ReadRequest {
-                group: FIRST_DATA_GROUP,
-                epoch: 1,
-                min_index,
-                query,
-            }),
+            read: Read::Keys(ReadRequest { group: FIRST_DATA_GROUP, epoch: 1, min_index, query }),
         }
     }
 
@@ -197,17 +161,11 @@ fn the_store_rings_for_calls_that_a_thread_has_left_to_the_next() {
     let scene = Scene::new();
     let mut storage = scene.node.attach(Role::Storage);
     let has_parked = Arc::new(AtomicBool::new(false));
-    let (sender, receiver) = (
-        storage.sender(Role::Gateway, LANE),
-        storage.receiver(Role::Gateway, LANE),
-    );
+    let (sender, receiver) = (storage.sender(Role::Gateway, LANE), storage.receiver(Role::Gateway, LANE));
     let mut calls = Calls::new(sender, receiver, has_parked.clone());
     for number in [1, 2] {
         let call = scene.range_call(number, scene.next, LONG);
-        calls.finish(
-            (Instant::now() + LONG, call),
-            Found::Keys(Err(ReadError::NotApplied)),
-        );
+        calls.finish((Instant::now() + LONG, call), Found::Keys(Err(ReadError::NotApplied)));
     }
     calls.look_at_parked(&scene.store);
     let first = calls.next_due();
@@ -236,11 +194,7 @@ fn a_call_for_a_future_revision_waits_if_it_awaits_it() {
         }
         SentReadCall::now(call)
     };
-    for (call, awaits, wait) in [
-        (1, true, LONG),
-        (2, false, LONG),
-        (3, true, Duration::from_millis(20)),
-    ] {
+    for (call, awaits, wait) in [(1, true, LONG), (2, false, LONG), (3, true, Duration::from_millis(20))] {
         let call = call_at_next(&scene, call, awaits, wait);
         scene.send(&call);
     }
@@ -248,10 +202,7 @@ fn a_call_for_a_future_revision_waits_if_it_awaits_it() {
     for _ in 0..2 {
         let (call, result) = scene.answer();
         answered.push(call);
-        let is_future = matches!(
-            result,
-            Err(ReadError::FutureRevision { .. } | ReadError::NotApplied)
-        );
+        let is_future = matches!(result, Err(ReadError::FutureRevision { .. } | ReadError::NotApplied));
         assert!(is_future, "{result:?}");
     }
     answered.sort_unstable();
@@ -278,24 +229,14 @@ fn an_inquiry_for_changes_waits_until_an_entry_is_applied() {
             detail: Detail::Index,
             enough_bytes: u32::MAX,
         });
-        let inquiry = Inquiry {
-            group: FIRST_DATA_GROUP,
-            min_index: 0,
-            question,
-        };
-        let call = ReadCall {
-            awaits_revision,
-            read: Read::Inquiry(Box::new(inquiry)),
-            ..scene.range_call(call, 0, 2 * LONG)
-        };
+        let inquiry = Inquiry { group: FIRST_DATA_GROUP, min_index: 0, question };
+        let call =
+            ReadCall { awaits_revision, read: Read::Inquiry(Box::new(inquiry)), ..scene.range_call(call, 0, 2 * LONG) };
         scene.send(&SentReadCall::now(call));
     }
     let page = |scene: &mut Scene| -> (u64, ChangesPage) {
         match scene.reply() {
-            ReadReply::Answer {
-                call,
-                result: Ok(Answer::Changes(page)),
-            } => (call, page),
+            ReadReply::Answer { call, result: Ok(Answer::Changes(page)) } => (call, page),
             other => panic!("{other:?}"),
         }
     };
@@ -306,11 +247,7 @@ fn an_inquiry_for_changes_waits_until_an_entry_is_applied() {
     let (call, found) = page(&mut scene);
     let revision = Revision::from_unix_ms(scene.next);
     assert_eq!((call, found.upto), (1, Position::after(revision)));
-    let changes: Vec<_> = found
-        .changes
-        .iter()
-        .map(|it| (it.revision, &it.key[..]))
-        .collect();
+    let changes: Vec<_> = found.changes.iter().map(|it| (it.revision, &it.key[..])).collect();
     assert_eq!(changes, [(revision, &b"new"[..])]);
 }
 
@@ -330,10 +267,7 @@ fn a_call_waits_for_its_index_and_holds_up_no_other() {
     assert_eq!((call, result.unwrap().applied_index), (2, index));
     scene.put(b"k", b"2");
     let (call, result) = scene.answer();
-    assert_eq!(
-        (call, result.unwrap().items[0].value.clone()),
-        (1, Bytes::from_static(b"2"))
-    );
+    assert_eq!((call, result.unwrap().items[0].value.clone()), (1, Bytes::from_static(b"2")));
 }
 
 #[test]
@@ -439,28 +373,12 @@ fn an_answer_that_no_message_holds_is_refused_and_the_reader_goes_on() {
         after,
         until: Revision(u64::MAX),
         filter: Filter::all(),
-        detail: Detail::Items {
-            values: true,
-            previous: false,
-        },
+        detail: Detail::Items { values: true, previous: false },
         enough_bytes: 0,
     });
-    let read = Read::Inquiry(Box::new(Inquiry {
-        group: FIRST_DATA_GROUP,
-        min_index: 0,
-        question,
-    }));
-    scene.send(&SentReadCall::now(ReadCall {
-        read,
-        ..scene.range_call(1, 0, LONG)
-    }));
-    assert!(matches!(
-        scene.reply(),
-        ReadReply::Answer {
-            call: 1,
-            result: Err(_)
-        }
-    ));
+    let read = Read::Inquiry(Box::new(Inquiry { group: FIRST_DATA_GROUP, min_index: 0, question }));
+    scene.send(&SentReadCall::now(ReadCall { read, ..scene.range_call(1, 0, LONG) }));
+    assert!(matches!(scene.reply(), ReadReply::Answer { call: 1, result: Err(_) }));
     scene.call(2, 0, LONG);
     assert_eq!(scene.answer().0, 2);
 }
@@ -481,13 +399,8 @@ fn a_key_is_read_while_others_scan() {
             }
             for call in 100..110 {
                 let mut get = scene.range_call(call, index, LONG);
-                let Read::Keys(read) = &mut get.read else {
-                    unreachable!()
-                };
-                read.query = Query::Get {
-                    key: Bytes::from_static(b"k"),
-                    revision: None,
-                };
+                let Read::Keys(read) = &mut get.read else { unreachable!() };
+                read.query = Query::Get { key: Bytes::from_static(b"k"), revision: None };
                 scene.send(&SentReadCall::now(get));
                 let (answered, result) = scene.answer();
                 assert_eq!((answered, result.unwrap().items.len()), (call, 1));

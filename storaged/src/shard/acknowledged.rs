@@ -16,19 +16,13 @@ impl Acknowledged {
     /// Reads what a predecessor left.
     pub fn new(board: BoardWriter) -> Acknowledged {
         let batches = board.reader().read(Cell::LogEnds).unwrap_or_default();
-        Acknowledged {
-            board,
-            batches: Arc::new(Mutex::new(batches)),
-        }
+        Acknowledged { board, batches: Arc::new(Mutex::new(batches)) }
     }
 
     /// The last acknowledged batch; 0: none is known.
     pub fn get(&self, shard: u16) -> u64 {
         let batches = self.batches.lock();
-        batches
-            .iter()
-            .find(|end| end.shard == shard)
-            .map_or(0, |end| end.batch)
+        batches.iter().find(|end| end.shard == shard).map_or(0, |end| end.batch)
     }
 
     /// To be called before the ring's head acknowledges the batch.

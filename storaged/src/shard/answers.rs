@@ -17,11 +17,7 @@ struct Inner {
 impl Answers {
     /// Takes over the sending end.
     pub fn new(sender: Sender) -> Answers {
-        Answers(Mutex::new(Inner {
-            sender,
-            waiting: Backlog::default(),
-            error: None,
-        }))
+        Answers(Mutex::new(Inner { sender, waiting: Backlog::default(), error: None }))
     }
 
     /// Names this run of storaged.
@@ -56,10 +52,7 @@ impl Answers {
         let max = self.message_max();
         if encoded.len() > max {
             // The ring would not take it, and asking again would not make it smaller.
-            let message = format!(
-                "an answer of {} bytes, the ring carries {max}",
-                encoded.len()
-            );
+            let message = format!("an answer of {} bytes, the ring carries {max}", encoded.len());
             tracing::error!(request, message);
             let body = StorageAnswer::Failed { message };
             encoded = Encoded::of(&FromStorage::Answer { request, body });

@@ -51,33 +51,17 @@ fn serve_request(shared: &Shared, request: Request) -> Result<(), Ended> {
 }
 
 fn carry_out(shared: &Shared, request: Request) -> Result<(), Ended> {
-    let Request {
-        number: request,
-        body,
-    } = request;
+    let Request { number: request, body } = request;
     match body {
-        StorageRequest::Apply {
-            group,
-            results_from,
-            upto,
-        } => {
+        StorageRequest::Apply { group, results_from, upto } => {
             let body = apply_entries(shared, group, results_from, upto)?;
             shared.answers.answer(request, body);
         }
-        StorageRequest::FinishInstall {
-            group,
-            install,
-            meta,
-        } => {
+        StorageRequest::FinishInstall { group, install, meta } => {
             let installed = shared.store.finish_install(group, install, &meta);
             report_install(shared, request, group, installed)?;
         }
-        StorageRequest::FinishRebuild {
-            group,
-            install,
-            meta,
-            from,
-        } => {
+        StorageRequest::FinishRebuild { group, install, meta, from } => {
             let rebuilt = check_log_follows(shared, group, &meta)
                 .and_then(|()| shared.store.finish_rebuild(group, install, &meta, from));
             report_install(shared, request, group, rebuilt.map(|()| meta))?;
@@ -96,11 +80,7 @@ fn report_install(
     match installed {
         // Answered once the log has its record.
         Ok(meta) => shared.report(|reports| {
-            reports.installed.push(Installed {
-                request: Some(request),
-                group,
-                meta,
-            });
+            reports.installed.push(Installed { request: Some(request), group, meta });
         }),
         // Not answered: it is unknown which state is in force, and a wrong answer breaks RAFT-2. consensusd asks the next storaged
         // again, which sees it.
@@ -111,11 +91,7 @@ fn report_install(
 }
 
 /// TL-6: a copy for a rebuild ends within the log, which so has all entries after it. It may be older than the state that it replaces.
-fn check_log_follows(
-    shared: &Shared,
-    group: GroupId,
-    meta: &SnapshotMeta,
-) -> Result<(), StoreError> {
+fn check_log_follows(shared: &Shared, group: GroupId, meta: &SnapshotMeta) -> Result<(), StoreError> {
     let log = shared.log.lock();
     let purged = log.index.groups.get(&group).and_then(|state| state.purged);
     match meta.last_applied {
@@ -147,13 +123,9 @@ fn apply_entries(
     let mut outcomes = Vec::new();
     let (mut bytes, room) = (ANSWER_EXTRA_BYTES, shared.answers.message_max());
     while from <= upto.index && !shared.store.is_quarantined(group) {
-        let plan = shared
-            .log
-            .lock()
-            .plan(group, from, upto.index + 1, APPLY_BYTES_MAX);
+        let plan = shared.log.lock().plan(group, from, upto.index + 1, APPLY_BYTES_MAX);
         if plan.is_empty() {
-            let message =
-                format!("{group}: entry {from} is not in the log, apply goes up to {upto}");
+            let message = format!("{group}: entry {from} is not in the log, apply goes up to {upto}");
             return Ok(StorageAnswer::Failed { message });
         }
         let entries = plan.fetch(&*disk)?;
@@ -187,8 +159,5 @@ fn apply_entries(
         let new = from.saturating_sub(next).min(entries.len() as u64);
         shared.board.add(Gauge::Applied, new);
     }
-    Ok(StorageAnswer::Applied {
-        applied: upto,
-        outcomes,
-    })
+    Ok(StorageAnswer::Applied { applied: upto, outcomes })
 }

@@ -34,10 +34,7 @@ pub(super) struct Auditor {
 
 impl Auditor {
     pub(super) fn new() -> Auditor {
-        Auditor {
-            last_scrub: now(),
-            full: FullDisk::default(),
-        }
+        Auditor { last_scrub: now(), full: FullDisk::default() }
     }
 
     /// Does what is due. Returns whether a seal has more steps.

@@ -52,11 +52,7 @@ impl Maintainer {
     pub(super) fn serve(&mut self, shared: &Shared, job: MaintenanceJob) -> Result<(), Ended> {
         match job {
             MaintenanceJob::BuildSnapshot(request) => self.requests.push(request),
-            MaintenanceJob::Installed(Installed {
-                request,
-                group,
-                meta,
-            }) => {
+            MaintenanceJob::Installed(Installed { request, group, meta }) => {
                 // SM-9: before the installation, or anything after it, is acknowledged.
                 shared.store.snapshot_logged(group, &meta)?;
                 if let Some(request) = request {
@@ -68,8 +64,7 @@ impl Maintainer {
                 match flush_all(&shared.store) {
                     // The next start applies it from the log.
                     Err(error) if is_full(&error) => {
-                        self.flush_full
-                            .report(true, format_args!("the last flush: {error}"));
+                        self.flush_full.report(true, format_args!("the last flush: {error}"));
                     }
                     done => done?,
                 }
@@ -88,8 +83,7 @@ impl Maintainer {
             match shared.store.flush(group) {
                 // The answer waits for room, since an error would end the group, again and again. Until then the log is kept.
                 Err(error) if is_full(&error) => {
-                    self.requests_full
-                        .report(true, format_args!("a snapshot of {group}: {error}"));
+                    self.requests_full.report(true, format_args!("a snapshot of {group}: {error}"));
                     self.requests.push(request);
                 }
                 done => shared.answer(request.number, done.map(StorageAnswer::Snapshot)),
@@ -152,11 +146,7 @@ pub(super) fn merge(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), Ended
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
-        pause = if merge_once(shared, &mut full)? {
-            Duration::ZERO
-        } else {
-            MERGE_INTERVAL
-        };
+        pause = if merge_once(shared, &mut full)? { Duration::ZERO } else { MERGE_INTERVAL };
     }
 }
 

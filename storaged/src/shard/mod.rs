@@ -83,10 +83,7 @@ pub fn run(parts: Parts, bell: Bell) -> Ended {
 }
 
 fn on_io_uring(parts: Parts, bell: Bell) -> Ended {
-    let executor = LocalExecutorBuilder::new(Placement::Unbound)
-        .io_memory(1 << 20)
-        .ring_depth(128)
-        .make();
+    let executor = LocalExecutorBuilder::new(Placement::Unbound).io_memory(1 << 20).ring_depth(128).make();
     let executor = match executor {
         Ok(executor) => executor,
         Err(error)
@@ -154,9 +151,7 @@ async fn run_on(parts: Parts, writer: impl BatchWriter, runtime: impl Runtime) -
         threads,
         writer,
     };
-    main_loop::ShardLoop::new(&shared, loop_parts)
-        .run(runtime)
-        .await
+    main_loop::ShardLoop::new(&shared, loop_parts).run(runtime).await
 }
 
 /// The exit code of a shard that got no executor. Memory and descriptors may be there at the next start; only a lasting error makes the

@@ -19,14 +19,9 @@ impl<W: BatchWriter> ShardLoop<W> {
         let records = self.pending.iter().flat_map(|pending| &pending.records);
         records
             .filter_map(|record| match record {
-                Record::Operation {
-                    change:
-                        Change::Committed {
-                            group: of,
-                            committed,
-                        },
-                    ..
-                } if *of == group => Some(*committed),
+                Record::Operation { change: Change::Committed { group: of, committed }, .. } if *of == group => {
+                    Some(*committed)
+                }
                 _ => None,
             })
             .next_back()
@@ -55,10 +50,7 @@ impl<W: BatchWriter> ShardLoop<W> {
 
     /// Sends the state to a new consensusd. Everything in the ring before its Hello is durable now.
     pub(super) fn send_recovered(&self, attachment: u64, number: u64) {
-        let nothing = || SnapshotMeta {
-            last_applied: None,
-            membership: None,
-        };
+        let nothing = || SnapshotMeta { last_applied: None, membership: None };
         let log = self.log.lock();
         let replicas = log
             .index
@@ -100,13 +92,10 @@ impl<W: BatchWriter> ShardLoop<W> {
             StorageRequest::ReadLog { .. }
             | StorageRequest::Read(_)
             | StorageRequest::ChainStatus { .. }
-            | StorageRequest::Chain { .. } => {
-                enqueue(&self.threads.read, ReadJob::Request(request))
+            | StorageRequest::Chain { .. } => enqueue(&self.threads.read, ReadJob::Request(request)),
+            StorageRequest::BuildSnapshot { .. } => {
+                enqueue(&self.threads.maintenance, MaintenanceJob::BuildSnapshot(request))
             }
-            StorageRequest::BuildSnapshot { .. } => enqueue(
-                &self.threads.maintenance,
-                MaintenanceJob::BuildSnapshot(request),
-            ),
             _ => enqueue(&self.threads.snapshots, request),
         }
     }
@@ -114,7 +103,5 @@ impl<W: BatchWriter> ShardLoop<W> {
 
 /// Never blocks: the queue is bounded by how many requests consensusd has open.
 pub(super) fn enqueue<T>(thread: &Sender<T>, job: T) -> Result<(), Ended> {
-    thread
-        .send(job)
-        .map_err(|_| Ended::broken("a storage thread has ended"))
+    thread.send(job).map_err(|_| Ended::broken("a storage thread has ended"))
 }

@@ -7,9 +7,7 @@ use super::audit::Auditor;
 use super::full_disk::FullDisk;
 use super::main_loop::{IdleTimer, Next, ShardLoop, ShardLoopParts};
 use super::maintenance::{self, Maintainer};
-use super::threads::{
-    self, ApplyJob, CreateReplica, Disks, MaintenanceJob, ReadJob, Request, Shared, Threads,
-};
+use super::threads::{self, ApplyJob, CreateReplica, Disks, MaintenanceJob, ReadJob, Request, Shared, Threads};
 use super::writer::{BatchWriter, InFlight, Written};
 use super::{apply, files};
 use crate::consistency;
@@ -68,11 +66,7 @@ impl BatchWriter for SimWriter {
     }
 
     fn begin(&mut self, write: Write) {
-        assert_eq!(
-            self.open,
-            Some(write.location.segment),
-            "LOG-2: a batch for another segment"
-        );
+        assert_eq!(self.open, Some(write.location.segment), "LOG-2: a batch for another segment");
         self.in_flight.begin(write.lsn);
         self.begun.push(write);
     }
@@ -97,14 +91,8 @@ pub enum Thread {
 
 impl Thread {
     /// All that get jobs.
-    pub const ALL: [Thread; 6] = [
-        Thread::Apply,
-        Thread::Read,
-        Thread::Snapshots,
-        Thread::Maintenance,
-        Thread::Create,
-        Thread::Files,
-    ];
+    pub const ALL: [Thread; 6] =
+        [Thread::Apply, Thread::Read, Thread::Snapshots, Thread::Maintenance, Thread::Create, Thread::Files];
 }
 
 /// What [`SimShard::work`] did.
@@ -149,15 +137,7 @@ fn channels() -> (Threads, Jobs) {
     let (maintenance, maintenance_jobs) = unbounded();
     let (create, create_jobs) = unbounded();
     let (files, file_jobs) = unbounded();
-    let threads = Threads {
-        apply,
-        read,
-        snapshots,
-        maintenance,
-        periodic: Vec::new(),
-        create,
-        files,
-    };
+    let threads = Threads { apply, read, snapshots, maintenance, periodic: Vec::new(), create, files };
     let jobs = Jobs {
         apply: apply_jobs,
         read: read_jobs,
@@ -174,11 +154,7 @@ impl SimShard {
     ///
     /// # Errors
     /// Why storaged ends.
-    pub fn open(
-        inheritance: &mut Inheritance,
-        config: &Config,
-        disk: Disks,
-    ) -> Result<SimShard, Ended> {
+    pub fn open(inheritance: &mut Inheritance, config: &Config, disk: Disks) -> Result<SimShard, Ended> {
         let board = inheritance.board();
         let store = Store::open(store_options(config))?;
         let acknowledged = Acknowledged::new(board.clone());

@@ -126,9 +126,7 @@ impl Shared {
     }
 
     pub(super) fn answer(&self, request: u64, done: Result<StorageAnswer, StoreError>) {
-        let body = done.unwrap_or_else(|error| StorageAnswer::Failed {
-            message: error.to_string(),
-        });
+        let body = done.unwrap_or_else(|error| StorageAnswer::Failed { message: error.to_string() });
         self.answers.answer(request, body);
     }
 }
@@ -145,18 +143,15 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
     ) -> io::Result<Sender<T>> {
         let (queue, jobs) = unbounded();
         let shared = shared.clone();
-        std::thread::Builder::new()
-            .name(name.into())
-            .spawn(move || {
-                let run = std::panic::AssertUnwindSafe(|| serve(&shared, &jobs));
-                let ended = std::panic::catch_unwind(run)
-                    .unwrap_or_else(|payload| Err(Ended::panicked(name, &*payload)));
-                if let Err(why) = ended {
-                    shared.report(|reports| {
-                        reports.failed.get_or_insert(why);
-                    });
-                }
-            })?;
+        std::thread::Builder::new().name(name.into()).spawn(move || {
+            let run = std::panic::AssertUnwindSafe(|| serve(&shared, &jobs));
+            let ended = std::panic::catch_unwind(run).unwrap_or_else(|payload| Err(Ended::panicked(name, &*payload)));
+            if let Err(why) = ended {
+                shared.report(|reports| {
+                    reports.failed.get_or_insert(why);
+                });
+            }
+        })?;
         Ok(queue)
     }
     Ok(Threads {
@@ -164,10 +159,7 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
         read: spawn("read", shared, read)?,
         snapshots: spawn("snapshots", shared, snapshots)?,
         maintenance: spawn("maintenance", shared, maintenance::run)?,
-        periodic: vec![
-            spawn("merge", shared, maintenance::merge)?,
-            spawn("audit", shared, audit::run)?,
-        ],
+        periodic: vec![spawn("merge", shared, maintenance::merge)?, spawn("audit", shared, audit::run)?],
         create: spawn("make", shared, create)?,
         files: spawn("files", shared, files::serve)?,
     })
@@ -178,17 +170,14 @@ fn create(shared: &Shared, jobs: &Receiver<CreateReplica>) -> Result<(), Ended> 
 }
 
 pub(super) fn create_one(shared: &Shared, job: CreateReplica) -> Result<(), Ended> {
-    shared
-        .store
-        .create_replica(job.group, job.replica, job.range)?;
+    shared.store.create_replica(job.group, job.replica, job.range)?;
     shared.report(|reports| reports.replica_created = true);
     Ok(())
 }
 
 fn read(shared: &Shared, jobs: &Receiver<ReadJob>) -> Result<(), Ended> {
     let disk = shared.disk();
-    jobs.iter()
-        .try_for_each(|job| read_one(shared, &*disk, job))
+    jobs.iter().try_for_each(|job| read_one(shared, &*disk, job))
 }
 
 pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result<(), Ended> {
@@ -202,20 +191,13 @@ pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result
         }
         ReadJob::Request(Request { number, body }) => {
             let body = match body {
-                StorageRequest::ReadLog {
-                    group,
-                    from,
-                    to,
-                    max_bytes,
-                } => {
+                StorageRequest::ReadLog { group, from, to, max_bytes } => {
                     let plan = shared.log.lock().plan(group, from, to, max_bytes as usize);
                     let entries = plan.fetch(disk)?;
                     StorageAnswer::Log { entries }
                 }
                 StorageRequest::Read(request) => StorageAnswer::Read(shared.store.read(&request)),
-                StorageRequest::Chain { group, query } => {
-                    StorageAnswer::Chain(shared.store.ask_chain(group, query))
-                }
+                StorageRequest::Chain { group, query } => StorageAnswer::Chain(shared.store.ask_chain(group, query)),
                 StorageRequest::ChainStatus { group, has_peers } => {
                     let status = shared.store.chain_status(group, has_peers).map(Box::new);
                     shared.answer(number, status.map(StorageAnswer::ChainStatus));
@@ -242,20 +224,16 @@ pub(super) fn snapshot_one(shared: &Shared, request: Request) {
 
 fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageAnswer, StoreError> {
     Ok(match body {
-        StorageRequest::CurrentSnapshot { group } => StorageAnswer::MaybeSnapshot(
-            store
-                .persisted(group)
-                .filter(|meta| meta.last_applied.is_some()),
-        ),
+        StorageRequest::CurrentSnapshot { group } => {
+            StorageAnswer::MaybeSnapshot(store.persisted(group).filter(|meta| meta.last_applied.is_some()))
+        }
         StorageRequest::OpenSnapshot { group } => {
             let (snapshot, meta) = store.open_snapshot(group)?;
             StorageAnswer::Opened { snapshot, meta }
         }
-        StorageRequest::ReadSnapshot {
-            snapshot,
-            cursor,
-            max_bytes,
-        } => StorageAnswer::Chunk(store.read_snapshot(snapshot, &cursor, max_bytes)?),
+        StorageRequest::ReadSnapshot { snapshot, cursor, max_bytes } => {
+            StorageAnswer::Chunk(store.read_snapshot(snapshot, &cursor, max_bytes)?)
+        }
         StorageRequest::CloseSnapshot { snapshot } => {
             store.close_snapshot(snapshot);
             StorageAnswer::Done
@@ -264,11 +242,7 @@ fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageAnswer, StoreE
             store.begin_install(group, install)?;
             StorageAnswer::Done
         }
-        StorageRequest::InstallChunk {
-            install,
-            number,
-            chunk,
-        } => {
+        StorageRequest::InstallChunk { install, number, chunk } => {
             store.install_chunk(install, number, &chunk)?;
             StorageAnswer::Done
         }
@@ -280,25 +254,13 @@ fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageAnswer, StoreE
             let (snapshot, meta) = store.open_sealed(group)?;
             StorageAnswer::Opened { snapshot, meta }
         }
-        StorageRequest::HashSnapshot { snapshot } => {
-            StorageAnswer::Hashed(store.hash_snapshot(snapshot)?)
-        }
-        StorageRequest::BeginSealed {
-            group,
-            install,
-            seal,
-        } => {
+        StorageRequest::HashSnapshot { snapshot } => StorageAnswer::Hashed(store.hash_snapshot(snapshot)?),
+        StorageRequest::BeginSealed { group, install, seal } => {
             store.begin_sealed(group, install, seal)?;
             StorageAnswer::Done
         }
-        StorageRequest::ReceivedHead { install } => {
-            StorageAnswer::Head(store.received_head(install)?)
-        }
-        StorageRequest::ChangeStanding {
-            group,
-            tree,
-            change,
-        } => {
+        StorageRequest::ReceivedHead { install } => StorageAnswer::Head(store.received_head(install)?),
+        StorageRequest::ChangeStanding { group, tree, change } => {
             store.change_standing(group, tree, change)?;
             StorageAnswer::Done
         }

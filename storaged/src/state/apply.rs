@@ -53,11 +53,7 @@ fn read(entry: &LogEntry, payload: &Bytes) -> Result<(Stamp, Command), StoreErro
 }
 
 /// Applies an entry. Returns the outcome if it is a command.
-pub(super) fn apply(
-    batch: &mut Batch,
-    entry: &LogEntry,
-    range: &KeyRange,
-) -> Result<Option<Bytes>, StoreError> {
+pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Result<Option<Bytes>, StoreError> {
     let outcome = match &entry.body {
         EntryBody::Blank => {
             batch.add_leaf(Kind::Blank, &[]);
@@ -75,9 +71,12 @@ pub(super) fn apply(
         }
         EntryBody::Normal(payload) => {
             let (stamp, command) = read(entry, payload)?;
-            let next = batch.state.clock.0.checked_add(1).ok_or_else(|| {
-                StoreError::Damaged(format!("entry {}: no revision is left", entry.position))
-            })?;
+            let next = batch
+                .state
+                .clock
+                .0
+                .checked_add(1)
+                .ok_or_else(|| StoreError::Damaged(format!("entry {}: no revision is left", entry.position)))?;
             // LIN-3: above all revisions before it, whatever clock the leader has.
             let mut revision = Revision(stamp.revision.0.max(next));
             if failpoint(Failpoint::ClockInApply) {
@@ -85,10 +84,7 @@ pub(super) fn apply(
             }
             let before = (batch.state.logged_ms, batch.state.clock);
             batch.state.clock = revision;
-            batch.state.logged_ms = batch
-                .state
-                .logged_ms
-                .saturating_add(stamp.elapsed_ms.into());
+            batch.state.logged_ms = batch.state.logged_ms.saturating_add(stamp.elapsed_ms.into());
             if failpoint(Failpoint::ExpiryByWallClock) {
                 let leap = revision.unix_ms() - before.1.unix_ms();
                 batch.state.logged_ms += if before.1.0 > 0 { leap } else { 0 };
@@ -108,15 +104,12 @@ pub(super) fn apply(
                 && batch.state.level < WATCH_LEVEL
             {
                 // Each write has a session, and a session goes only when time was logged.
-                batch.state.extension.is_written =
-                    before.0 > 0 || batch.sessions().next().is_some();
+                batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
                 batch.state.extension.changes_since = revision;
             }
             once::expire_keys(batch, &context)?;
             let kind = match command {
-                Command::Write { .. } | Command::Signed { .. } | Command::WriteBy { .. } => {
-                    Kind::Write
-                }
+                Command::Write { .. } | Command::Signed { .. } | Command::WriteBy { .. } => Kind::Write,
                 _ => Kind::Other,
             };
             let outcome = run(batch, command, &context)?;
@@ -130,10 +123,7 @@ pub(super) fn apply(
 }
 
 /// The outcome of an entry that is applied already, as its session keeps it (ONCE-1).
-pub(super) fn repeated_outcome(
-    batch: &Batch,
-    entry: &LogEntry,
-) -> Result<Option<Bytes>, StoreError> {
+pub(super) fn repeated_outcome(batch: &Batch, entry: &LogEntry) -> Result<Option<Bytes>, StoreError> {
     let EntryBody::Normal(payload) = &entry.body else {
         return Ok(None);
     };
@@ -145,9 +135,9 @@ pub(super) fn repeated_outcome(
         Command::Lead { .. } => encode(&Outcome::Led).into(),
         Command::Raise { .. } => raised(batch),
         Command::Seal => sealed(batch),
-        Command::Write { origin, .. }
-        | Command::Signed { origin, .. }
-        | Command::WriteBy { origin, .. } => once::repeated_outcome(batch, origin)?,
+        Command::Write { origin, .. } | Command::Signed { origin, .. } | Command::WriteBy { origin, .. } => {
+            once::repeated_outcome(batch, origin)?
+        }
     };
     Ok(Some(outcome))
 }
@@ -201,31 +191,16 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
             }
             sealed(batch)
         }
-        Command::Write {
-            origin,
-            epoch,
-            idempotency,
-            txn,
-        } => once::write(batch, origin, epoch, idempotency, false, &txn, context)?,
-        Command::WriteBy {
-            origin,
-            epoch,
-            idempotency,
-            txn,
-            by,
-        } => {
+        Command::Write { origin, epoch, idempotency, txn } => {
+            once::write(batch, origin, epoch, idempotency, false, &txn, context)?
+        }
+        Command::WriteBy { origin, epoch, idempotency, txn, by } => {
             batch.by = by;
             let outcome = once::write(batch, origin, epoch, idempotency, false, &txn, context);
             batch.by.clear();
             outcome?
         }
-        Command::Signed {
-            origin,
-            epoch,
-            idempotency_key: key,
-            txn,
-            ..
-        } => {
+        Command::Signed { origin, epoch, idempotency_key: key, txn, .. } => {
             // In BFT mode the fingerprint is computed here.
             let fingerprint = 0;
             let idempotency = Some(IdempotencyKey { key, fingerprint });

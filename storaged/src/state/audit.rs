@@ -54,11 +54,7 @@ impl Store {
     }
 
     /// `None`: damage was found. A replica that nobody can heal serves on: reads that meet the damage fail, and all others are right.
-    fn audited<T>(
-        &self,
-        replica: &Replica,
-        done: Result<T, StoreError>,
-    ) -> Result<Option<T>, StoreError> {
+    fn audited<T>(&self, replica: &Replica, done: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
         match self.contain(replica, done) {
             Err(StoreError::Quarantined(_)) => Ok(None),
             Err(StoreError::Damaged(what)) => {

@@ -34,20 +34,13 @@ fn item_record(mut item: Item, state: &StateRecord, moment: &BackupMoment) -> Re
 }
 
 /// `None`: the pair is not backed up.
-fn record(
-    key: &[u8],
-    value: &Bytes,
-    state: &StateRecord,
-    moment: &BackupMoment,
-) -> Result<Option<Record>, StoreError> {
+fn record(key: &[u8], value: &Bytes, state: &StateRecord, moment: &BackupMoment) -> Result<Option<Record>, StoreError> {
     let damaged = || StoreError::Damaged("a key of a backup".into());
     Ok(match key[0] {
         b'l' => {
             // One that has ended comes back for a moment, since it has keys.
             let lease: Lease = records::read(value)?;
-            let left_ms = lease
-                .has_expired
-                .map_or(expiry::left_ms(state, lease.due_ms, moment.clock_ms), |_| 0);
+            let left_ms = lease.has_expired.map_or(expiry::left_ms(state, lease.due_ms, moment.clock_ms), |_| 0);
             Some(Record::Lease {
                 id: keys::parse_lease(key).ok_or_else(damaged)?,
                 ttl_ms: lease.ttl_ms,
@@ -56,24 +49,13 @@ fn record(
             })
         }
         b'i' => {
-            let IdempotencyRecord {
-                fingerprint,
-                at,
-                outcome,
-            } = records::read(value)?;
+            let IdempotencyRecord { fingerprint, at, outcome } = records::read(value)?;
             let key = String::from_utf8(key[1..].to_vec()).map_err(|_| damaged())?;
             // In BFT mode their names and fingerprints hold for its validators only.
-            let is_kept = !state.is_bft
-                && state.logged_ms.saturating_sub(at) <= state.rules.idempotency_ttl_ms;
-            is_kept.then_some(Record::IdempotencyKey {
-                key,
-                fingerprint,
-                outcome,
-            })
+            let is_kept = !state.is_bft && state.logged_ms.saturating_sub(at) <= state.rules.idempotency_ttl_ms;
+            is_kept.then_some(Record::IdempotencyKey { key, fingerprint, outcome })
         }
-        _ => Version::decode(value)?
-            .into_item(&key[1..])
-            .map(|item| item_record(item, state, moment)),
+        _ => Version::decode(value)?.into_item(&key[1..]).map(|item| item_record(item, state, moment)),
     })
 }
 
@@ -81,23 +63,11 @@ fn record(
 type Records<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Record), StoreError>> + 'a>;
 
 /// The records of a pinned state from a cursor on.
-fn pinned<'a>(
-    snapshot: &'a OpenSnapshot,
-    moment: &'a BackupMoment,
-    cursor: &'a [u8],
-) -> Records<'a> {
-    let spaces = SPACES
-        .into_iter()
-        .skip_while(|space| cursor.first().is_some_and(|first| first != space));
+fn pinned<'a>(snapshot: &'a OpenSnapshot, moment: &'a BackupMoment, cursor: &'a [u8]) -> Records<'a> {
+    let spaces = SPACES.into_iter().skip_while(|space| cursor.first().is_some_and(|first| first != space));
     let pairs = spaces.flat_map(move |space| {
-        let from = if cursor.first() == Some(&space) {
-            cursor.to_vec()
-        } else {
-            vec![space]
-        };
-        snapshot
-            .state
-            .range(Bound::Included(from), after_prefix(&[space]))
+        let from = if cursor.first() == Some(&space) { cursor.to_vec() } else { vec![space] };
+        snapshot.state.range(Bound::Included(from), after_prefix(&[space]))
     });
     Box::new(pairs.filter_map(move |pair| {
         let with_cursor = |(key, value): (Vec<u8>, Bytes)| {
@@ -165,25 +135,13 @@ impl Store {
             return Ok(Err(refused.into()));
         }
         let snapshot = self.use_snapshot(moment.pin).ok();
-        let snapshot = snapshot
-            .filter(|it| (it.replica.group, it.record.clock) == (replica.group, moment.revision));
+        let snapshot = snapshot.filter(|it| (it.replica.group, it.record.clock) == (replica.group, moment.revision));
         let (records, next) = match (snapshot, cursor) {
             (Some(snapshot), [] | [b'l' | b'i' | b'd', ..]) => {
-                let retained = snapshot
-                    .record
-                    .extension
-                    .retained
-                    .iter()
-                    .filter(|_| cursor.is_empty());
-                let first = retained.map(|it| Record::Retention {
-                    prefix: it.prefix.clone(),
-                    history_ms: it.history_ms,
-                });
-                let page = page(
-                    first.collect(),
-                    pinned(&snapshot, moment, cursor),
-                    bytes_max,
-                )?;
+                let retained = snapshot.record.extension.retained.iter().filter(|_| cursor.is_empty());
+                let first =
+                    retained.map(|it| Record::Retention { prefix: it.prefix.clone(), history_ms: it.history_ms });
+                let page = page(first.collect(), pinned(&snapshot, moment, cursor), bytes_max)?;
                 if page.1.is_none() {
                     self.close_snapshot(moment.pin);
                 }
@@ -196,9 +154,8 @@ impl Store {
                 };
                 let state = replica.with_state(StateRecord::clone);
                 let items = query::items(&view.pin, start, b"", Some(at));
-                let records = items.map(|item| {
-                    item.map(|item| (keys::current(&item.key), item_record(item, &state, moment)))
-                });
+                let records =
+                    items.map(|item| item.map(|item| (keys::current(&item.key), item_record(item, &state, moment))));
                 page(Vec::new(), Box::new(records), bytes_max)?
             }
             _ => return Ok(Err(InquiryError::PinLost)),

@@ -22,10 +22,7 @@ use std::ops::Bound;
 /// Keyspaces whose content replicas must agree on (DET-1). History and garbage differ by when they are collected, and expiry keys follow
 /// from the idempotency keys.
 pub(super) fn is_in_digest(key: &[u8]) -> bool {
-    matches!(
-        key.first(),
-        Some(b'd' | b'i' | b'k' | b'l' | b'o' | b'r' | b'v' | b'x')
-    )
+    matches!(key.first(), Some(b'd' | b'i' | b'k' | b'l' | b'o' | b'r' | b'v' | b'x'))
 }
 
 /// The hash that a pair adds to the digest: XXH3 of the key's length, key and value.
@@ -179,13 +176,8 @@ impl<'a> Batch<'a> {
         self.state.digest = self.state.digest.wrapping_add(gained);
     }
 
-    pub(super) fn read<T: serde::de::DeserializeOwned>(
-        &self,
-        key: &[u8],
-    ) -> Result<Option<T>, StoreError> {
-        self.get(key)?
-            .map(|bytes| records::read(&bytes))
-            .transpose()
+    pub(super) fn read<T: serde::de::DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, StoreError> {
+        self.get(key)?.map(|bytes| records::read(&bytes)).transpose()
     }
 
     pub(super) fn put<T: Serialize>(&mut self, key: Vec<u8>, value: &T) -> Result<(), StoreError> {
@@ -234,10 +226,7 @@ impl<'a> Batch<'a> {
     pub(super) fn keep_written(&mut self) {
         let writes = self.written.in_key_order();
         if self.state.chain.is_some() {
-            self.unhashed.add_writes(writes.iter().map(|it| Write {
-                key: &it.key,
-                value: it.value.as_deref(),
-            }));
+            self.unhashed.add_writes(writes.iter().map(|it| Write { key: &it.key, value: it.value.as_deref() }));
         }
         if self.state.level >= WATCH_LEVEL && !writes.is_empty() {
             self.state.extension.is_written = true;
@@ -245,8 +234,7 @@ impl<'a> Batch<'a> {
             if self.state.clock > self.state.extension.changes_since {
                 for write in writes {
                     self.bytes += (write.key.len() + self.by.len()) as u64;
-                    self.listed
-                        .add(self.state.clock, &write.key, write.kind(), &self.by);
+                    self.listed.add(self.state.clock, &write.key, write.kind(), &self.by);
                 }
             }
         }
@@ -288,10 +276,7 @@ impl<'a> Batch<'a> {
     /// # Panics
     /// There is no savepoint.
     pub(super) fn roll_back(&mut self) {
-        let savepoint = self
-            .savepoint
-            .take()
-            .expect("TXN-1: a rollback needs a savepoint");
+        let savepoint = self.savepoint.take().expect("TXN-1: a rollback needs a savepoint");
         self.state.digest = savepoint.digest;
         self.state.data_bytes = savepoint.data_bytes;
         self.state.extension.due_pairs = savepoint.due_pairs;
@@ -307,12 +292,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Pairs of `[from, to)` as the batch sees them, at most `limit`.
-    pub(super) fn range(
-        &self,
-        from: Vec<u8>,
-        to: Bound<Vec<u8>>,
-        limit: usize,
-    ) -> Result<Vec<Pair>, StoreError> {
+    pub(super) fn range(&self, from: Vec<u8>, to: Bound<Vec<u8>>, limit: usize) -> Result<Vec<Pair>, StoreError> {
         let mut out = Vec::new();
         self.scan(from, to, |key, value| {
             if out.len() < limit {
@@ -333,16 +313,12 @@ impl<'a> Batch<'a> {
         if matches!(&to, Bound::Excluded(to) if *to <= from) {
             return Ok(());
         }
-        let mut own = self
-            .changes
-            .range((Bound::Included(from.clone()), to.clone()))
-            .peekable();
-        let below: Box<dyn Iterator<Item = Result<Pair, StoreError>> + '_> =
-            if from.first() == Some(&b'd') {
-                Box::new(self.base.current_range(from, to))
-            } else {
-                Box::new(self.base.range(Bound::Included(from), to))
-            };
+        let mut own = self.changes.range((Bound::Included(from.clone()), to.clone())).peekable();
+        let below: Box<dyn Iterator<Item = Result<Pair, StoreError>> + '_> = if from.first() == Some(&b'd') {
+            Box::new(self.base.current_range(from, to))
+        } else {
+            Box::new(self.base.range(Bound::Included(from), to))
+        };
         for pair in below {
             let (key, value) = pair?;
             while let Some((before, change)) = own.next_if(|(own, _)| **own < key) {
@@ -386,11 +362,6 @@ impl<'a> Batch<'a> {
             }
         }
         changes.extend(self.changes);
-        Finished {
-            changes,
-            state: self.state,
-            outcome_bytes: self.outcome_bytes,
-            added: added.unwrap_or_default(),
-        }
+        Finished { changes, state: self.state, outcome_bytes: self.outcome_bytes, added: added.unwrap_or_default() }
     }
 }

@@ -10,9 +10,7 @@ use super::query::{self, View};
 use super::tree::{self, after_prefix};
 use super::{StoreError, records};
 use bytes::Bytes;
-use mareedb_ipc::wire::inquiry::{
-    Change, ChangeKind, ChangesPage, ChangesQuestion, Detail, Position,
-};
+use mareedb_ipc::wire::inquiry::{Change, ChangeKind, ChangesPage, ChangesQuestion, Detail, Position};
 use mareedb_ipc::wire::lasting::command::Item;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use mareedb_ipc::wire::{Revision, decode_first, encode_into};
@@ -51,8 +49,7 @@ impl ChangeList {
     fn end_pair(&mut self) {
         let number = u32::try_from(self.pairs.len()).expect("a batch has some megabytes");
         let value = std::mem::take(&mut self.open);
-        self.pairs
-            .push((keys::changes(self.last, number), Some(value.into())));
+        self.pairs.push((keys::changes(self.last, number), Some(value.into())));
     }
 
     pub(super) fn finish(mut self) -> Vec<tree::Change> {
@@ -69,15 +66,13 @@ pub(super) fn listed(mut rest: &[u8]) -> impl Iterator<Item = Result<Listed<'_>,
         if rest.is_empty() {
             return None;
         }
-        Some(
-            match decode_first::<Listed<'_>>(std::mem::take(&mut rest)) {
-                Ok((change, after)) if keys::is_user_key(change.3) => {
-                    rest = after;
-                    Ok(change)
-                }
-                _ => Err(StoreError::Damaged("a list of changes".into())),
-            },
-        )
+        Some(match decode_first::<Listed<'_>>(std::mem::take(&mut rest)) {
+            Ok((change, after)) if keys::is_user_key(change.3) => {
+                rest = after;
+                Ok(change)
+            }
+            _ => Err(StoreError::Damaged("a list of changes".into())),
+        })
     })
 }
 
@@ -104,14 +99,8 @@ impl Reading<'_> {
     }
 
     fn change(&self, (revision, kind, by, key): Listed<'_>) -> Result<Change, StoreError> {
-        let mut change = Change {
-            revision,
-            key: Bytes::copy_from_slice(key),
-            kind,
-            by: by.to_owned(),
-            item: None,
-            previous: None,
-        };
+        let mut change =
+            Change { revision, key: Bytes::copy_from_slice(key), kind, by: by.to_owned(), item: None, previous: None };
         if let Detail::Items { values, previous } = self.question.detail {
             if !kind.is_deletion {
                 change.item = self.item(key, revision, values)?;
@@ -133,8 +122,7 @@ impl Reading<'_> {
         if revision > self.question.until {
             return Ok(ControlFlow::Break(()));
         }
-        let is_enough = self.looked_at >= LOOK_AT_ONCE
-            || self.bytes >= self.question.enough_bytes.max(1) as usize;
+        let is_enough = self.looked_at >= LOOK_AT_ONCE || self.bytes >= self.question.enough_bytes.max(1) as usize;
         let before = Position::after(Revision(revision.0 - 1));
         if revision != std::mem::replace(&mut self.revision, revision) && is_enough {
             return Ok(self.end_at(before));
@@ -158,10 +146,7 @@ impl Reading<'_> {
                     return Ok(self.end_at(before));
                 }
                 // One item fits any message, and two may not.
-                _ => {
-                    self.page.lacks_previous =
-                        change.item.is_some() && change.previous.take().is_some()
-                }
+                _ => self.page.lacks_previous = change.item.is_some() && change.previous.take().is_some(),
             }
         }
         self.page.changes.push(change);
@@ -177,11 +162,7 @@ impl Reading<'_> {
     }
 
     fn read_recent(&mut self, from: Revision) -> Result<(), StoreError> {
-        for pair in self
-            .view
-            .pin
-            .range(Bound::Included(keys::changes(from, 0)), after_prefix(b"c"))
-        {
+        for pair in self.view.pin.range(Bound::Included(keys::changes(from, 0)), after_prefix(b"c")) {
             for change in listed(&pair?.1) {
                 if self.take(change?)?.is_break() {
                     return Ok(());
@@ -193,14 +174,10 @@ impl Reading<'_> {
 
     fn read_retained(&mut self, id: Revision, from: Revision) -> Result<(), StoreError> {
         let to = Bound::Excluded(keys::retained_change(id, Revision(u64::MAX), b""));
-        for pair in self
-            .view
-            .pin
-            .range(Bound::Included(keys::retained_change(id, from, b"")), to)
-        {
+        for pair in self.view.pin.range(Bound::Included(keys::retained_change(id, from, b"")), to) {
             let (pair, value) = pair?;
-            let (revision, key) = keys::parse_retained_change(&pair)
-                .ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
+            let (revision, key) =
+                keys::parse_retained_change(&pair).ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
             let (kind, _, by) = records::read::<RetainedChange<'_>>(&value)?;
             if self.take((revision, kind, by, key))?.is_break() {
                 break;
@@ -233,26 +210,13 @@ pub(super) fn page(
         return Ok(Ok(page));
     }
     // WATCH-1: `view` has the oldest revision of the very tree that it has pinned.
-    let retained = match view.retained_for(
-        question.filter.ranges(),
-        after.whole(),
-        view.state.changes_since,
-    ) {
+    let retained = match view.retained_for(question.filter.ranges(), after.whole(), view.state.changes_since) {
         Err(_) if failpoint(Failpoint::ChangesUnchecked) => None,
         Err(compacted) => return Ok(Err(compacted)),
         Ok(retained) => retained,
     };
     let past = retained.map_or(Past::Recent, |_| Past::Retained);
-    let mut reading = Reading {
-        view,
-        past,
-        question,
-        bytes_max,
-        page,
-        bytes: 0,
-        looked_at: 0,
-        revision: Revision(0),
-    };
+    let mut reading = Reading { view, past, question, bytes_max, page, bytes: 0, looked_at: 0, revision: Revision(0) };
     match retained {
         None => reading.read_recent(after.whole().next())?,
         Some(id) => reading.read_retained(id, after.whole().next())?,
@@ -262,11 +226,9 @@ pub(super) fn page(
 
 /// The user who has deleted a key at a revision; empty: none is known. No version says it.
 fn deleted_by(view: &View, key: &[u8], revision: Revision) -> Result<String, StoreError> {
-    if let Ok(Some(id)) = view.retained_for(
-        &[(key, &[key, &[0]].concat()[..])],
-        Revision(revision.0 - 1),
-        view.state.changes_since,
-    ) {
+    if let Ok(Some(id)) =
+        view.retained_for(&[(key, &[key, &[0]].concat()[..])], Revision(revision.0 - 1), view.state.changes_since)
+    {
         let Some(change) = view.pin.get(&keys::retained_change(id, revision, key))? else {
             return Ok(String::new());
         };
@@ -299,22 +261,12 @@ pub(super) fn of_key(
     for version in query::versions(&view.pin, key, before, oldest, past)? {
         let version = version?;
         let (revision, item) = (version.modified, version.into_item(key));
-        let kind = ChangeKind {
-            is_deletion: item.is_none(),
-            is_expiry: false,
-        };
+        let kind = ChangeKind { is_deletion: item.is_none(), is_expiry: false };
         let by = match &item {
             Some(item) => item.by.clone(),
             None => deleted_by(view, key, revision)?,
         };
-        let change = Change {
-            revision,
-            key: key.clone(),
-            kind,
-            by,
-            item,
-            previous: None,
-        };
+        let change = Change { revision, key: key.clone(), kind, by, item, previous: None };
         bytes += change.bytes();
         if changes.len() >= limit || (bytes > bytes_max && !changes.is_empty()) {
             return Ok((changes, true));

@@ -33,10 +33,7 @@ impl Collected {
     /// What merges may drop once all that is written now is on disk.
     pub(super) fn horizon(&self) -> Horizon {
         let passed = self.marks.iter().rev().find(|(at, _)| *at < self.upto);
-        Horizon {
-            revision: self.upto,
-            number: passed.map_or(0, |(_, number)| *number),
-        }
+        Horizon { revision: self.upto, number: passed.map_or(0, |(_, number)| *number) }
     }
 
     fn advance(&mut self, upto: Revision, mark: (Revision, u64)) {
@@ -84,19 +81,14 @@ impl Replica {
 
     /// Removes versions that were superseded in `[from, horizon)` and have a garbage pair, not all if there are many. Returns up to which
     /// revision; `None`: a snapshot has replaced the tree.
-    fn remove_garbage(
-        &self,
-        from: Revision,
-        horizon: Revision,
-    ) -> Result<Option<Revision>, StoreError> {
+    fn remove_garbage(&self, from: Revision, horizon: Revision) -> Result<Option<Revision>, StoreError> {
         // Searched without the writer's lock: nobody else changes what lies before the horizon.
         let pin = self.tree().pin();
         let (old, upto) = garbage(&pin, from, horizon)?;
         let mut changes = Changes::new();
         let mut forgotten = Vec::new();
         for Garbage { key, is_large } in old {
-            let (_, history) = keys::parse_garbage(&key)
-                .ok_or_else(|| StoreError::Damaged("a garbage key".into()))?;
+            let (_, history) = keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("a garbage key".into()))?;
             if is_large {
                 forgotten.extend(pin.place_of(history)?);
             }
@@ -118,19 +110,14 @@ impl Replica {
 }
 
 /// The garbage of versions superseded in `[from, horizon)`, not all if there is much, and up to which revision.
-pub(super) fn garbage(
-    pin: &Pin,
-    from: Revision,
-    horizon: Revision,
-) -> Result<(Vec<Garbage>, Revision), StoreError> {
+pub(super) fn garbage(pin: &Pin, from: Revision, horizon: Revision) -> Result<(Vec<Garbage>, Revision), StoreError> {
     let mut found = Vec::new();
     let mut last = None;
     let start = Bound::Included(keys::garbage(from, b""));
     let end = Bound::Excluded(keys::garbage(horizon, b""));
     for pair in pin.range(start, end) {
         let (key, value) = pair?;
-        let (revision, _) =
-            keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("a garbage key".into()))?;
+        let (revision, _) = keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("a garbage key".into()))?;
         // Cut between revisions only: a deletion and the version that it ended must be removed together, or the version would be seen
         // again (SM-6).
         if found.len() >= COLLECT_AT_ONCE && last != Some(revision) {

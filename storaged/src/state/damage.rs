@@ -31,9 +31,7 @@ pub(super) fn check_list(dir: &Path) -> Result<(), StoreError> {
     match fs::read(&list) {
         Ok(bytes) if xxhash_rust::xxh3::xxh3_128(&bytes) == sum => Ok(()),
         Ok(_) => Err(damaged(&list, "is not what was written")),
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            Err(damaged(&list, "is missing, and 'current' names it"))
-        }
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(damaged(&list, "is missing, and 'current' names it")),
         Err(error) => Err(error.into()),
     }
 }
@@ -161,10 +159,7 @@ pub(super) fn store_error(error: lsm_tree::Error, path: &Path) -> StoreError {
         lsm_tree::Error::Io(error)
             if !matches!(
                 error.kind(),
-                ErrorKind::NotFound
-                    | ErrorKind::UnexpectedEof
-                    | ErrorKind::InvalidInput
-                    | ErrorKind::InvalidData
+                ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidInput | ErrorKind::InvalidData
             ) =>
         {
             StoreError::from(error)
@@ -175,18 +170,11 @@ pub(super) fn store_error(error: lsm_tree::Error, path: &Path) -> StoreError {
 
 /// Converts an error of an open tree. If it is damage, all tables are read to find the damaged one; since that takes long, the result is kept
 /// in `first` for later errors.
-pub(super) fn tree_error(
-    error: lsm_tree::Error,
-    tree: &AnyTree,
-    dir: &Path,
-    first: &OnceLock<String>,
-) -> StoreError {
+pub(super) fn tree_error(error: lsm_tree::Error, tree: &AnyTree, dir: &Path, first: &OnceLock<String>) -> StoreError {
     match store_error(error, dir) {
-        StoreError::Damaged(damage) => StoreError::Damaged(
-            first
-                .get_or_init(|| with_table(damage, tables_of(tree).1))
-                .clone(),
-        ),
+        StoreError::Damaged(damage) => {
+            StoreError::Damaged(first.get_or_init(|| with_table(damage, tables_of(tree).1)).clone())
+        }
         other => other,
     }
 }
@@ -218,21 +206,12 @@ mod tests {
     fn a_disk_that_fails_is_not_damage_and_damage_is_no_failure_of_the_disk() {
         let io = |kind: ErrorKind| lsm_tree::Error::Io(io::Error::from(kind));
         let dir = Path::new("tree-7");
-        for kind in [
-            ErrorKind::StorageFull,
-            ErrorKind::QuotaExceeded,
-            ErrorKind::Other,
-        ] {
-            assert!(
-                matches!(store_error(io(kind), dir), StoreError::Io(error) if error.kind() == kind)
-            );
+        for kind in [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::Other] {
+            assert!(matches!(store_error(io(kind), dir), StoreError::Io(error) if error.kind() == kind));
         }
         for damage in [io(ErrorKind::UnexpectedEof), lsm_tree::Error::Unrecoverable] {
             let error = store_error(damage, dir);
-            assert!(
-                matches!(&error, StoreError::Damaged(why) if why.starts_with("tree-7")),
-                "{error}"
-            );
+            assert!(matches!(&error, StoreError::Damaged(why) if why.starts_with("tree-7")), "{error}");
         }
     }
 }

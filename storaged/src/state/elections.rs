@@ -14,21 +14,12 @@ use std::ops::Bound;
 pub(super) const ELECTIONS_MAX: u64 = 1_000;
 
 /// Records an election by a leader's `Lead`. Only the first in a term counts: a restored leader logs another one.
-pub(super) fn record(
-    batch: &mut Batch,
-    node: NodeId,
-    cause: Cause,
-    context: &ApplyContext,
-) -> Result<(), StoreError> {
+pub(super) fn record(batch: &mut Batch, node: NodeId, cause: Cause, context: &ApplyContext) -> Result<(), StoreError> {
     if batch.state.elected_term >= context.term {
         return Ok(());
     }
     batch.state.elected_term = context.term;
-    let election = Election {
-        term: context.term,
-        node,
-        cause,
-    };
+    let election = Election { term: context.term, node, cause };
     batch.put(keys::election(context.revision), &election)?;
     batch.state.elections += 1;
     if batch.state.elections > ELECTIONS_MAX {
@@ -46,8 +37,7 @@ pub(super) fn read_all(pin: &Pin) -> Result<Vec<(Revision, Election)>, StoreErro
     let mut elections = Vec::new();
     for pair in pin.range(Bound::Included(b"v".to_vec()), after_prefix(b"v")) {
         let (key, value) = pair?;
-        let at = keys::parse_election(&key)
-            .ok_or_else(|| StoreError::Damaged("an election's key".into()))?;
+        let at = keys::parse_election(&key).ok_or_else(|| StoreError::Damaged("an election's key".into()))?;
         elections.push((at, records::read(&value)?));
     }
     elections.reverse();

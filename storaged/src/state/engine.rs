@@ -160,10 +160,7 @@ impl Lsm {
 
     /// Runs a call that writes files. If it fails after `current` names the new list, the engine still goes on from the list before, and
     /// would write the next one over the file that is named. So nothing is written any more until the tree is opened anew.
-    fn write(
-        &self,
-        write: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>,
-    ) -> Result<(), StoreError> {
+    fn write(&self, write: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>) -> Result<(), StoreError> {
         if self.unsettled.load(Ordering::Acquire) {
             return Err(unsettled(&self.dir, "an earlier write"));
         }
@@ -334,9 +331,7 @@ impl Engine for Lsm {
     fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs {
         let (tree, dir, first) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
         Box::new(self.tree.range((from, to), number, None).map(move |item| {
-            let (key, value) = item
-                .into_inner()
-                .map_err(|error| damage::tree_error(error, &tree, &dir, &first))?;
+            let (key, value) = item.into_inner().map_err(|error| damage::tree_error(error, &tree, &dir, &first))?;
             Ok((key.to_vec(), Bytes::from_owner(value)))
         }))
     }
@@ -345,9 +340,7 @@ impl Engine for Lsm {
         let (tree, dir, first) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
         let pairs = self.tree.range((Bound::Included(from), to), number, None);
         Box::new(pairs.rev().map(move |item| {
-            let key = item
-                .key()
-                .map_err(|error| damage::tree_error(error, &tree, &dir, &first))?;
+            let key = item.key().map_err(|error| damage::tree_error(error, &tree, &dir, &first))?;
             Ok(key.to_vec())
         }))
     }
@@ -362,8 +355,7 @@ impl Engine for Lsm {
         Box::new(move |from, to| {
             let _held = &files;
             let (tree, dir, first) = (tree.clone(), dir.clone(), first.clone());
-            let pairs =
-                lsm_tree::Tree::create_internal_range(version.clone(), &(from, to), number, None);
+            let pairs = lsm_tree::Tree::create_internal_range(version.clone(), &(from, to), number, None);
             Box::new(pairs.map(move |pair| {
                 let pair = pair.map_err(|error| damage::tree_error(error, &tree, &dir, &first))?;
                 Ok((pair.key.user_key.to_vec(), Bytes::from_owner(pair.value)))
@@ -419,9 +411,7 @@ impl Engine for Lsm {
     fn compact(&self, watermark: u64) -> Result<bool, StoreError> {
         let merges = &mut self.merging.lock();
         // First, since it needs no room.
-        Ok(self.drop_expired(merges)?
-            || self.merge(merges, watermark)?
-            || self.renew_last(merges, watermark)?)
+        Ok(self.drop_expired(merges)? || self.merge(merges, watermark)? || self.renew_last(merges, watermark)?)
     }
 
     fn renew_list(&self, watermark: u64) -> Result<(), StoreError> {
@@ -501,11 +491,7 @@ mod tests {
     fn files_that_a_merge_replaced_are_not_removed_by_the_tree() {
         let dir = tempfile::tempdir().unwrap();
         let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(1 << 20))).unwrap();
-        let files = || {
-            std::fs::read_dir(dir.path().join("tables"))
-                .unwrap()
-                .count()
-        };
+        let files = || std::fs::read_dir(dir.path().join("tables")).unwrap().count();
         for _ in 0..L0_TABLES {
             lsm.insert(b"key".to_vec(), b"value", lsm.take_number());
             lsm.rotate();

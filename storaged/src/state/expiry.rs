@@ -57,18 +57,12 @@ fn grace_ms(state: &StateRecord) -> u64 {
 
 /// The end of a TTL that begins now, by the expiry clock.
 pub(super) fn due_after(state: &StateRecord, ttl_ms: u64) -> u64 {
-    state
-        .extension
-        .clock_ms
-        .saturating_add(ttl_ms)
-        .saturating_add(grace_ms(state))
+    state.extension.clock_ms.saturating_add(ttl_ms).saturating_add(grace_ms(state))
 }
 
 /// What is left of a TTL with this end when the expiry clock shows `clock_ms`.
 pub(super) fn left_ms(state: &StateRecord, due_ms: u64, clock_ms: u64) -> u64 {
-    due_ms
-        .saturating_sub(clock_ms)
-        .saturating_sub(grace_ms(state))
+    due_ms.saturating_sub(clock_ms).saturating_sub(grace_ms(state))
 }
 
 /// `None`: it has ended, though some of its keys may be there still (LEASE-3).
@@ -85,17 +79,10 @@ pub(super) fn begin(
     context: &ApplyContext,
 ) -> Result<Box<Expiry>, Stop> {
     Ok(Box::new(match life {
-        Life::Ttl(ttl_ms) => Expiry {
-            lease: 0,
-            due_ms: due_after(&batch.state, ttl_ms),
-            unix_ms: context.unix_ms + ttl_ms,
-            on_expiry,
-        },
-        Life::Lease(lease) if living_lease(batch, lease)?.is_some() => Expiry {
-            lease,
-            on_expiry,
-            ..Expiry::default()
-        },
+        Life::Ttl(ttl_ms) => {
+            Expiry { lease: 0, due_ms: due_after(&batch.state, ttl_ms), unix_ms: context.unix_ms + ttl_ms, on_expiry }
+        }
+        Life::Lease(lease) if living_lease(batch, lease)?.is_some() => Expiry { lease, on_expiry, ..Expiry::default() },
         Life::Lease(lease) => return Err(Stop::Refused(Outcome::LeaseUnknown { lease })),
     }))
 }
@@ -117,11 +104,7 @@ pub(super) fn show_leases<'a>(
 fn add_due(batch: &mut Batch, at_ms: u64, what: Due<'_>) {
     batch.replace(keys::due(at_ms, what), None, Some(Bytes::new()));
     let state = &mut batch.state.extension;
-    state.due_ms = if state.due_pairs == 0 {
-        at_ms
-    } else {
-        state.due_ms.min(at_ms)
-    };
+    state.due_ms = if state.due_pairs == 0 { at_ms } else { state.due_ms.min(at_ms) };
     state.due_pairs = state.due_pairs.saturating_add(1);
 }
 
@@ -147,15 +130,9 @@ pub(super) fn detach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
     }
 }
 
-pub(super) fn grant(
-    batch: &mut Batch,
-    ttl_ms: u64,
-    context: &ApplyContext,
-) -> Result<OpResult, Stop> {
+pub(super) fn grant(batch: &mut Batch, ttl_ms: u64, context: &ApplyContext) -> Result<OpResult, Stop> {
     if batch.state.extension.leases >= LEASES_MAX {
-        return Err(Stop::invalid(format!(
-            "there are {LEASES_MAX} leases, and no more can be: revoke some"
-        )));
+        return Err(Stop::invalid(format!("there are {LEASES_MAX} leases, and no more can be: revoke some")));
     }
     let by = batch.by.clone();
     add_lease(batch, context.revision.0, ttl_ms, ttl_ms, by, context)?;
@@ -172,14 +149,7 @@ pub(super) fn add_lease(
     context: &ApplyContext,
 ) -> Result<(), StoreError> {
     let due_ms = due_after(&batch.state, left_ms);
-    let lease = Lease {
-        ttl_ms,
-        due_ms,
-        unix_ms: context.unix_ms + left_ms,
-        look_ms: due_ms,
-        has_expired: None,
-        by,
-    };
+    let lease = Lease { ttl_ms, due_ms, unix_ms: context.unix_ms + left_ms, look_ms: due_ms, has_expired: None, by };
     batch.put(keys::lease(id), &lease)?;
     add_due(batch, due_ms, Due::Lease(id));
     batch.state.extension.leases = batch.state.extension.leases.saturating_add(1);
@@ -187,11 +157,7 @@ pub(super) fn add_lease(
 }
 
 /// LEASE-1: the order of the log decides. A lease whose end is not logged is renewed, however late that is.
-pub(super) fn renew(
-    batch: &mut Batch,
-    leases: &[u64],
-    context: &ApplyContext,
-) -> Result<OpResult, StoreError> {
+pub(super) fn renew(batch: &mut Batch, leases: &[u64], context: &ApplyContext) -> Result<OpResult, StoreError> {
     let mut ttls_ms = Vec::with_capacity(leases.len());
     for id in leases {
         let lease = living_lease(batch, *id)?;
@@ -209,14 +175,7 @@ pub(super) fn revoke(batch: &mut Batch, id: u64) -> Result<OpResult, Stop> {
     let Some(lease) = living_lease(batch, id)? else {
         return Err(Stop::Refused(Outcome::LeaseUnknown { lease: id }));
     };
-    let is_gone = end_lease(
-        batch,
-        id,
-        Lease {
-            has_expired: Some(false),
-            ..lease
-        },
-    )?;
+    let is_gone = end_lease(batch, id, Lease { has_expired: Some(false), ..lease })?;
     Ok(OpResult::End { more: !is_gone })
 }
 
@@ -234,9 +193,7 @@ fn end_key(
         return Ok(true);
     };
     // As if this key had ended first, and its put were overwritten: else thousands that name one key would take an entry each.
-    let then = expiry
-        .on_expiry
-        .filter(|put| !batch.written.put_by_ends.contains(&put.key));
+    let then = expiry.on_expiry.filter(|put| !batch.written.put_by_ends.contains(&put.key));
     if batch.written.is_full() || then.as_ref().is_some_and(|put| batch.written.has(&put.key)) {
         return Ok(false);
     }
@@ -254,19 +211,14 @@ fn end_key(
 
 /// Ends the keys of a lease that has ended, and removes it. `false`: some are left for the next entry.
 fn end_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
-    let cause = if lease.has_expired == Some(true) {
-        Cause::Expiry
-    } else {
-        Cause::Request
-    };
+    let cause = if lease.has_expired == Some(true) { Cause::Expiry } else { Cause::Request };
     remove_due(batch, lease.look_ms, Due::Lease(id));
     let mut from = keys::leased(id, b"");
     let to = after_prefix(&from);
     loop {
         let mut attached = batch.range(from, to.clone(), END_AT_ONCE)?;
         for (pair, _) in &attached {
-            let key = keys::parse_leased(pair)
-                .ok_or_else(|| StoreError::Damaged("a key of a lease".into()))?;
+            let key = keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("a key of a lease".into()))?;
             if !end_key(batch, key, cause, |expiry| expiry.lease == id)? {
                 lease.look_ms = lease.look_ms.min(batch.state.extension.clock_ms);
                 add_due(batch, lease.look_ms, Due::Lease(id));
@@ -290,8 +242,7 @@ fn look_at_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
         return Ok(true);
     };
     // LEASE-1
-    let is_renewed =
-        lease.due_ms > batch.state.extension.clock_ms && !failpoint(Failpoint::RenewalsIgnored);
+    let is_renewed = lease.due_ms > batch.state.extension.clock_ms && !failpoint(Failpoint::RenewalsIgnored);
     if lease.has_expired.is_none() && is_renewed {
         remove_due(batch, lease.look_ms, Due::Lease(id));
         lease.look_ms = lease.due_ms;
@@ -316,13 +267,10 @@ pub(super) fn end_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
     // Pairs that are added from here on lower it.
     batch.state.extension.due_ms = next_ms;
     for (number, (pair, _)) in pairs.iter().enumerate() {
-        let (at_ms, what) = keys::parse_due(pair)
-            .ok_or_else(|| StoreError::Damaged("a key of what is due".into()))?;
+        let (at_ms, what) = keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("a key of what is due".into()))?;
         let is_done = match what {
             _ if at_ms > now_ms || number == LOOK_AT_ONCE || batch.written.is_full() => false,
-            Due::Key(key) => end_key(batch, key, Cause::Expiry, |it| {
-                (it.lease, it.due_ms) == (0, at_ms)
-            })?,
+            Due::Key(key) => end_key(batch, key, Cause::Expiry, |it| (it.lease, it.due_ms) == (0, at_ms))?,
             Due::Lease(id) => look_at_lease(batch, id)?,
         };
         if !is_done {
@@ -332,7 +280,5 @@ pub(super) fn end_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
     }
     let state = &mut batch.state.extension;
     state.due_ms = state.due_ms.min(next_ms);
-    Ok(OpResult::End {
-        more: state.due_ms <= now_ms,
-    })
+    Ok(OpResult::End { more: state.due_ms <= now_ms })
 }

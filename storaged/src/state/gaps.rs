@@ -12,11 +12,8 @@ use std::ops::Bound;
 use std::time::Duration;
 
 /// A step from one key to the next that took so long has passed many marks. The simulation, whose time stands still meanwhile, keeps each gap.
-pub(super) const SLOW: Duration = if cfg!(any(test, feature = "simulation")) {
-    Duration::ZERO
-} else {
-    Duration::from_micros(200)
-};
+pub(super) const SLOW: Duration =
+    if cfg!(any(test, feature = "simulation")) { Duration::ZERO } else { Duration::from_micros(200) };
 /// Gaps that are kept; the one that was found longest ago is forgotten.
 const GAPS_MAX: usize = 64;
 /// Bytes of keys that are noted for open scans. After more the scans find no gaps.
@@ -145,41 +142,22 @@ impl Gaps {
             return None;
         }
         self.open_scans += 1;
-        Some(Scan {
-            since: self.written.len(),
-            cleared: self.cleared,
-        })
+        Some(Scan { since: self.written.len(), cleared: self.cleared })
     }
 
     /// A scan by a pin of this number has found no key in `[from, to)`, in the time `cost`.
-    pub(super) fn add(
-        &mut self,
-        scan: &Scan,
-        number: u64,
-        (from, to): (&[u8], &[u8]),
-        cost: Duration,
-    ) {
+    pub(super) fn add(&mut self, scan: &Scan, number: u64, (from, to): (&[u8], &[u8]), cost: Duration) {
         if scan.cleared != self.cleared {
             return;
         }
         let written = self.written[scan.since..].iter();
-        let first = written
-            .filter(|key| *from <= key[..] && key[..] < *to)
-            .min();
+        let first = written.filter(|key| *from <= key[..] && key[..] < *to).min();
         let to = first.map_or(to, |first| first);
         if to <= from {
             return;
         }
         self.found += 1;
-        let (mut from, mut gap) = (
-            from.to_vec(),
-            Gap {
-                to: to.to_vec(),
-                number,
-                found: self.found,
-                cost,
-            },
-        );
+        let (mut from, mut gap) = (from.to_vec(), Gap { to: to.to_vec(), number, found: self.found, cost });
         // Those that it touches become a part of it.
         while let Some((begin, other)) = {
             let up_to_end = (Bound::Unbounded, Bound::Included(&gap.to[..]));
@@ -208,8 +186,7 @@ impl Gaps {
     #[cfg(feature = "simulation")]
     pub(super) fn all(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let gaps = self.gaps.iter();
-        gaps.map(|(from, gap)| (from.clone(), gap.to.clone()))
-            .collect()
+        gaps.map(|(from, gap)| (from.clone(), gap.to.clone())).collect()
     }
 }
 
@@ -248,10 +225,7 @@ mod tests {
         find(&mut gaps, 7, b"p\0", b"t");
         assert_eq!(gaps.skip(b"Z", 7), Some(b"p".to_vec()));
         find(&mut gaps, 7, b"F", b"z");
-        assert_eq!(
-            (gaps.skip(b"F", 7), gaps.gaps.len()),
-            (Some(b"z".to_vec()), 1)
-        );
+        assert_eq!((gaps.skip(b"F", 7), gaps.gaps.len()), (Some(b"z".to_vec()), 1));
     }
 
     #[test]
@@ -270,10 +244,7 @@ mod tests {
         assert_eq!(gaps.skip(b"i", 6), Some(b"z".to_vec()));
         assert_eq!(gaps.skip(b"z", 6), None);
         gaps.end();
-        assert!(
-            gaps.begin(5).is_none(),
-            "a batch may have come since the pin"
-        );
+        assert!(gaps.begin(5).is_none(), "a batch may have come since the pin");
         write(&mut gaps, 6, &[b"a"]);
         assert_eq!(gaps.skip(b"a", 7), None);
         assert_eq!(gaps.skip(b"a\0", 7), Some(b"f".to_vec()));

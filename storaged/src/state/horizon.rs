@@ -40,10 +40,7 @@ impl SharedHorizon {
 
     pub(super) fn get(&self) -> Horizon {
         let [revision, number] = &*self.0;
-        Horizon {
-            revision: Revision(revision.load(Ordering::Relaxed)),
-            number: number.load(Ordering::Relaxed),
-        }
+        Horizon { revision: Revision(revision.load(Ordering::Relaxed)), number: number.load(Ordering::Relaxed) }
     }
 }
 
@@ -85,9 +82,7 @@ impl Horizon {
     /// Whether a table has nothing but versions that may be dropped, or that tombstones of other tables remove.
     fn is_empty(&self, table: &Table) -> bool {
         let range = &table.metadata.key_range;
-        let is_history = SPACES
-            .iter()
-            .any(|(from, to)| range.min()[..] >= **from && range.max()[..] < **to);
+        let is_history = SPACES.iter().any(|(from, to)| range.min()[..] >= **from && range.max()[..] < **to);
         is_history && self.is_after(table) && table.tombstone_count() == 0
     }
 
@@ -96,9 +91,7 @@ impl Horizon {
         let range = |table: &Table| table.metadata.key_range.clone();
         let mut empty = tables.iter().filter(|table| self.is_empty(table));
         let found = empty.find(|found| {
-            let mut within = tables
-                .iter()
-                .filter(|table| range(found).contains_range(&range(table)));
+            let mut within = tables.iter().filter(|table| range(found).contains_range(&range(table)));
             within.all(|table| self.is_empty(table))
         });
         found.map(range)
@@ -106,10 +99,7 @@ impl Horizon {
 
     /// Whether a table has a version that a merge would drop.
     pub(super) fn would_drop(&self, table: &Table) -> lsm_tree::Result<bool> {
-        for pair in SPACES
-            .iter()
-            .flat_map(|(from, to)| table.range(UserKey::from(*from)..UserKey::from(*to)))
-        {
+        for pair in SPACES.iter().flat_map(|(from, to)| table.range(UserKey::from(*from)..UserKey::from(*to))) {
             let key = pair?.key;
             if !key.is_tombstone() && self.is_behind(&key.user_key) {
                 return Ok(true);

@@ -7,9 +7,7 @@ use super::replica::{Replica, check_length};
 use super::tree::after_prefix;
 use super::{Store, StoreError, changes};
 use bytes::Bytes;
-use mareedb_ipc::wire::inquiry::{
-    Answer, Inquiry, InquiryError, LeaseStatus, Question, ReplicaStatus,
-};
+use mareedb_ipc::wire::inquiry::{Answer, Inquiry, InquiryError, LeaseStatus, Question, ReplicaStatus};
 use mareedb_ipc::wire::lasting::command::WATCH_LEVEL;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use std::ops::Bound;
@@ -26,18 +24,15 @@ impl Store {
     /// # Errors
     /// See [`InquiryError`].
     pub fn inquire(&self, inquiry: &Inquiry, message_bytes: usize) -> Result<Answer, InquiryError> {
-        let replica = self
-            .replica(inquiry.group)
-            .map_err(|_| ReadError::NoReplica(inquiry.group))?;
+        let replica = self.replica(inquiry.group).map_err(|_| ReadError::NoReplica(inquiry.group))?;
         if let Some(damage) = self.damage() {
             return Err(ReadError::Storage(damage.to_string()).into());
         }
         let answer = self.answer(&replica, inquiry, ANSWER_BYTES_MAX.min(message_bytes / 2));
-        self.keep_damage(self.contain(&replica, answer))
-            .unwrap_or_else(|error| match error {
-                StoreError::Quarantined(cause) => Err(InquiryError::Quarantined(cause)),
-                error => Err(ReadError::Storage(error.to_string()).into()),
-            })
+        self.keep_damage(self.contain(&replica, answer)).unwrap_or_else(|error| match error {
+            StoreError::Quarantined(cause) => Err(InquiryError::Quarantined(cause)),
+            error => Err(ReadError::Storage(error.to_string()).into()),
+        })
     }
 
     /// The inner error is the caller's.
@@ -59,38 +54,24 @@ impl Store {
             _ if view.state.is_restoring => Err(ReadError::Restoring.into()),
             Question::Changes(_) if !has_changes => Err(ReadError::NotApplied.into()),
             Question::Changes(question) => {
-                let rebuild = replica
-                    .standing
-                    .get()
-                    .rebuilt
-                    .map(|rebuilt| rebuilt.suspect);
-                changes::page(&view, question, bytes_max, rebuild)?
-                    .map(Answer::Changes)
-                    .map_err(InquiryError::from)
+                let rebuild = replica.standing.get().rebuilt.map(|rebuilt| rebuilt.suspect);
+                changes::page(&view, question, bytes_max, rebuild)?.map(Answer::Changes).map_err(InquiryError::from)
             }
-            Question::Versions { key, before, limit } => {
-                match check_length(key.len(), KEY_BYTES_MAX) {
-                    Ok(()) => {
-                        let (versions, more) =
-                            changes::of_key(&view, key, *before, *limit as usize, bytes_max)?;
-                        Ok(Answer::Versions(versions, more))
-                    }
-                    Err(refused) => Err(refused.into()),
+            Question::Versions { key, before, limit } => match check_length(key.len(), KEY_BYTES_MAX) {
+                Ok(()) => {
+                    let (versions, more) = changes::of_key(&view, key, *before, *limit as usize, bytes_max)?;
+                    Ok(Answer::Versions(versions, more))
                 }
-            }
+                Err(refused) => Err(refused.into()),
+            },
             Question::Leases { from, limit } => Ok(leases(
                 &view,
                 *from,
-                (*limit as usize)
-                    .min(bytes_max / (NUMBERS_BYTES + mareedb_config::bounds::USER_BYTES_MAX)),
+                (*limit as usize).min(bytes_max / (NUMBERS_BYTES + mareedb_config::bounds::USER_BYTES_MAX)),
             )?),
-            Question::LeaseKeys { lease, limit } => {
-                Ok(lease_keys(&view, *lease, *limit as usize, bytes_max)?)
-            }
+            Question::LeaseKeys { lease, limit } => Ok(lease_keys(&view, *lease, *limit as usize, bytes_max)?),
             Question::BeginBackup => Ok(Answer::BeginBackup(self.begin_backup(inquiry.group)?)),
-            Question::Backup { moment, cursor } => {
-                self.read_backup(replica, &view, moment, cursor, bytes_max)?
-            }
+            Question::Backup { moment, cursor } => self.read_backup(replica, &view, moment, cursor, bytes_max)?,
         })
     }
 }
@@ -106,65 +87,33 @@ fn status(replica: &Replica, view: &View) -> ReplicaStatus {
             due_ms: (extension.due_pairs > 0).then_some(extension.due_ms),
             is_restoring: extension.is_restoring(),
             oldest: view.state.oldest,
-            retained: retained
-                .map(|it| {
-                    (
-                        it.prefix.clone(),
-                        it.history_ms,
-                        view.oldest_of(&it.prefix).0,
-                    )
-                })
-                .collect(),
+            retained: retained.map(|it| (it.prefix.clone(), it.history_ms, view.oldest_of(&it.prefix).0)).collect(),
         }
     })
 }
 
 fn leases(view: &View, from: u64, limit: usize) -> Result<Answer, StoreError> {
     let mut found = Vec::new();
-    for pair in view
-        .pin
-        .range(Bound::Included(keys::lease(from)), after_prefix(b"l"))
-    {
+    for pair in view.pin.range(Bound::Included(keys::lease(from)), after_prefix(b"l")) {
         if found.len() >= limit {
             break;
         }
         let (key, value) = pair?;
-        let id =
-            keys::parse_lease(&key).ok_or_else(|| StoreError::Damaged("a lease's key".into()))?;
-        let Lease {
-            ttl_ms,
-            unix_ms,
-            has_expired,
-            by,
-            ..
-        } = records::read(&value)?;
+        let id = keys::parse_lease(&key).ok_or_else(|| StoreError::Damaged("a lease's key".into()))?;
+        let Lease { ttl_ms, unix_ms, has_expired, by, .. } = records::read(&value)?;
         if has_expired.is_none() {
-            found.push(LeaseStatus {
-                id,
-                ttl_ms,
-                unix_ms,
-                by,
-            });
+            found.push(LeaseStatus { id, ttl_ms, unix_ms, by });
         }
     }
     Ok(Answer::Leases(found))
 }
 
-fn lease_keys(
-    view: &View,
-    lease: u64,
-    limit: usize,
-    bytes_max: usize,
-) -> Result<Answer, StoreError> {
+fn lease_keys(view: &View, lease: u64, limit: usize, bytes_max: usize) -> Result<Answer, StoreError> {
     let (mut found, mut bytes) = (Vec::new(), 0);
     let from = keys::leased(lease, b"");
-    for pair in view
-        .pin
-        .range(Bound::Included(from.clone()), after_prefix(&from))
-    {
+    for pair in view.pin.range(Bound::Included(from.clone()), after_prefix(&from)) {
         let (pair, _) = pair?;
-        let key = keys::parse_leased(&pair)
-            .ok_or_else(|| StoreError::Damaged("a key of a lease".into()))?;
+        let key = keys::parse_leased(&pair).ok_or_else(|| StoreError::Damaged("a key of a lease".into()))?;
         bytes += key.len() + NUMBERS_BYTES;
         if found.len() >= limit || bytes > bytes_max {
             return Ok(Answer::LeaseKeys(found, true));

@@ -88,10 +88,7 @@ impl IncomingSnapshot {
     fn add_chunk(&mut self, number: u64, chunk: &SnapshotChunk) -> Result<(), StoreError> {
         self.last_used = now();
         if number > self.next_chunk {
-            return Err(StoreError::Refused(format!(
-                "chunk {number} came, chunk {} is due",
-                self.next_chunk
-            )));
+            return Err(StoreError::Refused(format!("chunk {number} came, chunk {} is due", self.next_chunk)));
         }
         if number == self.next_chunk {
             // If an earlier flush had no room, the rest may not pile up in memory.
@@ -114,8 +111,7 @@ impl IncomingSnapshot {
         let mut totals = self.totals.clone();
         let mut changes = Changes::new();
         for (key, value) in entries {
-            if failpoint(Failpoint::SnapshotWithoutSessions) && matches!(key[..], [b'o' | b'r', ..])
-            {
+            if failpoint(Failpoint::SnapshotWithoutSessions) && matches!(key[..], [b'o' | b'r', ..]) {
                 continue;
             }
             if key[..] <= last_key[..] {
@@ -126,11 +122,7 @@ impl IncomingSnapshot {
             last_key = key.to_vec();
             // Which versions are large is not told: each is looked at when it is collected.
             let may_be_large = key[0] == b'g' && self.tree.values().separates();
-            let value = if may_be_large {
-                Bytes::from_static(records::LARGE)
-            } else {
-                value.clone()
-            };
+            let value = if may_be_large { Bytes::from_static(records::LARGE) } else { value.clone() };
             changes.insert(key.to_vec(), Some(value));
         }
         if let Some(seal) = &mut self.seal {
@@ -250,8 +242,7 @@ impl Store {
     /// An open snapshot, which is kept for another while.
     pub(super) fn use_snapshot(&self, id: RandomId) -> Result<Arc<OpenSnapshot>, StoreError> {
         let snapshot = self.0.open_snapshots.lock().get(&id).cloned();
-        let snapshot =
-            snapshot.ok_or_else(|| StoreError::Refused(format!("snapshot {id} is not open")))?;
+        let snapshot = snapshot.ok_or_else(|| StoreError::Refused(format!("snapshot {id} is not open")))?;
         snapshot.replica.standing.check()?;
         *snapshot.last_used.lock() = now();
         Ok(snapshot)
@@ -261,12 +252,7 @@ impl Store {
     ///
     /// # Errors
     /// The snapshot is not open, its replica is in quarantine, or the disk.
-    pub fn read_snapshot(
-        &self,
-        id: RandomId,
-        cursor: &[u8],
-        max_bytes: u32,
-    ) -> Result<SnapshotChunk, StoreError> {
+    pub fn read_snapshot(&self, id: RandomId, cursor: &[u8], max_bytes: u32) -> Result<SnapshotChunk, StoreError> {
         if cursor.len() > engine::KEY_BYTES_MAX {
             return Err(StoreError::Refused("a cursor that no chunk gives".into()));
         }
@@ -285,10 +271,7 @@ impl Store {
             entries.push((Bytes::from_static(keys::LEVEL), level.into()));
         }
         entries.extend(pairs.into_iter().map(|(key, value)| (key.into(), value)));
-        Ok(SnapshotChunk {
-            entries,
-            next: next.map(Bytes::from),
-        })
+        Ok(SnapshotChunk { entries, next: next.map(Bytes::from) })
     }
 
     /// Closes a snapshot that is sent, or drops one that is received.
@@ -353,19 +336,8 @@ impl Store {
     /// # Errors
     /// The snapshot was not begun, a chunk is missing, the chunk is invalid, or the disk; then the chunk may be sent again. With the last
     /// chunk also if the snapshot as a whole is not what its state record says. A snapshot of a newer version ends the process.
-    pub fn install_chunk(
-        &self,
-        install: RandomId,
-        number: u64,
-        chunk: &SnapshotChunk,
-    ) -> Result<(), StoreError> {
-        let incoming = self
-            .0
-            .incoming
-            .lock()
-            .get(&install)
-            .cloned()
-            .ok_or_else(|| not_begun(install))?;
+    pub fn install_chunk(&self, install: RandomId, number: u64, chunk: &SnapshotChunk) -> Result<(), StoreError> {
+        let incoming = self.0.incoming.lock().get(&install).cloned().ok_or_else(|| not_begun(install))?;
         let mut incoming = incoming.lock();
         match incoming.add_chunk(number, chunk) {
             // Its sender may lie.
@@ -417,10 +389,7 @@ impl Store {
         let done = if received.group == old.group {
             received.finish(meta)
         } else {
-            Err(StoreError::Refused(format!(
-                "transfer {install} is for {}",
-                received.group
-            )))
+            Err(StoreError::Refused(format!("transfer {install} is for {}", received.group)))
         };
         if let Err(error) = done {
             received.tree.abandon();
@@ -446,11 +415,7 @@ impl Store {
 
     /// Makes the state of a replica durable up to `meta`, which it has applied. Flushes only if needed: the disk may be full, and after
     /// an installation whose answer was lost it is durable.
-    fn persist_upto(
-        &self,
-        group: GroupId,
-        meta: &SnapshotMeta,
-    ) -> Result<SnapshotMeta, StoreError> {
+    fn persist_upto(&self, group: GroupId, meta: &SnapshotMeta) -> Result<SnapshotMeta, StoreError> {
         self.0.check_settled()?;
         let persisted = self.replica(group)?.persisted();
         if persisted.last_applied >= meta.last_applied {
@@ -488,9 +453,7 @@ impl Store {
             (listed.standing.is_unconfirmed, listed.standing.seal) = (false, Some(seal.expected));
         }
         let is_suspect = listed.standing.rebuilt != earlier;
-        replica
-            .standing
-            .change(|it| it.clone_from(&listed.standing));
+        replica.standing.change(|it| it.clone_from(&listed.standing));
         let mut next = manifest.clone();
         for other in next.replicas.iter_mut().filter(|it| it.group == old.group) {
             other.clone_from(&listed);
@@ -528,13 +491,8 @@ impl Store {
 
     /// Drops open and incoming snapshots not used for `limit`: an open one keeps its files.
     pub(super) fn drop_idle(&self, limit: Duration) {
-        self.0
-            .open_snapshots
-            .lock()
-            .retain(|_, open| now().saturating_duration_since(*open.last_used.lock()) < limit);
-        self.drop_incoming(|_, received| {
-            now().saturating_duration_since(received.last_used) >= limit
-        });
+        self.0.open_snapshots.lock().retain(|_, open| now().saturating_duration_since(*open.last_used.lock()) < limit);
+        self.drop_incoming(|_, received| now().saturating_duration_since(received.last_used) >= limit);
     }
 }
 

@@ -116,8 +116,7 @@ fn end_of(bytes: &[u8]) -> Option<Revision> {
     let (rest, at) = bytes.split_last_chunk::<8>()?;
     let (key, _) = rest.split_last_chunk::<8>()?;
     // In the other kind of key these two bytes are a part of the user key, where no 0x01 follows a 0x00.
-    key.ends_with(&[0, 1])
-        .then(|| Revision(u64::from_be_bytes(*at)))
+    key.ends_with(&[0, 1]).then(|| Revision(u64::from_be_bytes(*at)))
 }
 
 /// `None`: it is no history key.
@@ -160,11 +159,7 @@ fn parse_older(bytes: &[u8]) -> Option<Older> {
             return None;
         }
     }
-    Some(Older {
-        key,
-        revision: Revision(!u64::from_be_bytes(*revision)),
-        superseded,
-    })
+    Some(Older { key, revision: Revision(!u64::from_be_bytes(*revision)), superseded })
 }
 
 pub(super) fn garbage(superseded: Revision, history: &[u8]) -> Vec<u8> {
@@ -190,19 +185,12 @@ pub(super) fn parse_changes(bytes: &[u8]) -> Option<Revision> {
 
 /// The key of a change under the retained prefix with this id.
 pub(super) fn retained_change(id: Revision, revision: Revision, key: &[u8]) -> Vec<u8> {
-    joined(
-        b'b',
-        [id.0, revision.0].map(u64::to_be_bytes).as_flattened(),
-        key,
-    )
+    joined(b'b', [id.0, revision.0].map(u64::to_be_bytes).as_flattened(), key)
 }
 
 /// Its revision and user key; `None`: the key is invalid.
 pub(super) fn parse_retained_change(bytes: &[u8]) -> Option<(Revision, &[u8])> {
-    let (revision, key) = bytes
-        .strip_prefix(b"b")?
-        .get(8..)?
-        .split_first_chunk::<8>()?;
+    let (revision, key) = bytes.strip_prefix(b"b")?.get(8..)?.split_first_chunk::<8>()?;
     is_user_key(key).then(|| (Revision(u64::from_be_bytes(*revision)), key))
 }
 
@@ -216,9 +204,7 @@ pub(super) fn lease(id: u64) -> Vec<u8> {
 }
 
 pub(super) fn parse_lease(bytes: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(
-        bytes.strip_prefix(b"l")?.try_into().ok()?,
-    ))
+    Some(u64::from_be_bytes(bytes.strip_prefix(b"l")?.try_into().ok()?))
 }
 
 /// Says that a user key has a lease.
@@ -228,10 +214,7 @@ pub(super) fn leased(lease: u64, key: &[u8]) -> Vec<u8> {
 
 /// The user key that has a lease; `None`: the key is invalid.
 pub(super) fn parse_leased(bytes: &[u8]) -> Option<&[u8]> {
-    bytes
-        .strip_prefix(b"k")?
-        .get(8..)
-        .filter(|key| is_user_key(key))
+    bytes.strip_prefix(b"k")?.get(8..).filter(|key| is_user_key(key))
 }
 
 /// What is looked at when its time has come.
@@ -314,10 +297,7 @@ pub(super) fn parse_tile(bytes: &[u8]) -> Option<(u32, u64)> {
 /// The session and request number of an outcome's key; `None`: it is invalid.
 pub(super) fn parse_result(bytes: &[u8]) -> Option<(RandomId, u64)> {
     let (session, sequence) = bytes.strip_prefix(b"r")?.split_first_chunk::<16>()?;
-    Some((
-        RandomId(u128::from_be_bytes(*session)),
-        u64::from_be_bytes(sequence.try_into().ok()?),
-    ))
+    Some((RandomId(u128::from_be_bytes(*session)), u64::from_be_bytes(sequence.try_into().ok()?)))
 }
 
 #[cfg(test)]

@@ -50,12 +50,10 @@ impl Manifest {
         match std::fs::read(&path) {
             Ok(bytes) => match Self::parse(&bytes) {
                 Some((_, Some(manifest))) => Ok(manifest),
-                Some((version, _)) if version > VERSION_WITH_STANDINGS => {
-                    Err(StoreError::Newer(format!(
-                        "{} has version {version}, this one knows {VERSION_WITH_STANDINGS}",
-                        path.display()
-                    )))
-                }
+                Some((version, _)) if version > VERSION_WITH_STANDINGS => Err(StoreError::Newer(format!(
+                    "{} has version {version}, this one knows {VERSION_WITH_STANDINGS}",
+                    path.display()
+                ))),
                 _ => Err(damaged("is no manifest")),
             },
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -77,10 +75,7 @@ impl Manifest {
         let (head, body) = bytes.split_at_checked(HEADER_BYTES)?;
         let word = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().expect("four bytes"));
         let (version, body_bytes, checksum) = (word(8), word(12), word(16));
-        if &head[..8] != MAGIC
-            || body_bytes as usize != body.len()
-            || checksum != crc32c::crc32c(body)
-        {
+        if &head[..8] != MAGIC || body_bytes as usize != body.len() || checksum != crc32c::crc32c(body) {
             return None;
         }
         let manifest: Manifest = match version {
@@ -98,11 +93,7 @@ impl Manifest {
             _ => return Some((version, None)),
         };
         // One replica a group, each with its own tree, and no tree whose number is still to be used.
-        let groups: BTreeSet<_> = manifest
-            .replicas
-            .iter()
-            .map(|listed| listed.group)
-            .collect();
+        let groups: BTreeSet<_> = manifest.replicas.iter().map(|listed| listed.group).collect();
         let trees: BTreeSet<_> = manifest.replicas.iter().map(|listed| listed.tree).collect();
         let whole = groups.len() == manifest.replicas.len()
             && trees.len() == manifest.replicas.len()
@@ -117,8 +108,7 @@ impl Manifest {
     pub(super) fn take_number(&mut self) -> Result<u64, StoreError> {
         let number = self.next_tree;
         let next = number.checked_add(1);
-        self.next_tree =
-            next.ok_or_else(|| StoreError::Damaged("no number is left for a tree".into()))?;
+        self.next_tree = next.ok_or_else(|| StoreError::Damaged("no number is left for a tree".into()))?;
         Ok(number)
     }
 
@@ -130,8 +120,7 @@ impl Manifest {
         } else {
             (VERSION_WITH_STANDINGS, encode(&(self, standings)))
         };
-        let len = u32::try_from(body.len())
-            .map_err(|_| StoreError::Damaged("manifest too large".into()))?;
+        let len = u32::try_from(body.len()).map_err(|_| StoreError::Damaged("manifest too large".into()))?;
         let new = dir.join("manifest.new");
         let mut file = File::create(&new)?;
         file.write_all(MAGIC)?;
@@ -188,12 +177,8 @@ mod tests {
     fn standings_are_behind_it_in_version_2() {
         let dir = tempfile::tempdir().unwrap();
         let mut manifest = manifest();
-        manifest.replicas[0].standing = Standing {
-            has_peers: true,
-            version: "1".into(),
-            version_since: 5,
-            ..Standing::default()
-        };
+        manifest.replicas[0].standing =
+            Standing { has_peers: true, version: "1".into(), version_since: 5, ..Standing::default() };
         manifest.store(dir.path()).unwrap();
         let bytes = std::fs::read(dir.path().join("manifest")).unwrap();
         assert_eq!(bytes[8..12], [2, 0, 0, 0]);
@@ -214,10 +199,7 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(
-                !matches!(Manifest::parse(&bad), Some((_, Some(_)))),
-                "bit {bit}"
-            );
+            assert!(!matches!(Manifest::parse(&bad), Some((_, Some(_)))), "bit {bit}");
         }
     }
 

@@ -38,11 +38,7 @@ pub(super) fn next_merge(levels: &[Level]) -> Merge {
     }
     let Some(first) = below.iter().position(|level| level.tables > 0) else {
         // Tables of one run do not overlap: they are moved as they are. An installed snapshot is one run, of any size.
-        return if newest.runs > 1 {
-            Merge::Writes(newest.bytes)
-        } else {
-            Merge::Nothing
-        };
+        return if newest.runs > 1 { Merge::Writes(newest.bytes) } else { Merge::Nothing };
     };
     let exceeds = |(depth, level): (u32, &Level)| level.bytes > L1_BYTES * LEVEL_FACTOR.pow(depth);
     let mut depths = (0..).zip(&below[first..]);
@@ -69,17 +65,9 @@ mod tests {
     fn merge(newest: (usize, usize, u64), below: &[(usize, u64)]) -> Merge {
         let mut levels = [Level::default(); 7];
         let (runs, tables, mib) = newest;
-        levels[0] = Level {
-            tables,
-            runs,
-            bytes: mib * MIB,
-        };
+        levels[0] = Level { tables, runs, bytes: mib * MIB };
         for (at, mib) in below {
-            levels[*at] = Level {
-                tables: 1,
-                runs: 1,
-                bytes: mib * MIB,
-            };
+            levels[*at] = Level { tables: 1, runs: 1, bytes: mib * MIB };
         }
         match next_merge(&levels) {
             Merge::Writes(bytes) => Merge::Writes(bytes / MIB),
@@ -115,9 +103,6 @@ mod tests {
         assert_eq!(merge((4, 4, 4), &[(5, 200), (6, 9000)]), Later(204));
         // The engine may merge the level below first.
         assert_eq!(merge((4, 4, 4), &[(5, 257), (6, 500)]), Writes(261));
-        assert_eq!(
-            merge((4, 4, 4), &[(4, 100), (5, 2561), (6, 500)]),
-            Writes(104)
-        );
+        assert_eq!(merge((4, 4, 4), &[(4, 100), (5, 2561), (6, 500)]), Writes(104));
     }
 }

@@ -125,11 +125,7 @@ struct Unreadable {
 impl Unreadable {
     fn error(&self) -> StoreError {
         let what = self.what.clone();
-        if self.is_newer {
-            StoreError::Newer(what)
-        } else {
-            StoreError::Damaged(what)
-        }
+        if self.is_newer { StoreError::Newer(what) } else { StoreError::Damaged(what) }
     }
 }
 
@@ -256,12 +252,7 @@ impl Store {
     }
 
     fn replica(&self, group: GroupId) -> Result<Arc<Replica>, StoreError> {
-        self.0
-            .replicas
-            .read()
-            .get(&group)
-            .cloned()
-            .ok_or(StoreError::NoReplica(group))
+        self.0.replicas.read().get(&group).cloned().ok_or(StoreError::NoReplica(group))
     }
 
     fn all_replicas(&self) -> Vec<Arc<Replica>> {
@@ -272,36 +263,18 @@ impl Store {
     ///
     /// # Errors
     /// The group has another replica here (RAFT-5), or the disk.
-    pub fn create_replica(
-        &self,
-        group: GroupId,
-        id: ReplicaId,
-        range: KeyRange,
-    ) -> Result<(), StoreError> {
+    pub fn create_replica(&self, group: GroupId, id: ReplicaId, range: KeyRange) -> Result<(), StoreError> {
         let mut manifest = self.0.manifest.lock();
-        if let Some(listed) = manifest
-            .replicas
-            .iter()
-            .find(|listed| listed.group == group)
-        {
+        if let Some(listed) = manifest.replicas.iter().find(|listed| listed.group == group) {
             return if listed.replica == id {
                 Ok(())
             } else {
-                Err(StoreError::Refused(format!(
-                    "RAFT-5: {group} is replica {} here, not {id}",
-                    listed.replica
-                )))
+                Err(StoreError::Refused(format!("RAFT-5: {group} is replica {} here, not {id}", listed.replica)))
             };
         }
         let mut next = manifest.clone();
         let number = next.take_number()?;
-        let listed = ListedReplica {
-            group,
-            replica: id,
-            range,
-            tree: number,
-            standing: Standing::default(),
-        };
+        let listed = ListedReplica { group, replica: id, range, tree: number, standing: Standing::default() };
         next.replicas.push(listed.clone());
         let tree = Tree::create(&tree_dir(&self.0.options.dir, number), self.0.cache.clone())?;
         self.0.replace_manifest(&mut manifest, next)?;
@@ -346,12 +319,7 @@ impl Store {
 
     /// All replicas with their ranges.
     pub fn replicas(&self) -> Vec<(GroupId, ReplicaId, KeyRange)> {
-        self.0
-            .replicas
-            .read()
-            .values()
-            .map(|replica| (replica.group, replica.id, replica.range.clone()))
-            .collect()
+        self.0.replicas.read().values().map(|replica| (replica.group, replica.id, replica.range.clone())).collect()
     }
 
     /// How far a group is applied.
@@ -414,12 +382,7 @@ impl Store {
 
     /// Applied bytes that are not in tree files.
     pub fn unflushed_bytes(&self) -> u64 {
-        self.0
-            .replicas
-            .read()
-            .values()
-            .map(|replica| replica.unflushed())
-            .sum()
+        self.0.replicas.read().values().map(|replica| replica.unflushed()).sum()
     }
 
     /// Persists what is applied, unless the replica is in quarantine. Returns how far it is persisted. Blocks for the disk.
@@ -450,10 +413,8 @@ impl Store {
             }
             replica.shrink();
             replica.prune(self.0.options.proofs_bytes);
-            let collected = replica
-                .collect()
-                .and_then(|()| replica.collect_retained())
-                .and_then(|()| replica.reclaim());
+            let collected =
+                replica.collect().and_then(|()| replica.collect_retained()).and_then(|()| replica.reclaim());
             // Also if there was no room for that: files that were merged give some back.
             let done = replica.merge();
             match self.contain(&replica, collected.and(done)) {
@@ -516,12 +477,7 @@ impl Store {
 
     /// Bytes of all trees on disk.
     pub fn data_bytes(&self) -> u64 {
-        self.0
-            .replicas
-            .read()
-            .values()
-            .map(|replica| replica.disk_bytes())
-            .sum()
+        self.0.replicas.read().values().map(|replica| replica.disk_bytes()).sum()
     }
 }
 

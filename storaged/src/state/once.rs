@@ -37,11 +37,7 @@ pub(super) fn open_session(batch: &mut Batch, id: RandomId, node: NodeId, contex
             batch.remove_outcomes(oldest, 0, None);
             batch.set_session(oldest, None);
         }
-        let session = Session {
-            node,
-            low_water: 0,
-            used: context.logged_ms,
-        };
+        let session = Session { node, low_water: 0, used: context.logged_ms };
         batch.set_session(id, Some(session));
     }
 }
@@ -68,21 +64,14 @@ pub(super) fn write(
     if let Some(known) = check_session(batch, origin, context)? {
         return Ok(known);
     }
-    let author = Author {
-        node: origin.session.owner(),
-        is_signed,
-    };
+    let author = Author { node: origin.session.owner(), is_signed };
     let outcome = write_by_key(batch, idempotency, author, epoch, txn, context)?;
     batch.keep_outcome(origin.session, origin.sequence, &outcome);
     Ok(outcome)
 }
 
 /// The outcome of a request that is a repeat or is refused. `None`: carry it out.
-fn check_session(
-    batch: &mut Batch,
-    origin: SessionRef,
-    context: &ApplyContext,
-) -> Result<Option<Bytes>, StoreError> {
+fn check_session(batch: &mut Batch, origin: SessionRef, context: &ApplyContext) -> Result<Option<Bytes>, StoreError> {
     let Some(mut session) = batch.session(origin.session).cloned() else {
         return Ok(Some(encode(&Outcome::SessionUnknown).into()));
     };
@@ -112,9 +101,7 @@ fn check_session(
 
 pub(super) fn expire_sessions(batch: &mut Batch, context: &ApplyContext) {
     let ttl = context.rules.session_ttl_ms;
-    let expired = batch
-        .sessions()
-        .filter(|(_, session)| context.since(session.used) > ttl);
+    let expired = batch.sessions().filter(|(_, session)| context.since(session.used) > ttl);
     for id in expired.map(|(id, _)| id).collect::<Vec<_>>() {
         batch.remove_outcomes(id, 0, None);
         batch.set_session(id, None);
@@ -122,9 +109,7 @@ pub(super) fn expire_sessions(batch: &mut Batch, context: &ApplyContext) {
 }
 
 pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(), StoreError> {
-    let horizon = context
-        .logged_ms
-        .saturating_sub(context.rules.idempotency_ttl_ms);
+    let horizon = context.logged_ms.saturating_sub(context.rules.idempotency_ttl_ms);
     // Expired keys that are still there only count towards the limit.
     let full = batch.state.idempotency_keys >= context.rules.idempotency_keys_max;
     let slack = if full { 0 } else { EXPIRY_SLACK_MS };
@@ -138,8 +123,8 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
     let mut next = None;
     let mut last = horizon;
     for (count, (key, _)) in old.into_iter().enumerate() {
-        let (at, name) = keys::parse_expiry(&key)
-            .ok_or_else(|| StoreError::Damaged("an idempotency key's expiry".into()))?;
+        let (at, name) =
+            keys::parse_expiry(&key).ok_or_else(|| StoreError::Damaged("an idempotency key's expiry".into()))?;
         if at >= horizon || count == EXPIRE_AT_ONCE {
             next = Some(at);
             break;
@@ -147,10 +132,7 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
         last = at;
         let record = keys::idempotency(name);
         // A key that expired and was used again has a later expiry of its own.
-        if let Some(live) = batch
-            .read::<IdempotencyRecord>(&record)?
-            .filter(|live| live.at == at)
-        {
+        if let Some(live) = batch.read::<IdempotencyRecord>(&record)?.filter(|live| live.at == at) {
             batch.remove(record)?;
             count_key(&mut batch.state, live.fingerprint, -1);
         }
@@ -177,11 +159,7 @@ pub(super) fn restore_key(
     if batch.state.is_bft || is_full || batch.get(&keys::idempotency(key))?.is_some() {
         return Ok(());
     }
-    let used = IdempotencyRecord {
-        fingerprint,
-        at: context.logged_ms,
-        outcome: outcome.clone(),
-    };
+    let used = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome: outcome.clone() };
     keep_key(batch, key, &used)
 }
 
@@ -259,10 +237,8 @@ fn write_by_key(
         return Ok(encode(&txn::transact(batch, epoch, txn, context)?).into());
     };
     if key.is_empty() || key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
-        let message = format!(
-            "an idempotency key of {} bytes, 1 to {IDEMPOTENCY_KEY_BYTES_MAX} are allowed",
-            key.len()
-        );
+        let message =
+            format!("an idempotency key of {} bytes, 1 to {IDEMPOTENCY_KEY_BYTES_MAX} are allowed", key.len());
         return Ok(encode(&Outcome::Invalid { message }).into());
     }
     let (key, fingerprint) = if batch.state.is_bft && !failpoint(Failpoint::FingerprintBelieved) {
@@ -272,8 +248,7 @@ fn write_by_key(
     };
     let known = batch.read::<IdempotencyRecord>(&keys::idempotency(&key))?;
     let replaced = known.as_ref().map(|known| known.fingerprint);
-    let outcome = if let Some(known) =
-        known.filter(|known| context.since(known.at) <= context.rules.idempotency_ttl_ms)
+    let outcome = if let Some(known) = known.filter(|known| context.since(known.at) <= context.rules.idempotency_ttl_ms)
     {
         if known.fingerprint != fingerprint {
             return Ok(encode(&Outcome::IdempotencyKeyReused).into());
@@ -285,12 +260,7 @@ fn write_by_key(
         known.outcome
     } else {
         // BFT-14: a node's own keys count twice, so that each one leaves as much room as it takes.
-        let own = batch
-            .state
-            .keys_by_node
-            .get(&author.node)
-            .copied()
-            .unwrap_or(0);
+        let own = batch.state.keys_by_node.get(&author.node).copied().unwrap_or(0);
         let takes_room = replaced.is_none_or(|old| batch.state.is_bft && owner(old) != author.node);
         if takes_room && batch.state.idempotency_keys + own >= context.rules.idempotency_keys_max {
             return Ok(encode(&Outcome::IdempotencyKeysExhausted).into());
@@ -303,11 +273,7 @@ fn write_by_key(
         }
         encoded
     };
-    let used = IdempotencyRecord {
-        fingerprint,
-        at: context.logged_ms,
-        outcome,
-    };
+    let used = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome };
     if let Some(replaced) = replaced {
         count_key(&mut batch.state, replaced, -1);
     }

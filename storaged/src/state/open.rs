@@ -41,9 +41,7 @@ pub(super) fn replica(
         // The comparison with the log asks for it.
         .and_then(|replica| replica.is_received_snapshot().map(|_| replica));
     match opened {
-        Err(StoreError::Damaged(what)) if listed.standing.has_peers => {
-            stand_in(listed.clone(), &what, cache, options)
-        }
+        Err(StoreError::Damaged(what)) if listed.standing.has_peers => stand_in(listed.clone(), &what, cache, options),
         opened => opened,
     }
 }
@@ -92,9 +90,7 @@ impl Store {
                 standing: replica.standing.get(),
             };
             let dir = replica.tree().dir().display();
-            let why = format!(
-                "{dir}: is an older copy: it lacks entries up to {purged}, which the log has let go"
-            );
+            let why = format!("{dir}: is an older copy: it lacks entries up to {purged}, which the log has let go");
             let empty = stand_in(listed, &why, &self.0.cache, &self.0.options)?;
             empty.assume_applied(purged);
             self.0.replicas.write().insert(group, Arc::new(empty));

@@ -47,9 +47,7 @@ impl View {
             oldest: state.oldest.max(floor),
             changes_since: state.extension.changes_since,
             is_restoring: state.extension.is_restoring(),
-            retained: retained
-                .map(|it| (it.prefix.clone(), it.id, it.oldest.max(floor)))
-                .collect(),
+            retained: retained.map(|it| (it.prefix.clone(), it.id, it.oldest.max(floor))).collect(),
         };
         View { pin, state }
     }
@@ -79,16 +77,9 @@ impl View {
                 start.as_ref().starts_with(prefix) && ends_within
             })
         };
-        match self
-            .state
-            .retained
-            .iter()
-            .find(|(prefix, ..)| covers(prefix))
-        {
+        match self.state.retained.iter().find(|(prefix, ..)| covers(prefix)) {
             Some((_, id, own)) if at >= *own => Ok(Some(*id)),
-            Some((.., own)) => Err(ReadError::Compacted {
-                oldest: oldest.min(*own),
-            }),
+            Some((.., own)) => Err(ReadError::Compacted { oldest: oldest.min(*own) }),
             None => Err(ReadError::Compacted { oldest }),
         }
     }
@@ -100,9 +91,7 @@ impl View {
     pub(super) fn at(&self, start: &[u8], end: &[u8], at: Revision) -> Result<At, ReadError> {
         // LIN-3: the value of a key at a future revision may still change.
         if at > self.state.clock {
-            return Err(ReadError::FutureRevision {
-                newest: self.state.clock,
-            });
+            return Err(ReadError::FutureRevision { newest: self.state.clock });
         }
         let retained = self.retained_for(&[(start, end)], at, Revision(0))?;
         Ok((at, retained.map_or(Past::Recent, |_| Past::Retained)))
@@ -110,12 +99,7 @@ impl View {
 
     /// The oldest revision at which a key can be read.
     pub(super) fn oldest_of(&self, key: &[u8]) -> At {
-        match self
-            .state
-            .retained
-            .iter()
-            .find(|(prefix, ..)| key.starts_with(prefix))
-        {
+        match self.state.retained.iter().find(|(prefix, ..)| key.starts_with(prefix)) {
             Some((.., own)) if *own < self.state.oldest => (*own, Past::Retained),
             _ => (self.state.oldest, Past::Recent),
         }
@@ -123,9 +107,7 @@ impl View {
 }
 
 fn current(pin: &Pin, key: &[u8]) -> Result<Option<Version>, StoreError> {
-    pin.get(&keys::current(key))?
-        .map(|bytes| Version::decode(&bytes))
-        .transpose()
+    pin.get(&keys::current(key))?.map(|bytes| Version::decode(&bytes)).transpose()
 }
 
 /// The older versions of a key from revision `at` down, as pairs.
@@ -165,16 +147,11 @@ pub(super) fn versions<'a>(
     let mut pairs = older(pin, key, (Revision(u64::MAX), past));
     let mut found = Vec::from_iter(current);
     let mut read_on = move |found: &mut Vec<Version>| -> Result<(), StoreError> {
-        let Some(pair) = pairs
-            .next()
-            .filter(|_| next.is_none_or(|next| next > oldest))
-        else {
+        let Some(pair) = pairs.next().filter(|_| next.is_none_or(|next| next > oldest)) else {
             return Ok(());
         };
         let (key, value) = pair?;
-        let older = past
-            .parse(&key)
-            .ok_or_else(|| StoreError::Damaged("a history key".into()))?;
+        let older = past.parse(&key).ok_or_else(|| StoreError::Damaged("a history key".into()))?;
         let version = Version::decode(&value)?;
         let deleted = older.superseded.filter(|at| Some(*at) != next);
         next = Some(version.modified);
@@ -183,13 +160,8 @@ pub(super) fn versions<'a>(
             next = Some(oldest);
             return Ok(());
         }
-        let deletion = deleted.map(|modified| Version {
-            modified,
-            value: None,
-            expiry: None,
-            by: String::new(),
-            ..version
-        });
+        let deletion =
+            deleted.map(|modified| Version { modified, value: None, expiry: None, by: String::new(), ..version });
         found.push(version);
         found.extend(deletion);
         Ok(())
@@ -202,11 +174,7 @@ pub(super) fn versions<'a>(
         }
         found.pop().map(Ok)
     });
-    Ok(all.filter(move |version| {
-        version
-            .as_ref()
-            .map_or(true, |version| version.modified < before)
-    }))
+    Ok(all.filter(move |version| version.as_ref().map_or(true, |version| version.modified < before)))
 }
 
 /// The user key and version of a history pair, for a read at revision `at`. A version that was superseded by then counts as a deletion: the
@@ -249,22 +217,14 @@ type Items<'a> = Box<dyn Iterator<Item = Result<Item, StoreError>> + 'a>;
 
 /// The bounds of `[start, end)` among the current versions.
 fn current_bounds(start: &[u8], end: &[u8]) -> (Vec<u8>, Bound<Vec<u8>>) {
-    let to = if end.is_empty() {
-        after_prefix(b"d")
-    } else {
-        Bound::Excluded(keys::current(end))
-    };
+    let to = if end.is_empty() { after_prefix(b"d") } else { Bound::Excluded(keys::current(end)) };
     (keys::current(start), to)
 }
 
 /// The same among the older ones.
 fn older_bounds(start: &[u8], end: &[u8], past: Past) -> (Vec<u8>, Bound<Vec<u8>>) {
     let bound = |key| past.key(keys::history_from(key));
-    let to = if end.is_empty() {
-        after_prefix(&[past as u8])
-    } else {
-        Bound::Excluded(bound(end))
-    };
+    let to = if end.is_empty() { after_prefix(&[past as u8]) } else { Bound::Excluded(bound(end)) };
     (bound(start), to)
 }
 
@@ -279,20 +239,11 @@ pub(super) fn items<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) 
         Ok((key[1..].to_vec(), Version::decode(&value)?))
     });
     let Some(at) = at else {
-        return Box::new(current.filter_map(|pair| {
-            pair.map(|(key, version)| version.into_item(&key))
-                .transpose()
-        }));
+        return Box::new(current.filter_map(|pair| pair.map(|(key, version)| version.into_item(&key)).transpose()));
     };
     let (from, to) = older_bounds(start, end, at.1);
-    let history = pin
-        .range_of(Bound::Included(from), to, is_newest_up_to(at))
-        .map(move |pair| as_of(at, &pair?));
-    Box::new(AsOf {
-        current: current.peekable(),
-        history: history.peekable(),
-        at: at.0,
-    })
+    let history = pin.range_of(Bound::Included(from), to, is_newest_up_to(at)).map(move |pair| as_of(at, &pair?));
+    Box::new(AsOf { current: current.peekable(), history: history.peekable(), at: at.0 })
 }
 
 /// The items of `[start, end)`, the last key first.
@@ -301,10 +252,7 @@ fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) -
         return Box::new(std::iter::empty());
     }
     let (from, to) = current_bounds(start, end);
-    let mut current = pin
-        .keys_backwards(from, to)
-        .map(|key| Ok(key?[1..].to_vec()))
-        .peekable();
+    let mut current = pin.keys_backwards(from, to).map(|key| Ok(key?[1..].to_vec())).peekable();
     let older = at.map(|(_, past)| {
         let (from, to) = older_bounds(start, end, past);
         pin.keys_backwards(from, to).map(move |key| {
@@ -319,20 +267,10 @@ fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) -
             (Some(Ok(current)), Some(Ok(older))) => current >= older,
             (current, older) => older.is_none() || matches!(current, Some(Err(_))),
         };
-        let key: Result<Vec<u8>, StoreError> = if is_current {
-            current.next()
-        } else {
-            older.next()
-        }?;
-        while older
-            .next_if(|other| {
-                other
-                    .as_ref()
-                    .ok()
-                    .is_some_and(|other| Some(other) == key.as_ref().ok())
-            })
-            .is_some()
-        {}
+        let key: Result<Vec<u8>, StoreError> = if is_current { current.next() } else { older.next() }?;
+        while older.next_if(|other| other.as_ref().ok().is_some_and(|other| Some(other) == key.as_ref().ok())).is_some()
+        {
+        }
         Some(key)
     });
     Box::new(keys.filter_map(move |key| key.and_then(|key| get(pin, &key, at)).transpose()))
@@ -367,11 +305,7 @@ pub(super) fn sorted(
 ) -> Result<Result<(Vec<Item>, bool), ReadError>, StoreError> {
     if sorted.order == Order::KeyDescending {
         let end = sorted.after.as_ref().map_or(&sorted.end, |(_, key)| key);
-        let end = if sorted.end.is_empty() {
-            end
-        } else {
-            end.min(&sorted.end)
-        };
+        let end = if sorted.end.is_empty() { end } else { end.min(&sorted.end) };
         return page(items_backwards(pin, &sorted.start, end, at), limits).map(Ok);
     }
     let mut first = FirstKeys::new(sorted.order, limits.items, sorted.after.clone());
@@ -380,18 +314,12 @@ pub(super) fn sorted(
         let item = item?;
         bytes += item.bytes() as u64;
         if number > SORT_KEYS_MAX || bytes > SORT_BYTES_MAX {
-            return Ok(Err(ReadError::TooLargeToSort {
-                keys: SORT_KEYS_MAX,
-                bytes: SORT_BYTES_MAX,
-            }));
+            return Ok(Err(ReadError::TooLargeToSort { keys: SORT_KEYS_MAX, bytes: SORT_BYTES_MAX }));
         }
         first.add(&item.key, item.create_revision, item.mod_revision);
     }
     let (keys, more) = first.finish();
-    let (items, is_cut) = page(
-        keys.filter_map(|key| get(pin, &key, at).transpose()),
-        limits,
-    )?;
+    let (items, is_cut) = page(keys.filter_map(|key| get(pin, &key, at).transpose()), limits)?;
     Ok(Ok((items, more || is_cut)))
 }
 
@@ -409,18 +337,12 @@ impl<A: Iterator<Item = Pair>, B: Iterator<Item = Pair>> Iterator for AsOf<A, B>
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            for failed in [
-                self.current.next_if(Result::is_err),
-                self.history.next_if(Result::is_err),
-            ] {
+            for failed in [self.current.next_if(Result::is_err), self.history.next_if(Result::is_err)] {
                 if let Some(Err(error)) = failed {
                     return Some(Err(error));
                 }
             }
-            let key_of = |pair: Option<&Pair>| {
-                pair.and_then(|pair| pair.as_ref().ok())
-                    .map(|(key, _)| key.clone())
-            };
+            let key_of = |pair: Option<&Pair>| pair.and_then(|pair| pair.as_ref().ok()).map(|(key, _)| key.clone());
             let (current, history) = (key_of(self.current.peek()), key_of(self.history.peek()));
             let key = match (current, history) {
                 (None, None) => return None,
@@ -429,11 +351,7 @@ impl<A: Iterator<Item = Pair>, B: Iterator<Item = Pair>> Iterator for AsOf<A, B>
             };
             let mut best: Option<Version> = None;
             let mut consider = |version: Version| {
-                if version.modified <= self.at
-                    && best
-                        .as_ref()
-                        .is_none_or(|best| best.modified < version.modified)
-                {
+                if version.modified <= self.at && best.as_ref().is_none_or(|best| best.modified < version.modified) {
                     best = Some(version);
                 }
             };

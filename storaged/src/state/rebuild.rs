@@ -22,12 +22,7 @@ pub(super) fn standing_of_copy(old: &Replica, has_chain: bool, from: Option<Node
     standing.is_unconfirmed = has_chain && (named.is_none() || from != named);
     standing.seal = None;
     if let Some(quarantine) = standing.quarantine.take() {
-        standing.rebuilt = Some(Rebuilt {
-            quarantine,
-            unix_ms: wall_ms(),
-            from,
-            suspect: old.tree_number,
-        });
+        standing.rebuilt = Some(Rebuilt { quarantine, unix_ms: wall_ms(), from, suspect: old.tree_number });
     }
     standing
 }

@@ -25,13 +25,7 @@ pub(super) struct Recent {
 impl Recent {
     /// Holds up to so many bytes.
     pub(super) fn new(bytes_max: usize) -> Recent {
-        Recent {
-            young: Pairs::new(),
-            old: Pairs::new(),
-            bytes: 0,
-            bytes_max: bytes_max / 2,
-            is_used: false,
-        }
+        Recent { young: Pairs::new(), old: Pairs::new(), bytes: 0, bytes_max: bytes_max / 2, is_used: false }
     }
 
     /// Whether pairs of the key's keyspace are kept: current versions, idempotency keys and leases.
@@ -90,9 +84,7 @@ impl Recent {
     pub(super) fn pairs(&self) -> impl Iterator<Item = (&Vec<u8>, &Option<Bytes>)> {
         // A pair may be in both: the younger one counts.
         let old = self.old.iter();
-        self.young
-            .iter()
-            .chain(old.filter(|(key, _)| !self.young.contains_key(*key)))
+        self.young.iter().chain(old.filter(|(key, _)| !self.young.contains_key(*key)))
     }
 }
 
@@ -115,10 +107,7 @@ mod tests {
         for _ in 0..3 {
             recent.shrink();
         }
-        assert_eq!(
-            (recent.young.len(), recent.old.len(), recent.bytes),
-            (0, 0, 0)
-        );
+        assert_eq!((recent.young.len(), recent.old.len(), recent.bytes), (0, 0, 0));
     }
 
     #[test]

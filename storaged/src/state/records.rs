@@ -65,48 +65,22 @@ impl VersionRef<'_> {
     pub(super) fn decode(bytes: &[u8]) -> Result<VersionRef<'_>, StoreError> {
         let ((create, modified, version, value), rest) =
             decode_first(bytes).map_err(|error| StoreError::Damaged(error.to_string()))?;
-        let (expiry, by) = if rest.is_empty() {
-            (None, "")
-        } else {
-            read(rest)?
-        };
-        Ok(VersionRef {
-            create,
-            modified,
-            version,
-            value,
-            expiry,
-            by,
-        })
+        let (expiry, by) = if rest.is_empty() { (None, "") } else { read(rest)? };
+        Ok(VersionRef { create, modified, version, value, expiry, by })
     }
 }
 
 impl Version {
     /// Decodes a tree's value. A large one stays a part of it: it is most of it.
     pub(super) fn decode(bytes: &Bytes) -> Result<Version, StoreError> {
-        let VersionRef {
-            create,
-            modified,
-            version,
-            value,
-            expiry,
-            by,
-        } = VersionRef::decode(bytes)?;
-        let value = value.map(|value| {
-            if value.len() >= LARGE_BYTES {
-                bytes.slice_ref(value)
-            } else {
-                Bytes::copy_from_slice(value)
-            }
-        });
-        Ok(Version {
-            create,
-            modified,
-            version,
-            value,
-            expiry,
-            by: by.to_owned(),
-        })
+        let VersionRef { create, modified, version, value, expiry, by } = VersionRef::decode(bytes)?;
+        let value =
+            value.map(
+                |value| {
+                    if value.len() >= LARGE_BYTES { bytes.slice_ref(value) } else { Bytes::copy_from_slice(value) }
+                },
+            );
+        Ok(Version { create, modified, version, value, expiry, by: by.to_owned() })
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -266,10 +240,7 @@ impl StateRecord {
     /// The state record of a replica that has applied nothing.
     pub(super) fn first(rules: &Rules) -> Self {
         StateRecord {
-            meta: SnapshotMeta {
-                last_applied: None,
-                membership: None,
-            },
+            meta: SnapshotMeta { last_applied: None, membership: None },
             clock: Revision(0),
             logged_ms: 0,
             data_bytes: 0,
@@ -307,19 +278,12 @@ impl StateRecord {
             encode_into(&self.level, &mut out);
         }
         if let Some(chain) = &self.chain {
-            out[0] = if self.is_bft {
-                VERSION_BFT
-            } else {
-                VERSION_WITH_CHAIN
-            };
+            out[0] = if self.is_bft { VERSION_BFT } else { VERSION_WITH_CHAIN };
             encode_into(chain, &mut out);
         }
         if self.level >= WATCH_LEVEL {
             out[0] = VERSION_EXTENDED;
-            encode_into(
-                &(self.is_bft, &self.keys_by_node, &self.extension),
-                &mut out,
-            );
+            encode_into(&(self.is_bft, &self.keys_by_node, &self.extension), &mut out);
         } else if self.is_bft {
             encode_into(&self.keys_by_node, &mut out);
         }
@@ -333,9 +297,7 @@ impl StateRecord {
             return Err(StoreError::Damaged("a state that is cut short".into()));
         };
         if head[1..] != crc32c::crc32c(body).to_le_bytes() {
-            return Err(StoreError::Damaged(
-                "a state whose checksum is wrong".into(),
-            ));
+            return Err(StoreError::Damaged("a state whose checksum is wrong".into()));
         }
         let state = match head[0] {
             VERSION => read(body)?,
@@ -345,44 +307,18 @@ impl StateRecord {
             }
             VERSION_BFT => {
                 let (state, level, chain, keys_by_node): (StateRecord, _, _, _) = read(body)?;
-                StateRecord {
-                    level,
-                    chain: Some(chain),
-                    is_bft: true,
-                    keys_by_node,
-                    ..state
-                }
+                StateRecord { level, chain: Some(chain), is_bft: true, keys_by_node, ..state }
             }
             VERSION_WITH_CHAIN => {
                 let (state, level, chain): (StateRecord, _, _) = read(body)?;
-                StateRecord {
-                    level,
-                    chain: Some(chain),
-
-                    ..state
-                }
+                StateRecord { level, chain: Some(chain), ..state }
             }
             VERSION_EXTENDED => {
-                let (state, level, chain, is_bft, keys_by_node, extension): (
-                    StateRecord,
-                    _,
-                    _,
-                    _,
-                    _,
-                    _,
-                ) = read(body)?;
-                StateRecord {
-                    level,
-                    chain: Some(chain),
-                    is_bft,
-                    keys_by_node,
-                    extension,
-                    ..state
-                }
+                let (state, level, chain, is_bft, keys_by_node, extension): (StateRecord, _, _, _, _, _) = read(body)?;
+                StateRecord { level, chain: Some(chain), is_bft, keys_by_node, extension, ..state }
             }
             version if version > VERSION_EXTENDED => {
-                let what =
-                    format!("a state of version {version}, this one knows {VERSION_EXTENDED}");
+                let what = format!("a state of version {version}, this one knows {VERSION_EXTENDED}");
                 return Err(StoreError::Newer(what));
             }
             version => {
@@ -391,18 +327,14 @@ impl StateRecord {
         };
         check_level(state.level)?;
         if (head[0] == VERSION_EXTENDED) != (state.level >= WATCH_LEVEL) {
-            return Err(StoreError::Damaged(
-                "a state whose version is not that of its level".into(),
-            ));
+            return Err(StoreError::Damaged("a state whose version is not that of its level".into()));
         }
         if !state.has_its_chain() {
             let what = "TL-1: a state whose chain has no leaf for each entry";
             return Err(StoreError::Damaged(what.into()));
         }
         if !retention::is_sound(&state) {
-            return Err(StoreError::Damaged(
-                "a state whose moments contradict its clock".into(),
-            ));
+            return Err(StoreError::Damaged("a state whose moments contradict its clock".into()));
         }
         Ok(state)
     }
@@ -416,10 +348,7 @@ impl StateRecord {
 
     /// The digest that replicas must agree on (DET-1): of pairs and record.
     pub(super) fn digest(&self) -> String {
-        format!(
-            "{:032x}",
-            batch::pair_hash(keys::STATE_RECORD, &self.encode())
-        )
+        format!("{:032x}", batch::pair_hash(keys::STATE_RECORD, &self.encode()))
     }
 }
 
@@ -461,21 +390,13 @@ pub(super) fn is_record(key: &[u8], value: &[u8]) -> bool {
             let older = keys::Past::Retained.parse(key);
             older.is_some_and(|older| older.superseded.is_some()) && is_version(false)
         }
-        Some(b'b') => {
-            keys::parse_retained_change(key).is_some()
-                && read::<changes::RetainedChange<'_>>(value).is_ok()
-        }
-        Some(b'c') => {
-            keys::parse_changes(key).is_some()
-                && changes::listed(value).all(|change| change.is_ok())
-        }
+        Some(b'b') => keys::parse_retained_change(key).is_some() && read::<changes::RetainedChange<'_>>(value).is_ok(),
+        Some(b'c') => keys::parse_changes(key).is_some() && changes::listed(value).all(|change| change.is_ok()),
         Some(b'd') => is_version(false),
         Some(b'k') => keys::parse_leased(key).is_some() && value.is_empty(),
         Some(b'l') => keys::parse_lease(key).is_some() && read::<Lease>(value).is_ok(),
         Some(b'x') => keys::parse_due(key).is_some() && value.is_empty(),
-        Some(b'h') => {
-            keys::parse_history(key).is_some_and(|older| is_version(older.superseded.is_none()))
-        }
+        Some(b'h') => keys::parse_history(key).is_some_and(|older| is_version(older.superseded.is_none())),
         Some(b'g') => {
             let older = keys::parse_garbage(key).and_then(|(_, key)| keys::parse_history(key));
             older.is_some_and(|older| older.superseded.is_none()) && value.is_empty()
@@ -483,8 +404,7 @@ pub(super) fn is_record(key: &[u8], value: &[u8]) -> bool {
         Some(b'f') => key == keys::FLOOR && read::<Revision>(value).is_ok(),
         Some(b'i') => {
             std::str::from_utf8(&key[1..]).is_ok()
-                && read::<IdempotencyRecord>(value)
-                    .is_ok_and(|record| read::<Outcome>(&record.outcome).is_ok())
+                && read::<IdempotencyRecord>(value).is_ok_and(|record| read::<Outcome>(&record.outcome).is_ok())
         }
         Some(b'e') => keys::parse_expiry(key).is_some() && value.is_empty(),
         Some(b'o') => keys::parse_session(key).is_some() && read::<Session>(value).is_ok(),

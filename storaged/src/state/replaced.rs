@@ -29,20 +29,13 @@ impl Drop for HeldFiles {
 
 impl ReplacedFiles {
     /// Merges, and keeps references to the replaced files. Returns whether the list of files has changed.
-    pub(super) fn keep_during<E>(
-        &self,
-        tree: &AnyTree,
-        merge: impl FnOnce() -> Result<(), E>,
-    ) -> Result<bool, E> {
+    pub(super) fn keep_during<E>(&self, tree: &AnyTree, merge: impl FnOnce() -> Result<(), E>) -> Result<bool, E> {
         let before = tree.current_version();
         let merged = merge();
         let after = tree.current_version();
         let named: BTreeSet<u64> = after.iter_tables().map(|table| table.id()).collect();
         let files = before.iter_tables();
-        let files: Vec<Table> = files
-            .filter(|table| !named.contains(&table.id()))
-            .cloned()
-            .collect();
+        let files: Vec<Table> = files.filter(|table| !named.contains(&table.id())).cloned().collect();
         if !files.is_empty() {
             self.0.lock().push_back((after.id(), files));
         }
@@ -51,10 +44,7 @@ impl ReplacedFiles {
 
     /// Keeps references to the present files.
     pub(super) fn hold(&self, tree: &AnyTree) -> HeldFiles {
-        HeldFiles {
-            files: tree.current_version().iter_tables().cloned().collect(),
-            replaced: self.0.clone(),
-        }
+        HeldFiles { files: tree.current_version().iter_tables().cloned().collect(), replaced: self.0.clone() }
     }
 
     /// Whether no file waits for a new list.

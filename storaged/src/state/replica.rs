@@ -101,11 +101,7 @@ pub(super) struct WriterState {
 }
 
 impl Replica {
-    pub(super) fn new(
-        listed: &ListedReplica,
-        tree: Arc<Tree>,
-        options: &StoreOptions,
-    ) -> Result<Replica, StoreError> {
+    pub(super) fn new(listed: &ListedReplica, tree: Arc<Tree>, options: &StoreOptions) -> Result<Replica, StoreError> {
         let recent_bytes_max = usize::try_from(options.cache_bytes / RECENT_DIVISOR);
         let recent_bytes_max = recent_bytes_max.unwrap_or(usize::MAX);
         let pin = tree.pin();
@@ -255,11 +251,7 @@ impl Replica {
                 // SM-3: entries are applied in order, without a hole.
                 let expected = applied.map_or(0, |applied| applied.index + 1);
                 if index != expected {
-                    return Err(StoreError::Hole {
-                        group: self.group,
-                        expected,
-                        found: index,
-                    });
+                    return Err(StoreError::Hole { group: self.group, expected, found: index });
                 }
                 applied = Some(entry.position);
                 changed = true;
@@ -296,8 +288,7 @@ impl Replica {
             self.written.fetch_add(bytes, Ordering::AcqRel);
             if is_sealed {
                 self.write_back(writer);
-                let sealing =
-                    Sealing::new(Arc::new(self.tree.pin().hold()), self.state.read().clone());
+                let sealing = Sealing::new(Arc::new(self.tree.pin().hold()), self.state.read().clone());
                 self.seals.lock().next = Some(sealing);
             }
         }
@@ -305,10 +296,7 @@ impl Replica {
     }
 
     /// Takes a step of the seal that is being computed, and passes it to `done` after the last one. Returns whether steps are left.
-    pub(super) fn seal_step(
-        &self,
-        done: impl FnOnce(Sealed) -> Result<(), StoreError>,
-    ) -> Result<bool, StoreError> {
+    pub(super) fn seal_step(&self, done: impl FnOnce(Sealed) -> Result<(), StoreError>) -> Result<bool, StoreError> {
         let mut seals = self.seals.lock();
         let Some(mut sealing) = seals.next.take() else {
             return Ok(false);
@@ -372,11 +360,7 @@ impl Replica {
             // Before the memtable ends, so that it has all that was removed up to there.
             let horizon = self.collected.lock().horizon();
             flush.seal();
-            (
-                self.applied(),
-                self.written.load(Ordering::Acquire),
-                horizon,
-            )
+            (self.applied(), self.written.load(Ordering::Acquire), horizon)
         };
         flush.write()?;
         self.tree.set_horizon(horizon);
@@ -444,14 +428,9 @@ impl Replica {
     }
 
     /// Reads; never waits. The inner error is the caller's.
-    pub(super) fn read(
-        &self,
-        request: &ReadRequest,
-    ) -> Result<Result<ReadResponse, ReadError>, StoreError> {
+    pub(super) fn read(&self, request: &ReadRequest) -> Result<Result<ReadResponse, ReadError>, StoreError> {
         self.standing.check()?;
-        let checked = self
-            .view(request.min_index)
-            .and_then(|view| Ok((self.check(request, &view)?, view)));
+        let checked = self.view(request.min_index).and_then(|view| Ok((self.check(request, &view)?, view)));
         let (at, View { pin, state }) = match checked {
             Ok(checked) => checked,
             Err(refused) => return Ok(Err(refused)),
@@ -471,25 +450,12 @@ impl Replica {
         match &request.query {
             Query::Elections => response.elections = elections::read_all(&pin)?,
             Query::Get { key, .. } => response.items.extend(query::get(&pin, key, at)?),
-            Query::Range {
-                start,
-                end,
-                limit,
-                max_bytes,
-                keys_only,
-                ..
-            } => {
+            Query::Range { start, end, limit, max_bytes, keys_only, .. } => {
                 let items = query::items(&pin, start, end, at);
-                (response.items, response.more) =
-                    query::page(items, &limits(*limit, *max_bytes, *keys_only))?;
+                (response.items, response.more) = query::page(items, &limits(*limit, *max_bytes, *keys_only))?;
             }
             Query::Sorted(sorted) => {
-                match query::sorted(
-                    &pin,
-                    sorted,
-                    at,
-                    &limits(sorted.limit, sorted.max_bytes, sorted.keys_only),
-                )? {
+                match query::sorted(&pin, sorted, at, &limits(sorted.limit, sorted.max_bytes, sorted.keys_only))? {
                     Ok(page) => (response.items, response.more) = page,
                     Err(refused) => return Ok(Err(refused)),
                 }
@@ -526,9 +492,7 @@ impl Replica {
         let pin = self.tree.pin();
         for (key, value) in writer.recent.borrow().pairs() {
             if pin.get(key)? != *value {
-                return Err(StoreError::Damaged(
-                    "SM-11: a key is outdated in memory".into(),
-                ));
+                return Err(StoreError::Damaged("SM-11: a key is outdated in memory".into()));
             }
         }
         Ok(())
@@ -550,10 +514,7 @@ fn check_lengths(query: &Query) -> Result<(), ReadError> {
         Query::Range { start, end, .. } => (start.len().max(end.len()), BOUND_BYTES_MAX),
         Query::Sorted(sorted) => {
             let after = sorted.after.as_ref().map_or(0, |(_, key)| key.len());
-            (
-                sorted.start.len().max(sorted.end.len()).max(after),
-                BOUND_BYTES_MAX,
-            )
+            (sorted.start.len().max(sorted.end.len()).max(after), BOUND_BYTES_MAX)
         }
         Query::Elections => return Ok(()),
     };

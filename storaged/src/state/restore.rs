@@ -17,27 +17,17 @@ use std::collections::BTreeSet;
 /// Revisions go on so much later than the old cluster's and this one's clocks say, which may be wrong.
 const CLOCK_MARGIN_MS: u64 = 60_000;
 
-pub(super) fn step(
-    batch: &mut Batch,
-    step: &RestoreStep,
-    context: &ApplyContext,
-) -> Result<OpResult, Stop> {
+pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext) -> Result<OpResult, Stop> {
     let state = &batch.state.extension;
     let mut restore = match state.restore {
         Some(restore) if restore.backup == step.backup => restore,
         Some(restore) if !restore.is_whole => return Err(Stop::Refused(Outcome::Restoring)),
-        None if !state.is_written && state.leases == 0 => Restore {
-            backup: step.backup,
-            records: 0,
-            is_whole: false,
-        },
+        None if !state.is_written && state.leases == 0 => Restore { backup: step.backup, records: 0, is_whole: false },
         _ => return Err(Stop::Refused(Outcome::NotEmpty)),
     };
     if !restore.is_whole {
         if step.above_unix_ms > context.unix_ms + TTL_MS_MAX {
-            return Err(Stop::invalid(
-                "the backup's revisions are more than ten years ahead of this cluster's clock",
-            ));
+            return Err(Stop::invalid("the backup's revisions are more than ten years ahead of this cluster's clock"));
         }
         let Some(known) = restore.records.checked_sub(step.first) else {
             return Err(Stop::invalid(format!(
@@ -45,12 +35,9 @@ pub(super) fn step(
                 step.first, restore.records
             )));
         };
-        let new = step
-            .records
-            .get(usize::try_from(known).unwrap_or(usize::MAX)..);
+        let new = step.records.get(usize::try_from(known).unwrap_or(usize::MAX)..);
         // WATCH-5: above all that the old cluster has given out.
-        let above =
-            Revision::from_unix_ms(step.above_unix_ms.max(context.unix_ms) + CLOCK_MARGIN_MS);
+        let above = Revision::from_unix_ms(step.above_unix_ms.max(context.unix_ms) + CLOCK_MARGIN_MS);
         check(batch, new.unwrap_or_default(), above, context)?;
         let moves_clock = !failpoint(Failpoint::RestoreKeepsClock);
         if moves_clock {
@@ -71,18 +58,13 @@ pub(super) fn step(
             }
         }
     }
-    Ok(OpResult::Restore {
-        records: restore.records,
-        is_whole: restore.is_whole,
-    })
+    Ok(OpResult::Restore { records: restore.records, is_whole: restore.is_whole })
 }
 
 pub(super) fn abandon(batch: &mut Batch) -> OpResult {
     let restore = &mut batch.state.extension.restore;
     match restore.take_if(|restore| !restore.is_whole) {
-        Some(Restore {
-            records, is_whole, ..
-        }) => OpResult::Restore { records, is_whole },
+        Some(Restore { records, is_whole, .. }) => OpResult::Restore { records, is_whole },
         None => OpResult::Done,
     }
 }
@@ -90,11 +72,7 @@ pub(super) fn abandon(batch: &mut Batch) -> OpResult {
 /// Why an item is none that a backup has. `has_lease`: whether its lease, if it has one, has come.
 fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String> {
     let (created, modified) = (item.create_revision, item.mod_revision);
-    if created.0 == 0
-        || created > modified
-        || modified >= above
-        || !(1..1 << 63).contains(&item.version)
-    {
+    if created.0 == 0 || created > modified || modified >= above || !(1..1 << 63).contains(&item.version) {
         return Some("a key with impossible revisions".into());
     }
     let expiry = item.expiry.as_deref();
@@ -107,47 +85,24 @@ fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String>
 }
 
 /// Checks all records of a step before any is added.
-fn check(
-    batch: &Batch,
-    records: &[Record],
-    above: Revision,
-    context: &ApplyContext,
-) -> Result<(), Stop> {
-    let (mut keys, mut leases, mut bytes) =
-        (BTreeSet::new(), BTreeSet::new(), batch.state.data_bytes);
-    let mut prefixes: Vec<&[u8]> = batch
-        .state
-        .extension
-        .retained
-        .iter()
-        .map(|it| &it.prefix[..])
-        .collect();
+fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyContext) -> Result<(), Stop> {
+    let (mut keys, mut leases, mut bytes) = (BTreeSet::new(), BTreeSet::new(), batch.state.data_bytes);
+    let mut prefixes: Vec<&[u8]> = batch.state.extension.retained.iter().map(|it| &it.prefix[..]).collect();
     for record in records {
         let reason = match record {
             Record::Item(item) => {
                 let lease = item.expiry.as_ref().map_or(0, |expiry| expiry.lease);
-                let has_lease = lease == 0
-                    || leases.contains(&lease)
-                    || expiry::living_lease(batch, lease)?.is_some();
+                let has_lease = lease == 0 || leases.contains(&lease) || expiry::living_lease(batch, lease)?.is_some();
                 bytes += write::size(&item.key, Some(&item.value));
                 match invalid_item(item, above, has_lease) {
-                    None if !context.range.contains(&item.key) => {
-                        Some("a key of another partition".into())
-                    }
-                    None if !keys.insert(&item.key)
-                        || batch.get(&keys::current(&item.key))?.is_some() =>
-                    {
+                    None if !context.range.contains(&item.key) => Some("a key of another partition".into()),
+                    None if !keys.insert(&item.key) || batch.get(&keys::current(&item.key))?.is_some() => {
                         Some("a key that is there twice".into())
                     }
                     reason => reason,
                 }
             }
-            Record::Lease {
-                id,
-                ttl_ms,
-                left_ms,
-                by,
-            } => {
+            Record::Lease { id, ttl_ms, left_ms, by } => {
                 let is_new = leases.insert(*id) && batch.get(&keys::lease(*id))?.is_none();
                 let is_possible = is_new && (1..above.0).contains(id) && left_ms <= ttl_ms;
                 txn_checks::invalid_ttl(*ttl_ms)
@@ -184,10 +139,7 @@ fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(),
             let mut expiry = item.expiry.clone();
             if let Some(expiry) = &mut expiry {
                 (expiry.due_ms, expiry.unix_ms) = match expiry.lease {
-                    0 => (
-                        expiry::due_after(&batch.state, expiry.due_ms),
-                        context.unix_ms + expiry.due_ms,
-                    ),
+                    0 => (expiry::due_after(&batch.state, expiry.due_ms), context.unix_ms + expiry.due_ms),
                     _ => (0, 0),
                 };
             }
@@ -201,17 +153,12 @@ fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(),
             };
             write::restore(batch, &item.key, &version);
         }
-        Record::Lease {
-            id,
-            ttl_ms,
-            left_ms,
-            by,
-        } => expiry::add_lease(batch, *id, *ttl_ms, *left_ms, by.clone(), context)?,
-        Record::IdempotencyKey {
-            key,
-            fingerprint,
-            outcome,
-        } => once::restore_key(batch, key, *fingerprint, outcome, context)?,
+        Record::Lease { id, ttl_ms, left_ms, by } => {
+            expiry::add_lease(batch, *id, *ttl_ms, *left_ms, by.clone(), context)?
+        }
+        Record::IdempotencyKey { key, fingerprint, outcome } => {
+            once::restore_key(batch, key, *fingerprint, outcome, context)?
+        }
         Record::Retention { prefix, history_ms } => {
             let is_set = retained::set(&mut batch.state, prefix, *history_ms).is_ok();
             assert!(is_set, "the records are checked");

@@ -32,18 +32,14 @@ const COLLECT_AT_ONCE: usize = 4096;
 /// Why a prefix cannot be retained beside these others.
 pub(super) fn invalid_reason(others: &[&[u8]], prefix: &[u8], history_ms: u64) -> Option<String> {
     if !(HISTORY_MS_MIN..=TTL_MS_MAX).contains(&history_ms) {
-        return Some(format!(
-            "a history of {history_ms} ms, {HISTORY_MS_MIN} to {TTL_MS_MAX}"
-        ));
+        return Some(format!("a history of {history_ms} ms, {HISTORY_MS_MIN} to {TTL_MS_MAX}"));
     }
     if prefix.len() > PREFIX_BYTES_MAX || others.len() >= PREFIXES_MAX {
         return Some(format!(
             "the history of {PREFIXES_MAX} prefixes can be kept longer, each of {PREFIX_BYTES_MAX} bytes at most"
         ));
     }
-    let other = others
-        .iter()
-        .find(|other| other.starts_with(prefix) || prefix.starts_with(other))?;
+    let other = others.iter().find(|other| other.starts_with(prefix) || prefix.starts_with(other))?;
     Some(format!(
         "the history of '{}' is kept longer already, and one such prefix cannot begin with another",
         other.escape_ascii()
@@ -51,21 +47,13 @@ pub(super) fn invalid_reason(others: &[&[u8]], prefix: &[u8], history_ms: u64) -
 }
 
 /// Keeps the history of a prefix for so long from here on; 0: no longer than others.
-pub(super) fn set(
-    state: &mut StateRecord,
-    prefix: &Bytes,
-    history_ms: u64,
-) -> Result<OpResult, Stop> {
+pub(super) fn set(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -> Result<OpResult, Stop> {
     let all = &mut state.extension.retained;
     if history_ms == 0 {
         all.retain(|retained| retained.prefix != prefix);
         return Ok(OpResult::Done);
     }
-    let others: Vec<&[u8]> = all
-        .iter()
-        .map(|it| &it.prefix[..])
-        .filter(|other| other != prefix)
-        .collect();
+    let others: Vec<&[u8]> = all.iter().map(|it| &it.prefix[..]).filter(|other| other != prefix).collect();
     if let Some(reason) = invalid_reason(&others, prefix, history_ms) {
         return Err(Stop::invalid(reason));
     }
@@ -73,19 +61,11 @@ pub(super) fn set(
         Some(retained) => retained.history_ms = history_ms,
         None => {
             // A restore brings several in one entry.
-            let id = all
-                .last()
-                .map_or(state.clock, |last| last.id.next().max(state.clock));
+            let id = all.last().map_or(state.clock, |last| last.id.next().max(state.clock));
             state.clock = id;
             // A copy, without the entry that it came in.
             let prefix = Bytes::copy_from_slice(prefix);
-            all.push(Retained {
-                prefix,
-                history_ms,
-                id,
-                oldest: id,
-                marks: Vec::new(),
-            });
+            all.push(Retained { prefix, history_ms, id, oldest: id, marks: Vec::new() });
         }
     }
     Ok(OpResult::Done)
@@ -94,10 +74,7 @@ pub(super) fn set(
 /// Keeps a change, and the version before it with its encoding, if its key has a retained prefix.
 pub(super) fn keep(batch: &mut Batch, write: &KeyWrite, old: Option<(&VersionRef<'_>, &Bytes)>) {
     let mut all = batch.state.extension.retained.iter();
-    let Some(id) = all
-        .find(|it| write.key.starts_with(&it.prefix))
-        .map(|it| it.id)
-    else {
+    let Some(id) = all.find(|it| write.key.starts_with(&it.prefix)).map(|it| it.id) else {
         return;
     };
     let revision = batch.state.clock;
@@ -123,27 +100,19 @@ impl Replica {
     /// Removes the changes and versions of retained prefixes that can be read no more.
     pub(super) fn collect_retained(&self) -> Result<(), StoreError> {
         let mut collected = self.collected_retained.lock();
-        let (newest, all) =
-            self.with_state(|state| (state.clock, state.extension.retained.clone()));
+        let (newest, all) = self.with_state(|state| (state.clock, state.extension.retained.clone()));
         let first_of = |id: Revision| keys::retained_change(id, Revision(0), b"");
         collected.is_swept &= collected.upto.keys().eq(all.iter().map(|it| &it.id));
         if !collected.is_swept {
             // A prefix that is added meanwhile has a later id than `newest`.
-            let begins = [Revision(0)]
-                .into_iter()
-                .chain(all.iter().map(|it| it.id.next()));
-            let ends = all
-                .iter()
-                .map(|it| it.id)
-                .chain([Revision(newest.0.saturating_add(1))]);
+            let begins = [Revision(0)].into_iter().chain(all.iter().map(|it| it.id.next()));
+            let ends = all.iter().map(|it| it.id).chain([Revision(newest.0.saturating_add(1))]);
             for (begin, end) in begins.zip(ends) {
                 self.remove_changes(first_of(begin), &first_of(end))?;
             }
             // One that has come and gone since is found after the next change, or start.
             collected.is_swept = true;
-            collected
-                .upto
-                .retain(|id, _| all.iter().any(|it| it.id == *id));
+            collected.upto.retain(|id, _| all.iter().any(|it| it.id == *id));
         }
         for retained in &all {
             let upto = collected.upto.entry(retained.id).or_default();
@@ -159,10 +128,8 @@ impl Replica {
         while from[..] < *to {
             let pin = self.tree().pin();
             let mut removals = Changes::new();
-            let pairs = pin.range(
-                Bound::Included(std::mem::replace(&mut from, to.to_vec())),
-                Bound::Excluded(to.to_vec()),
-            );
+            let pairs =
+                pin.range(Bound::Included(std::mem::replace(&mut from, to.to_vec())), Bound::Excluded(to.to_vec()));
             for (number, pair) in pairs.enumerate() {
                 let (pair, change) = pair?;
                 if number == COLLECT_AT_ONCE {
@@ -172,10 +139,7 @@ impl Replica {
                 let (revision, key) = keys::parse_retained_change(&pair)
                     .ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
                 if let (_, Some(before), _) = records::read::<RetainedChange<'_>>(&change)? {
-                    removals.insert(
-                        Past::Retained.key(keys::superseded(key, before, revision)),
-                        None,
-                    );
+                    removals.insert(Past::Retained.key(keys::superseded(key, before, revision)), None);
                 }
                 removals.insert(pair, None);
             }

@@ -14,19 +14,15 @@ const MARKS_MAX: usize = 32;
 pub(super) fn is_sound(state: &StateRecord) -> bool {
     let are_sound = |marks: &[(u64, Revision)], oldest: Revision| {
         let grow = marks.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1);
-        let last = marks
-            .last()
-            .is_none_or(|(at, revision)| *at <= state.logged_ms && *revision <= state.clock);
+        let last = marks.last().is_none_or(|(at, revision)| *at <= state.logged_ms && *revision <= state.clock);
         marks.len() <= MARKS_MAX && grow && last && oldest <= state.clock
     };
     let retained = &state.extension.retained;
     are_sound(&state.marks, state.oldest)
         && retained.is_sorted_by(|a, b| a.id < b.id)
-        && retained.iter().all(|it| {
-            are_sound(&it.marks, it.oldest)
-                && it.id <= state.clock
-                && it.prefix.len() <= KEY_BYTES_MAX
-        })
+        && retained
+            .iter()
+            .all(|it| are_sound(&it.marks, it.oldest) && it.id <= state.clock && it.prefix.len() <= KEY_BYTES_MAX)
 }
 
 /// Advances the oldest revision that can be read, after an entry. It never goes back, since versions before it may be removed already
@@ -35,21 +31,9 @@ pub(super) fn is_sound(state: &StateRecord) -> bool {
 /// `before`: logged time and revision before the entry. By them versions from before a long pause expire as soon as the pause is over.
 pub(super) fn advance(state: &mut StateRecord, before: (u64, Revision)) {
     let after = (state.logged_ms, state.clock);
-    advance_one(
-        &mut state.marks,
-        &mut state.oldest,
-        state.rules.history_ms,
-        before,
-        after,
-    );
+    advance_one(&mut state.marks, &mut state.oldest, state.rules.history_ms, before, after);
     for retained in &mut state.extension.retained {
-        advance_one(
-            &mut retained.marks,
-            &mut retained.oldest,
-            retained.history_ms,
-            before,
-            after,
-        );
+        advance_one(&mut retained.marks, &mut retained.oldest, retained.history_ms, before, after);
     }
 }
 
@@ -87,18 +71,13 @@ mod tests {
     #[test]
     fn the_past_is_kept_for_its_time_and_not_much_longer() {
         let keep = 800;
-        let rules = Rules {
-            history_ms: keep,
-            ..Rules::default()
-        };
+        let rules = Rules { history_ms: keep, ..Rules::default() };
         let mut state = StateRecord::first(&rules);
         // Times at which there was a new revision: those before it were superseded then.
         let mut revisions: Vec<(u64, Revision)> = Vec::new();
         let mut random = 1u64;
         for entry in 0..20_000u64 {
-            random = random
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1);
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let elapsed = match random >> 60 {
                 0 => 0,
                 15 if entry % 50 == 0 => 10 * keep,

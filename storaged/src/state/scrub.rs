@@ -41,11 +41,7 @@ struct Stamp {
 impl Stamp {
     fn of(path: &Path) -> Option<Stamp> {
         let file = std::fs::metadata(path).ok()?;
-        Some(Stamp {
-            inode: file.ino(),
-            bytes: file.len(),
-            changed: (file.ctime(), file.ctime_nsec()),
-        })
+        Some(Stamp { inode: file.ino(), bytes: file.len(), changed: (file.ctime(), file.ctime_nsec()) })
     }
 }
 
@@ -111,9 +107,7 @@ impl Tree {
             let has_changed = known.map_or(stamp.is_none(), |(was, _)| was != stamp);
             let is_due = known.is_none_or(|(_, at)| now().saturating_duration_since(at) > AGAIN);
             let content = files.get(&path);
-            let Some(content) =
-                content.filter(|_| has_changed || is_due && read_bytes < ROUND_BYTES)
-            else {
+            let Some(content) = content.filter(|_| has_changed || is_due && read_bytes < ROUND_BYTES) else {
                 continue;
             };
             read_bytes += stamp.map_or(0, |stamp| stamp.bytes);
@@ -150,11 +144,7 @@ impl Tree {
     }
 
     /// Reads one file. Of large values those that a version refers to are read: the tree has their checksums.
-    pub(super) fn check_file(
-        self: &Arc<Self>,
-        path: &Path,
-        content: Content,
-    ) -> Result<(), StoreError> {
+    pub(super) fn check_file(self: &Arc<Self>, path: &Path, content: Content) -> Result<(), StoreError> {
         if !path.try_exists()? {
             return Err(damage::damaged(path, "is missing"));
         }

@@ -48,10 +48,7 @@ impl SealTree {
 
     /// The seal of the state with this record.
     pub(super) fn head(&self, state: &StateRecord) -> Head {
-        Head {
-            size: state.chain.as_ref().map_or(0, |chain| chain.tree.size()),
-            root: self.tree.root(),
-        }
+        Head { size: state.chain.as_ref().map_or(0, |chain| chain.tree.size()), root: self.tree.root() }
     }
 }
 
@@ -78,14 +75,7 @@ pub(super) struct Sealed {
 impl Sealing {
     /// `pairs`: a complete tree (SM-8) with this record.
     pub(super) fn new(pairs: Arc<Held>, state: StateRecord) -> Sealing {
-        Sealing {
-            pairs,
-            state,
-            next_key: Vec::new(),
-            tree: SealTree::default(),
-            totals: Totals::default(),
-            flaw: None,
-        }
+        Sealing { pairs, state, next_key: Vec::new(), tree: SealTree::default(), totals: Totals::default(), flaw: None }
     }
 
     /// Hashes the next pairs. `None`: there are more. Blocks for the disk.
@@ -97,8 +87,7 @@ impl Sealing {
                 self.flaw.get_or_insert(flaw);
             }
         }
-        self.tree
-            .extend(pairs.iter().map(|(key, value)| (&key[..], &value[..])));
+        self.tree.extend(pairs.iter().map(|(key, value)| (&key[..], &value[..])));
         if let Some(next) = next {
             self.next_key = next;
             return Ok(None);

@@ -19,17 +19,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// The pairs of a sealed snapshot from a key on: all but the keyspaces `a` to `c` and `f` to `h`.
-pub(super) fn pairs<'a>(
-    state: &'a Held,
-    from: &[u8],
-) -> impl Iterator<Item = Result<Pair, StoreError>> + 'a {
+pub(super) fn pairs<'a>(state: &'a Held, from: &[u8]) -> impl Iterator<Item = Result<Pair, StoreError>> + 'a {
     let (first, gap, after) = (&b"d"[..], &b"f"[..], &b"i"[..]);
-    let before = (from < gap).then(|| {
-        state.range(
-            Bound::Included(from.max(first).to_vec()),
-            Bound::Excluded(gap.to_vec()),
-        )
-    });
+    let before =
+        (from < gap).then(|| state.range(Bound::Included(from.max(first).to_vec()), Bound::Excluded(gap.to_vec())));
     let rest = state.range(Bound::Included(from.max(after).to_vec()), Bound::Unbounded);
     before.into_iter().flatten().chain(rest)
 }
@@ -65,8 +58,7 @@ impl SealCheck {
                 return Err("BFT-6: it has a pair that no seal covers");
             }
         }
-        self.tree
-            .extend(pairs.iter().map(|(key, value)| (&key[..], &value[..])));
+        self.tree.extend(pairs.iter().map(|(key, value)| (&key[..], &value[..])));
         Ok(floor)
     }
 
@@ -97,14 +89,12 @@ impl Store {
         let not_sealed = || StoreError::Refused(format!("snapshot {id} is not sealed"));
         let mut hashing = snapshot.hashing.as_ref().ok_or_else(not_sealed)?.lock();
         if let Hashing::UnderWay(sealing) = &mut *hashing {
-            let stepped = sealing
-                .step(&snapshot.replica.range)
-                .and_then(|sealed| match sealed {
-                    Some(super::seal::Sealed {
-                        flaw: Some(flaw), ..
-                    }) => Err(StoreError::Damaged(format!("its state: {flaw}"))),
-                    sealed => Ok(sealed),
-                });
+            let stepped = sealing.step(&snapshot.replica.range).and_then(|sealed| match sealed {
+                Some(super::seal::Sealed { flaw: Some(flaw), .. }) => {
+                    Err(StoreError::Damaged(format!("its state: {flaw}")))
+                }
+                sealed => Ok(sealed),
+            });
             match self.keep_damage(self.contain(&snapshot.replica, stepped)) {
                 Ok(Some(sealed)) => *hashing = Hashing::Done(sealed.head, sealed.bytes),
                 Ok(None) => {}
@@ -125,18 +115,8 @@ impl Store {
     ///
     /// # Errors
     /// No such replica, or the disk.
-    pub fn begin_sealed(
-        &self,
-        group: GroupId,
-        install: RandomId,
-        expected: Head,
-    ) -> Result<(), StoreError> {
+    pub fn begin_sealed(&self, group: GroupId, install: RandomId, expected: Head) -> Result<(), StoreError> {
         let tree = SealTree::default();
-        self.begin_receiving(
-            group,
-            install,
-            Purpose::Sealed,
-            Some(SealCheck { expected, tree }),
-        )
+        self.begin_receiving(group, install, Purpose::Sealed, Some(SealCheck { expected, tree }))
     }
 }

@@ -61,11 +61,8 @@ impl Sessions {
         for pair in pin.range(Bound::Included(b"o".to_vec()), after_prefix(b"o")) {
             let (key, value) = pair?;
             let id = keys::parse_session(&key).ok_or_else(damaged)?;
-            sessions.sessions.entry(id).or_default().record = Some(Record {
-                value: records::read(&value)?,
-                hash: pair_hash(&key, &value),
-                tree: InTree::This,
-            });
+            sessions.sessions.entry(id).or_default().record =
+                Some(Record { value: records::read(&value)?, hash: pair_hash(&key, &value), tree: InTree::This });
         }
         for pair in pin.range(Bound::Included(b"r".to_vec()), after_prefix(b"r")) {
             let (key, value) = pair?;
@@ -116,11 +113,7 @@ impl Sessions {
     fn recall(&mut self, key: &[u8], before: Option<InTree>) -> InTree {
         let in_tree = before.is_some_and(|tree| tree != InTree::Nothing)
             || (!self.removed.is_empty() && self.removed.remove(key));
-        if in_tree {
-            InTree::Older
-        } else {
-            InTree::Nothing
-        }
+        if in_tree { InTree::Older } else { InTree::Nothing }
     }
 }
 
@@ -144,11 +137,7 @@ enum Undo {
 
 impl<'a> Changing<'a> {
     pub(super) fn new(sessions: &'a mut Sessions) -> Changing<'a> {
-        Changing {
-            undo: std::mem::take(&mut sessions.undo),
-            sessions,
-            large: BTreeMap::new(),
-        }
+        Changing { undo: std::mem::take(&mut sessions.undo), sessions, large: BTreeMap::new() }
     }
 
     pub(super) fn session(&self, id: RandomId) -> Option<&Session> {
@@ -162,12 +151,7 @@ impl<'a> Changing<'a> {
     }
 
     /// The outcome of a request; large ones are read from the tree.
-    pub(super) fn outcome(
-        &self,
-        id: RandomId,
-        number: u64,
-        tree: &Pin,
-    ) -> Result<Option<Bytes>, StoreError> {
+    pub(super) fn outcome(&self, id: RandomId, number: u64, tree: &Pin) -> Result<Option<Bytes>, StoreError> {
         let entry = self.sessions.sessions.get(&id);
         let Some(outcome) = entry.and_then(|entry| entry.outcomes.get(&number)) else {
             return Ok(None);
@@ -176,9 +160,7 @@ impl<'a> Changing<'a> {
             return Ok(Some(bytes.clone()));
         }
         let found = tree.get(&keys::result(id, number))?;
-        found
-            .map(Some)
-            .ok_or_else(|| StoreError::Damaged("SM-8: a large outcome is not there".into()))
+        found.map(Some).ok_or_else(|| StoreError::Damaged("SM-8: a large outcome is not there".into()))
     }
 
     /// Changes or removes a session, not its outcomes. Returns what the digest gains.
@@ -186,20 +168,13 @@ impl<'a> Changing<'a> {
         let key = keys::session(id);
         let entry = self.sessions.sessions.entry(id).or_default();
         let before = entry.record.take();
-        let (tree, old) = (
-            before.as_ref().map(|it| it.tree),
-            before.as_ref().map_or(0, |it| it.hash),
-        );
+        let (tree, old) = (before.as_ref().map(|it| it.tree), before.as_ref().map_or(0, |it| it.hash));
         let mut new = 0;
         match session {
             Some(value) => {
                 new = pair_hash(&key, &encode(&value));
                 let tree = self.sessions.recall(&key, tree);
-                let record = Record {
-                    value,
-                    hash: new,
-                    tree,
-                };
+                let record = Record { value, hash: new, tree };
                 self.sessions.sessions.entry(id).or_default().record = Some(record);
             }
             None => {
@@ -217,10 +192,7 @@ impl<'a> Changing<'a> {
         let hash = pair_hash(&key, outcome);
         let entry = self.sessions.sessions.entry(id).or_default();
         let before = entry.outcomes.remove(&number);
-        let (tree, old) = (
-            before.as_ref().map(|it| it.tree),
-            before.as_ref().map_or(0, |it| it.hash),
-        );
+        let (tree, old) = (before.as_ref().map(|it| it.tree), before.as_ref().map_or(0, |it| it.hash));
         let record = Record {
             value: (!is_large(outcome)).then(|| outcome.clone()),
             hash,
@@ -238,16 +210,9 @@ impl<'a> Changing<'a> {
     /// Removes a session's outcomes from number `from` on, up to but without `to`. Returns what the digest gains.
     pub(super) fn remove_outcomes(&mut self, id: RandomId, from: u64, to: Option<u64>) -> u128 {
         let mut gained = 0u128;
-        let range = (
-            Bound::Included(from),
-            to.map_or(Bound::Unbounded, Bound::Excluded),
-        );
+        let range = (Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded));
         while let Some(entry) = self.sessions.sessions.get_mut(&id)
-            && let Some(number) = entry
-                .outcomes
-                .range(range)
-                .next()
-                .map(|(number, _)| *number)
+            && let Some(number) = entry.outcomes.range(range).next().map(|(number, _)| *number)
             && let Some(outcome) = entry.outcomes.remove(&number)
         {
             gained = gained.wrapping_sub(outcome.hash);

@@ -20,14 +20,7 @@ pub(super) struct FirstKeys {
 impl FirstKeys {
     /// `after`: the last key of the page before, with the revision that it is sorted by.
     pub(super) fn new(order: Order, limit: usize, after: Option<(Revision, Bytes)>) -> FirstKeys {
-        let mut keys = FirstKeys {
-            order,
-            limit,
-            after: None,
-            first: BinaryHeap::new(),
-            given: 0,
-            more: false,
-        };
+        let mut keys = FirstKeys { order, limit, after: None, first: BinaryHeap::new(), given: 0, more: false };
         keys.after = after.map(|(revision, key)| (keys.rank(revision, revision), key));
         keys
     }
@@ -60,9 +53,6 @@ impl FirstKeys {
 
     /// The keys in their order, and whether there are more.
     pub(super) fn finish(self) -> (impl Iterator<Item = Bytes>, bool) {
-        (
-            self.first.into_sorted_vec().into_iter().map(|(_, key)| key),
-            self.more,
-        )
+        (self.first.into_sorted_vec().into_iter().map(|(_, key)| key), self.more)
     }
 }

@@ -7,9 +7,7 @@ use super::replica::Replica;
 use super::{Store, StoreError};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::tamperlock::{Order, Quarantine, QuarantineCause, Standing};
-use mareedb_ipc::wire::tamperlock::{
-    ChainAnswer, ChainError, ChainQuery, ChainStatus, StandingChange,
-};
+use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainError, ChainQuery, ChainStatus, StandingChange};
 use mareedb_ipc::world::{Failpoint, failpoint, wall_ms};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -76,11 +74,7 @@ impl SharedStanding {
 pub(super) fn quarantine(group: GroupId, standing: &mut Standing, cause: QuarantineCause) {
     standing.quarantine.get_or_insert_with(|| {
         tracing::error!(%group, "this node's copy goes into quarantine: {cause}");
-        Quarantine {
-            cause,
-            since_unix_ms: wall_ms(),
-            order: None,
-        }
+        Quarantine { cause, since_unix_ms: wall_ms(), order: None }
     });
 }
 
@@ -92,11 +86,7 @@ pub(super) fn damaged(what: &str) -> QuarantineCause {
 impl Store {
     /// Takes what a call of a replica has found. Damage puts the replica into quarantine if others can heal it, and is an error as before if
     /// not. Whatever fails in quarantine ends no process.
-    pub(super) fn contain<T>(
-        &self,
-        replica: &Replica,
-        done: Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+    pub(super) fn contain<T>(&self, replica: &Replica, done: Result<T, StoreError>) -> Result<T, StoreError> {
         if let Err(StoreError::Damaged(what)) = &done
             && replica.standing.has_peers()
         {
@@ -112,8 +102,7 @@ impl Store {
 
     /// Whether a group's replica is in quarantine.
     pub fn is_quarantined(&self, group: GroupId) -> bool {
-        self.replica(group)
-            .is_ok_and(|replica| replica.standing.check().is_err())
+        self.replica(group).is_ok_and(|replica| replica.standing.check().is_err())
     }
 
     pub(super) fn announce_chain_news(&self) {
@@ -130,11 +119,7 @@ impl Store {
     ///
     /// # Errors
     /// No such replica.
-    pub fn chain_status(
-        &self,
-        group: GroupId,
-        has_peers: Option<bool>,
-    ) -> Result<ChainStatus, StoreError> {
+    pub fn chain_status(&self, group: GroupId, has_peers: Option<bool>) -> Result<ChainStatus, StoreError> {
         let replica = self.replica(group)?;
         let (chain, is_sealing) = replica.chain_state();
         // Without a chain the manifest stays as older releases read it.
@@ -144,12 +129,7 @@ impl Store {
                 VERSION.clone_into(&mut standing.version);
             });
         }
-        Ok(ChainStatus {
-            tree: replica.tree_number,
-            chain,
-            is_sealing,
-            standing: replica.standing.get(),
-        })
+        Ok(ChainStatus { tree: replica.tree_number, chain, is_sealing, standing: replica.standing.get() })
     }
 
     /// Answers a question to a replica's chain.
@@ -174,12 +154,7 @@ impl Store {
     ///
     /// # Errors
     /// The change is not possible. Or the disk: then it holds in memory, and is saved later.
-    pub fn change_standing(
-        &self,
-        group: GroupId,
-        tree: u64,
-        change: StandingChange,
-    ) -> Result<(), StoreError> {
+    pub fn change_standing(&self, group: GroupId, tree: u64, change: StandingChange) -> Result<(), StoreError> {
         let replica = self.replica(group)?;
         let refused = |why: &str| Err(StoreError::Refused(why.into()));
         if replica.tree_number != tree {

@@ -94,12 +94,7 @@ impl Store {
     pub fn inspect(&self, group: GroupId) -> Option<ChainStatus> {
         let replica = self.replica(group).ok()?;
         let (chain, is_sealing) = replica.chain_state();
-        Some(ChainStatus {
-            tree: replica.tree_number,
-            chain,
-            is_sealing,
-            standing: replica.standing.get(),
-        })
+        Some(ChainStatus { tree: replica.tree_number, chain, is_sealing, standing: replica.standing.get() })
     }
 
     /// The files of a replica's tree that are in use, in order.

@@ -97,10 +97,7 @@ impl Tree {
     /// It is not there, or damaged: lsm-tree itself would answer with an empty one (SM-2).
     pub(super) fn open(dir: &Path, cache: Arc<Cache>) -> Result<Arc<Tree>, StoreError> {
         if !dir.join("current").is_file() {
-            return Err(StoreError::Damaged(format!(
-                "{} has no 'current' file",
-                dir.display()
-            )));
+            return Err(StoreError::Damaged(format!("{} has no 'current' file", dir.display())));
         }
         damage::check_list(dir)?;
         // A predecessor may have been killed between a change and its sync. What is read here is reported as persisted, and files that the
@@ -153,10 +150,7 @@ impl Tree {
         let checked = damage::check_list(&self.dir).and_then(|()| damage::named(&self.dir));
         match checked {
             _ if self.engine().list().0 != before => Ok(()),
-            Ok((named, _)) if named < before => Err(damage::damaged(
-                &self.dir.join("current"),
-                "is an older copy",
-            )),
+            Ok((named, _)) if named < before => Err(damage::damaged(&self.dir.join("current"), "is an older copy")),
             checked => checked.map(drop),
         }
     }
@@ -185,18 +179,11 @@ impl Tree {
         let batch = self.batch.lock();
         let number = self.engine().take_number();
         let visible = self.visible.load(Ordering::Acquire);
-        assert!(
-            number >= visible,
-            "SM-4: batch {number} where readers see all below {visible}"
-        );
+        assert!(number >= visible, "SM-4: batch {number} where readers see all below {visible}");
         let changes: Vec<Change> = changes.into_iter().collect();
-        let current = changes
-            .iter()
-            .filter(|(key, value)| key.first() == Some(&b'd') && value.is_some());
+        let current = changes.iter().filter(|(key, value)| key.first() == Some(&b'd') && value.is_some());
         // SM-12: before it is visible.
-        self.gaps
-            .lock()
-            .on_batch(number, current.map(|(key, _)| key));
+        self.gaps.lock().on_batch(number, current.map(|(key, _)| key));
         let mut bytes = 0;
         for (key, value) in changes {
             bytes += change_bytes(&key, None);
@@ -205,12 +192,7 @@ impl Tree {
                 None => self.engine().remove(key, number),
             }
         }
-        Written {
-            tree: self,
-            number,
-            bytes,
-            _batch: batch,
-        }
+        Written { tree: self, number, bytes, _batch: batch }
     }
 
     /// Pins the newest visible version for reads.
@@ -218,10 +200,7 @@ impl Tree {
         let mut pins = self.pins.lock();
         let number = self.visible.load(Ordering::Acquire);
         *pins.reads.entry(number).or_default() += 1;
-        Pin {
-            tree: self.clone(),
-            number,
-        }
+        Pin { tree: self.clone(), number }
     }
 
     /// The numbers at which reads are under way. A later one sees all that is visible now.
@@ -243,17 +222,12 @@ impl Tree {
     fn publish_files(&self) {
         // No batch is half written: every number so far belongs to a whole batch or to a file list.
         let _between_batches = self.batch.lock();
-        self.visible
-            .store(self.engine().next_number(), Ordering::Release);
+        self.visible.store(self.engine().next_number(), Ordering::Release);
     }
 
     /// Begins a flush. Waits for the one that is under way.
     pub(super) fn begin_flush(&self) -> Flush<'_> {
-        Flush {
-            tree: self,
-            sealed: 0,
-            _one: self.flushing.lock(),
-        }
+        Flush { tree: self, sealed: 0, _one: self.flushing.lock() }
     }
 
     /// Writes all batches to files. Blocks for the disk.
@@ -314,11 +288,7 @@ impl Tree {
             (self.pin(), self.gaps.lock().all())
         };
         for (from, to) in gaps {
-            if pin
-                .range(Bound::Included(from), Bound::Excluded(to))
-                .next()
-                .is_some()
-            {
+            if pin.range(Bound::Included(from), Bound::Excluded(to)).next().is_some() {
                 return Err(StoreError::Damaged("SM-12: a gap holds a key".into()));
             }
         }
@@ -463,11 +433,7 @@ impl Pin {
     pub(super) fn hold(&self) -> Held {
         let number = self.number;
         *self.tree.pins.lock().snapshots.entry(number).or_default() += 1;
-        Held {
-            pairs: self.tree.values.hold(number),
-            tree: self.tree.clone(),
-            number,
-        }
+        Held { pairs: self.tree.values.hold(number), tree: self.tree.clone(), number }
     }
 }
 

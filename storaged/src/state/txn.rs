@@ -37,9 +37,7 @@ impl From<StoreError> for Stop {
 
 impl Stop {
     pub(super) fn invalid(message: impl Into<String>) -> Stop {
-        Stop::Refused(Outcome::Invalid {
-            message: message.into(),
-        })
+        Stop::Refused(Outcome::Invalid { message: message.into() })
     }
 }
 
@@ -52,39 +50,28 @@ pub(super) fn transact(
     if (epoch != context.range.epoch && !failpoint(Failpoint::EpochIgnored))
         || !txn_checks::is_in_range(txn, context.range)
     {
-        return Ok(Outcome::WrongEpoch {
-            epoch: context.range.epoch,
-        });
+        return Ok(Outcome::WrongEpoch { epoch: context.range.epoch });
     }
     if batch.state.level < WATCH_LEVEL && (txn.needs_watch_level() || !batch.by.is_empty()) {
         return Ok(Outcome::Unsupported);
     }
-    if let Some(message) =
-        txn_checks::invalid_user(&batch.by).or_else(|| txn_checks::invalid_reason(txn))
-    {
+    if let Some(message) = txn_checks::invalid_user(&batch.by).or_else(|| txn_checks::invalid_reason(txn)) {
         return Ok(Outcome::Invalid { message });
     }
-    if batch.state.extension.is_restoring()
-        && !matches!(txn.success[..], [Op::Restore(_) | Op::AbandonRestore])
-    {
+    if batch.state.extension.is_restoring() && !matches!(txn.success[..], [Op::Restore(_) | Op::AbandonRestore]) {
         return Ok(Outcome::Restoring);
     }
     let mut succeeded = true;
     for compare in &txn.compare {
         succeeded &= is_true(batch, compare)?;
     }
-    let ops = if succeeded {
-        &txn.success
-    } else {
-        &txn.failure
-    };
+    let ops = if succeeded { &txn.success } else { &txn.failure };
     if !within_quota(batch, ops, context.rules.quota_bytes)? {
         return Ok(Outcome::QuotaExceeded);
     }
     // TXN-1: from here on all operations take effect, at one revision, or none. Plain puts and deletions cannot be refused, and an operation
     // about the group is alone: then there is nothing to roll back.
-    let may_stop =
-        |op: &Op| !matches!(op, Op::Put { .. } | Op::Delete { .. }) && op.keys().is_some();
+    let may_stop = |op: &Op| !matches!(op, Op::Put { .. } | Op::Delete { .. }) && op.keys().is_some();
     let has_savepoint = ops.iter().any(may_stop);
     if has_savepoint {
         batch.set_savepoint();
@@ -95,11 +82,7 @@ pub(super) fn transact(
             batch.keep_written();
             // A restore moves it.
             let revision = batch.state.clock;
-            Ok(Outcome::Done(TxnResult {
-                succeeded,
-                revision,
-                results,
-            }))
+            Ok(Outcome::Done(TxnResult { succeeded, revision, results }))
         }
         Err(Stop::Refused(outcome)) => {
             if has_savepoint {
@@ -161,12 +144,10 @@ fn is_true(batch: &Batch, compare: &Compare) -> Result<bool, StoreError> {
     }
     let number = |of: fn(&Version) -> u64| version.as_ref().map_or(0, of);
     let ordering = match &compare.target {
-        CompareTarget::Value(wanted) => {
-            match version.as_ref().and_then(|version| version.value.as_ref()) {
-                None => return Ok(false),
-                Some(value) => value.cmp(wanted),
-            }
-        }
+        CompareTarget::Value(wanted) => match version.as_ref().and_then(|version| version.value.as_ref()) {
+            None => return Ok(false),
+            Some(value) => value.cmp(wanted),
+        },
         CompareTarget::Version(wanted) => number(|version| version.version).cmp(wanted),
         CompareTarget::CreateRevision(wanted) => number(|version| version.create.0).cmp(wanted),
         CompareTarget::ModRevision(wanted) => number(|version| version.modified.0).cmp(wanted),
@@ -180,46 +161,23 @@ fn is_true(batch: &Batch, compare: &Compare) -> Result<bool, StoreError> {
 }
 
 /// `later`: the operations that follow it.
-fn run_op(
-    batch: &mut Batch,
-    op: &Op,
-    later: &[Op],
-    context: &ApplyContext,
-) -> Result<OpResult, Stop> {
+fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> Result<OpResult, Stop> {
     Ok(match op {
         Op::Put { key, value } => {
             write::put(batch, key, value, None, Cause::Request)?;
             OpResult::Put
         }
-        Op::PutExpiring {
-            key,
-            value,
-            life,
-            on_expiry,
-        } => {
+        Op::PutExpiring { key, value, life, on_expiry } => {
             let expiry = expiry::begin(batch, *life, on_expiry.as_deref().cloned(), context)?;
             write::put(batch, key, value, Some(expiry), Cause::Request)?;
             OpResult::Put
         }
-        Op::Delete { key } => OpResult::Delete {
-            deleted: write::delete(batch, key, Cause::Request)?,
-        },
-        Op::Get { key } => OpResult::Get {
-            item: txn_ranges::get(batch, key)?,
-        },
+        Op::Delete { key } => OpResult::Delete { deleted: write::delete(batch, key, Cause::Request)? },
+        Op::Get { key } => OpResult::Get { item: txn_ranges::get(batch, key)? },
         Op::Range { start, end, limit } => txn_ranges::range(batch, start, end, *limit)?,
-        Op::Sorted {
-            start,
-            end,
-            limit,
-            order,
-        } => txn_ranges::sorted(batch, start, end, *limit, *order)?,
+        Op::Sorted { start, end, limit, order } => txn_ranges::sorted(batch, start, end, *limit, *order)?,
         Op::Count { start, end } => txn_ranges::count(batch, start, end)?,
-        Op::DeleteRange {
-            start,
-            end,
-            in_parts,
-        } => txn_ranges::delete(batch, start, end, *in_parts, later)?,
+        Op::DeleteRange { start, end, in_parts } => txn_ranges::delete(batch, start, end, *in_parts, later)?,
         Op::Take(take) => txn_ranges::take(batch, take, context)?,
         Op::Grant { ttl_ms } => expiry::grant(batch, *ttl_ms, context)?,
         Op::Renew { leases } => expiry::renew(batch, leases, context)?,
@@ -240,14 +198,8 @@ fn result_bytes(result: &OpResult) -> usize {
         OpResult::Range { items, .. } => 8 + items.iter().map(item).sum::<usize>(),
         OpResult::Count { .. } => 16,
         OpResult::DeleteRange { next, .. } => key(next),
-        OpResult::Take {
-            item: taken,
-            moved_to,
-        } => key(moved_to) + taken.as_ref().map_or(0, item),
+        OpResult::Take { item: taken, moved_to } => key(moved_to) + taken.as_ref().map_or(0, item),
         // Each is alone, and far below the limit.
-        OpResult::Done
-        | OpResult::Renew { .. }
-        | OpResult::End { .. }
-        | OpResult::Restore { .. } => 0,
+        OpResult::Done | OpResult::Renew { .. } | OpResult::End { .. } | OpResult::Restore { .. } => 0,
     }
 }

@@ -4,9 +4,7 @@
 //! with a raised limit would disagree about an entry in the meantime (DET-1).
 
 use super::keys::KEY_BYTES_MAX;
-use mareedb_config::bounds::{
-    ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX,
-};
+use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use mareedb_ipc::wire::lasting::command::{CompareTarget, Op, Txn};
 use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
 use mareedb_ipc::wire::lasting::log::KeyRange;
@@ -23,20 +21,14 @@ pub(super) fn is_in_range(txn: &Txn, range: &KeyRange) -> bool {
         None => true,
         Some((key, None)) => range.contains(key),
         Some((start, Some(end))) => {
-            start >= &range.start
-                && (range.end.is_empty() || (!end.is_empty() && end <= &range.end))
+            start >= &range.start && (range.end.is_empty() || (!end.is_empty() && end <= &range.end))
         }
     };
     let writes_inside = |op: &Op| match op {
-        Op::PutExpiring {
-            on_expiry: Some(put),
-            ..
-        } => range.contains(&put.key),
+        Op::PutExpiring { on_expiry: Some(put), .. } => range.contains(&put.key),
         _ => true,
     };
-    txn.compare
-        .iter()
-        .all(|compare| range.contains(&compare.key))
+    txn.compare.iter().all(|compare| range.contains(&compare.key))
         && txn.ops().all(|op| is_inside(op) && writes_inside(op))
 }
 
@@ -60,9 +52,7 @@ fn invalid_life(life: Life) -> Option<String> {
 pub(super) fn invalid_on_expiry(put: &OnExpiry) -> Option<String> {
     let bytes = put.bytes();
     if bytes > ON_EXPIRY_BYTES_MAX {
-        return Some(format!(
-            "{bytes} bytes that are written at an expiry, at most {ON_EXPIRY_BYTES_MAX}"
-        ));
+        return Some(format!("{bytes} bytes that are written at an expiry, at most {ON_EXPIRY_BYTES_MAX}"));
     }
     invalid_sizes(put.key.len(), 0)
 }
@@ -71,15 +61,14 @@ pub(super) fn invalid_sizes(key: usize, value: usize) -> Option<String> {
     if key == 0 || key > KEY_BYTES_MAX {
         return Some(format!("a key of {key} bytes, 1 to {KEY_BYTES_MAX}"));
     }
-    (value > VALUE_BYTES_MAX)
-        .then(|| format!("a value of {value} bytes, at most {VALUE_BYTES_MAX}"))
+    (value > VALUE_BYTES_MAX).then(|| format!("a value of {value} bytes, at most {VALUE_BYTES_MAX}"))
 }
 
 fn invalid_op(op: &Op) -> Option<String> {
     match op {
-        Op::PutExpiring {
-            life, on_expiry, ..
-        } => invalid_life(*life).or_else(|| invalid_on_expiry(on_expiry.as_deref()?)),
+        Op::PutExpiring { life, on_expiry, .. } => {
+            invalid_life(*life).or_else(|| invalid_on_expiry(on_expiry.as_deref()?))
+        }
         Op::Take(take) => invalid_life(take.to.as_ref()?.life?),
         Op::Grant { ttl_ms } => invalid_ttl(*ttl_ms),
         Op::Renew { leases } if leases.len() > OPERATIONS_MAX => {
@@ -115,9 +104,7 @@ pub(super) fn invalid_reason(txn: &Txn) -> Option<String> {
                 (_, Some((start, Some(end)))) => sizes.push((start.len().max(end.len()).max(1), 0)),
                 (_, None) if counts == [0, 1, 0] => {}
                 (_, None) => {
-                    return Some(
-                        "an operation about leases, history or a restore is not alone".into(),
-                    );
+                    return Some("an operation about leases, history or a restore is not alone".into());
                 }
             }
             if op.written_key().is_some_and(|key| !written.insert(key)) {
@@ -129,11 +116,7 @@ pub(super) fn invalid_reason(txn: &Txn) -> Option<String> {
         }
     }
     let sum: usize = sizes.iter().map(|(key, value)| key + value).sum();
-    let invalid = sizes
-        .iter()
-        .find_map(|(key, value)| invalid_sizes(*key, *value));
-    invalid.or_else(|| {
-        (sum > TXN_BYTES_MAX)
-            .then(|| format!("{sum} bytes of keys and values, at most {TXN_BYTES_MAX}"))
-    })
+    let invalid = sizes.iter().find_map(|(key, value)| invalid_sizes(*key, *value));
+    invalid
+        .or_else(|| (sum > TXN_BYTES_MAX).then(|| format!("{sum} bytes of keys and values, at most {TXN_BYTES_MAX}")))
 }

@@ -31,11 +31,7 @@ fn scan(
     end: &[u8],
     mut visit: impl FnMut(&[u8], Bytes) -> Result<bool, StoreError>,
 ) -> Result<(), StoreError> {
-    let to = if end.is_empty() {
-        after_prefix(b"d")
-    } else {
-        Bound::Excluded(keys::current(end))
-    };
+    let to = if end.is_empty() { after_prefix(b"d") } else { Bound::Excluded(keys::current(end)) };
     batch.scan(keys::current(start), to, |key, raw| visit(&key[1..], raw))
 }
 
@@ -72,12 +68,7 @@ pub(super) fn get(batch: &Batch, key: &[u8]) -> Result<Option<Item>, StoreError>
     write::current(batch, key)?.map_or(Ok(None), |version| item(batch, key, version))
 }
 
-pub(super) fn range(
-    batch: &Batch,
-    start: &[u8],
-    end: &[u8],
-    limit: u32,
-) -> Result<OpResult, StoreError> {
+pub(super) fn range(batch: &Batch, start: &[u8], end: &[u8], limit: u32) -> Result<OpResult, StoreError> {
     let (mut items, mut bytes, mut more) = (Vec::new(), 0, false);
     scan(batch, start, end, |key, raw| {
         more = items.len() == limit as usize || bytes > RANGE_BYTES_MAX;
@@ -91,20 +82,12 @@ pub(super) fn range(
     Ok(OpResult::Range { items, more })
 }
 
-pub(super) fn sorted(
-    batch: &mut Batch,
-    start: &[u8],
-    end: &[u8],
-    limit: u32,
-    order: Order,
-) -> Result<OpResult, Stop> {
+pub(super) fn sorted(batch: &mut Batch, start: &[u8], end: &[u8], limit: u32, order: Order) -> Result<OpResult, Stop> {
     if order == Order::Key {
         return Ok(range(batch, start, end, limit)?);
     }
     let mut first = FirstKeys::new(order, limit as usize, None);
-    scan_whole(batch, start, end, |key, version| {
-        first.add(key, version.create, version.modified)
-    })?;
+    scan_whole(batch, start, end, |key, version| first.add(key, version.create, version.modified))?;
     let (keys, mut more) = first.finish();
     let (mut items, mut bytes) = (Vec::new(), 0);
     for key in keys {
@@ -133,10 +116,7 @@ pub(super) fn delete(
     in_parts: bool,
     later: &[Op],
 ) -> Result<OpResult, Stop> {
-    let left: BTreeSet<&[u8]> = later
-        .iter()
-        .filter_map(|op| Some(&op.written_key()?[..]))
-        .collect();
+    let left: BTreeSet<&[u8]> = later.iter().filter_map(|op| Some(&op.written_key()?[..])).collect();
     let (mut from, mut deleted) = (start.to_vec(), 0);
     loop {
         let mut found = Vec::new();
@@ -148,10 +128,7 @@ pub(super) fn delete(
         })?;
         for key in &found {
             if batch.written.is_full() && in_parts {
-                return Ok(OpResult::DeleteRange {
-                    deleted,
-                    next: Some(key.clone()),
-                });
+                return Ok(OpResult::DeleteRange { deleted, next: Some(key.clone()) });
             }
             if batch.written.is_full() {
                 return Err(Stop::invalid(
@@ -166,20 +143,13 @@ pub(super) fn delete(
         match found.last() {
             Some(last) if found.len() == DELETE_AT_ONCE => from = [&last[..], &[0]].concat(),
             _ => {
-                return Ok(OpResult::DeleteRange {
-                    deleted,
-                    next: None,
-                });
+                return Ok(OpResult::DeleteRange { deleted, next: None });
             }
         }
     }
 }
 
-pub(super) fn take(
-    batch: &mut Batch,
-    take: &Take,
-    context: &ApplyContext,
-) -> Result<OpResult, Stop> {
+pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Result<OpResult, Stop> {
     // A lease that has ended is told also when there is nothing to take.
     let life = take.to.as_ref().and_then(|to| to.life);
     let expiry = life.map(|life| expiry::begin(batch, life, None, context));
@@ -189,20 +159,14 @@ pub(super) fn take(
         _ => None,
     };
     let Some(item) = first else {
-        return Ok(OpResult::Take {
-            item: None,
-            moved_to: None,
-        });
+        return Ok(OpResult::Take { item: None, moved_to: None });
     };
     if batch.written.has(&item.key) {
         return Err(Stop::invalid(WRITTEN_TWICE));
     }
     write::delete(batch, &item.key, Cause::Request)?;
     let Some(to) = &take.to else {
-        return Ok(OpResult::Take {
-            item: Some(item),
-            moved_to: None,
-        });
+        return Ok(OpResult::Take { item: Some(item), moved_to: None });
     };
     let rest = item.key.get(take.start.len()..).unwrap_or_default();
     let target = Bytes::from([&to.prefix[..], rest].concat());
@@ -216,18 +180,12 @@ pub(super) fn take(
         return Err(Stop::invalid(WRITTEN_TWICE));
     }
     if let Some(expiry) = expiry.as_mut().filter(|_| to.puts_back) {
-        let put = OnExpiry {
-            key: item.key.clone(),
-            value: None,
-        };
+        let put = OnExpiry { key: item.key.clone(), value: None };
         if let Some(reason) = txn_checks::invalid_on_expiry(&put) {
             return Err(Stop::invalid(reason));
         }
         expiry.on_expiry = Some(put);
     }
     write::put(batch, &target, &item.value, expiry, Cause::Request)?;
-    Ok(OpResult::Take {
-        item: Some(item),
-        moved_to: Some(target),
-    })
+    Ok(OpResult::Take { item: Some(item), moved_to: Some(target) })
 }

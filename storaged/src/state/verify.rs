@@ -29,10 +29,7 @@ pub struct Links {
 impl Links {
     fn to(state: &Path) -> io::Result<Links> {
         let name = format!("maree-db-verify-{}", RandomId::draw());
-        let links = Links {
-            dir: std::env::temp_dir().join(name),
-            of: std::path::absolute(state)?,
-        };
+        let links = Links { dir: std::env::temp_dir().join(name), of: std::path::absolute(state)? };
         link(&links.of, &links.dir)?;
         Ok(links)
     }
@@ -111,9 +108,7 @@ impl Store {
         let files = tree.files().into_iter();
         let files = files.filter(|(_, content)| matches!(content, Content::Values(_)));
         let damaged = files.filter_map(|(path, content)| tree.check_file(&path, content).err());
-        let (missing, _) = tree
-            .values()
-            .find_missing(Vec::new(), u64::MAX, pin.number())?;
+        let (missing, _) = tree.values().find_missing(Vec::new(), u64::MAX, pin.number())?;
         Ok(damaged.chain(missing.into_values()).collect())
     }
 
@@ -185,14 +180,10 @@ fn may_be_leaf_of(leaf: &Leaf, entry: &LogEntry) -> bool {
     };
     match unstamp(payload) {
         Ok((stamp, _)) if leaf.revision < stamp.revision.0 => false,
-        Ok((
-            _,
-            Command::Write { txn, .. } | Command::Signed { txn, .. } | Command::WriteBy { txn, .. },
-        )) => {
+        Ok((_, Command::Write { txn, .. } | Command::Signed { txn, .. } | Command::WriteBy { txn, .. })) => {
             let mut branches = [&txn.success, &txn.failure].into_iter();
             // A write that is repeated or refused writes nothing.
-            leaf.kind == Kind::Write
-                && (leaf.writes == EMPTY || branches.any(|ops| may_write(ops, leaf)))
+            leaf.kind == Kind::Write && (leaf.writes == EMPTY || branches.any(|ops| may_write(ops, leaf)))
         }
         Ok(_) => (leaf.kind, leaf.writes) == (Kind::Other, EMPTY),
         Err(_) => false,
@@ -203,10 +194,7 @@ fn may_write(ops: &[Op], leaf: &Leaf) -> bool {
     let (mut puts, mut deletions) = (Vec::new(), Vec::new());
     for op in ops {
         match op {
-            Op::Put { key, value } | Op::PutExpiring { key, value, .. } => puts.push(Write {
-                key,
-                value: Some(value),
-            }),
+            Op::Put { key, value } | Op::PutExpiring { key, value, .. } => puts.push(Write { key, value: Some(value) }),
             Op::Delete { key } => deletions.push(Write { key, value: None }),
             op if op.writes_unnamed_keys() => return true,
             _ => {}

@@ -34,10 +34,7 @@ pub(super) struct KeyWrite {
 
 impl KeyWrite {
     pub(super) fn kind(&self) -> ChangeKind {
-        ChangeKind {
-            is_deletion: self.value.is_none(),
-            is_expiry: self.cause == Cause::Expiry,
-        }
+        ChangeKind { is_deletion: self.value.is_none(), is_expiry: self.cause == Cause::Expiry }
     }
 }
 
@@ -90,10 +87,7 @@ pub(super) fn size(key: &[u8], value: Option<&[u8]>) -> u64 {
 
 /// The current version of a key.
 pub(super) fn current(batch: &Batch, key: &[u8]) -> Result<Option<Version>, StoreError> {
-    batch
-        .get(&keys::current(key))?
-        .map(|raw| Version::decode(&raw))
-        .transpose()
+    batch.get(&keys::current(key))?.map(|raw| Version::decode(&raw)).transpose()
 }
 
 /// Writes a key at the entry's revision. Its lease, if it has one, lives.
@@ -120,11 +114,7 @@ pub(super) fn put(
     if let Some((old, raw)) = old {
         supersede(batch, key, old, raw, revision)?;
     }
-    let write = KeyWrite {
-        key: key.clone(),
-        value: new.value.clone(),
-        cause,
-    };
+    let write = KeyWrite { key: key.clone(), value: new.value.clone(), cause };
     retained::keep(batch, &write, old);
     set_current(batch, current, before.as_ref(), &new, write);
     Ok(())
@@ -132,21 +122,11 @@ pub(super) fn put(
 
 /// Writes a key that is absent as a backup has it.
 pub(super) fn restore(batch: &mut Batch, key: &Bytes, version: &Version) {
-    let write = KeyWrite {
-        key: key.clone(),
-        value: version.value.clone(),
-        cause: Cause::Request,
-    };
+    let write = KeyWrite { key: key.clone(), value: version.value.clone(), cause: Cause::Request };
     set_current(batch, keys::current(key), None, version, write);
 }
 
-fn set_current(
-    batch: &mut Batch,
-    current: Vec<u8>,
-    before: Option<&Bytes>,
-    new: &Version,
-    write: KeyWrite,
-) {
+fn set_current(batch: &mut Batch, current: Vec<u8>, before: Option<&Bytes>, new: &Version, write: KeyWrite) {
     batch.state.data_bytes += size(&write.key, new.value.as_deref());
     if let Some(expiry) = &new.expiry {
         expiry::attach(batch, &write.key, expiry);
@@ -170,11 +150,7 @@ pub(super) fn delete(batch: &mut Batch, key: &Bytes, cause: Cause) -> Result<boo
     let old = VersionRef::decode(&raw)?;
     let is_said = supersede(batch, key, &old, &raw, revision)?;
     batch.replace(current, Some(&raw), None);
-    let write = KeyWrite {
-        key: key.clone(),
-        value: None,
-        cause,
-    };
+    let write = KeyWrite { key: key.clone(), value: None, cause };
     retained::keep(batch, &write, Some((&old, &raw)));
     note(batch, write);
     if is_said {
@@ -223,10 +199,7 @@ fn supersede(
     }
     let history = keys::history(key, old.modified);
     let garbage = if has_level { records::LARGE } else { &[] };
-    batch.add_history(
-        keys::garbage(revision, &history),
-        Bytes::from_static(garbage),
-    );
+    batch.add_history(keys::garbage(revision, &history), Bytes::from_static(garbage));
     batch.add_history(history, raw.clone());
     Ok(false)
 }

@@ -7,9 +7,7 @@
 //! No sync reaches the real disk: the recorder knows what is durable, and nothing has to outlive the test.
 
 use crate::recorder::{Call, Recorder};
-use libc::{
-    AT_FDCWD, AT_REMOVEDIR, c_char, c_int, c_long, c_uint, c_void, off64_t, size_t, ssize_t,
-};
+use libc::{AT_FDCWD, AT_REMOVEDIR, c_char, c_int, c_long, c_uint, c_void, off64_t, size_t, ssize_t};
 use std::cell::RefCell;
 use std::ffi::CStr;
 use std::path::{Path, PathBuf};
@@ -28,9 +26,7 @@ pub fn record<R>(recorder: Recorder, run: impl FnOnce() -> R) -> (Recorder, R) {
 
 /// Uses the recorder of this thread. `None` outside of [`record`], and for calls that the recorder itself makes.
 pub fn with<R>(act: impl FnOnce(&mut Recorder) -> R) -> Option<R> {
-    RECORDER
-        .try_with(|active| Some(act(active.try_borrow_mut().ok()?.as_mut()?)))
-        .ok()?
+    RECORDER.try_with(|active| Some(act(active.try_borrow_mut().ok()?.as_mut()?))).ok()?
 }
 
 fn fails(errno: c_int) -> c_int {
@@ -63,12 +59,7 @@ pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: c_uint)
 /// # Safety
 /// As openat(2); see [`open64`].
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn openat64(
-    dir: c_int,
-    path: *const c_char,
-    flags: c_int,
-    mode: c_uint,
-) -> c_int {
+pub unsafe extern "C" fn openat64(dir: c_int, path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
     // SAFETY: the caller's promise.
     let name = unsafe { path_of(path) };
     if let Some(Err(errno)) = with(|recorder| recorder.opens(dir, &name, flags)) {
@@ -95,38 +86,21 @@ pub unsafe extern "C" fn close(fd: c_int) -> c_int {
 /// As write(2).
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, len: size_t) -> ssize_t {
-    let at = with(|recorder| recorder.knows(fd))
-        .unwrap_or(false)
-        .then(|| {
-            // SAFETY: no memory is touched.
-            unsafe { libc::lseek(fd, 0, libc::SEEK_CUR) }
-        });
+    let at = with(|recorder| recorder.knows(fd)).unwrap_or(false).then(|| {
+        // SAFETY: no memory is touched.
+        unsafe { libc::lseek(fd, 0, libc::SEEK_CUR) }
+    });
     // SAFETY: the caller's arguments.
-    unsafe {
-        put(fd, bytes, len, at, |len| {
-            libc::syscall(libc::SYS_write, fd, bytes, len)
-        })
-    }
+    unsafe { put(fd, bytes, len, at, |len| libc::syscall(libc::SYS_write, fd, bytes, len)) }
 }
 
 /// # Safety
 /// As pwrite(2).
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn pwrite64(
-    fd: c_int,
-    bytes: *const c_void,
-    len: size_t,
-    at: off64_t,
-) -> ssize_t {
-    let known = with(|recorder| recorder.knows(fd))
-        .unwrap_or(false)
-        .then_some(at);
+pub unsafe extern "C" fn pwrite64(fd: c_int, bytes: *const c_void, len: size_t, at: off64_t) -> ssize_t {
+    let known = with(|recorder| recorder.knows(fd)).unwrap_or(false).then_some(at);
     // SAFETY: the caller's arguments.
-    unsafe {
-        put(fd, bytes, len, known, |len| {
-            libc::syscall(libc::SYS_pwrite64, fd, bytes, len, at)
-        })
-    }
+    unsafe { put(fd, bytes, len, known, |len| libc::syscall(libc::SYS_pwrite64, fd, bytes, len, at)) }
 }
 
 /// # Safety
@@ -200,9 +174,7 @@ pub unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int
     // SAFETY: the caller's arguments.
     let call = unsafe { Call::Rename(path_of(from), path_of(to)) };
     // SAFETY: the caller's arguments.
-    changing(call, || unsafe {
-        libc::syscall(libc::SYS_rename, from, to)
-    })
+    changing(call, || unsafe { libc::syscall(libc::SYS_rename, from, to) })
 }
 
 /// # Safety
@@ -228,9 +200,7 @@ pub unsafe extern "C" fn unlinkat(dir: c_int, path: *const c_char, flags: c_int)
     // SAFETY: the caller's argument.
     let call = Call::Remove(dir, unsafe { path_of(path) });
     // SAFETY: the caller's arguments.
-    changing(call, || unsafe {
-        libc::syscall(libc::SYS_unlinkat, dir, path, flags)
-    })
+    changing(call, || unsafe { libc::syscall(libc::SYS_unlinkat, dir, path, flags) })
 }
 
 /// # Safety
@@ -240,7 +210,5 @@ pub unsafe extern "C" fn mkdir(path: *const c_char, mode: c_uint) -> c_int {
     // SAFETY: the caller's argument.
     let call = Call::MakeDir(unsafe { path_of(path) });
     // SAFETY: the caller's arguments.
-    changing(call, || unsafe {
-        libc::syscall(libc::SYS_mkdir, path, mode)
-    })
+    changing(call, || unsafe { libc::syscall(libc::SYS_mkdir, path, mode) })
 }

@@ -46,14 +46,8 @@ impl Op {
 
 #[derive(Clone, Debug)]
 enum Node {
-    File {
-        durable: Vec<u8>,
-        pending: Vec<Op>,
-    },
-    Dir {
-        durable: BTreeMap<String, Id>,
-        pending: Vec<Op>,
-    },
+    File { durable: Vec<u8>, pending: Vec<Op> },
+    Dir { durable: BTreeMap<String, Id>, pending: Vec<Op> },
 }
 
 /// Pseudo-random numbers from a seed (xorshift64*).
@@ -117,13 +111,8 @@ fn change_dir(names: &mut BTreeMap<String, Id>, op: &Op, moved: Id) {
 impl Files {
     /// An empty directory.
     pub fn new() -> Files {
-        let root = Node::Dir {
-            durable: BTreeMap::new(),
-            pending: Vec::new(),
-        };
-        Files {
-            nodes: BTreeMap::from([(ROOT, root)]),
-        }
+        let root = Node::Dir { durable: BTreeMap::new(), pending: Vec::new() };
+        Files { nodes: BTreeMap::from([(ROOT, root)]) }
     }
 
     /// The highest id that was used.
@@ -135,22 +124,14 @@ impl Files {
     pub fn take(&mut self, op: &Op) {
         let (of, made) = match op {
             Op::MakeDir(dir, _, id) => {
-                let node = Node::Dir {
-                    durable: BTreeMap::new(),
-                    pending: Vec::new(),
-                };
+                let node = Node::Dir { durable: BTreeMap::new(), pending: Vec::new() };
                 (*dir, Some((*id, node)))
             }
             Op::Create(dir, _, id) => {
-                let node = Node::File {
-                    durable: Vec::new(),
-                    pending: Vec::new(),
-                };
+                let node = Node::File { durable: Vec::new(), pending: Vec::new() };
                 (*dir, Some((*id, node)))
             }
-            Op::Write(id, ..) | Op::Truncate(id, _) | Op::Rename(id, ..) | Op::Remove(id, _) => {
-                (*id, None)
-            }
+            Op::Write(id, ..) | Op::Truncate(id, _) | Op::Rename(id, ..) | Op::Remove(id, _) => (*id, None),
             Op::Sync(id) => return self.sync(*id),
         };
         self.nodes.extend(made);
@@ -218,15 +199,12 @@ impl Files {
 
     /// An image that a crash may leave: everything that is durable, and any part of what is not.
     pub fn crash(&self, dice: &mut Dice) -> Files {
-        let mut image = Files {
-            nodes: BTreeMap::new(),
-        };
+        let mut image = Files { nodes: BTreeMap::new() };
         for (id, node) in &self.nodes {
             let node = match node {
-                Node::File { durable, pending } => Node::File {
-                    durable: torn(durable, pending, dice),
-                    pending: Vec::new(),
-                },
+                Node::File { durable, pending } => {
+                    Node::File { durable: torn(durable, pending, dice), pending: Vec::new() }
+                }
                 Node::Dir { durable, pending } => {
                     let mode = dice.roll(4);
                     let upto = dice.roll(pending.len() as u64 + 1);
@@ -238,10 +216,7 @@ impl Files {
                             _ => dice.roll(2) == 0,
                         })
                         .collect();
-                    Node::Dir {
-                        durable: self.named(durable, pending, |at| landed[at]),
-                        pending: Vec::new(),
-                    }
+                    Node::Dir { durable: self.named(durable, pending, |at| landed[at]), pending: Vec::new() }
                 }
             };
             image.nodes.insert(*id, node);
@@ -293,32 +268,16 @@ impl Files {
         let names = self.names(id);
         let real: Vec<String> = fs::read_dir(dir)
             .expect("a directory")
-            .map(|entry| {
-                entry
-                    .expect("an entry")
-                    .file_name()
-                    .into_string()
-                    .expect("a plain name")
-            })
+            .map(|entry| entry.expect("an entry").file_name().into_string().expect("a plain name"))
             .collect();
-        assert_eq!(
-            real.len(),
-            names.len(),
-            "{}: {real:?}, recorded {names:?}",
-            dir.display()
-        );
+        assert_eq!(real.len(), names.len(), "{}: {real:?}, recorded {names:?}", dir.display());
         for (name, id) in names {
             let path = dir.join(&name);
             if self.is_dir(id) {
                 self.check_dir(id, &path);
             } else {
-                let content =
-                    fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-                assert!(
-                    content == self.content(id),
-                    "{} is not what was recorded",
-                    path.display()
-                );
+                let content = fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+                assert!(content == self.content(id), "{} is not what was recorded", path.display());
             }
         }
     }

@@ -7,9 +7,7 @@ use mareedb_ipc::wire::lasting::command::{
 };
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
-use mareedb_ipc::wire::{
-    FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision,
-};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_storaged::state::{Store, StoreError, StoreOptions};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -93,10 +91,7 @@ fn a_txn(dice: &mut Dice, state: &mut State) -> Txn {
             success.push(Op::Put { key, value });
         }
     }
-    Txn {
-        success,
-        ..Txn::default()
-    }
+    Txn { success, ..Txn::default() }
 }
 
 impl Leader {
@@ -124,29 +119,17 @@ impl Leader {
     fn add(&mut self, index: u64, dice: &mut Dice) {
         let mut state = self.states.last().expect("the first one is there").clone();
         let position = LogPosition { term: 1, index };
-        let stamp = Stamp {
-            revision: Revision::from_unix_ms(1 + index * 10),
-            elapsed_ms: 10,
-        };
+        let stamp = Stamp { revision: Revision::from_unix_ms(1 + index * 10), elapsed_ms: 10 };
         let command = match dice.roll(12) {
-            _ if index == 0 => Some(Command::OpenSession {
-                session: SESSION,
-                node: NodeId(1),
-            }),
+            _ if index == 0 => Some(Command::OpenSession { session: SESSION, node: NodeId(1) }),
             _ if index == 1 && self.raises => Some(Command::Raise { level: LEVEL }),
             0 => None,
             1 => Some(Command::Tick),
             _ => Some(Command::Write {
-                origin: SessionRef {
-                    session: SESSION,
-                    sequence: index,
-                    low_water: index.saturating_sub(3),
-                },
+                origin: SessionRef { session: SESSION, sequence: index, low_water: index.saturating_sub(3) },
                 epoch: 1,
-                idempotency: (dice.roll(3) == 0).then(|| IdempotencyKey {
-                    key: format!("once-{index}"),
-                    fingerprint: 1,
-                }),
+                idempotency: (dice.roll(3) == 0)
+                    .then(|| IdempotencyKey { key: format!("once-{index}"), fingerprint: 1 }),
                 txn: a_txn(dice, &mut state),
             }),
         };
@@ -157,14 +140,9 @@ impl Leader {
         };
         self.log.push(LogEntry { position, body });
         let last = self.log.len() - 1;
-        self.store
-            .apply(GROUP, &self.log[last..], u64::MAX)
-            .expect("an entry");
-        self.digests
-            .push(self.store.digest(GROUP).expect("a replica").1);
-        let (_, now) = self
-            .read(&self.store, None)
-            .expect("the leader can be read");
+        self.store.apply(GROUP, &self.log[last..], u64::MAX).expect("an entry");
+        self.digests.push(self.store.digest(GROUP).expect("a replica").1);
+        let (_, now) = self.read(&self.store, None).expect("the leader can be read");
         self.revisions.push(now);
         self.states.push(state);
     }
@@ -177,9 +155,7 @@ impl Leader {
     /// How many entries a store has applied.
     pub fn count(store: &Store) -> usize {
         let applied = store.applied(GROUP).and_then(|meta| meta.last_applied);
-        applied.map_or(0, |at| {
-            usize::try_from(at.index).expect("a small number") + 1
-        })
+        applied.map_or(0, |at| usize::try_from(at.index).expect("a small number") + 1)
     }
 
     fn read(&self, store: &Store, revision: Option<Revision>) -> Result<(State, Revision), String> {
@@ -191,18 +167,10 @@ impl Leader {
             keys_only: false,
             revision,
         };
-        let request = ReadRequest {
-            group: GROUP,
-            epoch: 1,
-            min_index: 0,
-            query,
-        };
+        let request = ReadRequest { group: GROUP, epoch: 1, min_index: 0, query };
         let response = store.read(&request).map_err(|error| format!("{error:?}"))?;
         let items = response.items.into_iter();
-        Ok((
-            items.map(|item| (item.key, item.value)).collect(),
-            response.revision,
-        ))
+        Ok((items.map(|item| (item.key, item.value)).collect(), response.revision))
     }
 
     /// Compares a store with the expected state after its last applied entry, and with an earlier one.
@@ -211,9 +179,7 @@ impl Leader {
         if store.persisted(GROUP) != store.applied(GROUP) && count == 0 {
             return Verdict::Wrong("something is persisted, and nothing applied".into());
         }
-        if count > 0
-            && store.digest(GROUP).map(|digest| digest.1).as_ref() != Some(&self.digests[count])
-        {
+        if count > 0 && store.digest(GROUP).map(|digest| digest.1).as_ref() != Some(&self.digests[count]) {
             return Verdict::Wrong(format!("DET-1: the digest after {count} entries"));
         }
         match self.read(store, None) {

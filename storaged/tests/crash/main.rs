@@ -17,11 +17,7 @@ use std::ops::RangeInclusive;
 /// A temporary directory, in memory if the system has one there.
 fn scratch() -> tempfile::TempDir {
     let memory = std::path::Path::new("/dev/shm");
-    let place = if memory.is_dir() {
-        memory.to_owned()
-    } else {
-        std::env::temp_dir()
-    };
+    let place = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
     tempfile::TempDir::new_in(place).expect("a directory")
 }
 
@@ -29,10 +25,7 @@ fn scratch() -> tempfile::TempDir {
 fn seeds(default: u64) -> RangeInclusive<u64> {
     let number = |name: &str| {
         let text = std::env::var(name).ok()?;
-        Some(
-            text.parse::<u64>()
-                .unwrap_or_else(|_| panic!("{name} is a number")),
-        )
+        Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} is a number")))
     };
     match number("CRASH_SEED") {
         Some(seed) => seed..=seed,

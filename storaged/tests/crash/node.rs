@@ -158,10 +158,7 @@ impl Node {
     fn image(&mut self, at: usize) -> Files {
         let files = self.history.at(at);
         let image = files.crash(&mut self.dice);
-        let differs = files
-            .paths()
-            .iter()
-            .any(|(_, id)| files.content(*id) != image.content(*id));
+        let differs = files.paths().iter().any(|(_, id)| files.content(*id) != image.content(*id));
         self.tally.images += 1;
         self.tally.lost += u64::from(differs || files.paths() != image.paths());
         image
@@ -175,10 +172,7 @@ impl Node {
                 self.note(format!("open: {error}"));
                 return;
             }
-            Err(error) => panic!(
-                "{}",
-                self.report(&format!("SM-2: a crash alone is no damage: {error}"))
-            ),
+            Err(error) => panic!("{}", self.report(&format!("SM-2: a crash alone is no damage: {error}"))),
         };
         let count = self.check(&store, self.history.ops.len());
         self.note(format!("open at {count}"));
@@ -269,16 +263,11 @@ impl Node {
         if count < least || count > most {
             panic!(
                 "{}",
-                self.report(&format!(
-                    "DUR-2: {count} entries are applied, {least} were durable, {most} begun"
-                ))
+                self.report(&format!("DUR-2: {count} entries are applied, {least} were durable, {most} begun"))
             );
         }
         if !self.ends.contains(&count) {
-            panic!(
-                "{}",
-                self.report(&format!("SM-1: {count} is the middle of a batch"))
-            );
+            panic!("{}", self.report(&format!("SM-1: {count} is the middle of a batch")));
         }
         match self.leader.compare(store, &mut self.dice) {
             Verdict::Correct => count,
@@ -292,28 +281,15 @@ impl Node {
         image.make(dir.path());
         let store = match open(self.leader.options(dir.path())) {
             Ok(store) => store,
-            Err(error) => panic!(
-                "{}",
-                self.report(&format!("SM-2: image after {at} changes: {error}"))
-            ),
+            Err(error) => panic!("{}", self.report(&format!("SM-2: image after {at} changes: {error}"))),
         };
         self.note(format!("image after {at} changes"));
         let count = self.check(&store, at);
-        store
-            .apply(GROUP, &self.leader.log[count..], u64::MAX)
-            .expect("the log is there");
-        store
-            .flush(GROUP)
-            .and_then(|_| store.maintain())
-            .expect("a disk without faults");
+        store.apply(GROUP, &self.leader.log[count..], u64::MAX).expect("the log is there");
+        store.flush(GROUP).and_then(|_| store.maintain()).expect("a disk without faults");
         match self.leader.compare(&store, &mut self.dice) {
             Verdict::Correct => {}
-            other => panic!(
-                "{}",
-                self.report(&format!(
-                    "image after {at} changes, with the log: {other:?}"
-                ))
-            ),
+            other => panic!("{}", self.report(&format!("image after {at} changes, with the log: {other:?}"))),
         }
         assert_eq!(Leader::count(&store), self.leader.log.len());
         self.journal.pop();

@@ -33,10 +33,7 @@ impl History {
 
     /// An image that a crash has left.
     pub fn over(base: Files) -> History {
-        History {
-            base,
-            ops: Vec::new(),
-        }
+        History { base, ops: Vec::new() }
     }
 
     /// The files after so many changes.
@@ -144,10 +141,8 @@ impl Recorder {
             dir = self.fds.get(&at)?.id;
             path
         };
-        let mut parts: Vec<String> = below
-            .components()
-            .map(|part| part.as_os_str().to_string_lossy().into_owned())
-            .collect();
+        let mut parts: Vec<String> =
+            below.components().map(|part| part.as_os_str().to_string_lossy().into_owned()).collect();
         let Some(name) = parts.pop() else {
             return Some((ROOT, None));
         };
@@ -288,11 +283,7 @@ impl Recorder {
                 // A part is written, and the call for the rest fails.
                 self.half = true;
                 let calls = self.trouble.map_or(0, |left| left.calls) + 1;
-                self.trouble = Some(Trouble {
-                    after: 0,
-                    calls,
-                    errno: libc::ENOSPC,
-                });
+                self.trouble = Some(Trouble { after: 0, calls, errno: libc::ENOSPC });
                 Ok(len / 2)
             }
             other => {
@@ -344,9 +335,7 @@ impl Recorder {
         let watched = match call {
             Call::Rename(from, _) => self.find(AT_FDCWD, from).is_some(),
             Call::Remove(..) => false,
-            Call::MakeDir(path) => {
-                self.place(AT_FDCWD, path).is_some() && self.find(AT_FDCWD, path).is_none()
-            }
+            Call::MakeDir(path) => self.place(AT_FDCWD, path).is_some() && self.find(AT_FDCWD, path).is_none(),
         };
         if watched { self.trouble() } else { Ok(()) }
     }

@@ -37,29 +37,18 @@ impl Node {
         std::fs::write(&whole, bytes).expect("a file");
         let effect = catch_unwind(AssertUnwindSafe(|| self.with_rot(&dir))).unwrap_or_else(|_| {
             // lsm-tree asserts some of what it reads, in builds with debug assertions only.
-            if cfg!(debug_assertions) {
-                Effect::None
-            } else {
-                Effect::Wrong("a panic".into())
-            }
+            if cfg!(debug_assertions) { Effect::None } else { Effect::Wrong("a panic".into()) }
         });
         match effect {
-            Effect::Error(text) if text.contains("tree-") || text.contains("manifest") => {
-                self.tally.reported += 1
-            }
+            Effect::Error(text) if text.contains("tree-") || text.contains("manifest") => self.tally.reported += 1,
             Effect::Error(text) => panic!(
                 "{}",
-                self.report(&format!(
-                    "bit {bit} of {path} after {at} changes: an error without a file: {text}"
-                ))
+                self.report(&format!("bit {bit} of {path} after {at} changes: an error without a file: {text}"))
             ),
             Effect::None => self.tally.harmless += 1,
-            Effect::Wrong(what) => panic!(
-                "{}",
-                self.report(&format!(
-                    "bit {bit} of {path} ({len} bytes) after {at} changes: {what}"
-                ))
-            ),
+            Effect::Wrong(what) => {
+                panic!("{}", self.report(&format!("bit {bit} of {path} ({len} bytes) after {at} changes: {what}")))
+            }
         }
     }
 

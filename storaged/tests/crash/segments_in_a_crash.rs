@@ -118,9 +118,8 @@ fn a_write_is_there_when_it_has_ended() {
 fn a_key_that_was_returned_is_durable() {
     let dir = crate::scratch();
     let recorder = Recorder::new(dir.path(), History::new());
-    let (recorder, key) = calls::record(recorder, || {
-        StdDisk::open(&log_dir(dir.path())).and_then(|mut disk| disk.key())
-    });
+    let (recorder, key) =
+        calls::record(recorder, || StdDisk::open(&log_dir(dir.path())).and_then(|mut disk| disk.key()));
     let (key, history) = (key.unwrap(), recorder.done());
     let mut dice = Dice::new(6);
     for at in 0..=history.ops.len() {
@@ -139,20 +138,12 @@ struct Voter {
 }
 
 fn id(position: u64) -> OperationId {
-    OperationId {
-        generation: RandomId(1),
-        position,
-    }
+    OperationId { generation: RandomId(1), position }
 }
 
 impl Voter {
     fn open(disk: &mut StdDisk) -> Result<Voter, LogError> {
-        let options = LogOptions {
-            segment_bytes: SEGMENT,
-            cache_bytes_max: 0,
-            writer: 1,
-            acknowledged: 0,
-        };
+        let options = LogOptions { segment_bytes: SEGMENT, cache_bytes_max: 0, writer: 1, acknowledged: 0 };
         let log = Log::open(disk, options, &|| {})?;
         let position = log.index.last.map_or(0, |last| last.position);
         Ok(Voter { log, position })
@@ -162,17 +153,9 @@ impl Voter {
     fn vote(&mut self, disk: &mut StdDisk) -> std::io::Result<()> {
         let group = FIRST_DATA_GROUP;
         let change = if self.position == 0 {
-            Change::Create {
-                group,
-                replica: ReplicaId(1),
-                range: KeyRange::whole(),
-            }
+            Change::Create { group, replica: ReplicaId(1), range: KeyRange::whole() }
         } else {
-            let vote = Vote {
-                term: self.position,
-                voted_for: None,
-                committed: false,
-            };
+            let vote = Vote { term: self.position, voted_for: None, committed: false };
             Change::Vote { group, vote }
         };
         let bytes = encode(&change).len() + RECORD_EXTRA_BYTES;
@@ -191,10 +174,7 @@ impl Voter {
             self.log.written(write.lsn);
         }
         let id = id(self.position + 1);
-        let write = self
-            .log
-            .take(vec![Record::Operation { id, change }])
-            .unwrap();
+        let write = self.log.take(vec![Record::Operation { id, change }]).unwrap();
         self.position += 1;
         disk.write(write.location.segment, write.location.offset, &write.bytes)?;
         self.log.written(write.lsn);
@@ -214,11 +194,7 @@ fn a_log_in_real_files_keeps_what_was_acknowledged() {
             let mut acknowledged = vec![(0, least)];
             let mut disk = StdDisk::open(&log_dir(dir.path())).unwrap();
             let mut voter = Voter::open(&mut disk).unwrap();
-            assert!(
-                voter.position >= least,
-                "DUR-2: {} of {least}",
-                voter.position
-            );
+            assert!(voter.position >= least, "DUR-2: {} of {least}", voter.position);
             for _ in 0..dice.roll(30) {
                 voter.vote(&mut disk).unwrap();
                 let at = calls::with(|recorder| recorder.history.ops.len()).unwrap();
@@ -229,12 +205,7 @@ fn a_log_in_real_files_keeps_what_was_acknowledged() {
         history = recorder.done();
         let span = (history.ops.len() - before) as u64;
         let at = before + usize::try_from(dice.roll(span + 1)).unwrap();
-        least = acknowledged
-            .iter()
-            .filter(|(when, _)| *when <= at)
-            .map(|(_, at)| *at)
-            .max()
-            .unwrap();
+        least = acknowledged.iter().filter(|(when, _)| *when <= at).map(|(_, at)| *at).max().unwrap();
         if dice.roll(3) == 0 {
             history.ops.truncate(at);
         } else {
@@ -296,26 +267,15 @@ fn a_full_disk_refuses_what_would_need_a_segment_and_loses_nothing() {
         // The disk is full at the first byte of the new file, or in the middle.
         for after in [0, 1, 2, 0, 1] {
             calls::with(|recorder| {
-                recorder.trouble = Some(Trouble {
-                    after,
-                    calls: 1,
-                    errno: libc::ENOSPC,
-                });
+                recorder.trouble = Some(Trouble { after, calls: 1, errno: libc::ENOSPC });
             });
             let refused = voter.vote(&mut disk).unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::StorageFull);
             calls::with(|recorder| recorder.trouble = None);
-            assert_eq!(
-                (voter.position, numbers(&disk)),
-                (position, segments.clone())
-            );
+            assert_eq!((voter.position, numbers(&disk)), (position, segments.clone()));
             let files = std::fs::read_dir(log_dir(root)).unwrap().flatten();
             let half = files.filter(|file| file.file_name().to_string_lossy().starts_with("new-"));
-            assert_eq!(
-                half.count(),
-                0,
-                "a half file holds the room that is missing"
-            );
+            assert_eq!(half.count(), 0, "a half file holds the room that is missing");
         }
         // A restart does not help, and does no harm. With room the log goes on.
         drop(voter);
@@ -328,10 +288,7 @@ fn a_full_disk_refuses_what_would_need_a_segment_and_loses_nothing() {
             });
         });
         let refused = Voter::open(&mut disk).map(|voter| voter.position);
-        assert!(
-            matches!(&refused, Err(LogError::Io(error)) if error.kind() == ErrorKind::StorageFull),
-            "{refused:?}"
-        );
+        assert!(matches!(&refused, Err(LogError::Io(error)) if error.kind() == ErrorKind::StorageFull), "{refused:?}");
         calls::with(|recorder| recorder.trouble = None);
         let mut voter = Voter::open(&mut disk).unwrap();
         assert_eq!(voter.position, position, "DUR-2");

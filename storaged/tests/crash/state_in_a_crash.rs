@@ -19,12 +19,7 @@ fn run(seed: u64, skips: Option<Skips>) -> Tally {
 /// The message of a panic.
 fn message(payload: &(dyn std::any::Any + Send)) -> String {
     let text = payload.downcast_ref::<String>().cloned();
-    text.or_else(|| {
-        payload
-            .downcast_ref::<&str>()
-            .map(|text| (*text).to_owned())
-    })
-    .unwrap_or_default()
+    text.or_else(|| payload.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default()
 }
 
 #[test]
@@ -50,10 +45,7 @@ fn the_log_brings_every_state_back() {
     eprintln!("{all:?}");
     if seeds(SEEDS).count() as u64 >= SEEDS {
         assert!(all.lost > all.images / 3, "the crashes hit little: {all:?}");
-        assert!(
-            all.installed > 20 && all.failed > 20 && all.reported > 20,
-            "{all:?}"
-        );
+        assert!(all.installed > 20 && all.failed > 20 && all.reported > 20, "{all:?}");
     }
 }
 
@@ -62,10 +54,7 @@ fn must_find(what: &str, skips: Skips) {
         let ran = catch_unwind(AssertUnwindSafe(|| run(seed, Some(skips))));
         if let Err(payload) = ran {
             let message = message(&*payload);
-            eprintln!(
-                "no sync of {what}: found by seed {seed}: {}",
-                message.lines().next().unwrap_or("")
-            );
+            eprintln!("no sync of {what}: found by seed {seed}: {}", message.lines().next().unwrap_or(""));
             return;
         }
     }
@@ -94,27 +83,17 @@ fn a_directory_of_tables_that_is_not_synced_is_found() {
 
 #[test]
 fn a_file_list_that_is_not_synced_is_found() {
-    must_find("file lists", |path| {
-        path.rsplit('/')
-            .next()
-            .is_some_and(|name| name.starts_with('v'))
-    });
+    must_find("file lists", |path| path.rsplit('/').next().is_some_and(|name| name.starts_with('v')));
 }
 
 #[test]
 fn a_current_that_is_not_synced_is_found() {
-    must_find("current", |path| {
-        path.ends_with("/current") || path.contains("/.tmp")
-    });
+    must_find("current", |path| path.ends_with("/current") || path.contains("/.tmp"));
 }
 
 #[test]
 fn a_tree_directory_that_is_not_synced_is_found() {
-    must_find("trees' directories", |path| {
-        path.rsplit('/')
-            .next()
-            .is_some_and(|name| name.starts_with("tree-"))
-    });
+    must_find("trees' directories", |path| path.rsplit('/').next().is_some_and(|name| name.starts_with("tree-")));
 }
 
 #[test]

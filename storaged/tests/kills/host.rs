@@ -3,9 +3,7 @@
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
-use mareedb_ipc::wire::storage::{
-    FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage,
-};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::{Bell, BoardReader, Cell, Extras, Gauge, Lane, Receiver, Role, Sender, Waiter};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
@@ -112,22 +110,13 @@ impl Host {
         let mut child = self.child.take().unwrap();
         child.kill().unwrap();
         let status = child.wait().unwrap();
-        assert_eq!(
-            status.signal(),
-            Some(9),
-            "storaged ended by itself: {status}, {}",
-            self.exit_reason()
-        );
+        assert_eq!(status.signal(), Some(9), "storaged ended by itself: {status}, {}", self.exit_reason());
     }
 
     /// SIGTERM, and waits for the end.
     pub fn stop(&mut self) -> ExitStatus {
         let child = self.child.as_mut().unwrap();
-        kill(
-            Pid::from_raw(child.id().try_into().unwrap()),
-            Signal::SIGTERM,
-        )
-        .unwrap();
+        kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
         self.ended()
     }
 
@@ -158,22 +147,16 @@ impl Host {
                 FromStorage::ChainNews => {}
                 FromStorage::Up { .. } => {
                     self.up = true;
-                    let again: Vec<(u64, StorageRequest)> = self
-                        .open
-                        .iter()
-                        .map(|(n, body)| (*n, body.clone()))
-                        .collect();
+                    let again: Vec<(u64, StorageRequest)> =
+                        self.open.iter().map(|(n, body)| (*n, body.clone())).collect();
                     for (request, body) in again {
                         self.send(&ToStorage::Request { request, body });
                     }
                     self.sender.publish();
                 }
-                FromStorage::Recovered {
-                    attachment,
-                    replicas,
-                    records,
-                    ..
-                } => self.recovered = Some((attachment, Recovered { replicas, records })),
+                FromStorage::Recovered { attachment, replicas, records, .. } => {
+                    self.recovered = Some((attachment, Recovered { replicas, records }))
+                }
                 FromStorage::Answer { request, body } => {
                     if let Some(asked) = self.open.remove(&request) {
                         self.answers.push((request, asked, body));
@@ -280,10 +263,7 @@ impl Host {
         }
         let attachment = self.next_attachment;
         self.next_attachment += 1;
-        self.send(&ToStorage::Hello {
-            attachment,
-            number: 0,
-        });
+        self.send(&ToStorage::Hello { attachment, number: 0 });
         self.publish();
         loop {
             match self.recovered.take() {

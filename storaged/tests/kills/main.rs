@@ -32,39 +32,15 @@ fn main() {
         return;
     }
     let tests: [(&str, fn()); 9] = [
-        (
-            "nothing_is_lost_in_kills_under_load",
-            nothing_is_lost_in_kills_under_load,
-        ),
-        (
-            "a_graceful_stop_ends_in_order",
-            a_graceful_stop_ends_in_order,
-        ),
-        (
-            "damage_is_reported_with_file_and_offset",
-            damage_is_reported_with_file_and_offset,
-        ),
+        ("nothing_is_lost_in_kills_under_load", nothing_is_lost_in_kills_under_load),
+        ("a_graceful_stop_ends_in_order", a_graceful_stop_ends_in_order),
+        ("damage_is_reported_with_file_and_offset", damage_is_reported_with_file_and_offset),
         ("a_missing_end_is_noticed", a_missing_end_is_noticed),
-        (
-            "a_commit_position_costs_no_write_of_its_own",
-            a_commit_position_costs_no_write_of_its_own,
-        ),
-        (
-            "a_purge_beyond_what_is_persisted_is_refused",
-            a_purge_beyond_what_is_persisted_is_refused,
-        ),
-        (
-            "an_installed_snapshot_empties_the_log",
-            an_installed_snapshot_empties_the_log,
-        ),
-        (
-            "a_dropped_replica_leaves_nothing_behind",
-            a_dropped_replica_leaves_nothing_behind,
-        ),
-        (
-            "a_full_disk_stalls_the_log_and_nothing_else",
-            a_full_disk_stalls_the_log_and_nothing_else,
-        ),
+        ("a_commit_position_costs_no_write_of_its_own", a_commit_position_costs_no_write_of_its_own),
+        ("a_purge_beyond_what_is_persisted_is_refused", a_purge_beyond_what_is_persisted_is_refused),
+        ("an_installed_snapshot_empties_the_log", an_installed_snapshot_empties_the_log),
+        ("a_dropped_replica_leaves_nothing_behind", a_dropped_replica_leaves_nothing_behind),
+        ("a_full_disk_stalls_the_log_and_nothing_else", a_full_disk_stalls_the_log_and_nothing_else),
     ];
     for (name, test) in tests {
         if filter.is_none_or(|filter| name.contains(filter.as_str())) {
@@ -177,22 +153,11 @@ fn a_dropped_replica_leaves_nothing_behind() {
     for number in 1..=30 {
         let replica = ReplicaId(number);
         let range = KeyRange::whole();
-        host.send(&ToStorage::CreateReplica {
-            group,
-            replica,
-            range,
-        });
-        let at = |index| LogPosition {
-            term: number,
-            index,
-        };
+        host.send(&ToStorage::CreateReplica { group, replica, range });
+        let at = |index| LogPosition { term: number, index };
         let entries = (0..9).map(|index| entry(at(index))).collect();
         host.send(&ToStorage::Append { group, entries });
-        host.ask(StorageRequest::Apply {
-            group,
-            results_from: u64::MAX,
-            upto: at(8),
-        });
+        host.ask(StorageRequest::Apply { group, results_from: u64::MAX, upto: at(8) });
         if dice.roll(2) == 0 {
             host.ask(StorageRequest::BuildSnapshot { group });
         }
@@ -227,16 +192,8 @@ fn a_graceful_stop_ends_in_order() {
     }
     host.publish();
     let status = host.stop();
-    assert_eq!(
-        status.code(),
-        Some(i32::from(ExitCode::Done.code())),
-        "{}",
-        host.exit_reason()
-    );
-    assert!(
-        host.board.get(Gauge::FsyncUsP99) > 0,
-        "no latency was shown"
-    );
+    assert_eq!(status.code(), Some(i32::from(ExitCode::Done.code())), "{}", host.exit_reason());
+    assert!(host.board.get(Gauge::FsyncUsP99) > 0, "no latency was shown");
     host.start();
     let found = host.hello();
     model.check(&found);
@@ -252,19 +209,11 @@ fn last_batches(host: &Host) -> (std::path::PathBuf, usize, usize) {
         let segment: u64 = name.parse().unwrap();
         let starts: Vec<usize> = (0..bytes.len())
             .step_by(4096)
-            .filter(|at| {
-                bytes[*at..].starts_with(b"MAREEUNT")
-                    && bytes[at + 8..at + 16] == segment.to_le_bytes()
-            })
+            .filter(|at| bytes[*at..].starts_with(b"MAREEUNT") && bytes[at + 8..at + 16] == segment.to_le_bytes())
             .collect();
         starts
     };
-    let path = host
-        .segments()
-        .into_iter()
-        .rev()
-        .find(|path| written(path).len() > 2)
-        .unwrap();
+    let path = host.segments().into_iter().rev().find(|path| written(path).len() > 2).unwrap();
     let starts = written(&path);
     (path, starts[starts.len() - 2], starts[starts.len() - 1])
 }
@@ -273,11 +222,7 @@ fn assert_damaged(host: &mut Host, file: &std::path::Path) {
     host.start();
     let status = host.ended();
     let exit_reason = host.exit_reason();
-    assert_eq!(
-        status.code(),
-        Some(i32::from(ExitCode::LogDamaged.code())),
-        "{exit_reason}"
-    );
+    assert_eq!(status.code(), Some(i32::from(ExitCode::LogDamaged.code())), "{exit_reason}");
     let segment = file.to_str().unwrap().rsplit('-').next().unwrap();
     let segment = format!("segment {}, offset ", segment.trim_start_matches('0'));
     assert!(exit_reason.contains(&segment), "{exit_reason}");
@@ -288,11 +233,7 @@ fn damage_is_reported_with_file_and_offset() {
     let (mut host, _) = loaded(2);
     assert!(host.stop().success());
     let (path, at, _) = last_batches(&host);
-    let file = std::fs::File::options()
-        .read(true)
-        .write(true)
-        .open(&path)
-        .unwrap();
+    let file = std::fs::File::options().read(true).write(true).open(&path).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at as u64 + 30).unwrap();
     file.write_all_at(&[byte[0] ^ 4], at as u64 + 30).unwrap();
@@ -318,11 +259,7 @@ fn a_missing_end_is_noticed() {
     let ends: Vec<LogEnd> = host.board.read(Cell::LogEnds).unwrap();
     assert!(ends[0].batch > 0);
     let (path, _, last) = last_batches(&host);
-    let file = std::fs::File::options()
-        .read(true)
-        .write(true)
-        .open(&path)
-        .unwrap();
+    let file = std::fs::File::options().read(true).write(true).open(&path).unwrap();
     let mut block = vec![0; 4096];
     file.read_exact_at(&mut block, last as u64).unwrap();
     file.write_all_at(&[0; 4096], last as u64).unwrap();
@@ -356,10 +293,7 @@ fn a_commit_position_costs_no_write_of_its_own() {
     // After 200 ms without a batch they are written, too.
     let idle = u64::try_from(began.elapsed().as_millis()).unwrap() / 200;
     let writes = host.board.get(Gauge::Flushes) - before;
-    assert!(
-        writes <= 2 * idle + 2,
-        "{writes} writes, the log was idle {idle} times at most"
-    );
+    assert!(writes <= 2 * idle + 2, "{writes} writes, the log was idle {idle} times at most");
     assert_eq!(committed(&mut host), Some(last), "it is sent at once");
     // With the next operation it is durable.
     while !model.append(&mut host, group) {
@@ -372,10 +306,7 @@ fn a_commit_position_costs_no_write_of_its_own() {
     // Also once the log is idle, when a mark is written, too.
     let upto = model.groups[&group].last;
     let before = host.board.get(Gauge::Flushes);
-    host.send(&ToStorage::SaveCommitted {
-        group,
-        committed: upto,
-    });
+    host.send(&ToStorage::SaveCommitted { group, committed: upto });
     host.settle();
     while host.board.get(Gauge::Flushes) < before + 2 {
         host.pump(true);
@@ -388,36 +319,21 @@ fn a_commit_position_costs_no_write_of_its_own() {
 fn a_purge_beyond_what_is_persisted_is_refused() {
     let (mut host, model) = loaded(4);
     let upto = model.groups[&FIRST_DATA_GROUP].last.unwrap();
-    let upto = LogPosition {
-        index: upto.index + 1,
-        ..upto
-    };
-    host.send(&ToStorage::Purge {
-        group: FIRST_DATA_GROUP,
-        upto,
-    });
+    let upto = LogPosition { index: upto.index + 1, ..upto };
+    host.send(&ToStorage::Purge { group: FIRST_DATA_GROUP, upto });
     host.publish();
     let status = host.ended();
     assert_eq!(status.code(), Some(i32::from(ExitCode::Internal.code())));
-    assert!(
-        host.exit_reason().contains("STO-PURGE"),
-        "{}",
-        host.exit_reason()
-    );
+    assert!(host.exit_reason().contains("STO-PURGE"), "{}", host.exit_reason());
 }
 
 fn an_installed_snapshot_empties_the_log() {
     let (mut from, source) = loaded(5);
     let group = FIRST_DATA_GROUP;
     let upto = source.groups[&group].last.unwrap();
-    let apply = StorageRequest::Apply {
-        group,
-        results_from: u64::MAX,
-        upto,
-    };
+    let apply = StorageRequest::Apply { group, results_from: u64::MAX, upto };
     assert!(matches!(from.ask(apply), StorageAnswer::Applied { .. }));
-    let StorageAnswer::Opened { snapshot, meta } = from.ask(StorageRequest::OpenSnapshot { group })
-    else {
+    let StorageAnswer::Opened { snapshot, meta } = from.ask(StorageRequest::OpenSnapshot { group }) else {
         panic!("no snapshot");
     };
     assert_eq!(meta.last_applied, Some(upto));
@@ -434,41 +350,25 @@ fn an_installed_snapshot_empties_the_log() {
     assert_eq!(begun, StorageAnswer::Done);
     let mut cursor = bytes::Bytes::new();
     for number in 0.. {
-        let read = StorageRequest::ReadSnapshot {
-            snapshot,
-            cursor,
-            max_bytes: 64 << 10,
-        };
+        let read = StorageRequest::ReadSnapshot { snapshot, cursor, max_bytes: 64 << 10 };
         let StorageAnswer::Chunk(chunk) = from.ask(read) else {
             panic!("no chunk");
         };
         let next = chunk.next.clone();
-        let put = StorageRequest::InstallChunk {
-            install,
-            number,
-            chunk,
-        };
+        let put = StorageRequest::InstallChunk { install, number, chunk };
         assert_eq!(to.ask(put), StorageAnswer::Done);
         match next {
             Some(next) => cursor = next,
             None => break,
         }
     }
-    let done = to.ask(StorageRequest::FinishInstall {
-        group,
-        install,
-        meta: meta.clone(),
-    });
+    let done = to.ask(StorageRequest::FinishInstall { group, install, meta: meta.clone() });
     assert_eq!(done, StorageAnswer::Snapshot(meta.clone()));
     // It was answered: so it is durable, in the state and in the log.
     to.kill();
     to.start();
     let found = to.hello();
-    let state = found
-        .replicas
-        .iter()
-        .find(|state| state.group == group)
-        .unwrap();
+    let state = found.replicas.iter().find(|state| state.group == group).unwrap();
     assert_eq!(state.persisted, meta);
     assert_eq!((state.purged, state.last), (Some(upto), Some(upto)));
     // Appends continue after the snapshot.

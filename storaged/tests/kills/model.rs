@@ -25,10 +25,7 @@ impl Dice {
 pub fn entry(position: LogPosition) -> LogEntry {
     let seed = position.index.wrapping_mul(31).wrapping_add(position.term);
     let len = usize::try_from(seed * seed % 5000).unwrap();
-    LogEntry {
-        position,
-        body: EntryBody::Membership(Bytes::from(vec![seed.to_le_bytes()[0]; len])),
-    }
+    LogEntry { position, body: EntryBody::Membership(Bytes::from(vec![seed.to_le_bytes()[0]; len])) }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,11 +72,7 @@ impl Model {
 
     pub fn create(&mut self, host: &mut Host) {
         for group in GROUPS {
-            host.send(&ToStorage::CreateReplica {
-                group,
-                replica: ReplicaId(7),
-                range: KeyRange::whole(),
-            });
+            host.send(&ToStorage::CreateReplica { group, replica: ReplicaId(7), range: KeyRange::whole() });
             self.groups.insert(group, Group::default());
         }
         host.publish();
@@ -89,16 +82,9 @@ impl Model {
     pub fn append(&mut self, host: &mut Host, group: GroupId) -> bool {
         let count = 1 + self.dice.roll(8);
         let from = self.groups[&group].last.map_or(0, |last| last.index + 1);
-        let positions: Vec<LogPosition> = (from..from + count)
-            .map(|index| LogPosition {
-                term: self.term,
-                index,
-            })
-            .collect();
-        let message = ToStorage::Append {
-            group,
-            entries: positions.iter().copied().map(entry).collect(),
-        };
+        let positions: Vec<LogPosition> =
+            (from..from + count).map(|index| LogPosition { term: self.term, index }).collect();
+        let message = ToStorage::Append { group, entries: positions.iter().copied().map(entry).collect() };
         if !host.try_send(&message) {
             return false;
         }
@@ -121,10 +107,7 @@ impl Model {
             2 => {
                 let name = format!("record-{}", self.dice.roll(3));
                 let value = Bytes::from(self.dice.roll(u64::MAX).to_le_bytes().to_vec());
-                let record = NodeRecord {
-                    name: name.clone(),
-                    value: value.clone(),
-                };
+                let record = NodeRecord { name: name.clone(), value: value.clone() };
                 let sent = host.try_send(&ToStorage::SaveNodeRecord { record });
                 if sent {
                     self.records.insert(name, value);
@@ -146,11 +129,7 @@ impl Model {
 
     fn vote(&mut self, host: &mut Host, group: GroupId) -> bool {
         self.term += 1;
-        let vote = Vote {
-            term: self.term,
-            voted_for: Some(ReplicaId(7)),
-            committed: false,
-        };
+        let vote = Vote { term: self.term, voted_for: Some(ReplicaId(7)), committed: false };
         let sent = host.try_send(&ToStorage::SaveVote { group, vote });
         if sent {
             self.groups.get_mut(&group).unwrap().vote = Some(vote);
@@ -189,11 +168,7 @@ impl Model {
         }
         let state = self.groups.get_mut(&group).unwrap();
         state.committed = committed;
-        let sent = host.try_ask(StorageRequest::Apply {
-            group,
-            results_from: u64::MAX,
-            upto,
-        });
+        let sent = host.try_ask(StorageRequest::Apply { group, results_from: u64::MAX, upto });
         if sent {
             state.applying = committed;
         }
@@ -207,10 +182,7 @@ impl Model {
         let Some(upto) = state.persisted else {
             return true;
         };
-        if state
-            .purged
-            .is_some_and(|purged| purged.index >= upto.index)
-        {
+        if state.purged.is_some_and(|purged| purged.index >= upto.index) {
             return true;
         }
         let sent = host.try_send(&ToStorage::Purge { group, upto });
@@ -252,16 +224,10 @@ impl Model {
             // LOG-9: it may be an earlier one.
             assert!(state.committed <= expected.committed, "{group}");
             assert!(state.applied.last_applied <= expected.applying, "{group}");
-            assert!(
-                state.persisted.last_applied >= expected.persisted,
-                "{group}"
-            );
+            assert!(state.persisted.last_applied >= expected.persisted, "{group}");
         }
-        let records: BTreeMap<String, Bytes> = found
-            .records
-            .iter()
-            .map(|record| (record.name.clone(), record.value.clone()))
-            .collect();
+        let records: BTreeMap<String, Bytes> =
+            found.records.iter().map(|record| (record.name.clone(), record.value.clone())).collect();
         assert_eq!(records, self.records);
     }
 
@@ -272,21 +238,13 @@ impl Model {
             let to = state.last.map_or(0, |last| last.index + 1);
             while from < to {
                 // Answers of the load may come in between.
-                let answer = host.ask(StorageRequest::ReadLog {
-                    group: *group,
-                    from,
-                    to,
-                    max_bytes: 100 << 10,
-                });
+                let answer = host.ask(StorageRequest::ReadLog { group: *group, from, to, max_bytes: 100 << 10 });
                 let StorageAnswer::Log { entries } = answer else {
                     panic!("{group}: entry {from}: {answer:?}");
                 };
                 assert!(!entries.is_empty(), "{group}: entry {from} is gone");
                 for found in entries {
-                    let position = LogPosition {
-                        term: state.terms[&from],
-                        index: from,
-                    };
+                    let position = LogPosition { term: state.terms[&from], index: from };
                     assert_eq!(found, entry(position), "{group}");
                     from += 1;
                 }

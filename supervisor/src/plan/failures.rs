@@ -2,8 +2,7 @@
 //! end of the node.
 
 use super::{
-    Action, ExitCause, KillReason, Millis, Phase, Policy, Renewal, START_ORDER, State, index_of,
-    kill, shutdown,
+    Action, ExitCause, KillReason, Millis, Phase, Policy, Renewal, START_ORDER, State, index_of, kill, shutdown,
 };
 use mareedb_ipc::{ExitCode, Role};
 
@@ -18,13 +17,7 @@ pub(super) fn start_failed(state: &mut State, role: Role, now: Millis) {
 }
 
 /// The daemon's process has ended and was reaped.
-pub(super) fn exited(
-    state: &mut State,
-    role: Role,
-    cause: ExitCause,
-    now: Millis,
-    actions: &mut Vec<Action>,
-) {
+pub(super) fn exited(state: &mut State, role: Role, cause: ExitCause, now: Millis, actions: &mut Vec<Action>) {
     state.daemon(role).failed_starts = 0;
     if cause == ExitCause::NeedsOperator(ExitCode::DiskFault) {
         // Also of a process that was being stopped or killed, and whatever the node is shutting down for (STO-FAULT).
@@ -52,10 +45,7 @@ fn died(state: &mut State, role: Role, cause: ExitCause, now: Millis, actions: &
         ExitCause::NeedsOperator(code) => {
             let daemon = state.daemon(role);
             let repeated = daemon.needs_operator.replace(code) == Some(code);
-            let damage = matches!(
-                code,
-                ExitCode::LogDamaged | ExitCode::StateDamaged | ExitCode::NewerData
-            );
+            let damage = matches!(code, ExitCode::LogDamaged | ExitCode::StateDamaged | ExitCode::NewerData);
             if repeated || damage && std::mem::replace(&mut daemon.reported_damage, true) {
                 state.daemon(role).phase = Phase::Down { due: now };
                 shutdown::begin(state, code, now);
@@ -80,13 +70,7 @@ fn died(state: &mut State, role: Role, cause: ExitCause, now: Millis, actions: &
 }
 
 /// The daemon had no heartbeat for `for_ms` and is taken for hung.
-pub(super) fn went_silent(
-    state: &mut State,
-    role: Role,
-    for_ms: Millis,
-    now: Millis,
-    actions: &mut Vec<Action>,
-) {
+pub(super) fn went_silent(state: &mut State, role: Role, for_ms: Millis, now: Millis, actions: &mut Vec<Action>) {
     if !matches!(state.daemon(role).phase, Phase::Up { .. }) {
         return;
     }
@@ -126,28 +110,20 @@ pub(super) fn reset_if_stable(state: &mut State, role: Role, until: Millis) -> b
 }
 
 /// Counts a death against a daemon, which served until `until`, and escalates when its budget is used up.
-fn count_death(
-    state: &mut State,
-    role: Role,
-    until: Millis,
-    now: Millis,
-    actions: &mut Vec<Action>,
-) {
+fn count_death(state: &mut State, role: Role, until: Millis, now: Millis, actions: &mut Vec<Action>) {
     let long = reset_if_stable(state, role, until);
     let policy = state.policy.clone();
     let daemon = state.daemon(role);
     daemon.short_runs += usize::from(!long);
-    daemon
-        .deaths
-        .retain(|at| now.saturating_sub(*at) < policy.window_ms);
+    daemon.deaths.retain(|at| now.saturating_sub(*at) < policy.window_ms);
     daemon.deaths.push(now);
     if daemon.deaths.len().max(daemon.short_runs) < policy.budget {
         return;
     }
     let stable_since_escalation = daemon.stable_since_escalation;
-    let is_repeated = state.escalated_at.is_some_and(|at| {
-        now.saturating_sub(at) < policy.escalation_window_ms || !stable_since_escalation
-    });
+    let is_repeated = state
+        .escalated_at
+        .is_some_and(|at| now.saturating_sub(at) < policy.escalation_window_ms || !stable_since_escalation);
     if is_repeated {
         shutdown::begin(state, ExitCode::CrashLoop, now);
         return;
@@ -159,20 +135,13 @@ fn count_death(
         daemon.short_runs = 0;
         daemon.stable_since_escalation = false;
     }
-    for ends in [
-        (Role::Storage, Role::Consensus),
-        (Role::Storage, Role::Gateway),
-        (Role::Consensus, Role::Gateway),
-    ] {
+    for ends in [(Role::Storage, Role::Consensus), (Role::Storage, Role::Gateway), (Role::Consensus, Role::Gateway)] {
         schedule_renewal(state, ends, KillReason::Escalation);
     }
 }
 
 fn schedule_renewal(state: &mut State, ends: (Role, Role), why: KillReason) {
-    let known = state
-        .renewals
-        .iter_mut()
-        .find(|known| known.ends == ends || known.ends == (ends.1, ends.0));
+    let known = state.renewals.iter_mut().find(|known| known.ends == ends || known.ends == (ends.1, ends.0));
     match known {
         // An escalation is the more general reason.
         Some(known) if why == KillReason::Escalation => known.why = why,
@@ -184,20 +153,13 @@ fn schedule_renewal(state: &mut State, ends: (Role, Role), why: KillReason) {
 /// Why a running daemon has to be killed, since its links are being replaced; `None`: it may stay.
 pub(super) fn kill_reason(state: &State, role: Role) -> Option<KillReason> {
     let up = matches!(state.daemons[index_of(role)].phase, Phase::Up { .. });
-    state
-        .renewals
-        .iter()
-        .find(|renewal| up && renewal.concerns(role))
-        .map(|renewal| renewal.why)
+    state.renewals.iter().find(|renewal| up && renewal.concerns(role)).map(|renewal| renewal.why)
 }
 
 /// Pause before a restart: none before the first, then doubling.
 fn backoff(policy: &Policy, short_runs: usize) -> Millis {
     match short_runs {
         0 | 1 => 0,
-        n => policy
-            .backoff_min_ms
-            .saturating_mul(1 << (n - 2).min(32))
-            .min(policy.backoff_max_ms),
+        n => policy.backoff_min_ms.saturating_mul(1 << (n - 2).min(32)).min(policy.backoff_max_ms),
     }
 }

@@ -27,11 +27,7 @@ pub struct Heartbeats {
 impl Heartbeats {
     /// For a process that is about to start, with the counter that the previous run left.
     pub fn new(beats: u64) -> Self {
-        Heartbeats {
-            beats,
-            has_beaten: false,
-            silent_ticks: 0,
-        }
+        Heartbeats { beats, has_beaten: false, silent_ticks: 0 }
     }
 
     /// Call once a tick with the counter and whether the daemon serves. Returns whether it has been silent for too long.
@@ -43,11 +39,7 @@ impl Heartbeats {
             return false;
         }
         self.silent_ticks += 1;
-        let limit_ms = if self.has_beaten && serving {
-            limits.serving_ms
-        } else {
-            limits.starting_ms
-        };
+        let limit_ms = if self.has_beaten && serving { limits.serving_ms } else { limits.starting_ms };
         self.silent_for_ms(limits.tick_ms) >= limit_ms
     }
 

@@ -210,10 +210,7 @@ pub struct State {
 /// # Panics
 /// For the supervisor, which is no daemon.
 pub fn index_of(role: Role) -> usize {
-    START_ORDER
-        .iter()
-        .position(|daemon| *daemon == role)
-        .expect("a daemon's role")
+    START_ORDER.iter().position(|daemon| *daemon == role).expect("a daemon's role")
 }
 
 impl State {
@@ -247,9 +244,7 @@ impl State {
                     (!self.awaits_renewal(START_ORDER[index])).then_some(due)
                 }
                 Phase::Stopping { deadline } => Some(deadline),
-                Phase::Killed { since } if self.shutdown.is_some() => {
-                    Some(since + shutdown::UNKILLABLE_MS)
-                }
+                Phase::Killed { since } if self.shutdown.is_some() => Some(since + shutdown::UNKILLABLE_MS),
                 _ => None,
             })
             .chain(self.shutdown.as_ref().and_then(Shutdown::next_deadline))

@@ -10,11 +10,7 @@ pub(super) const UNKILLABLE_MS: Millis = 3000;
 
 /// The order of a graceful stop, and the part of the stop limit (in tenths) after which each is killed. Time that one does not
 /// use is left for the next.
-const STOP_ORDER: [(Role, u64); 3] = [
-    (Role::Gateway, 4),
-    (Role::Consensus, 7),
-    (Role::Storage, 10),
-];
+const STOP_ORDER: [(Role, u64); 3] = [(Role::Gateway, 4), (Role::Consensus, 7), (Role::Storage, 10)];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Shutdown {
@@ -49,12 +45,7 @@ pub(super) fn handed_over(state: &mut State, daemon: Role) {
 }
 
 /// The daemon serves only now, during the shutdown: leaderships that it resumes have to be handed over as well.
-pub(super) fn started_serving(
-    state: &mut State,
-    daemon: Role,
-    now: Millis,
-    actions: &mut Vec<Action>,
-) {
+pub(super) fn started_serving(state: &mut State, daemon: Role, now: Millis, actions: &mut Vec<Action>) {
     let until = now + state.policy.stop_limit_ms / 10;
     if let Some(shutdown) = &mut state.shutdown
         && shutdown.is_handing_over()
@@ -102,36 +93,25 @@ pub(super) fn request(state: &mut State, now: Millis, actions: &mut Vec<Action>)
         return;
     }
     for (role, _) in STOP_ORDER {
-        if matches!(
-            state.daemon(role).phase,
-            Phase::Up { .. } | Phase::Stopping { .. }
-        ) {
+        if matches!(state.daemon(role).phase, Phase::Up { .. } | Phase::Stopping { .. }) {
             kill(state, role, KillReason::StopLimit, now, actions);
         }
     }
 }
 
 /// Takes the next steps of the shutdown that are due.
-pub(super) fn advance(
-    state: &mut State,
-    shutdown: &Shutdown,
-    now: Millis,
-    actions: &mut Vec<Action>,
-) {
+pub(super) fn advance(state: &mut State, shutdown: &Shutdown, now: Millis, actions: &mut Vec<Action>) {
     if shutdown.finished {
         return;
     }
-    let up =
-        START_ORDER.map(|role| matches!(state.daemons[index_of(role)].phase, Phase::Up { .. }));
+    let up = START_ORDER.map(|role| matches!(state.daemons[index_of(role)].phase, Phase::Up { .. }));
     let has_drain_time = state.policy.drain_ms > 0;
     if let Some(shutdown) = &mut state.shutdown
         && !shutdown.stopping
     {
         // gatewayd needs both others, or it would take requests that nobody answers.
         let can_hand_over = |role| up[index_of(role)] && (role != Role::Gateway || up == [true; 3]);
-        shutdown
-            .handing_over
-            .retain(|(role, until)| can_hand_over(*role) && now < *until);
+        shutdown.handing_over.retain(|(role, until)| can_hand_over(*role) && now < *until);
         if shutdown.is_handing_over() {
             return;
         }
@@ -146,10 +126,7 @@ pub(super) fn advance(
             Phase::Down { .. } => {}
             Phase::Up { .. } => {
                 actions.push(Action::Terminate(role));
-                let since = state
-                    .shutdown
-                    .as_ref()
-                    .map_or(now, |shutdown| shutdown.since);
+                let since = state.shutdown.as_ref().map_or(now, |shutdown| shutdown.since);
                 let deadline = since + state.policy.stop_limit_ms * tenths / 10;
                 state.daemon(role).phase = Phase::Stopping { deadline };
                 return;

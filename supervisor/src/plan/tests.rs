@@ -15,15 +15,9 @@ pub(super) struct Trial {
 
 impl Trial {
     fn started() -> Trial {
-        let mut trial = Trial {
-            state: State::new(Policy::default()),
-            now: 0,
-        };
+        let mut trial = Trial { state: State::new(Policy::default()), now: 0 };
         let actions = trial.event(Event::Tick);
-        assert_eq!(
-            actions,
-            [Action::Spawn(S), Action::Spawn(C), Action::Spawn(G)]
-        );
+        assert_eq!(actions, [Action::Spawn(S), Action::Spawn(C), Action::Spawn(G)]);
         trial
     }
 
@@ -104,22 +98,12 @@ fn twenty_deaths_in_a_minute_restart_all_three_over_new_links_and_again_end_the_
     trial.serve(G, 1500);
     assert_eq!(
         trial.crash(G),
-        [
-            Action::Escalate(G),
-            Action::Kill(S, KillReason::Escalation),
-            Action::Kill(C, KillReason::Escalation),
-        ]
+        [Action::Escalate(G), Action::Kill(S, KillReason::Escalation), Action::Kill(C, KillReason::Escalation),]
     );
     assert_eq!(trial.crash(S), [Action::RenewLinks(S, G)]);
     assert_eq!(
         trial.crash(C),
-        [
-            Action::RenewLinks(S, C),
-            Action::RenewLinks(C, G),
-            Action::Spawn(S),
-            Action::Spawn(C),
-            Action::Spawn(G),
-        ]
+        [Action::RenewLinks(S, C), Action::RenewLinks(C, G), Action::Spawn(S), Action::Spawn(C), Action::Spawn(G),]
     );
     for _ in 0..19 {
         trial.serve(C, 1500);
@@ -159,19 +143,10 @@ fn an_escalation_long_ago_does_not_end_the_node() {
 #[test]
 fn a_corrupt_link_takes_both_ends_down_before_it_is_replaced() {
     let mut trial = Trial::started();
-    let cause = ExitCause::CorruptLink {
-        blamed: C,
-        other: S,
-    };
-    assert_eq!(
-        trial.event(Event::Exited(S, cause)),
-        [Action::Kill(C, KillReason::LinkReplaced)]
-    );
+    let cause = ExitCause::CorruptLink { blamed: C, other: S };
+    assert_eq!(trial.event(Event::Exited(S, cause)), [Action::Kill(C, KillReason::LinkReplaced)]);
     assert_eq!(trial.event(Event::Tick), []);
-    assert_eq!(
-        trial.crash(C),
-        [Action::RenewLinks(C, S), Action::Spawn(S), Action::Spawn(C)]
-    );
+    assert_eq!(trial.crash(C), [Action::RenewLinks(C, S), Action::Spawn(S), Action::Spawn(C)]);
     assert_eq!(trial.state.daemons[index_of(C)].deaths.len(), 1);
     assert_eq!(trial.state.daemons[index_of(S)].deaths.len(), 0);
 }
@@ -179,21 +154,12 @@ fn a_corrupt_link_takes_both_ends_down_before_it_is_replaced() {
 #[test]
 fn both_ends_may_report_the_same_link() {
     let mut trial = Trial::started();
-    let cause = ExitCause::CorruptLink {
-        blamed: C,
-        other: S,
-    };
+    let cause = ExitCause::CorruptLink { blamed: C, other: S };
     trial.event(Event::Exited(S, cause));
     // consensusd was to be killed, but had already ended by itself with the same finding.
     let actions = trial.event(Event::Exited(C, cause));
     assert_eq!(actions[0], Action::RenewLinks(C, S));
-    assert_eq!(
-        actions
-            .iter()
-            .filter(|a| matches!(a, Action::RenewLinks(..)))
-            .count(),
-        1
-    );
+    assert_eq!(actions.iter().filter(|a| matches!(a, Action::RenewLinks(..))).count(), 1);
 }
 
 #[test]
@@ -201,26 +167,17 @@ fn a_daemon_that_cannot_attach_gets_all_its_links_replaced() {
     let mut trial = Trial::started();
     assert_eq!(
         trial.event(Event::Exited(C, ExitCause::CorruptAttach)),
-        [
-            Action::Kill(S, KillReason::LinkReplaced),
-            Action::Kill(G, KillReason::LinkReplaced),
-        ]
+        [Action::Kill(S, KillReason::LinkReplaced), Action::Kill(G, KillReason::LinkReplaced),]
     );
     assert_eq!(trial.crash(G), [Action::RenewLinks(C, G), Action::Spawn(G)]);
-    assert_eq!(
-        trial.crash(S),
-        [Action::RenewLinks(C, S), Action::Spawn(S), Action::Spawn(C)]
-    );
+    assert_eq!(trial.crash(S), [Action::RenewLinks(C, S), Action::Spawn(S), Action::Spawn(C)]);
 }
 
 #[test]
 fn a_silent_daemon_is_killed_counted_once_and_restarted() {
     let mut trial = Trial::started();
     trial.serve(S, 5000);
-    assert_eq!(
-        trial.event(Event::Silent(S, 1000)),
-        [Action::Kill(S, KillReason::Hung)]
-    );
+    assert_eq!(trial.event(Event::Silent(S, 1000)), [Action::Kill(S, KillReason::Hung)]);
     assert_eq!(trial.event(Event::Silent(S, 1000)), []);
     assert_eq!(trial.crash(S), [Action::Spawn(S)]);
     assert_eq!(trial.state.daemons[index_of(S)].deaths.len(), 1);
@@ -231,10 +188,7 @@ fn the_second_exit_that_needs_an_operator_ends_the_node() {
     let mut trial = Trial::started();
     let damaged = ExitCause::NeedsOperator(ExitCode::LogDamaged);
     assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Spawn(S)]);
-    assert_eq!(
-        trial.event(Event::Exited(S, damaged)),
-        [Action::Terminate(G)]
-    );
+    assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Terminate(G)]);
     trial.crash(G);
     assert_eq!(trial.crash(C), [Action::Finish(ExitCode::LogDamaged)]);
 }
@@ -245,10 +199,7 @@ fn a_disk_fault_ends_the_node_at_once() {
     let mut trial = Trial::started();
     trial.serve(S, 5000);
     let damaged = ExitCause::NeedsOperator(ExitCode::DiskFault);
-    assert_eq!(
-        trial.event(Event::Exited(S, damaged)),
-        [Action::Terminate(G)]
-    );
+    assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Terminate(G)]);
     trial.crash(G);
     assert_eq!(trial.crash(C), [Action::Finish(ExitCode::DiskFault)]);
 }
@@ -262,15 +213,9 @@ fn a_disk_fault_counts_while_the_daemon_is_stopped_or_killed() {
     trial.event(Event::Stop);
     trial.crash(G);
     assert_eq!(trial.crash(C), [Action::Terminate(S)]);
-    assert_eq!(
-        trial.event(Event::Exited(S, damaged)),
-        [Action::Finish(ExitCode::DiskFault)]
-    );
+    assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Finish(ExitCode::DiskFault)]);
     // Killed while it marked the data directory on a failing disk.
-    let orders = [
-        Event::Silent(S, 60_000),
-        Event::Exited(C, ExitCause::CorruptAttach),
-    ];
+    let orders = [Event::Silent(S, 60_000), Event::Exited(C, ExitCause::CorruptAttach)];
     for order in orders {
         let mut trial = Trial::started();
         assert!(matches!(trial.event(order)[..], [Action::Kill(S, _), ..]));
@@ -301,10 +246,7 @@ fn a_disk_fault_replaces_the_exit_code_of_a_crash_loop() {
     }
     assert_eq!(trial.crash(C), [Action::Terminate(S)]);
     assert_eq!(
-        trial.event(Event::Exited(
-            S,
-            ExitCause::NeedsOperator(ExitCode::DiskFault)
-        )),
+        trial.event(Event::Exited(S, ExitCause::NeedsOperator(ExitCode::DiskFault))),
         [Action::Finish(ExitCode::DiskFault)]
     );
 }
@@ -434,11 +376,7 @@ fn a_start_that_fails_is_tried_again_for_ever_and_the_others_run_on() {
 
 #[test]
 fn a_pause_of_the_machine_kills_nobody() {
-    let limits = Limits {
-        tick_ms: 50,
-        serving_ms: 1000,
-        starting_ms: 60_000,
-    };
+    let limits = Limits { tick_ms: 50, serving_ms: 1000, starting_ms: 60_000 };
     let mut heartbeats = Heartbeats::new(7);
     assert!(!heartbeats.tick(8, true, &limits));
     // An hour passes between these two ticks: still one tick.
@@ -450,11 +388,7 @@ fn a_pause_of_the_machine_kills_nobody() {
 
 #[test]
 fn recovery_may_take_longer_than_a_hang() {
-    let limits = Limits {
-        tick_ms: 50,
-        serving_ms: 1000,
-        starting_ms: 60_000,
-    };
+    let limits = Limits { tick_ms: 50, serving_ms: 1000, starting_ms: 60_000 };
     let mut heartbeats = Heartbeats::new(7);
     // `serving` is what the previous run left on the board.
     assert!((0..1199).all(|_| !heartbeats.tick(7, true, &limits)));

@@ -3,8 +3,8 @@
 use mareedb_ipc::Role;
 use nix::libc;
 use seccompiler::{
-    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
-    SeccompRule, apply_filter_all_threads,
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
+    apply_filter_all_threads,
 };
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -121,20 +121,8 @@ const GATEWAY: &[i64] = &[
 /// Calls that newer processors have only in another form: of all daemons, and of storaged.
 #[cfg(target_arch = "x86_64")]
 const OLD: [&[i64]; 2] = [
-    &[
-        libc::SYS_poll,
-        libc::SYS_epoll_wait,
-        libc::SYS_readlink,
-        libc::SYS_open,
-        libc::SYS_access,
-        libc::SYS_stat,
-    ],
-    &[
-        libc::SYS_mkdir,
-        libc::SYS_rename,
-        libc::SYS_unlink,
-        libc::SYS_rmdir,
-    ],
+    &[libc::SYS_poll, libc::SYS_epoll_wait, libc::SYS_readlink, libc::SYS_open, libc::SYS_access, libc::SYS_stat],
+    &[libc::SYS_mkdir, libc::SYS_rename, libc::SYS_unlink, libc::SYS_rmdir],
 ];
 #[cfg(not(target_arch = "x86_64"))]
 const OLD: [&[i64]; 2] = [&[], &[]];
@@ -161,22 +149,13 @@ fn argument(at: u8, is: SeccompCmpOp, value: u64) -> Result<SeccompRule, Box<dyn
     Ok(SeccompRule::new(vec![condition])?)
 }
 
-fn one_of<const N: usize>(
-    at: u8,
-    values: [impl TryInto<u64>; N],
-) -> Result<Vec<SeccompRule>, Box<dyn Error>> {
+fn one_of<const N: usize>(at: u8, values: [impl TryInto<u64>; N]) -> Result<Vec<SeccompRule>, Box<dyn Error>> {
     let values = values.into_iter().filter_map(|value| value.try_into().ok());
-    values
-        .map(|value| argument(at, SeccompCmpOp::Eq, value))
-        .collect()
+    values.map(|value| argument(at, SeccompCmpOp::Eq, value)).collect()
 }
 
 fn any_arguments(lists: &[&[i64]]) -> Rules {
-    lists
-        .concat()
-        .into_iter()
-        .map(|call| (call, Vec::new()))
-        .collect()
+    lists.concat().into_iter().map(|call| (call, Vec::new())).collect()
 }
 
 fn allowed(role: Role) -> Result<Rules, Box<dyn Error>> {
@@ -188,39 +167,22 @@ fn allowed(role: Role) -> Result<Rules, Box<dyn Error>> {
     // BOX-2: threads, and no processes. The flags of clone3 are out of a filter's reach; glibc does without it.
     let thread = u64::try_from(libc::CLONE_THREAD)?;
     rules.extend([
-        (
-            libc::SYS_clone,
-            vec![argument(0, SeccompCmpOp::MaskedEq(thread), thread)?],
-        ),
+        (libc::SYS_clone, vec![argument(0, SeccompCmpOp::MaskedEq(thread), thread)?]),
         (libc::SYS_tgkill, one_of(0, [std::process::id()])?),
         (libc::SYS_prlimit64, one_of(0, [0])?),
-        (
-            libc::SYS_prctl,
-            one_of(0, [libc::PR_SET_NAME, libc::PR_GET_NAME, libc::PR_SET_VMA])?,
-        ),
+        (libc::SYS_prctl, one_of(0, [libc::PR_SET_NAME, libc::PR_GET_NAME, libc::PR_SET_VMA])?),
         (
             libc::SYS_ioctl,
             one_of(
                 1,
-                [
-                    libc::FIONBIO,
-                    libc::FIONREAD,
-                    libc::FIOCLEX,
-                    libc::TCGETS,
-                    libc::SIOCGIFINDEX,
-                    libc::SIOCGIFNAME,
-                ],
+                [libc::FIONBIO, libc::FIONREAD, libc::FIOCLEX, libc::TCGETS, libc::SIOCGIFINDEX, libc::SIOCGIFNAME],
             )?,
         ),
     ]);
     Ok(rules)
 }
 
-fn program(
-    rules: Rules,
-    otherwise: SeccompAction,
-    then: SeccompAction,
-) -> Result<BpfProgram, Box<dyn Error>> {
+fn program(rules: Rules, otherwise: SeccompAction, then: SeccompAction) -> Result<BpfProgram, Box<dyn Error>> {
     let processor = std::env::consts::ARCH.try_into()?;
     Ok(SeccompFilter::new(rules, otherwise, then, processor)?.try_into()?)
 }
@@ -229,14 +191,7 @@ fn program(
 pub(super) fn has_seccomp() -> bool {
     let action = libc::SECCOMP_RET_KILL_PROCESS;
     // SAFETY: the call only reads the number.
-    unsafe {
-        libc::syscall(
-            libc::SYS_seccomp,
-            libc::SECCOMP_GET_ACTION_AVAIL,
-            0,
-            &raw const action,
-        ) == 0
-    }
+    unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_GET_ACTION_AVAIL, 0, &raw const action) == 0 }
 }
 
 /// Limits the system calls of all threads of this process, for good. Does nothing where the kernel has no seccomp.
@@ -245,33 +200,17 @@ pub fn filter_calls(role: Role) -> Result<(), Box<dyn Error>> {
         return Ok(());
     }
     // BOX-2
-    let sockets: &[i64] = if role == Role::Gateway {
-        &[]
-    } else {
-        &[libc::SYS_socket]
-    };
-    let deadly = program(
-        any_arguments(&[DEADLY, sockets]),
-        SeccompAction::Allow,
-        SeccompAction::KillProcess,
-    )?;
+    let sockets: &[i64] = if role == Role::Gateway { &[] } else { &[libc::SYS_socket] };
+    let deadly = program(any_arguments(&[DEADLY, sockets]), SeccompAction::Allow, SeccompAction::KillProcess)?;
     let mut allowed = allowed(role)?;
     // SEC-15: as on an older kernel, so that a newer C library falls back to the call that it made before.
     let unknown = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
     apply_filter_all_threads(&deadly)?;
     let mut otherwise = unknown.clone();
     if std::env::var_os(STRICT).is_some() {
-        apply_filter_all_threads(&program(
-            any_arguments(&[&[libc::SYS_clone3]]),
-            SeccompAction::Allow,
-            unknown,
-        )?)?;
+        apply_filter_all_threads(&program(any_arguments(&[&[libc::SYS_clone3]]), SeccompAction::Allow, unknown)?)?;
         allowed.insert(libc::SYS_clone3, Vec::new());
         otherwise = SeccompAction::KillProcess;
     }
-    Ok(apply_filter_all_threads(&program(
-        allowed,
-        otherwise,
-        SeccompAction::Allow,
-    )?)?)
+    Ok(apply_filter_all_threads(&program(allowed, otherwise, SeccompAction::Allow)?)?)
 }

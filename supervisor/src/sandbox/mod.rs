@@ -58,11 +58,7 @@ impl Sandboxes {
     pub fn prepare(&self, role: Role, executable: BorrowedFd<'_>) -> io::Result<Sandbox> {
         Ok(Sandbox {
             ruleset: paths::ruleset(self, role, executable)?,
-            capabilities: if role == Role::Storage {
-                STORAGE_CAPABILITIES
-            } else {
-                0
-            },
+            capabilities: if role == Role::Storage { STORAGE_CAPABILITIES } else { 0 },
         })
     }
 }
@@ -75,22 +71,17 @@ impl Sandbox {
         // Effective, permitted and inheritable: of the first 32 capabilities, and of the others.
         let mut sets = [0_u32; 6];
         // SAFETY: both arrays have the size that this version of the calls reads and writes.
-        let is_known =
-            unsafe { libc::syscall(libc::SYS_capget, header.as_ptr(), sets.as_mut_ptr()) } == 0;
+        let is_known = unsafe { libc::syscall(libc::SYS_capget, header.as_ptr(), sets.as_mut_ptr()) } == 0;
         // A unit that gives no capabilities may forbid the call.
         if is_known && sets != [0; 6] {
             let kept = sets[1] & self.capabilities;
             let sets = [kept, kept, sets[2] & kept, 0, 0, 0];
             // SAFETY: as above.
-            Errno::result(unsafe {
-                libc::syscall(libc::SYS_capset, header.as_ptr(), sets.as_ptr())
-            })?;
+            Errno::result(unsafe { libc::syscall(libc::SYS_capset, header.as_ptr(), sets.as_ptr()) })?;
         }
         if let Some(ruleset) = &self.ruleset {
             // SAFETY: a system call without pointers.
-            Errno::result(unsafe {
-                libc::syscall(libc::SYS_landlock_restrict_self, ruleset.as_raw_fd(), 0)
-            })?;
+            Errno::result(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset.as_raw_fd(), 0) })?;
         }
         Ok(())
     }

@@ -18,11 +18,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 
 fn main() -> std::process::ExitCode {
-    if Inheritance::present() {
-        Daemon::attach().run()
-    } else {
-        supervise().into()
-    }
+    if Inheritance::present() { Daemon::attach().run() } else { supervise().into() }
 }
 
 fn supervise() -> ExitCode {
@@ -30,10 +26,7 @@ fn supervise() -> ExitCode {
     let path = arguments.next().expect("the configuration");
     let text = std::fs::read_to_string(path).expect("the configuration");
     let config: Config = serde_json::from_str(&text).expect("the configuration");
-    let mut options = Options {
-        reload: Some(Box::new(|| Ok("debug".to_owned()))),
-        ..Options::default()
-    };
+    let mut options = Options { reload: Some(Box::new(|| Ok("debug".to_owned()))), ..Options::default() };
     for argument in arguments {
         let (name, value) = argument.split_once('=').expect("name=value");
         let value: u64 = value.parse().expect("a number");
@@ -65,9 +58,7 @@ struct Daemon {
 impl Daemon {
     /// Signals that it reports.
     fn signals() -> SigSet {
-        [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGUSR1]
-            .into_iter()
-            .collect()
+        [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGUSR1].into_iter().collect()
     }
 
     fn attach() -> Daemon {
@@ -80,26 +71,16 @@ impl Daemon {
         board.put(Cell::ExitReason, &String::new());
         let dir = PathBuf::from(std::env::var_os("MAREEDB_TEST_DIR").expect("set by the test"));
         let events = UnixDatagram::unbound().expect("a socket");
-        events
-            .connect(dir.join("events"))
-            .expect("the test listens");
+        events.connect(dir.join("events")).expect("the test listens");
         // The generation shows whether links were replaced.
         let generation = match role {
-            Role::Storage => inheritance
-                .receiver(Role::Consensus, Lane::Log(0))
-                .generation(),
+            Role::Storage => inheritance.receiver(Role::Consensus, Lane::Log(0)).generation(),
             Role::Consensus => inheritance.sender(Role::Storage, Lane::Log(0)).generation(),
-            _ => inheritance
-                .sender(Role::Consensus, Lane::Client)
-                .generation(),
+            _ => inheritance.sender(Role::Consensus, Lane::Client).generation(),
         };
         inheritance.ring_all_bells();
-        let listener = inheritance
-            .listeners()
-            .map(|listeners| TcpListener::from(listeners.rest));
-        let port = listener
-            .as_ref()
-            .map_or(0, |l| l.local_addr().expect("bound").port());
+        let listener = inheritance.listeners().map(|listeners| TcpListener::from(listeners.rest));
+        let port = listener.as_ref().map_or(0, |l| l.local_addr().expect("bound").port());
         let daemon = Daemon {
             inheritance,
             role,
@@ -112,9 +93,7 @@ impl Daemon {
         };
         let foreign = std::env::var_os("NOTIFY_SOCKET").is_some();
         let pid = std::process::id();
-        daemon.report(&format!(
-            "start {role} {pid} {generation} {port} notify={foreign}"
-        ));
+        daemon.report(&format!("start {role} {pid} {generation} {port} notify={foreign}"));
         daemon
     }
 
@@ -171,10 +150,8 @@ impl Daemon {
     }
 
     fn sleep(&self, commands: &UnixDatagram, signals: &SignalFd) {
-        let mut fds = vec![
-            PollFd::new(commands.as_fd(), PollFlags::POLLIN),
-            PollFd::new(signals.as_fd(), PollFlags::POLLIN),
-        ];
+        let mut fds =
+            vec![PollFd::new(commands.as_fd(), PollFlags::POLLIN), PollFd::new(signals.as_fd(), PollFlags::POLLIN)];
         if let Some(listener) = self.listener.as_ref().filter(|_| self.beats) {
             fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
@@ -203,16 +180,8 @@ impl Daemon {
             }
             "corrupt" => {
                 // As if the other end had written the bad word.
-                let link = mareedb_ipc::LinkId {
-                    from: Role::Consensus,
-                    to: Role::Storage,
-                    lane: Lane::Log(0),
-                };
-                let report = CorruptLink {
-                    link,
-                    blame: Role::Consensus,
-                    what: "a test".to_owned(),
-                };
+                let link = mareedb_ipc::LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
+                let report = CorruptLink { link, blame: Role::Consensus, what: "a test".to_owned() };
                 board.put(Cell::CorruptLink, &report);
                 std::process::exit(ExitCode::LinkCorrupt.code().into());
             }

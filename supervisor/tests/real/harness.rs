@@ -52,13 +52,7 @@ impl Setup {
         config.ipc.peer_ring_bytes = 1 << 16;
         config.ipc.bulk_ring_bytes = 1 << 16;
         config.ipc.read_ring_bytes = 1 << 16;
-        Setup {
-            dir,
-            config,
-            options: Vec::new(),
-            variables: Vec::new(),
-            executable: EXECUTABLE.into(),
-        }
+        Setup { dir, config, options: Vec::new(), variables: Vec::new(), executable: EXECUTABLE.into() }
     }
 
     pub fn option(mut self, text: &str) -> Setup {
@@ -77,11 +71,7 @@ impl Setup {
         let events = UnixDatagram::bind(path).expect("a socket");
         events.set_read_timeout(Some(EVENT_LIMIT)).unwrap();
         let supervisor = self.supervisor();
-        Node {
-            setup: self,
-            events,
-            supervisor,
-        }
+        Node { setup: self, events, supervisor }
     }
 
     /// Starts only the supervisor.
@@ -148,9 +138,7 @@ impl Node {
         let mut found = None;
         for _ in Role::DAEMONS {
             let event = self.event();
-            let rest = event
-                .strip_prefix("status ")
-                .unwrap_or_else(|| panic!("expected a status, got {event}"));
+            let rest = event.strip_prefix("status ").unwrap_or_else(|| panic!("expected a status, got {event}"));
             let (role, json) = rest.split_once(' ').unwrap();
             if role == of.name() {
                 found = serde_json::from_str(json).unwrap();
@@ -160,12 +148,7 @@ impl Node {
     }
 
     /// Asks until the status is as wanted: it is published a moment after the change.
-    pub fn status_when(
-        &self,
-        from: Role,
-        of: Role,
-        wanted: impl Fn(&DaemonStatus) -> bool,
-    ) -> DaemonStatus {
+    pub fn status_when(&self, from: Role, of: Role, wanted: impl Fn(&DaemonStatus) -> bool) -> DaemonStatus {
         for _ in 0..3000 {
             let status = self.status(from, of);
             if wanted(&status) {

@@ -13,9 +13,7 @@ struct Manager(UnixDatagram);
 impl Manager {
     fn bind(path: &Path) -> Manager {
         let socket = UnixDatagram::bind(path).unwrap();
-        socket
-            .set_read_timeout(Some(Duration::from_secs(30)))
-            .unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         Manager(socket)
     }
 
@@ -55,10 +53,7 @@ fn systemd_hears_ready_only_when_all_serve_then_watchdog_reload_and_stop() {
     manager.until(|text| text == "READY=1", "STOPPING");
     manager.until(|text| text == "WATCHDOG=1", "STOPPING");
     node.signal_supervisor(Signal::SIGHUP);
-    manager.until(
-        |text| text.starts_with("RELOADING=1\nMONOTONIC_USEC="),
-        "READY",
-    );
+    manager.until(|text| text.starts_with("RELOADING=1\nMONOTONIC_USEC="), "READY");
     manager.until(|text| text == "READY=1", "STOPPING");
     let mut hups: Vec<_> = (0..3).map(|_| node.event()).collect();
     hups.sort();
@@ -77,18 +72,12 @@ fn systemd_hears_ready_only_when_all_serve_then_watchdog_reload_and_stop() {
 /// Sets how many descriptors a process may have, and returns how many it might.
 fn limit_descriptors(pid: u32, most: u64) -> u64 {
     let pid = i32::try_from(pid).unwrap();
-    let mut before = libc::rlimit {
-        rlim_cur: 0,
-        rlim_max: 0,
-    };
+    let mut before = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the kernel reads one rlimit and writes one; the process is our child, which is not reaped.
     let failed = unsafe {
         let none = std::ptr::null();
         let read = libc::prlimit(pid, libc::RLIMIT_NOFILE, none, &raw mut before);
-        let limit = libc::rlimit {
-            rlim_cur: most,
-            ..before
-        };
+        let limit = libc::rlimit { rlim_cur: most, ..before };
         let none = std::ptr::null_mut();
         read | libc::prlimit(pid, libc::RLIMIT_NOFILE, &raw const limit, none)
     };

@@ -53,11 +53,7 @@ fn exit_reason_and_code_are_kept() {
     let exit = status.last_exit.expect("it ended");
     assert_eq!(exit.code, Some(70));
     assert!(exit.reason.contains("asked to exit 70"), "{}", exit.reason);
-    assert!(
-        exit.reason.contains(ExitCode::Internal.meaning()),
-        "{}",
-        exit.reason
-    );
+    assert!(exit.reason.contains(ExitCode::Internal.meaning()), "{}", exit.reason);
 }
 
 #[test]
@@ -112,10 +108,7 @@ fn a_corrupt_link_restarts_both_ends_over_new_memory() {
     node.command(Role::Storage, "corrupt");
     let mut after = [node.next_start(), node.next_start()];
     after.sort_by_key(|start| start.role);
-    assert_eq!(
-        after.each_ref().map(|s| s.role),
-        [Role::Consensus, Role::Storage]
-    );
+    assert_eq!(after.each_ref().map(|s| s.role), [Role::Consensus, Role::Storage]);
     assert_ne!(after[0].generation, consensus.generation);
     assert_ne!(after[1].generation, storage.generation);
     assert_eq!(after[0].generation, after[1].generation, "one link");
@@ -147,11 +140,8 @@ fn a_crash_loop_escalates_and_then_ends_the_node_with_its_own_code() {
     let count = |name: &str| starts.iter().filter(|(role, _)| role == name).count();
     assert_eq!(count("gatewayd"), 8, "{starts:?}");
     assert_eq!((count("consensusd"), count("storaged")), (2, 2));
-    let mut generations: Vec<_> = starts
-        .iter()
-        .filter(|(role, _)| role == "gatewayd")
-        .map(|(_, generation)| generation)
-        .collect();
+    let mut generations: Vec<_> =
+        starts.iter().filter(|(role, _)| role == "gatewayd").map(|(_, generation)| generation).collect();
     generations.dedup();
     assert_eq!(generations.len(), 2, "the escalation replaced the links");
     assert_eq!(terminated, ["consensusd", "storaged"]);
@@ -185,25 +175,17 @@ fn a_daemon_that_is_killed_after_a_disk_fault_is_not_started_again() {
 /// SUP-1: while gatewayd is down, connections queue and are served by its successor.
 #[test]
 fn no_connection_is_refused_while_the_gateway_is_down() {
-    let node = Setup::new()
-        .option("backoff_min_ms=1500")
-        .option("backoff_max_ms=1500")
-        .start();
+    let node = Setup::new().option("backoff_min_ms=1500").option("backoff_max_ms=1500").start();
     let [.., first] = node.all_started();
-    node.status_when(Role::Storage, Role::Gateway, |s| {
-        s.state == DaemonState::Running
-    });
+    node.status_when(Role::Storage, Role::Gateway, |s| s.state == DaemonState::Running);
     // The first restart is immediate; the second one, after so short a run, is not.
     node.command(Role::Gateway, "exit 1");
     let second = node.next_start();
     assert_eq!(second.role, Role::Gateway);
     node.command(Role::Gateway, "exit 1");
-    node.status_when(Role::Storage, Role::Gateway, |s| {
-        s.pid == 0 && s.state == DaemonState::Restarting
-    });
-    let streams: Vec<_> = (0..50)
-        .map(|_| TcpStream::connect(("127.0.0.1", first.port)).expect("SUP-1: queued"))
-        .collect();
+    node.status_when(Role::Storage, Role::Gateway, |s| s.pid == 0 && s.state == DaemonState::Restarting);
+    let streams: Vec<_> =
+        (0..50).map(|_| TcpStream::connect(("127.0.0.1", first.port)).expect("SUP-1: queued")).collect();
     let third = node.next_start();
     for stream in streams {
         let mut line = String::new();
@@ -218,19 +200,12 @@ fn each_daemon_holds_only_what_is_its_own() {
     let [consensus, storage, gateway] = node.all_started();
     let lock = format!("{}/LOCK", node.setup.config.server.data_dir);
     let listener = listening_inode(gateway.port);
-    for (start, lock_expected, listener_expected) in [
-        (&consensus, false, false),
-        (&storage, true, false),
-        (&gateway, false, true),
-    ] {
+    for (start, lock_expected, listener_expected) in
+        [(&consensus, false, false), (&storage, true, false), (&gateway, false, true)]
+    {
         let open = descriptors(start.pid);
         assert_eq!(open.contains(&lock), lock_expected, "{:?}", start.role);
-        assert_eq!(
-            open.contains(&listener),
-            listener_expected,
-            "{:?}",
-            start.role
-        );
+        assert_eq!(open.contains(&listener), listener_expected, "{:?}", start.role);
     }
 }
 

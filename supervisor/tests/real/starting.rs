@@ -10,11 +10,7 @@ fn a_second_node_on_the_same_directory_is_refused() {
     let node = Setup::new().start();
     node.all_started();
     let mut neighbour = Setup::new().option("wait_limit_ms=50");
-    neighbour
-        .config
-        .server
-        .data_dir
-        .clone_from(&node.setup.config.server.data_dir);
+    neighbour.config.server.data_dir.clone_from(&node.setup.config.server.data_dir);
     let mut neighbour = neighbour.start();
     let code = i32::from(ExitCode::Locked.code());
     assert_eq!(neighbour.exit_code(), Some(code));

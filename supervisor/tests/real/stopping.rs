@@ -37,9 +37,7 @@ fn a_stop_goes_from_the_network_to_the_disk() {
 /// STO-FAULT
 #[test]
 fn a_disk_fault_in_the_last_flush_is_the_nodes_exit_code() {
-    let mut node = Setup::new()
-        .script(Role::Storage, "stop-with 83\nserve")
-        .start();
+    let mut node = Setup::new().script(Role::Storage, "stop-with 83\nserve").start();
     node.all_started();
     node.wait_until_serving();
     node.signal_supervisor(Signal::SIGTERM);

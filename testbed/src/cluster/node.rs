@@ -42,10 +42,7 @@ impl Node {
     pub fn isolated_copy(&self, data: &Path) -> io::Result<Node> {
         let config = data.with_extension("toml");
         let text = fs::read_to_string(&self.config)?;
-        fs::write(
-            &config,
-            text.replace(&*self.data.to_string_lossy(), &data.to_string_lossy()),
-        )?;
+        fs::write(&config, text.replace(&*self.data.to_string_lossy(), &data.to_string_lossy()))?;
         let own = text.lines().filter_map(|line| {
             let (name, address) = line.split_once(" = ")?;
             let own = matches!(name, "listen_addr" | "advertise_addr");
@@ -88,10 +85,7 @@ impl Node {
     /// The file cannot be read or written.
     pub fn set_peers(&self, hosts: &[Ipv4Addr]) -> io::Result<()> {
         let text = fs::read_to_string(&self.config)?;
-        let peers: Vec<String> = hosts
-            .iter()
-            .map(|host| format!("\"{host}:{GRPC_PORT}\""))
-            .collect();
+        let peers: Vec<String> = hosts.iter().map(|host| format!("\"{host}:{GRPC_PORT}\"")).collect();
         let lines = text.lines().map(|line| match line {
             line if line.starts_with("peers = ") => format!("peers = [{}]\n", peers.join(", ")),
             line => format!("{line}\n"),
@@ -127,12 +121,7 @@ impl Node {
                 command
             }
         };
-        command
-            .arg("--config")
-            .arg(&self.config)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
+        command.arg("--config").arg(&self.config).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.child = Some(spawn_child(command)?);
         Ok(())
     }
@@ -184,19 +173,11 @@ impl Node {
     /// # Errors
     /// No connection, no answer within five seconds, or another status than 200.
     pub async fn get_json(&self, path: &str) -> Result<Value, String> {
-        let response = self
-            .client()
-            .get(path)
-            .await
-            .map_err(|error| error.to_string())?;
+        let response = self.client().get(path).await.map_err(|error| error.to_string())?;
         if response.status == 200 {
             Ok(response.json())
         } else {
-            Err(format!(
-                "{}: {}",
-                response.status,
-                String::from_utf8_lossy(&response.body)
-            ))
+            Err(format!("{}: {}", response.status, String::from_utf8_lossy(&response.body)))
         }
     }
 
@@ -216,12 +197,7 @@ impl Node {
     ///
     /// # Errors
     /// None does within `limit`.
-    pub async fn await_restart(
-        &self,
-        daemon: &str,
-        old: u32,
-        limit: Duration,
-    ) -> Result<u32, String> {
+    pub async fn await_restart(&self, daemon: &str, old: u32, limit: Duration) -> Result<u32, String> {
         let end = Instant::now() + limit;
         loop {
             if let Some(pid) = self.daemon_pid(daemon).filter(|pid| *pid != old) {
@@ -297,11 +273,7 @@ impl Drop for Node {
 /// The child of `parent` whose `comm` is `name`; zombies do not count.
 fn child_named(parent: u32, name: &str) -> Option<u32> {
     for process in fs::read_dir("/proc").ok()?.flatten() {
-        let Some(pid) = process
-            .file_name()
-            .to_str()
-            .and_then(|pid| pid.parse().ok())
-        else {
+        let Some(pid) = process.file_name().to_str().and_then(|pid| pid.parse().ok()) else {
             continue;
         };
         // pid (comm) state ppid ...; a process may end while it is looked at.

@@ -61,10 +61,7 @@ async fn run(args: &Args) -> Result<(), String> {
     if !problems.is_empty() {
         return Err(problems.join("\n       "));
     }
-    println!(
-        "  ports {REST_PORT} and {GRPC_PORT} are free on {} to {}",
-        hosts[0], hosts[2]
-    );
+    println!("  ports {REST_PORT} and {GRPC_PORT} are free on {} to {}", hosts[0], hosts[2]);
 
     let server = sibling_executable("maree-db-server").map_err(|error| error.to_string())?;
     let cli = sibling_executable("maree-db-cli").map_err(|error| error.to_string())?;
@@ -72,16 +69,10 @@ async fn run(args: &Args) -> Result<(), String> {
     let run_dir = lock_and_empty(&directory(args))?;
     step("Starting three nodes");
     let began = Instant::now();
-    let mut cluster = Cluster::prepare(&Options {
-        server,
-        dir: run_dir.path().to_owned(),
-        hosts,
-        config: String::new(),
-    })
-    .map_err(|error| format!("cannot write the configurations: {error}"))?;
-    cluster
-        .start_all()
-        .map_err(|error| format!("cannot start a node: {error}"))?;
+    let mut cluster =
+        Cluster::prepare(&Options { server, dir: run_dir.path().to_owned(), hosts, config: String::new() })
+            .map_err(|error| format!("cannot write the configurations: {error}"))?;
+    cluster.start_all().map_err(|error| format!("cannot start a node: {error}"))?;
     for node in &cluster.nodes {
         println!(
             "  {}  pid {}  http://{}  config {}",
@@ -99,22 +90,13 @@ async fn run(args: &Args) -> Result<(), String> {
     if outcome.is_ok() && !args.exit {
         println!("\nThe cluster stays up. Ctrl-C stops it. Try:");
         println!("  curl http://{}/v1/cluster", cluster.nodes[0].rest());
-        println!(
-            "  {} --endpoint {} cluster status",
-            cli.display(),
-            cluster.nodes[0].grpc()
-        );
+        println!("  {} --endpoint {} cluster status", cli.display(), cluster.nodes[0].grpc());
         println!("  a browser: http://{}/cluster", cluster.nodes[0].rest());
         interruption.await;
     }
     print_line("\n== Stopping");
-    cluster
-        .stop_all(Duration::from_secs(20))
-        .map_err(|error| error.to_string())?;
-    print_line(&format!(
-        "  all nodes stopped; logs and data are under {}",
-        run_dir.path().display()
-    ));
+    cluster.stop_all(Duration::from_secs(20)).map_err(|error| error.to_string())?;
+    print_line(&format!("  all nodes stopped; logs and data are under {}", run_dir.path().display()));
     outcome
 }
 
@@ -126,9 +108,7 @@ fn print_line(line: &str) {
 fn hosts(base: Ipv4Addr) -> Result<Vec<Ipv4Addr>, String> {
     let [a, b, c, last] = base.octets();
     if a != 127 || last > 251 {
-        return Err(format!(
-            "--base {base}: an address 127.x.y.0 to 127.x.y.251 is needed"
-        ));
+        return Err(format!("--base {base}: an address 127.x.y.0 to 127.x.y.251 is needed"));
     }
     Ok((1..=3).map(|n| Ipv4Addr::new(a, b, c, last + n)).collect())
 }
@@ -148,12 +128,7 @@ fn step(title: &str) {
 }
 
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
-async fn run_steps(
-    args: &Args,
-    cluster: &Cluster,
-    cli: &std::path::Path,
-    began: Instant,
-) -> Result<(), String> {
+async fn run_steps(args: &Args, cluster: &Cluster, cli: &std::path::Path, began: Instant) -> Result<(), String> {
     cluster.await_healthy(Duration::from_secs(60)).await?;
     println!("  one cluster after {} ms", began.elapsed().as_millis());
 
@@ -174,48 +149,23 @@ async fn run_steps(
     }
 
     step("Writes and reads, through any node");
-    for (at, (key, value)) in [("greeting", "hello"), ("ship", "maree"), ("port", "7001")]
-        .into_iter()
-        .enumerate()
-    {
+    for (at, (key, value)) in [("greeting", "hello"), ("ship", "maree"), ("port", "7001")].into_iter().enumerate() {
         let (writer, reader) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % 3]);
-        println!(
-            "  curl -X PUT http://{}/v1/kv/{key} --data {value}",
-            writer.rest()
-        );
-        let answer = writer
-            .client()
-            .put(key, value.as_bytes())
-            .await
-            .map_err(|error| error.to_string())?;
-        println!(
-            "    {} {}",
-            answer.status,
-            String::from_utf8_lossy(&answer.body).trim_end()
-        );
+        println!("  curl -X PUT http://{}/v1/kv/{key} --data {value}", writer.rest());
+        let answer = writer.client().put(key, value.as_bytes()).await.map_err(|error| error.to_string())?;
+        println!("    {} {}", answer.status, String::from_utf8_lossy(&answer.body).trim_end());
         if answer.status != 200 {
             return Err(format!("the write of {key} failed"));
         }
         println!("  curl http://{}/v1/kv/{key}", reader.rest());
-        let answer = reader
-            .client()
-            .get(&format!("/v1/kv/{key}"))
-            .await
-            .map_err(|error| error.to_string())?;
-        println!(
-            "    {} {}",
-            answer.status,
-            String::from_utf8_lossy(&answer.body).trim_end()
-        );
+        let answer = reader.client().get(&format!("/v1/kv/{key}")).await.map_err(|error| error.to_string())?;
+        println!("    {} {}", answer.status, String::from_utf8_lossy(&answer.body).trim_end());
         if answer.body != value.as_bytes() {
             return Err(format!("{key} reads back differently"));
         }
     }
 
-    step(&format!(
-        "kill -9 of each of the leader's daemons, under {} writes/s from clients of all nodes",
-        args.rate
-    ));
+    step(&format!("kill -9 of each of the leader's daemons, under {} writes/s from clients of all nodes", args.rate));
     let (rounds, verdict, acknowledged, failures) = kill_daemons(args, cluster).await?;
     print!("{}", table(&rounds));
     println!(
@@ -236,10 +186,7 @@ async fn run_steps(
 }
 
 /// Kills each daemon of the leader under load: rounds, check of the writes, number of acknowledged ones, errors.
-async fn kill_daemons(
-    args: &Args,
-    cluster: &Cluster,
-) -> Result<(Vec<Round>, Verdict, u64, Vec<String>), String> {
+async fn kill_daemons(args: &Args, cluster: &Cluster) -> Result<(Vec<Round>, Verdict, u64, Vec<String>), String> {
     let load = Load::start(Plan {
         targets: cluster.nodes.iter().map(|node| node.rest()).collect(),
         clients: 6,

@@ -64,12 +64,7 @@ fn listener_inode(table: &str, addr: SocketAddrV4) -> Option<String> {
     let word = |bytes: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(bytes));
     let (zero, mapped) = (word([0; 4]), word([0, 0, 0xff, 0xff]));
     let host = word(addr.ip().octets());
-    let hosts = [
-        host.clone(),
-        zero.clone(),
-        zero.repeat(4),
-        format!("{zero}{zero}{mapped}{host}"),
-    ];
+    let hosts = [host.clone(), zero.clone(), zero.repeat(4), format!("{zero}{zero}{mapped}{host}")];
     let wanted = hosts.map(|host| format!("{host}:{:04X}", addr.port()));
     table.lines().skip(1).find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -90,10 +85,7 @@ mod tests {
         let listener = TcpListener::bind((host, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         let text = problems(&[host], &[port]).join("\n");
-        assert!(
-            text.contains(&format!("pid {}", std::process::id())),
-            "{text}"
-        );
+        assert!(text.contains(&format!("pid {}", std::process::id())), "{text}");
     }
 
     #[test]

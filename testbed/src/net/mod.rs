@@ -37,9 +37,7 @@ pub struct Network {
 impl Network {
     /// Whether this process can create one: it needs root, `/dev/net/tun`, `ip` and `nsenter`.
     pub fn is_available() -> bool {
-        nix::unistd::geteuid().is_root()
-            && PathBuf::from("/dev/net/tun").exists()
-            && namespace::tools_exist()
+        nix::unistd::geteuid().is_root() && PathBuf::from("/dev/net/tun").exists() && namespace::tools_exist()
     }
 
     /// Creates the namespaces of `count` nodes (at most 60) and connects them.
@@ -66,12 +64,7 @@ impl Network {
             });
             namespaces.push(namespace);
         }
-        Ok(Network {
-            switch: Switch::start(tuns)?,
-            placements,
-            _namespaces: namespaces,
-            _claim: claim,
-        })
+        Ok(Network { switch: Switch::start(tuns)?, placements, _namespaces: namespaces, _claim: claim })
     }
 
     /// Where the nodes run, for [`crate::cluster::Cluster::prepare_at`].

@@ -26,20 +26,14 @@ impl Namespace {
     }
 
     /// With an interface of this name and address, and the name of the link's end on this machine.
-    pub(super) fn linked(
-        interface: &str,
-        address: Ipv4Addr,
-        prefix: u8,
-    ) -> io::Result<(Namespace, String)> {
+    pub(super) fn linked(interface: &str, address: Ipv4Addr, prefix: u8) -> io::Result<(Namespace, String)> {
         let number = next_number();
         let name = format!("{PREFIX}-{}-{number}", std::process::id());
         let link = link_name('x', number);
         ip(&["netns", "add", &name])?;
         let namespace = Namespace { name };
         let name = &namespace.name;
-        ip(&[
-            "link", "add", &link, "type", "veth", "peer", "name", interface, "netns", name,
-        ])?;
+        ip(&["link", "add", &link, "type", "veth", "peer", "name", interface, "netns", name])?;
         let address = format!("{address}/{prefix}");
         ip(&["-n", name, "addr", "add", &address, "dev", interface])?;
         ip(&["-n", name, "link", "set", interface, "up"])?;
@@ -102,11 +96,7 @@ impl Drop for Bridge {
 
 /// Deletes the bridges of processes that have ended.
 fn remove_stale_bridges() {
-    for entry in fs::read_dir("/sys/class/net")
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    for entry in fs::read_dir("/sys/class/net").into_iter().flatten().flatten() {
         let name = entry.file_name();
         let owner = name.to_str().and_then(|name| {
             let (pid, _) = name.strip_prefix(PREFIX)?.split_once('b')?;
@@ -151,16 +141,9 @@ pub(super) fn tools_exist() -> bool {
 
 /// Runs `ip` on this machine.
 pub(super) fn ip(arguments: &[&str]) -> io::Result<()> {
-    let done = Command::new("ip")
-        .args(arguments)
-        .stdin(Stdio::null())
-        .output()?;
+    let done = Command::new("ip").args(arguments).stdin(Stdio::null()).output()?;
     if done.status.success() {
         return Ok(());
     }
-    Err(io::Error::other(format!(
-        "ip {}: {}",
-        arguments.join(" "),
-        String::from_utf8_lossy(&done.stderr).trim()
-    )))
+    Err(io::Error::other(format!("ip {}: {}", arguments.join(" "), String::from_utf8_lossy(&done.stderr).trim())))
 }

@@ -13,14 +13,7 @@ const EPHEMERAL_PORTS_FROM: u16 = 32_768;
 /// Source and destination of a whole IPv4 packet; `None` for anything else.
 pub(super) fn addresses(packet: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
     let header: &[u8; 20] = packet.first_chunk()?;
-    let at = |from: usize| {
-        Ipv4Addr::new(
-            header[from],
-            header[from + 1],
-            header[from + 2],
-            header[from + 3],
-        )
-    };
+    let at = |from: usize| Ipv4Addr::new(header[from], header[from + 1], header[from + 2], header[from + 3]);
     (header[0] >> 4 == 4).then(|| (at(12), at(16)))
 }
 
@@ -72,13 +65,7 @@ pub(super) fn refusal(packet: &[u8]) -> Option<Vec<u8>> {
     Some(reset(destination, source, back, &[0; 4], &acknowledged))
 }
 
-fn reset(
-    source: Ipv4Addr,
-    destination: Ipv4Addr,
-    ports: [u8; 4],
-    seq: &[u8],
-    ack: &[u8],
-) -> Vec<u8> {
+fn reset(source: Ipv4Addr, destination: Ipv4Addr, ports: [u8; 4], seq: &[u8], ack: &[u8]) -> Vec<u8> {
     let mut packet = vec![0u8; HEADERS];
     packet[0] = 0x45;
     packet[3] = 40;

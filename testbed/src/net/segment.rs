@@ -53,12 +53,7 @@ impl Segment {
     fn empty() -> io::Result<Segment> {
         namespace::remove_stale();
         let (claim, [_, a, b, _]) = crate::cluster::claim_subnet()?;
-        Ok(Segment {
-            hosts: Vec::new(),
-            halves: [Bridge::new()?, Bridge::new()?],
-            subnet: [10, a, b],
-            _claim: claim,
-        })
+        Ok(Segment { hosts: Vec::new(), halves: [Bridge::new()?, Bridge::new()?], subnet: [10, a, b], _claim: claim })
     }
 
     fn add_hosts(&mut self, numbers: RangeInclusive<u8>) -> io::Result<()> {
@@ -67,17 +62,11 @@ impl Segment {
             let (namespace, link) = Namespace::linked(INTERFACE, address, 24)?;
             ip(&["link", "set", &link, "master", &self.halves[0].0])?;
             ip(&["link", "set", &link, "up"])?;
-            let script =
-                format!("echo host{number} > /proc/sys/kernel/hostname; exec \"$0\" \"$@\"");
+            let script = format!("echo host{number} > /proc/sys/kernel/hostname; exec \"$0\" \"$@\"");
             let named = ["unshare", "--uts", "sh", "-c", &script].map(OsString::from);
             let launcher = namespace.launcher().into_iter().chain(named).collect();
             self.hosts.push(Host {
-                placement: Placement {
-                    host: address,
-                    advertised: address,
-                    listen: Ipv4Addr::UNSPECIFIED,
-                    launcher,
-                },
+                placement: Placement { host: address, advertised: address, listen: Ipv4Addr::UNSPECIFIED, launcher },
                 link,
                 namespace,
             });
@@ -125,8 +114,7 @@ impl Segment {
         let host = &mut self.hosts[at];
         host.namespace.ip(&["addr", "flush", "dev", INTERFACE])?;
         let with_prefix = format!("{address}/24");
-        host.namespace
-            .ip(&["addr", "add", &with_prefix, "dev", INTERFACE])?;
+        host.namespace.ip(&["addr", "add", &with_prefix, "dev", INTERFACE])?;
         (host.placement.host, host.placement.advertised) = (address, address);
         Ok(host.placement.clone())
     }

@@ -87,14 +87,8 @@ impl Switch {
             number: 0,
             random: 0x9E37_79B9_7F4A_7C15,
         };
-        let thread = std::thread::Builder::new()
-            .name("switch".into())
-            .spawn(move || worker.run())?;
-        Ok(Switch {
-            shared,
-            nodes,
-            thread: Some(thread),
-        })
+        let thread = std::thread::Builder::new().name("switch".into()).spawn(move || worker.run())?;
+        Ok(Switch { shared, nodes, thread: Some(thread) })
     }
 
     fn links(&self) -> MutexGuard<'_, Vec<Link>> {
@@ -162,10 +156,8 @@ impl Worker {
     /// Waits until a packet comes, a delayed one is due, or the switch is stopped.
     fn wait(&self) {
         let files = self.tuns.iter().map(|(_, file)| file.as_fd());
-        let mut polled: Vec<PollFd> = files
-            .chain([self.shared.wake_up.as_fd()])
-            .map(|fd| PollFd::new(fd, PollFlags::POLLIN))
-            .collect();
+        let mut polled: Vec<PollFd> =
+            files.chain([self.shared.wake_up.as_fd()]).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         let limit = match self.delayed.peek() {
             Some(Reverse((due, ..))) => due.saturating_duration_since(Instant::now()),
             None => Duration::from_secs(1),
@@ -175,8 +167,7 @@ impl Worker {
     }
 
     fn forward(&mut self, from: usize, packet: &[u8]) {
-        let to = packet::addresses(packet)
-            .and_then(|(_, to)| self.tuns.iter().position(|(addr, _)| *addr == to));
+        let to = packet::addresses(packet).and_then(|(_, to)| self.tuns.iter().position(|(addr, _)| *addr == to));
         // Broadcasts, and packets for other addresses, are ignored.
         let Some(to) = to.filter(|to| *to != from) else {
             return;
@@ -219,17 +210,12 @@ impl Worker {
         let jitter_us = u64::try_from(link.jitter.as_micros()).unwrap_or(u64::MAX);
         due += Duration::from_micros(self.random_below(jitter_us.saturating_add(1)));
         self.number += 1;
-        self.delayed
-            .push(Reverse((due, self.number, to, packet.to_vec())));
+        self.delayed.push(Reverse((due, self.number, to, packet.to_vec())));
     }
 
     fn deliver_due(&mut self) {
         let now = Instant::now();
-        while self
-            .delayed
-            .peek()
-            .is_some_and(|Reverse((due, ..))| *due <= now)
-        {
+        while self.delayed.peek().is_some_and(|Reverse((due, ..))| *due <= now) {
             if let Some(Reverse((_, _, to, packet))) = self.delayed.pop() {
                 self.write(to, &packet);
             }

@@ -30,16 +30,9 @@ pub(super) fn open(namespace: &Namespace, addr: Ipv4Addr) -> io::Result<File> {
     // The interface is created in the namespace of the thread that opens the device.
     let made = std::thread::spawn(move || {
         setns(inside, CloneFlags::CLONE_NEWNET)?;
-        let device = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .custom_flags(OFlag::O_NONBLOCK.bits())
-            .open("/dev/net/tun")?;
-        let mut request = Request {
-            name: [0; 16],
-            flags: IFF_TUN | IFF_NO_PI,
-            rest: [0; 22],
-        };
+        let device =
+            OpenOptions::new().read(true).write(true).custom_flags(OFlag::O_NONBLOCK.bits()).open("/dev/net/tun")?;
+        let mut request = Request { name: [0; 16], flags: IFF_TUN | IFF_NO_PI, rest: [0; 22] };
         request.name[..NAME.len()].copy_from_slice(NAME.as_bytes());
         // SAFETY: TUNSETIFF reads and writes one ifreq of 40 bytes, which `request` is, and keeps no pointer to it.
         let result = unsafe { libc::ioctl(device.as_raw_fd(), TUNSETIFF, &mut request) };

@@ -138,12 +138,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             Some(session) => session,
             None => {
                 let (cluster, tasks) = TestCluster::start(&setup).await?;
-                Session {
-                    cluster,
-                    cursors: LogCursors::default(),
-                    kept: None,
-                    _tasks: tasks,
-                }
+                Session { cluster, cursors: LogCursors::default(), kept: None, _tasks: tasks }
             }
         };
         let plan = Plan {
@@ -152,11 +147,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             rate: args.rate,
             clients: args.clients,
             faults: faults.clone(),
-            planted_fault: if args.plant {
-                PlantedFault::LostWrite
-            } else {
-                PlantedFault::None
-            },
+            planted_fault: if args.plant { PlantedFault::LostWrite } else { PlantedFault::None },
             keep_keys: session.kept.is_none(),
         };
         let mut round = run(&session.cluster, &plan, &mut session.cursors).await?;
@@ -182,10 +173,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             running = Some(session);
         } else {
             let saved = dir.join(format!("failed-{seed}-{}", std::process::id()));
-            session
-                .cluster
-                .stop()
-                .unwrap_or_else(|why| println!("{why}"));
+            session.cluster.stop().unwrap_or_else(|why| println!("{why}"));
             save(&round, &saved).map_err(to_text)?;
             copy_dir(&session.cluster.dir, &saved.join("nodes")).map_err(to_text)?;
             let text = failure_report(&round, args, &saved);
@@ -200,21 +188,14 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     if let Some(session) = running {
         session.cluster.stop()?;
     }
-    if broken.is_empty() {
-        Ok(())
-    } else {
-        Err(format!("promises were broken with the seeds {broken:?}"))
-    }
+    if broken.is_empty() { Ok(()) } else { Err(format!("promises were broken with the seeds {broken:?}")) }
 }
 
 fn summary_line(round: &Round) -> String {
     let line = &round.line;
     let faults: u64 = line.faults.values().sum();
     let worst = line.gaps_ms.values().flatten().max();
-    let liars = round
-        .lie
-        .map(|lie| format!("liars {lie}, "))
-        .unwrap_or_default();
+    let liars = round.lie.map(|lie| format!("liars {lie}, ")).unwrap_or_default();
     format!(
         "seed {}: {liars}{} {faults} faults, {:?}, worst gap {} ms, healed in {} ms, undecided {}: {}",
         line.seed,
@@ -223,11 +204,7 @@ fn summary_line(round: &Round) -> String {
         worst.map_or("-".to_owned(), u64::to_string),
         line.heal_ms,
         line.undecided,
-        if line.violations.is_empty() {
-            "holds".to_owned()
-        } else {
-            format!("BROKEN: {}", line.violations.join(", "))
-        }
+        if line.violations.is_empty() { "holds".to_owned() } else { format!("BROKEN: {}", line.violations.join(", ")) }
     )
 }
 
@@ -236,11 +213,8 @@ fn save(round: &Round, to: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(to)?;
     let schedule = serde_json::to_string_pretty(&round.schedule)?;
     std::fs::write(to.join("schedule.json"), schedule)?;
-    let findings: Vec<String> = round
-        .findings
-        .iter()
-        .map(|finding| format!("{}: {}\n", finding.promise, finding.evidence))
-        .collect();
+    let findings: Vec<String> =
+        round.findings.iter().map(|finding| format!("{}: {}\n", finding.promise, finding.evidence)).collect();
     std::fs::write(to.join("findings.txt"), findings.concat())?;
     let mut file = BufWriter::new(File::create(to.join("history.jsonl"))?);
     for operation in round.history.operations() {

@@ -90,12 +90,9 @@ async fn await_root(cluster: &TestCluster, at: usize, path: &str) -> Result<Stri
 pub(crate) fn false_alarms(text: &str, node: usize, happened: &[InjectedFault]) -> Vec<Finding> {
     let is_explained = happened.iter().any(|injected| {
         let action = fault::by_name(injected.kind).map(|fault| fault.action);
-        matches!(action, Some(Action::EditTree | Action::OddOutcome))
-            && injected.victims & (1 << node) != 0
+        matches!(action, Some(Action::EditTree | Action::OddOutcome)) && injected.victims & (1 << node) != 0
     });
-    let alarms = text
-        .lines()
-        .filter(|line| !is_explained && line.contains(QUARANTINE));
+    let alarms = text.lines().filter(|line| !is_explained && line.contains(QUARANTINE));
     let finding = |line| Finding::new("ALARM", format!("node{}: {line}", node + 1));
     alarms.map(finding).collect()
 }
@@ -108,13 +105,7 @@ mod tests {
     fn a_quarantine_is_a_finding_unless_that_node_was_tampered_with() {
         let text = "a line\nERROR this node's copy goes into quarantine: its files are damaged\n";
         let found = |kind, node| {
-            let injected = InjectedFault {
-                kind,
-                node,
-                victims: 1 << node,
-                began_ms: 0,
-                ended_ms: 1,
-            };
+            let injected = InjectedFault { kind, node, victims: 1 << node, began_ms: 0, ended_ms: 1 };
             false_alarms(text, 1, &[injected]).len()
         };
         assert_eq!((found("tree-edited", 1), found("odd-outcome", 1)), (0, 0));

@@ -222,11 +222,7 @@ impl Client {
     ///
     /// # Errors
     /// It does not within `limit`: the last failure.
-    pub async fn send_home(
-        &mut self,
-        request: &Request,
-        limit: Duration,
-    ) -> Result<Reply, Failure> {
+    pub async fn send_home(&mut self, request: &Request, limit: Duration) -> Result<Reply, Failure> {
         let began = Instant::now();
         self.connect_to(self.home);
         loop {
@@ -292,9 +288,7 @@ impl Client {
             // Otherwise an election would cost a hundred attempts.
             tokio::time::sleep(Duration::from_millis(self.random.within((5, 60)))).await;
         }
-        Err(Failure::Unknown(
-            unknown.unwrap_or_else(|| "given up".to_owned()),
-        ))
+        Err(Failure::Unknown(unknown.unwrap_or_else(|| "given up".to_owned())))
     }
 
     /// Starts a put through its home node, and ends the upload early.
@@ -333,9 +327,7 @@ impl Client {
 impl Connection {
     fn new(api: Api, target: Target) -> Connection {
         match api {
-            Api::Rest => {
-                Connection::Rest(Box::new(mareedb_testbed::http::Client::new(target.rest)))
-            }
+            Api::Rest => Connection::Rest(Box::new(mareedb_testbed::http::Client::new(target.rest))),
             Api::Grpc => Connection::Grpc(Box::new(grpc::Connection::new(target.grpc))),
         }
     }

@@ -155,21 +155,14 @@ impl TestCluster {
         run_dir.empty()?;
         let has_spare = setup.nodes >= CHANGING_MIN && !setup.is_bft;
         let places = setup.nodes + if has_spare { 2 } else { 0 };
-        let network = setup
-            .network
-            .then(|| Network::new(places))
-            .transpose()
-            .map_err(to_text)?;
+        let network = setup.network.then(|| Network::new(places)).transpose().map_err(to_text)?;
         let addresses = network.is_none().then(|| Addresses::claim(places));
         let mut placements: Vec<Placement> = match (&network, &addresses) {
             (Some(network), _) => network.placements().to_vec(),
             (None, Some(addresses)) => addresses.hosts.iter().copied().map(Placement::on).collect(),
             (None, None) => Vec::new(),
         };
-        let members: Vec<_> = placements[..setup.nodes.into()]
-            .iter()
-            .map(|placement| placement.advertised)
-            .collect();
+        let members: Vec<_> = placements[..setup.nodes.into()].iter().map(|placement| placement.advertised).collect();
         let moves_to = placements.pop_if(|_| has_spare);
         let mut prepared = Cluster::prepare_at(
             &Options {
@@ -204,8 +197,7 @@ impl TestCluster {
             // Each node has a replica of everything, so that any fault can affect all.
             let text = std::fs::read_to_string(&node.config).map_err(to_text)?;
             let all = format!("replication_factor = {}", setup.nodes);
-            std::fs::write(&node.config, text.replace("replication_factor = 3", &all))
-                .map_err(to_text)?;
+            std::fs::write(&node.config, text.replace("replication_factor = 3", &all)).map_err(to_text)?;
             slots.push(NodeSlot {
                 node: Mutex::new(node),
                 holds: AtomicU32::new(0),
@@ -263,10 +255,7 @@ impl TestCluster {
 
     /// Locks a node. Never hold it across an await.
     pub fn node(&self, at: usize) -> MutexGuard<'_, Node> {
-        self.slots[at]
-            .node
-            .lock()
-            .expect("nobody panics while holding it")
+        self.slots[at].node.lock().expect("nobody panics while holding it")
     }
 
     /// Index of the node that led at the last look.
@@ -276,9 +265,7 @@ impl TestCluster {
 
     /// Names of all nodes.
     pub fn names(&self) -> Vec<String> {
-        (0..self.count())
-            .map(|at| self.node(at).name.clone())
-            .collect()
+        (0..self.count()).map(|at| self.node(at).name.clone()).collect()
     }
 
     /// Called before a fault ends the node: it stays down until [`TestCluster::release`].
@@ -292,9 +279,7 @@ impl TestCluster {
     /// Ends a [`TestCluster::hold_down`]; after the last one the node is started.
     pub fn release(&self, at: usize) {
         let holds = &self.slots[at].holds;
-        let _ = holds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |holds| {
-            holds.checked_sub(1)
-        });
+        let _ = holds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |holds| holds.checked_sub(1));
     }
 
     /// A node's file system; `None`: nodes have none of their own.
@@ -309,10 +294,7 @@ impl TestCluster {
 
     /// Reports a broken promise that a fault has found.
     pub fn report_violation(&self, promise: &str, evidence: String) {
-        let finding = Finding {
-            promise: promise.to_owned(),
-            evidence,
-        };
+        let finding = Finding { promise: promise.to_owned(), evidence };
         self.findings.lock().expect("not poisoned").push(finding);
     }
 
@@ -330,13 +312,7 @@ impl TestCluster {
     pub async fn get_json(&self, at: usize, path: &str) -> Option<Value> {
         let addr = self.node(at).rest();
         let mut client = mareedb_testbed::http::Client::new(addr);
-        let response = client.request(
-            http::Method::GET,
-            path,
-            &[],
-            bytes::Bytes::new(),
-            STATUS_TIMEOUT,
-        );
+        let response = client.request(http::Method::GET, path, &[], bytes::Bytes::new(), STATUS_TIMEOUT);
         let response = response.await.ok()?;
         (response.status == 200).then(|| response.json())
     }
@@ -354,12 +330,9 @@ impl TestCluster {
                     Some(status)
                         if (status["verdict"] == "healthy" || liars::explain(self, &status))
                             && status["members_online"] == self.count() => {}
-                    Some(status) => unhealthy.push(format!(
-                        "node{}: {} {}",
-                        at + 1,
-                        status["verdict"],
-                        status["reasons"]
-                    )),
+                    Some(status) => {
+                        unhealthy.push(format!("node{}: {} {}", at + 1, status["verdict"], status["reasons"]))
+                    }
                     None => unhealthy.push(format!("node{}: no answer", at + 1)),
                 }
             }
@@ -367,10 +340,7 @@ impl TestCluster {
                 return Ok(());
             }
             if Instant::now() > end {
-                return Err(format!(
-                    "not healthy within {limit:?}: {}",
-                    unhealthy.join("; ")
-                ));
+                return Err(format!("not healthy within {limit:?}: {}", unhealthy.join("; ")));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -455,11 +425,7 @@ async fn restart_ended_nodes(cluster: Arc<TestCluster>) {
                 if !expected {
                     not_before[at] = Instant::now() + RESTART_PAUSE;
                 }
-                cluster.exits.lock().expect("not poisoned").push(Exit {
-                    node: at,
-                    code,
-                    expected,
-                });
+                cluster.exits.lock().expect("not poisoned").push(Exit { node: at, code, expected });
             }
             let holds = slot.holds.load(Ordering::Relaxed) > 0;
             if !holds && Instant::now() >= not_before[at] {
@@ -494,9 +460,7 @@ async fn watch_leaders(cluster: Arc<TestCluster>) {
             }
             // The data group.
             let group = &status["groups"][1];
-            let leader = names
-                .iter()
-                .position(|name| group["leader"] == name.as_str());
+            let leader = names.iter().position(|name| group["leader"] == name.as_str());
             let term = json_u64(&group["term"]);
             latest = latest.max(term.zip(leader));
         }
@@ -517,10 +481,7 @@ pub fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy_dir(&entry.path(), &target)?;
-        } else if entry.file_type()?.is_file()
-            && entry.file_name() != IMAGE
-            && entry.file_name() != directory::MARKER
-        {
+        } else if entry.file_type()?.is_file() && entry.file_name() != IMAGE && entry.file_name() != directory::MARKER {
             std::fs::copy(entry.path(), target)?;
         }
     }

@@ -23,11 +23,7 @@ pub struct KeptKeys {
 ///
 /// # Errors
 /// Two nodes still differ after `ATTEMPTS` comparisons, or one does not answer.
-pub async fn check_equal(
-    cluster: &TestCluster,
-    clients: &mut [Client],
-    label: &str,
-) -> Result<KeptKeys, Finding> {
+pub async fn check_equal(cluster: &TestCluster, clients: &mut [Client], label: &str) -> Result<KeptKeys, Finding> {
     retry(ATTEMPTS, async || {
         await_equal_replicas(cluster).await?;
         Ok(compare_all(clients, label).await)
@@ -60,31 +56,21 @@ async fn compare_all(clients: &mut [Client], label: &str) -> Result<KeptKeys, Fi
             })?,
         }
     }
-    Ok(KeptKeys {
-        label: label.to_owned(),
-        items: first.map_or_else(Vec::new, |(_, items)| items),
-    })
+    Ok(KeptKeys { label: label.to_owned(), items: first.map_or_else(Vec::new, |(_, items)| items) })
 }
 
 /// DUR-1: all nodes still hold the same keys as then.
 ///
 /// # Errors
 /// A node does not, or two nodes differ.
-pub async fn check_kept(
-    cluster: &TestCluster,
-    clients: &mut [Client],
-    kept: &KeptKeys,
-) -> Result<(), Finding> {
+pub async fn check_kept(cluster: &TestCluster, clients: &mut [Client], kept: &KeptKeys) -> Result<(), Finding> {
     let now = check_equal(cluster, clients, &kept.label).await?;
     compare(&kept.items, &now.items)
         .map_err(|what| Finding::new("DUR-1", format!("once and now, nobody wrote: {what}")))
 }
 
 async fn read_keys(client: &mut Client, label: &str) -> Result<Vec<Item>, Finding> {
-    let request = Request::Range {
-        prefix: format!("{label}/"),
-        consistency: Consistency::Stale,
-    };
+    let request = Request::Range { prefix: format!("{label}/"), consistency: Consistency::Stale };
     let at = client.home() + 1;
     let no_answer = |why: String| {
         let why = format!("node{at} cannot say what it holds: {why}");
@@ -117,38 +103,20 @@ mod tests {
     use super::*;
 
     fn item(key: &str, version: u64) -> Item {
-        Item {
-            key: key.into(),
-            value: "v".into(),
-            revision: 7,
-            version,
-        }
+        Item { key: key.into(), value: "v".into(), revision: 7, version }
     }
 
     #[tokio::test]
     async fn a_difference_is_a_finding_after_the_last_attempt() {
         let found = |what: &str| Finding::new("DET-1", what);
-        for (differences, succeeds) in [
-            (0, true),
-            (1, true),
-            (ATTEMPTS - 1, true),
-            (ATTEMPTS, false),
-        ] {
+        for (differences, succeeds) in [(0, true), (1, true), (ATTEMPTS - 1, true), (ATTEMPTS, false)] {
             let mut count = 0;
             let result = retry(ATTEMPTS, async || {
                 count += 1;
-                Ok(if count > differences {
-                    Ok(count)
-                } else {
-                    Err(found("trees differ"))
-                })
+                Ok(if count > differences { Ok(count) } else { Err(found("trees differ")) })
             })
             .await;
-            assert_eq!(
-                result.is_ok(),
-                succeeds,
-                "{differences} differences: {result:?}"
-            );
+            assert_eq!(result.is_ok(), succeeds, "{differences} differences: {result:?}");
             assert_eq!(count, ATTEMPTS.min(differences + 1));
         }
         let mut count = 0;

@@ -29,10 +29,7 @@ fn tool(name: &str, arguments: &[&dyn AsRef<std::ffi::OsStr>]) -> io::Result<()>
     if done.status.success() {
         return Ok(());
     }
-    Err(io::Error::other(format!(
-        "{name}: {}",
-        String::from_utf8_lossy(&done.stderr).trim()
-    )))
+    Err(io::Error::other(format!("{name}: {}", String::from_utf8_lossy(&done.stderr).trim())))
 }
 
 impl Disk {
@@ -85,10 +82,7 @@ impl Disk {
     /// # Errors
     /// The disk cannot be written, except because it is full.
     pub fn fill(&self, left: u64, _: &FilesGuard<'_>) -> io::Result<()> {
-        let mut ballast = File::options()
-            .create(true)
-            .append(true)
-            .open(self.at.join(BALLAST))?;
+        let mut ballast = File::options().create(true).append(true).open(self.at.join(BALLAST))?;
         let state = statvfs(&self.at)?;
         let free = state.blocks_free() * state.fragment_size();
         let most = i64::try_from(free.saturating_sub(left + (4 << 20))).unwrap_or(0);

@@ -165,13 +165,7 @@ pub struct Fault {
     pub weight: u64,
 }
 
-const fn fault(
-    name: &'static str,
-    action: Action,
-    scope: Scope,
-    duration_ms: (u64, u64),
-    weight: u64,
-) -> Fault {
+const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u64, u64), weight: u64) -> Fault {
     let need = match action {
         Action::Halves
         | Action::IsolateLeader
@@ -199,121 +193,30 @@ const fn fault(
         Action::Raise => Requirement::FirstRelease,
         _ => Requirement::Nothing,
     };
-    Fault {
-        name,
-        action,
-        need,
-        scope,
-        duration_ms,
-        weight,
-    }
+    Fault { name, action, need, scope, duration_ms, weight }
 }
 
 /// All faults.
 pub const FAULTS: &[Fault] = &[
-    fault(
-        "kill-gatewayd",
-        Action::Kill("gatewayd"),
-        Scope::Daemon,
-        (0, 0),
-        12,
-    ),
-    fault(
-        "kill-consensusd",
-        Action::Kill("consensusd"),
-        Scope::Daemon,
-        (0, 0),
-        12,
-    ),
-    fault(
-        "kill-storaged",
-        Action::Kill("storaged"),
-        Scope::Daemon,
-        (0, 0),
-        12,
-    ),
+    fault("kill-gatewayd", Action::Kill("gatewayd"), Scope::Daemon, (0, 0), 12),
+    fault("kill-consensusd", Action::Kill("consensusd"), Scope::Daemon, (0, 0), 12),
+    fault("kill-storaged", Action::Kill("storaged"), Scope::Daemon, (0, 0), 12),
     fault("kill-daemons", Action::KillDaemons, Scope::Node, (0, 0), 6),
-    fault(
-        "stop-gatewayd",
-        Action::Stop("gatewayd"),
-        Scope::Node,
-        (20, 1600),
-        4,
-    ),
-    fault(
-        "stop-consensusd",
-        Action::Stop("consensusd"),
-        Scope::Node,
-        (20, 1600),
-        4,
-    ),
-    fault(
-        "stop-storaged",
-        Action::Stop("storaged"),
-        Scope::Node,
-        (20, 1600),
-        4,
-    ),
-    fault(
-        "loop-gatewayd",
-        Action::CrashLoop("gatewayd"),
-        Scope::Node,
-        (300, 1500),
-        1,
-    ),
-    fault(
-        "loop-consensusd",
-        Action::CrashLoop("consensusd"),
-        Scope::Node,
-        (300, 1500),
-        1,
-    ),
-    fault(
-        "loop-storaged",
-        Action::CrashLoop("storaged"),
-        Scope::Node,
-        (300, 1500),
-        1,
-    ),
+    fault("stop-gatewayd", Action::Stop("gatewayd"), Scope::Node, (20, 1600), 4),
+    fault("stop-consensusd", Action::Stop("consensusd"), Scope::Node, (20, 1600), 4),
+    fault("stop-storaged", Action::Stop("storaged"), Scope::Node, (20, 1600), 4),
+    fault("loop-gatewayd", Action::CrashLoop("gatewayd"), Scope::Node, (300, 1500), 1),
+    fault("loop-consensusd", Action::CrashLoop("consensusd"), Scope::Node, (300, 1500), 1),
+    fault("loop-storaged", Action::CrashLoop("storaged"), Scope::Node, (300, 1500), 1),
     fault("node-kill", Action::KillNode, Scope::Node, (0, 2500), 5),
     fault("node-stop", Action::StopNode, Scope::Node, (50, 3000), 4),
-    fault(
-        "node-freeze",
-        Action::StopNode,
-        Scope::Node,
-        (6000, 8000),
-        2,
-    ),
-    fault(
-        "node-restart",
-        Action::RestartNode,
-        Scope::Node,
-        (0, 1000),
-        3,
-    ),
-    fault(
-        "supervisor-stop",
-        Action::StopSupervisor,
-        Scope::Node,
-        (100, 2500),
-        3,
-    ),
+    fault("node-freeze", Action::StopNode, Scope::Node, (6000, 8000), 2),
+    fault("node-restart", Action::RestartNode, Scope::Node, (0, 1000), 3),
+    fault("supervisor-stop", Action::StopSupervisor, Scope::Node, (100, 2500), 3),
     fault("all-kill", Action::KillAll, Scope::Cluster, (0, 500), 2),
-    fault(
-        "majority-kill",
-        Action::KillMajority,
-        Scope::Cluster,
-        (0, 1500),
-        1,
-    ),
+    fault("majority-kill", Action::KillMajority, Scope::Cluster, (0, 1500), 1),
     fault("net-halves", Action::Halves, Scope::Node, (300, 4000), 5),
-    fault(
-        "net-leader",
-        Action::IsolateLeader,
-        Scope::Node,
-        (300, 4000),
-        5,
-    ),
+    fault("net-leader", Action::IsolateLeader, Scope::Node, (300, 4000), 5),
     fault("net-oneway", Action::OneWay, Scope::Node, (300, 4000), 4),
     fault("net-bridge", Action::Bridge, Scope::Node, (300, 4000), 3),
     fault("net-flap", Action::Flap, Scope::Node, (800, 4000), 3),
@@ -326,60 +229,24 @@ pub const FAULTS: &[Fault] = &[
     fault("net-deaf", Action::DeafLeader, Scope::Node, (3000, 8000), 2),
     fault("net-far", Action::Far, Scope::Node, (1000, 6000), 2),
     fault("disk-stall", Action::StallDisk, Scope::Node, (50, 4000), 4),
-    fault(
-        "disk-stutter",
-        Action::StutterDisk,
-        Scope::Node,
-        (300, 3000),
-        2,
-    ),
+    fault("disk-stutter", Action::StutterDisk, Scope::Node, (300, 3000), 2),
     fault("disk-full", Action::FillDisk, Scope::Node, (200, 2500), 3),
     fault("io-slow", Action::SlowWrites, Scope::Node, (100, 3000), 3),
     fault("io-fail", Action::FailWrite, Scope::Node, (0, 1000), 2),
-    fault(
-        "io-nospace",
-        Action::FailCreate,
-        Scope::Node,
-        (300, 3000),
-        2,
-    ),
+    fault("io-nospace", Action::FailCreate, Scope::Node, (300, 3000), 2),
     fault("io-tear", Action::TearWrite, Scope::Node, (0, 0), 4),
     fault("io-lose", Action::LoseWrite, Scope::Node, (0, 0), 4),
     fault("clock-jump", Action::JumpClock, Scope::Node, (50, 6000), 4),
-    fault(
-        "ring-corrupt",
-        Action::CorruptRing,
-        Scope::Node,
-        (100, 300),
-        4,
-    ),
+    fault("ring-corrupt", Action::CorruptRing, Scope::Node, (100, 300), 4),
     fault("ring-full", Action::FillRing, Scope::Node, (200, 950), 1),
-    fault(
-        "memory-limit",
-        Action::LimitMemory,
-        Scope::Node,
-        (200, 2500),
-        2,
-    ),
+    fault("memory-limit", Action::LimitMemory, Scope::Node, (200, 2500), 2),
     fault("data-removed", Action::RemoveData, Scope::Node, (0, 500), 1),
     fault("data-copied", Action::CopyData, Scope::Node, (200, 2000), 1),
     fault("tree-edited", Action::EditTree, Scope::Node, (0, 0), 2),
     fault("odd-outcome", Action::OddOutcome, Scope::Node, (0, 0), 2),
     // Scope `Cluster`: pauses say nothing while three more nodes start.
-    fault(
-        "form-kill",
-        Action::KillForming,
-        Scope::Cluster,
-        (0, 1500),
-        1,
-    ),
-    fault(
-        "form-stop",
-        Action::StopForming,
-        Scope::Cluster,
-        (0, 1500),
-        1,
-    ),
+    fault("form-kill", Action::KillForming, Scope::Cluster, (0, 1500), 1),
+    fault("form-stop", Action::StopForming, Scope::Cluster, (0, 1500), 1),
     fault("member-join", Action::Join, Scope::Node, (0, 1500), 2),
     fault("member-move", Action::Move, Scope::Cluster, (0, 1500), 1),
     fault("member-replace", Action::Replace, Scope::Node, (0, 1000), 2),
@@ -399,16 +266,10 @@ pub fn parse_list(list: &str) -> Result<Vec<&'static Fault>, String> {
     for word in &words {
         if *word != "none" && !FAULTS.iter().any(|fault| names(word, fault)) {
             let known: Vec<&str> = FAULTS.iter().map(|fault| fault.name).collect();
-            return Err(format!(
-                "--faults: '{word}' names none of all, none, {}",
-                known.join(", ")
-            ));
+            return Err(format!("--faults: '{word}' names none of all, none, {}", known.join(", ")));
         }
     }
-    Ok(FAULTS
-        .iter()
-        .filter(|fault| words.iter().any(|word| names(word, fault)))
-        .collect())
+    Ok(FAULTS.iter().filter(|fault| words.iter().any(|word| names(word, fault))).collect())
 }
 
 #[cfg(test)]
@@ -417,29 +278,13 @@ mod tests {
 
     #[test]
     fn a_list_has_names_families_or_all() {
-        let names = |list| {
-            parse_list(list)
-                .unwrap()
-                .iter()
-                .map(|f| f.name)
-                .collect::<Vec<_>>()
-        };
+        let names = |list| parse_list(list).unwrap().iter().map(|f| f.name).collect::<Vec<_>>();
         assert_eq!(names("all").len(), FAULTS.len());
-        assert_eq!(
-            names("node-kill, kill-storaged"),
-            ["kill-storaged", "node-kill"]
-        );
-        assert_eq!(
-            names("node"),
-            ["node-kill", "node-stop", "node-freeze", "node-restart"]
-        );
+        assert_eq!(names("node-kill, kill-storaged"), ["kill-storaged", "node-kill"]);
+        assert_eq!(names("node"), ["node-kill", "node-stop", "node-freeze", "node-restart"]);
         assert_eq!(names("none"), Vec::<&str>::new());
         assert!(parse_list("node-").is_err());
-        assert!(
-            parse_list("kill-gate")
-                .unwrap_err()
-                .contains("kill-gatewayd")
-        );
+        assert!(parse_list("kill-gate").unwrap_err().contains("kill-gatewayd"));
     }
 
     #[test]

@@ -110,28 +110,13 @@ impl AckLog {
     pub fn gaps(&self, faults: &[InjectedFault], end_ms: u64) -> Vec<(usize, u64)> {
         let mut gaps = Vec::new();
         for (at, fault) in faults.iter().enumerate() {
-            let others = || {
-                faults
-                    .iter()
-                    .enumerate()
-                    .filter(move |(other, _)| *other != at)
-                    .map(|(_, other)| other)
-            };
+            let others = || faults.iter().enumerate().filter(move |(other, _)| *other != at).map(|(_, other)| other);
             let disturbed = others().any(|other| {
-                let settled = if other.node == fault.node {
-                    BACKOFF_MS
-                } else {
-                    SETTLED_MS
-                };
+                let settled = if other.node == fault.node { BACKOFF_MS } else { SETTLED_MS };
                 other.began_ms <= fault.ended_ms && other.ended_ms + settled > fault.began_ms
             });
-            let next = others()
-                .map(|other| other.began_ms)
-                .filter(|started| *started > fault.ended_ms)
-                .min();
-            let until = (fault.ended_ms + AFTERMATH_MS)
-                .min(next.unwrap_or(u64::MAX))
-                .min(end_ms);
+            let next = others().map(|other| other.began_ms).filter(|started| *started > fault.ended_ms).min();
+            let until = (fault.ended_ms + AFTERMATH_MS).min(next.unwrap_or(u64::MAX)).min(end_ms);
             // The last condition: clients stopped too early to show the effect.
             if disturbed || until < fault.ended_ms.max(fault.began_ms + 200) {
                 continue;
@@ -163,13 +148,7 @@ mod tests {
     }
 
     fn at_node(node: usize, victims: u64, began_ms: u64, ended_ms: u64) -> InjectedFault {
-        InjectedFault {
-            kind: "x",
-            node,
-            victims,
-            began_ms,
-            ended_ms,
-        }
+        InjectedFault { kind: "x", node, victims, began_ms, ended_ms }
     }
 
     #[test]
@@ -194,10 +173,7 @@ mod tests {
     fn a_second_fault_of_a_node_within_the_backoff_has_no_gap() {
         let acks = acks(&[&[10, 20]]);
         let count = |node, began_ms| {
-            let faults = [
-                at_node(0, 0, 10, 20),
-                at_node(node, 0, began_ms, began_ms + 10),
-            ];
+            let faults = [at_node(0, 0, 10, 20), at_node(node, 0, began_ms, began_ms + 10)];
             acks.gaps(&faults, 9000).len()
         };
         assert_eq!((count(0, 1020), count(0, 2020)), (1, 2));
@@ -208,10 +184,7 @@ mod tests {
     #[test]
     fn overlapping_faults_have_no_gap() {
         let acks = acks(&[&[10, 20]]);
-        assert_eq!(
-            acks.gaps(&[fault(0, 10, 1000), fault(0, 900, 2000)], 9000),
-            []
-        );
+        assert_eq!(acks.gaps(&[fault(0, 10, 1000), fault(0, 900, 2000)], 9000), []);
         // A fault that hits all nodes has no gap, either.
         assert_eq!(acks.gaps(&[fault(1, 10, 20)], 9000), []);
     }

@@ -38,10 +38,7 @@ pub struct Finding {
 impl Finding {
     /// A violation of `promise`.
     pub fn new(promise: impl Into<String>, evidence: impl Into<String>) -> Finding {
-        Finding {
-            promise: promise.into(),
-            evidence: evidence.into(),
-        }
+        Finding { promise: promise.into(), evidence: evidence.into() }
     }
 
     /// The runner itself could not do what a fault asks of it.
@@ -68,10 +65,7 @@ pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Durati
                 Err(error) => error.to_string(),
             };
             if began.elapsed() > HEAL_LIMIT {
-                let why = format!(
-                    "no write through node{} of a healed cluster: {last}",
-                    at + 1
-                );
+                let why = format!("no write through node{} of a healed cluster: {last}", at + 1);
                 return Err(finding(why));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -102,9 +96,7 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
                     continue;
                 };
                 indexes.entry(id).or_default().push(index);
-                let (other, of) = known
-                    .entry((id, index))
-                    .or_insert_with(|| (digest.to_owned(), at));
+                let (other, of) = known.entry((id, index)).or_insert_with(|| (digest.to_owned(), at));
                 if other != digest {
                     let why = format!(
                         "group {id} at applied index {index}: {other} on node{}, {digest} on node{}",
@@ -115,9 +107,8 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
                 }
             }
         }
-        let all_equal = |indexes: &Vec<u64>| {
-            indexes.len() == cluster.count() && indexes.iter().all(|index| *index == indexes[0])
-        };
+        let all_equal =
+            |indexes: &Vec<u64>| indexes.len() == cluster.count() && indexes.iter().all(|index| *index == indexes[0]);
         let groups = if cluster.is_bft { 1 } else { 2 };
         if indexes.len() >= groups && indexes.values().all(all_equal) {
             return Ok(());
@@ -146,10 +137,7 @@ impl Leaders {
         if is_id(leader) {
             return None;
         }
-        let known = self
-            .0
-            .entry((group, term))
-            .or_insert_with(|| leader.to_owned());
+        let known = self.0.entry((group, term)).or_insert_with(|| leader.to_owned());
         (known != leader).then(|| {
             let why = format!("group {group}, term {term}: {known} and {leader} lead");
             Finding::new("RAFT-1", why)
@@ -213,11 +201,7 @@ pub fn check_exits(exits: &[Exit]) -> Vec<Finding> {
 }
 
 /// SUP-1: connections that were refused although the supervisor ran and no fault did it.
-pub fn check_refusals(
-    refused: &[(usize, u64)],
-    ended: &[Exit],
-    happened: &[InjectedFault],
-) -> Vec<Finding> {
+pub fn check_refusals(refused: &[(usize, u64)], ended: &[Exit], happened: &[InjectedFault]) -> Vec<Finding> {
     let excused = |node: usize, at_ms: u64| {
         ended.iter().any(|exit| exit.node == node)
             || happened.iter().any(|fault| {
@@ -279,19 +263,11 @@ pub struct LogCursors {
 
 impl LogCursors {
     /// Panics, unexplained quarantines and unexplained ends of daemons in the logs since the last call, and all ends.
-    pub fn check_logs(
-        &mut self,
-        cluster: &TestCluster,
-        happened: &[InjectedFault],
-    ) -> (Vec<Finding>, DaemonExits) {
+    pub fn check_logs(&mut self, cluster: &TestCluster, happened: &[InjectedFault]) -> (Vec<Finding>, DaemonExits) {
         self.check_files(&cluster.logs(), happened)
     }
 
-    fn check_files(
-        &mut self,
-        logs: &[(String, PathBuf)],
-        happened: &[InjectedFault],
-    ) -> (Vec<Finding>, DaemonExits) {
+    fn check_files(&mut self, logs: &[(String, PathBuf)], happened: &[InjectedFault]) -> (Vec<Finding>, DaemonExits) {
         let mut findings = Vec::new();
         let mut ends = DaemonExits::new();
         let corrupted = happened
@@ -349,13 +325,10 @@ pub fn violations(reports: &[Report]) -> Vec<Finding> {
         })
     });
     // A wrong history is more likely to exceed a checker's limits.
-    let undecided = reports
-        .iter()
-        .filter(|report| report.undecided_total > 0)
-        .map(|report| {
-            let why = format!("{} objects of {}", report.undecided_total, report.checker);
-            Finding::new("UNDECIDED", why)
-        });
+    let undecided = reports.iter().filter(|report| report.undecided_total > 0).map(|report| {
+        let why = format!("{} objects of {}", report.undecided_total, report.checker);
+        Finding::new("UNDECIDED", why)
+    });
     broken.chain(undecided).collect()
 }
 
@@ -366,13 +339,7 @@ mod tests {
     use std::io::Write;
 
     fn injected(kind: &'static str, node: usize) -> InjectedFault {
-        InjectedFault {
-            kind,
-            node,
-            victims: 1 << node,
-            began_ms: 5_000,
-            ended_ms: 6_000,
-        }
+        InjectedFault { kind, node, victims: 1 << node, began_ms: 5_000, ended_ms: 6_000 }
     }
 
     #[test]
@@ -390,11 +357,7 @@ mod tests {
         let found = leaders.add_all(&items, "group");
         assert_eq!(found.len(), 1, "{found:?}");
         assert_eq!(found[0].promise, "RAFT-1");
-        assert!(
-            found[0].evidence.contains("node1 and node3"),
-            "{}",
-            found[0].evidence
-        );
+        assert!(found[0].evidence.contains("node1 and node3"), "{}", found[0].evidence);
     }
 
     #[test]
@@ -424,8 +387,7 @@ mod tests {
         }
         assert_eq!((found(76, false), found(76, true)), (1, 0));
         assert_eq!((found(74, false), found(83, false)), (0, 0));
-        let (panics, ends) =
-            exits_in_log("thread 'shard-0' panicked at x.rs:1:2:\n", "node1", false);
+        let (panics, ends) = exits_in_log("thread 'shard-0' panicked at x.rs:1:2:\n", "node1", false);
         assert_eq!(panics[0].promise, "PANIC");
         assert!(ends.is_empty());
     }
@@ -435,11 +397,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let logs = ["node1", "node2"].map(|name| (name.to_owned(), dir.path().join(name)));
         let end = |node: usize, code: i32| {
-            let mut file = File::options()
-                .create(true)
-                .append(true)
-                .open(&logs[node].1)
-                .unwrap();
+            let mut file = File::options().create(true).append(true).open(&logs[node].1).unwrap();
             writeln!(file, "storaged ended: exit code {code} (why): x").unwrap();
         };
         let mut cursors = LogCursors::default();
@@ -471,11 +429,7 @@ mod tests {
             // A final code is a finding even if a fault ended the node.
             (Some(81), true, 1),
         ] {
-            let exit = Exit {
-                node: 0,
-                code,
-                expected,
-            };
+            let exit = Exit { node: 0, code, expected };
             assert_eq!(check_exits(&[exit]).len(), found, "{code:?}, {expected}");
         }
     }
@@ -485,19 +439,12 @@ mod tests {
         let line = "supervisor[7] 2026-01-01T00:00:00Z ERROR mareedb_supervisor::node: storaged ended: exit code 70 (a broken invariant): \
                     RAFT-2 child=storaged child_pid=9";
         assert_eq!(parse_daemon_exit(line), Some(("storaged".into(), 70)));
-        assert_eq!(
-            parse_daemon_exit("storaged ended: signal 9 (SIGKILL)"),
-            None
-        );
+        assert_eq!(parse_daemon_exit("storaged ended: signal 9 (SIGKILL)"), None);
     }
 
     #[test]
     fn a_refused_connection_is_a_finding_unless_the_node_was_down() {
-        let gone = Exit {
-            node: 1,
-            code: None,
-            expected: true,
-        };
+        let gone = Exit { node: 1, code: None, expected: true };
         let refused = [(0, 1_000), (1, 1_000), (2, 5_500)];
         let found = check_refusals(&refused, &[gone], &[injected("net-refuse", 0)]);
         assert_eq!(found.len(), 1, "{found:?}");

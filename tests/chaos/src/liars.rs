@@ -7,8 +7,8 @@ use serde_json::Value;
 
 /// The ways to lie, as `consensusd/src/bft/liar.rs` names them.
 pub const LIES: [&str; 12] = [
-    "silent", "twice", "withhold", "forge", "future", "garbage", "hijack", "squat", "replay",
-    "flood", "behind", "ahead",
+    "silent", "twice", "withhold", "forge", "future", "garbage", "hijack", "squat", "replay", "flood", "behind",
+    "ahead",
 ];
 /// The file in a node's data directory that makes it lie.
 pub const FILE: &str = "liar";
@@ -19,22 +19,10 @@ pub(crate) const COUNT: usize = 2;
 
 /// Whether a fault makes sense in BFT mode. The others play an operator of Raft mode.
 pub(crate) fn fits(fault: &Fault) -> bool {
-    use Action::{
-        CopyData, EditTree, Join, KillForming, Move, OddOutcome, Raise, RemoveData, Replace,
-        StopForming,
-    };
+    use Action::{CopyData, EditTree, Join, KillForming, Move, OddOutcome, Raise, RemoveData, Replace, StopForming};
     !matches!(
         fault.action,
-        CopyData
-            | EditTree
-            | Join
-            | KillForming
-            | Move
-            | OddOutcome
-            | Raise
-            | RemoveData
-            | Replace
-            | StopForming
+        CopyData | EditTree | Join | KillForming | Move | OddOutcome | Raise | RemoveData | Replace | StopForming
     )
 }
 
@@ -52,27 +40,19 @@ pub(crate) fn explain(cluster: &TestCluster, status: &Value) -> bool {
     let liars = cluster.names().split_off(cluster.honest());
     let is_of_liar = |reason: &Value| {
         let codes = ["VALIDATOR_LIED", "VALIDATOR_FAULTY", "CLONED"];
-        codes.iter().any(|code| reason["code"] == *code)
-            && liars.iter().any(|name| reason["node"] == **name)
+        codes.iter().any(|code| reason["code"] == *code) && liars.iter().any(|name| reason["node"] == **name)
     };
     status["verdict"] == "degraded"
-        && status["reasons"]
-            .as_array()
-            .is_some_and(|reasons| reasons.iter().all(is_of_liar))
+        && status["reasons"].as_array().is_some_and(|reasons| reasons.iter().all(is_of_liar))
 }
 
 /// BFT-10: no node has a write that a liar has made up.
 pub(crate) async fn check_invented(cluster: &TestCluster) -> Vec<Finding> {
     let mut findings = Vec::new();
     for at in (0..cluster.count()).filter(|_| cluster.is_bft) {
-        let page = cluster
-            .get_json(at, &format!("/v1/kv?prefix={INVENTED}&consistency=stale"))
-            .await;
+        let page = cluster.get_json(at, &format!("/v1/kv?prefix={INVENTED}&consistency=stale")).await;
         if page.is_some_and(|page| !page["items"][0].is_null()) {
-            findings.push(Finding::new(
-                "BFT-10",
-                format!("node{} has the key '{INVENTED}'", at + 1),
-            ));
+            findings.push(Finding::new("BFT-10", format!("node{} has the key '{INVENTED}'", at + 1)));
         }
     }
     findings

@@ -60,12 +60,7 @@ fn run(args: &Args) -> Result<(), String> {
 fn build() -> Result<(), String> {
     let mut command = mareedb_testbed::process::cargo();
     command.args(["build", "--locked", "-p", "maree-db-server"]);
-    command.args([
-        "--features",
-        "maree-db-server/faults",
-        "--bin",
-        SERVER_WITH_FAULTS,
-    ]);
+    command.args(["--features", "maree-db-server/faults", "--bin", SERVER_WITH_FAULTS]);
     // It makes the certificates.
     command.args(["-p", "maree-db-cli", "--bin", "maree-db-cli"]);
     if !cfg!(debug_assertions) {

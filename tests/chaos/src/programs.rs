@@ -73,15 +73,8 @@ impl Shared {
 
     /// Notes an error that no fault explains.
     fn failed(&self, doing: &str, error: &Error) {
-        if !error.is_temporary()
-            && !matches!(
-                error.code(),
-                Some(ErrorCode::NotFound | ErrorCode::RevisionCompacted)
-            )
-        {
-            self.seen()
-                .findings
-                .push(Finding::new("ANSWER", format!("{doing}: {error}")));
+        if !error.is_temporary() && !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::RevisionCompacted)) {
+            self.seen().findings.push(Finding::new("ANSWER", format!("{doing}: {error}")));
         }
     }
 
@@ -101,11 +94,7 @@ impl Shared {
             let (seen_ns, mut seen) = (self.now_ns(), self.seen());
             for change in changes.iter().filter(|change| change.expired) {
                 if let Some(not_before_ns) = seen.lives.remove(&change.key[..]) {
-                    seen.ends.push(locks::End {
-                        key: change.key.escape_ascii().to_string(),
-                        not_before_ns,
-                        seen_ns,
-                    });
+                    seen.ends.push(locks::End { key: change.key.escape_ascii().to_string(), not_before_ns, seen_ns });
                 }
             }
             seen.watches
@@ -120,29 +109,16 @@ impl Shared {
     /// Holds the lock for a while. Each third time it stands still until its lease has ended, and then tries to write.
     async fn hold(&self, client: &Client, turn: usize) -> Result<(), Error> {
         let lease = client.lease(LEASE_TTL).await?;
-        let lock = client
-            .lock(format!("{}lock", self.prefixes[1]), &lease)
-            .await?;
+        let lock = client.lock(format!("{}lock", self.prefixes[1]), &lease).await?;
         let at = {
             let holds = &mut self.seen().holds;
-            holds.push(locks::Hold {
-                token: lock.token(),
-                from_ns: self.now_ns(),
-                sure_ns: None,
-                writes: Vec::new(),
-            });
+            holds.push(locks::Hold { token: lock.token(), from_ns: self.now_ns(), sure_ns: None, writes: Vec::new() });
             holds.len() - 1
         };
         let write = async || {
             let key = format!("{}fenced", self.prefixes[1]);
-            let done = client
-                .txn()
-                .when(lock.is_held())
-                .put(&key, lock.token().to_string())
-                .await?;
-            self.seen().holds[at]
-                .writes
-                .extend(done.succeeded.then_some(done.revision));
+            let done = client.txn().when(lock.is_held()).put(&key, lock.token().to_string()).await?;
+            self.seen().holds[at].writes.extend(done.succeeded.then_some(done.revision));
             Ok::<_, Error>(done.succeeded)
         };
         for _ in 0..3 {
@@ -168,29 +144,17 @@ impl Shared {
         let not_before_ns = self.now_ns() + u64::try_from(KEY_TTL.as_nanos()).unwrap_or(0);
         self.seen().lives.insert(key.clone(), not_before_ns);
         let revision = client.put(&key, "v").ttl(KEY_TTL).await?;
-        self.seen().writes.push(events::Change {
-            revision,
-            key,
-            value: Some("v".into()),
-            previous: None,
-        });
+        self.seen().writes.push(events::Change { revision, key, value: Some("v".into()), previous: None });
         Ok(())
     }
 
-    async fn back_up(
-        &self,
-        client: &Client,
-        path: &std::path::Path,
-    ) -> Result<(), backup::BackupError> {
+    async fn back_up(&self, client: &Client, path: &std::path::Path) -> Result<(), backup::BackupError> {
         client.backup(path, None, |_, _| {}).await?;
         let (mut reader, mut contents) = (backup::open(path, None)?, Contents::new());
         while let Some(page) = reader.page()? {
             for record in page.records {
                 if let Some(v1::backup_record::Record::Item(item)) = record.record
-                    && self
-                        .prefixes
-                        .iter()
-                        .any(|prefix| item.key.starts_with(prefix.as_bytes()))
+                    && self.prefixes.iter().any(|prefix| item.key.starts_with(prefix.as_bytes()))
                 {
                     contents.insert(item.key.into(), (item.mod_revision, item.value.into()));
                 }
@@ -208,21 +172,14 @@ impl Programs {
     /// A watch cannot begin.
     pub async fn start(endpoints: &[String], label: &str) -> Result<Programs, String> {
         let prefixes = [format!("{label}/"), format!("programs-{label}/")];
-        let shared = Arc::new(Shared {
-            prefixes,
-            began: Instant::now(),
-            seen: Mutex::default(),
-            told: watch::Sender::new(()),
-        });
+        let shared =
+            Arc::new(Shared { prefixes, began: Instant::now(), seen: Mutex::default(), told: watch::Sender::new(()) });
         let client = |number: usize| {
             Client::from(
                 Connection::secured(
                     endpoints.to_vec(),
                     TIMEOUT,
-                    endpoints[0]
-                        .parse()
-                        .map(mareedb_testbed::tls::security)
-                        .unwrap_or_default(),
+                    endpoints[0].parse().map(mareedb_testbed::tls::security).unwrap_or_default(),
                 )
                 .with_first(endpoints[number % endpoints.len()].clone()),
             )
@@ -230,23 +187,11 @@ impl Programs {
         let (mut watching, mut working) = (JoinSet::new(), JoinSet::new());
         for number in 0..endpoints.len() {
             let ranges = shared.prefixes.iter().map(prefix).collect();
-            let request = v1::WatchRequest {
-                ranges,
-                previous: true,
-                progress_ms: 200,
-                ..v1::WatchRequest::default()
-            };
-            let watch = client(number)
-                .watch_by(request)
-                .await
-                .map_err(|error| format!("a watch: {error}"))?;
+            let request = v1::WatchRequest { ranges, previous: true, progress_ms: 200, ..v1::WatchRequest::default() };
+            let watch = client(number).watch_by(request).await.map_err(|error| format!("a watch: {error}"))?;
             let prefixes = shared.prefixes.clone().map(String::into_bytes).into();
-            let seen = events::Watch {
-                name: number.to_string(),
-                prefixes,
-                from: watch.revision(),
-                messages: Vec::new(),
-            };
+            let seen =
+                events::Watch { name: number.to_string(), prefixes, from: watch.revision(), messages: Vec::new() };
             shared.seen().watches.insert(number, seen);
             watching.spawn(shared.clone().watch(number, watch));
         }
@@ -270,30 +215,18 @@ impl Programs {
                 sleep(PACE).await;
             }
         });
-        let (own, reader, dir) = (
-            shared.clone(),
-            client(2),
-            tempfile::tempdir().map_err(|error| error.to_string())?,
-        );
+        let (own, reader, dir) = (shared.clone(), client(2), tempfile::tempdir().map_err(|error| error.to_string())?);
         working.spawn(async move {
             loop {
                 sleep(BACKUP_PACE).await;
                 match own.back_up(&reader, &dir.path().join("backup")).await {
                     Err(backup::BackupError::Cluster(error)) => own.failed("a backup", &error),
-                    Err(error) => own
-                        .seen()
-                        .findings
-                        .push(Finding::new("BACKUP", error.to_string())),
+                    Err(error) => own.seen().findings.push(Finding::new("BACKUP", error.to_string())),
                     Ok(()) => {}
                 }
             }
         });
-        Ok(Programs {
-            shared,
-            client: client(0).with_timeout(HEAL_LIMIT),
-            watching,
-            working,
-        })
+        Ok(Programs { shared, client: client(0).with_timeout(HEAL_LIMIT), watching, working })
     }
 
     /// Ends all but the watches.
@@ -306,24 +239,12 @@ impl Programs {
         let [round, own] = &self.shared.prefixes;
         let mut told = self.shared.told.subscribe();
         // LEASE-2
-        while self
-            .client
-            .list(prefix(own))
-            .await?
-            .items
-            .iter()
-            .any(|item| item.expires_unix_ms != 0 || item.lease != 0)
+        while self.client.list(prefix(own)).await?.items.iter().any(|item| item.expires_unix_ms != 0 || item.lease != 0)
         {
             sleep(PACE).await;
         }
         let list = self.client.list(prefix(round)).await?;
-        while self
-            .shared
-            .seen()
-            .watches
-            .values()
-            .any(|watch| watch.told() < list.revision)
-        {
+        while self.shared.seen().watches.values().any(|watch| watch.told() < list.revision) {
             let _ = told.changed().await;
         }
         self.client.delete_range(prefix(own)).await?;
@@ -336,28 +257,20 @@ impl Programs {
         self.watching.shutdown().await;
         let mut seen = std::mem::take(&mut *self.shared.seen());
         match settled {
-            Ok(Ok(items)) => seen
-                .writes
-                .extend(items.into_iter().map(|item| events::Change {
-                    revision: item.mod_revision,
-                    key: item.key.into(),
-                    value: Some(item.value.into()),
-                    previous: None,
-                })),
-            Ok(Err(error)) => seen.findings.push(Finding::new(
-                "LIVE-4",
-                format!("a healed cluster does not list: {error}"),
-            )),
-            Err(_) => seen.findings.push(Finding::new(
-                "LIVE-4",
-                "in a healed cluster keys do not expire, or watches do not go on",
-            )),
+            Ok(Ok(items)) => seen.writes.extend(items.into_iter().map(|item| events::Change {
+                revision: item.mod_revision,
+                key: item.key.into(),
+                value: Some(item.value.into()),
+                previous: None,
+            })),
+            Ok(Err(error)) => {
+                seen.findings.push(Finding::new("LIVE-4", format!("a healed cluster does not list: {error}")))
+            }
+            Err(_) => seen
+                .findings
+                .push(Finding::new("LIVE-4", "in a healed cluster keys do not expire, or watches do not go on")),
         }
-        let watches: Vec<events::Watch> = seen
-            .watches
-            .into_values()
-            .filter(|_| !is_tampered)
-            .collect();
+        let watches: Vec<events::Watch> = seen.watches.into_values().filter(|_| !is_tampered).collect();
         let mut backups = 0;
         for (revision, contents) in &seen.backups {
             let Some(watch) = watches.iter().find(|watch| watch.told() >= *revision) else {
@@ -367,45 +280,26 @@ impl Programs {
             if let Some(key) = differs(contents, watch, *revision) {
                 seen.findings.push(Finding::new(
                     "BACKUP",
-                    format!(
-                        "'{}' is not as it was at revision {revision}",
-                        key.escape_ascii()
-                    ),
+                    format!("'{}' is not as it was at revision {revision}", key.escape_ascii()),
                 ));
             }
         }
-        let reports = vec![
-            events::check(&watches, &seen.writes),
-            locks::check(&seen.holds, &seen.ends),
-        ];
+        let reports = vec![events::check(&watches, &seen.writes), locks::check(&seen.holds, &seen.ends)];
         seen.findings.extend(violations(&reports));
         let checked = reports.iter().map(|it| (it.checker.into(), it.operations));
-        (
-            seen.findings,
-            checked.chain([("backups".into(), backups)]).collect(),
-        )
+        (seen.findings, checked.chain([("backups".into(), backups)]).collect())
     }
 }
 
 /// A key that a backup has otherwise than a watch had seen it at this revision.
 fn differs(backup: &Contents, watch: &events::Watch, revision: u64) -> Option<Vec<u8>> {
-    let mut expected: Contents = backup
-        .iter()
-        .filter(|(_, (at, _))| *at <= watch.from)
-        .map(|(key, it)| (key.clone(), it.clone()))
-        .collect();
-    for change in watch
-        .changes()
-        .take_while(|change| change.revision <= revision)
-    {
+    let mut expected: Contents =
+        backup.iter().filter(|(_, (at, _))| *at <= watch.from).map(|(key, it)| (key.clone(), it.clone())).collect();
+    for change in watch.changes().take_while(|change| change.revision <= revision) {
         match &change.value {
             Some(value) => expected.insert(change.key.clone(), (change.revision, value.clone())),
             None => expected.remove(&change.key),
         };
     }
-    backup
-        .keys()
-        .chain(expected.keys())
-        .find(|key| backup.get(*key) != expected.get(*key))
-        .cloned()
+    backup.keys().chain(expected.keys()).find(|key| backup.get(*key) != expected.get(*key)).cloned()
 }

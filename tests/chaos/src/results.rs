@@ -56,12 +56,7 @@ const fn default_clients() -> u8 {
 
 impl RoundResult {
     /// The result of a round before it is checked.
-    pub fn new(
-        plan: &Plan,
-        nodes: usize,
-        schedule: &Schedule,
-        happened: &[InjectedFault],
-    ) -> RoundResult {
+    pub fn new(plan: &Plan, nodes: usize, schedule: &Schedule, happened: &[InjectedFault]) -> RoundResult {
         let mut faults = BTreeMap::new();
         for fault in happened {
             *faults.entry(fault.kind.to_owned()).or_insert(0) += 1;
@@ -91,10 +86,7 @@ impl RoundResult {
 
     /// Adds the gap of a fault.
     pub fn add_gap(&mut self, kind: &str, gap_ms: u64) {
-        self.gaps_ms
-            .entry(kind.to_owned())
-            .or_default()
-            .push(gap_ms);
+        self.gaps_ms.entry(kind.to_owned()).or_default().push(gap_ms);
     }
 
     /// Counts an operation with this outcome.
@@ -113,10 +105,7 @@ impl RoundResult {
         self.checked = self.ops.values().sum();
         self.undecided = reports.iter().map(|report| report.undecided_total).sum();
         self.heal_ms = heal_ms;
-        self.violations = findings
-            .iter()
-            .map(|finding| finding.promise.clone())
-            .collect();
+        self.violations = findings.iter().map(|finding| finding.promise.clone()).collect();
         self.violations.sort_unstable();
         self.violations.dedup();
     }
@@ -141,14 +130,12 @@ pub fn append(path: &Path, line: &RoundResult) -> std::io::Result<()> {
 /// # Errors
 /// It cannot be read, or a line is not a result.
 pub fn read(path: &Path) -> Result<Vec<RoundResult>, String> {
-    let text =
-        std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
     text.lines()
         .enumerate()
         .filter(|(_, line)| !line.trim().is_empty())
         .map(|(at, line)| {
-            serde_json::from_str(line)
-                .map_err(|error| format!("{} line {}: {error}", path.display(), at + 1))
+            serde_json::from_str(line).map_err(|error| format!("{} line {}: {error}", path.display(), at + 1))
         })
         .collect()
 }
@@ -176,17 +163,9 @@ pub fn summary(lines: &[RoundResult]) -> String {
     names.sort_unstable();
     names.dedup();
     for name in names {
-        let with: Vec<&RoundResult> = lines
-            .iter()
-            .filter(|line| line.faults.contains_key(name))
-            .collect();
+        let with: Vec<&RoundResult> = lines.iter().filter(|line| line.faults.contains_key(name)).collect();
         let times: u64 = with.iter().filter_map(|line| line.faults.get(name)).sum();
-        let mut gaps: Vec<u64> = with
-            .iter()
-            .filter_map(|line| line.gaps_ms.get(name))
-            .flatten()
-            .copied()
-            .collect();
+        let mut gaps: Vec<u64> = with.iter().filter_map(|line| line.gaps_ms.get(name)).flatten().copied().collect();
         gaps.sort_unstable();
         let quantile = |of: usize| match gaps.len() {
             0 => "-".to_owned(),
@@ -194,8 +173,7 @@ pub fn summary(lines: &[RoundResult]) -> String {
         };
         let limit = fault::by_name(name).and_then(|fault| fault.scope.gap_limit_ms());
         let beyond = limit.map(|limit| gaps.iter().filter(|gap| **gap > limit).count());
-        let or_none =
-            |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
+        let or_none = |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
         let bad = with.iter().filter(|line| !line.violations.is_empty());
         let _ = writeln!(
             text,
@@ -216,10 +194,7 @@ pub fn summary(lines: &[RoundResult]) -> String {
         *ends.entry(end).or_default() += times;
     }
     if !ends.is_empty() {
-        let ends: Vec<String> = ends
-            .iter()
-            .map(|(end, times)| format!("{end}: {times}"))
-            .collect();
+        let ends: Vec<String> = ends.iter().map(|(end, times)| format!("{end}: {times}")).collect();
         let _ = writeln!(text, "\nEnds of daemons by exit code: {}.", ends.join(", "));
     }
     let _ = writeln!(
@@ -272,10 +247,7 @@ mod tests {
     fn the_table_has_a_row_for_each_fault() {
         let gaps: Vec<u64> = (1..=100).collect();
         let text = summary(&[line(1, &gaps, &[]), line(2, &[200], &["DET-1"])]);
-        assert!(
-            text.contains("| `node-kill` | 103 | 101 | 51 | 100 | 200 | 2500 | 0 | 2 | 1 |"),
-            "{text}"
-        );
+        assert!(text.contains("| `node-kill` | 103 | 101 | 51 | 100 | 200 | 2500 | 0 | 2 | 1 |"), "{text}");
         assert!(text.contains("2 rounds, 0.02 hours"), "{text}");
         assert!(text.contains("2010 operations checked"), "{text}");
         assert!(text.contains("storaged 76: 4."), "{text}");

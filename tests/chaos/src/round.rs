@@ -70,16 +70,10 @@ impl Round {
 ///
 /// # Errors
 /// The runner itself fails.
-pub async fn run(
-    cluster: &Arc<TestCluster>,
-    plan: &Plan,
-    cursors: &mut LogCursors,
-) -> Result<Round, String> {
+pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCursors) -> Result<Round, String> {
     let load_ms = u64::try_from(plan.load.as_millis()).unwrap_or(u64::MAX);
     let mut schedule = Schedule::new(plan.seed, cluster.count(), load_ms, &plan.faults);
-    schedule
-        .injections
-        .retain(|injection| inject::is_possible(cluster, injection));
+    schedule.injections.retain(|injection| inject::is_possible(cluster, injection));
     let lie = liars::begin(cluster, plan.seed).map_err(|error| error.to_string())?;
     let recorder = Recorder::in_memory();
     let label = format!("s{}", plan.seed);
@@ -90,55 +84,30 @@ pub async fn run(
         plan.clients,
         plan.planted_fault,
     );
-    let endpoints: Vec<String> = (0..cluster.honest())
-        .map(|at| cluster.node(at).grpc())
-        .collect();
+    let endpoints: Vec<String> = (0..cluster.honest()).map(|at| cluster.node(at).grpc()).collect();
     let mut programs = Programs::start(&endpoints, &label).await?;
     let acks = Arc::new(AckLog::new(cluster.honest()));
     let targets = Arc::new(targets(cluster)[..cluster.honest()].to_vec());
     let root = Random::new(plan.seed);
     let new_client = |number: usize| {
-        let api = if (number / cluster.honest()).is_multiple_of(2) {
-            Api::Rest
-        } else {
-            Api::Grpc
-        };
+        let api = if (number / cluster.honest()).is_multiple_of(2) { Api::Rest } else { Api::Grpc };
         let random = root.fork("way", number as u64);
         let home = number % cluster.honest();
         let (targets, acks) = (targets.clone(), acks.clone());
-        Client::new(
-            number as u64,
-            api,
-            home,
-            targets,
-            acks,
-            label.clone(),
-            random,
-        )
+        Client::new(number as u64, api, home, targets, acks, label.clone(), random)
     };
     let clients = cluster.honest() * usize::from(plan.clients);
     let per_s = f64::from(plan.rate) / clients as f64;
     let clients_running: Vec<_> = (0..clients)
         .map(|number| {
             let random = root.fork("client", number as u64);
-            tokio::spawn(run_client(
-                workload.clone(),
-                new_client(number),
-                random,
-                per_s,
-            ))
+            tokio::spawn(run_client(workload.clone(), new_client(number), random, per_s))
         })
         .collect();
     let injecting: Vec<_> = schedule
         .injections
         .iter()
-        .map(|injection| {
-            tokio::spawn(inject::inject(
-                cluster.clone(),
-                injection.clone(),
-                acks.started(),
-            ))
-        })
+        .map(|injection| tokio::spawn(inject::inject(cluster.clone(), injection.clone(), acks.started())))
         .collect();
     let load = async {
         tokio::time::sleep_until((acks.started() + plan.load).into()).await;
@@ -166,9 +135,7 @@ pub async fn run(
             let why = format!("a healed cluster does not answer for {what}");
             Finding::new("LIVE-4", why)
         }));
-        let is_tampered = happened
-            .iter()
-            .any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
+        let is_tampered = happened.iter().any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
         let found;
         (found, of_programs) = programs.check(is_tampered).await;
         findings.extend(found);
@@ -195,17 +162,12 @@ pub async fn run(
     findings.extend(broken);
     let (refused, unreadable) = acks.refusals_and_unreadable();
     findings.extend(judge::check_refusals(&refused, &exits, &happened));
-    findings.extend(
-        unreadable
-            .into_iter()
-            .map(|what| Finding::new("ANSWER", what)),
-    );
+    findings.extend(unreadable.into_iter().map(|what| Finding::new("ANSWER", what)));
     let history = recorder.take().map_err(|error| error.to_string())?;
     // On a blocking thread, so that the cluster's background tasks go on.
     let copy = history.clone();
-    let reports = tokio::task::spawn_blocking(move || judge::check_history(&copy))
-        .await
-        .map_err(|error| error.to_string())?;
+    let reports =
+        tokio::task::spawn_blocking(move || judge::check_history(&copy)).await.map_err(|error| error.to_string())?;
     findings.extend(judge::violations(&reports));
 
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &happened);
@@ -229,47 +191,26 @@ pub async fn run(
     if findings.is_empty() && !plan.keep_keys {
         delete_keys(new_client(clients), &label).await;
     }
-    Ok(Round {
-        kept: kept.filter(|_| plan.keep_keys),
-        line,
-        schedule,
-        lie,
-        history,
-        findings,
-    })
+    Ok(Round { kept: kept.filter(|_| plan.keep_keys), line, schedule, lie, history, findings })
 }
 
 fn targets(cluster: &TestCluster) -> Vec<Target> {
     (0..cluster.count())
         .map(|at| {
             let node = cluster.node(at);
-            Target {
-                rest: node.rest(),
-                grpc: SocketAddr::from((node.host, mareedb_api::GRPC_PORT)),
-            }
+            Target { rest: node.rest(), grpc: SocketAddr::from((node.host, mareedb_api::GRPC_PORT)) }
         })
         .collect()
 }
 
 /// A client for each node, to read from that one only.
 fn readers(cluster: &TestCluster, label: &str) -> Vec<Client> {
-    let (targets, acks) = (
-        Arc::new(targets(cluster)),
-        Arc::new(AckLog::new(cluster.count())),
-    );
+    let (targets, acks) = (Arc::new(targets(cluster)), Arc::new(AckLog::new(cluster.count())));
     (0..cluster.count())
         .map(|at| {
             let (targets, acks) = (targets.clone(), acks.clone());
             let random = Random::new(at as u64);
-            Client::new(
-                at as u64,
-                Api::Rest,
-                at,
-                targets,
-                acks,
-                label.to_owned(),
-                random,
-            )
+            Client::new(at as u64, Api::Rest, at, targets, acks, label.to_owned(), random)
         })
         .collect()
 }
@@ -287,10 +228,7 @@ pub async fn recheck_kept(cluster: &TestCluster, kept: &KeptKeys) -> Result<(), 
 
 /// Deletes a round's keys, so that long runs do not fill the disk.
 async fn delete_keys(mut client: Client, label: &str) {
-    let request = Request::Range {
-        prefix: format!("{label}/"),
-        consistency: Consistency::Linearizable,
-    };
+    let request = Request::Range { prefix: format!("{label}/"), consistency: Consistency::Linearizable };
     let Ok(Reply::Items(items)) = client.send(&request, false).await else {
         return;
     };

@@ -70,13 +70,7 @@ impl Schedule {
     /// The schedule of a seed.
     pub fn new(seed: u64, nodes: usize, load_ms: u64, faults: &[&'static Fault]) -> Schedule {
         let mut random = Random::new(seed).fork("schedule", 0);
-        let manner = *random.pick(&[
-            Manner::Alone,
-            Manner::Alone,
-            Manner::Pairs,
-            Manner::Storm,
-            Manner::Storm,
-        ]);
+        let manner = *random.pick(&[Manner::Alone, Manner::Alone, Manner::Pairs, Manner::Storm, Manner::Storm]);
         let mut injections = Vec::new();
         let mut at_ms = FIRST_MS;
         while !faults.is_empty() {
@@ -109,21 +103,11 @@ impl Schedule {
             injections.push(first);
         }
         injections.sort_by_key(|injection| injection.at_ms);
-        Schedule {
-            seed,
-            manner,
-            load_ms,
-            injections,
-        }
+        Schedule { seed, manner, load_ms, injections }
     }
 }
 
-fn draw_fault(
-    random: &mut Random,
-    faults: &[&'static Fault],
-    nodes: usize,
-    at_ms: u64,
-) -> Injection {
+fn draw_fault(random: &mut Random, faults: &[&'static Fault], nodes: usize, at_ms: u64) -> Injection {
     let total: u64 = faults.iter().map(|fault| fault.weight).sum();
     let mut left = random.below(total);
     let fault = faults
@@ -135,8 +119,7 @@ fn draw_fault(
         })
         .expect("below the sum of all weights");
     let others = nodes.saturating_sub(1).max(1) as u64;
-    let number =
-        |bound: u64, random: &mut Random| usize::try_from(random.below(bound)).expect("few nodes");
+    let number = |bound: u64, random: &mut Random| usize::try_from(random.below(bound)).expect("few nodes");
     let place = match random.below(5) {
         0 | 1 => Place::Leader,
         2 | 3 => Place::Follower(number(others, random)),
@@ -144,18 +127,8 @@ fn draw_fault(
     };
     // Mostly short ones: they find as much, and leave time for more.
     let (low, high) = fault.duration_ms;
-    let high = if random.percent(60) {
-        low + (high - low) / 4
-    } else {
-        high
-    };
-    Injection {
-        at_ms,
-        for_ms: random.within((low, high)),
-        fault,
-        place,
-        salt: random.draw(),
-    }
+    let high = if random.percent(60) { low + (high - low) / 4 } else { high };
+    Injection { at_ms, for_ms: random.within((low, high)), fault, place, salt: random.draw() }
 }
 
 #[cfg(test)]
@@ -184,11 +157,7 @@ mod tests {
                 drawn.insert(injection.fault.name);
                 assert!(injection.at_ms + injection.for_ms < schedule.load_ms);
             }
-            assert!(
-                schedule
-                    .injections
-                    .is_sorted_by_key(|injection| injection.at_ms)
-            );
+            assert!(schedule.injections.is_sorted_by_key(|injection| injection.at_ms));
         }
         assert_eq!(drawn.len(), crate::fault::FAULTS.len());
     }

@@ -23,15 +23,8 @@ fn edited(pointer: &str, value: Value) -> String {
 #[test]
 fn a_file_is_read_as_editors_save_it() {
     let receipt = receipt(290, 300);
-    let checkpoint = Evidence {
-        receipt: None,
-        ..receipt.clone()
-    };
-    let bare = Evidence {
-        keys: None,
-        anchor: None,
-        ..checkpoint.clone()
-    };
+    let checkpoint = Evidence { receipt: None, ..receipt.clone() };
+    let bare = Evidence { keys: None, anchor: None, ..checkpoint.clone() };
     for (evidence, signers) in [(receipt, 2), (checkpoint, 2), (bare, 0)] {
         let text = evidence.to_file();
         assert_eq!(read(&text), evidence);
@@ -111,17 +104,8 @@ fn an_edited_receipt_says_what_does_not_hold() {
 fn only_a_write_has_a_receipt() {
     let mut data = leaf(0);
     data.kind = Kind::Other;
-    let tree = Checkpoint {
-        root: data.hash(),
-        ..checkpoint(1)
-    };
-    let receipt = Receipt {
-        revision: data.revision,
-        writes: Some(vec![written(0)]),
-        leaf: 0,
-        data,
-        path: Vec::new(),
-    };
+    let tree = Checkpoint { root: data.hash(), ..checkpoint(1) };
+    let receipt = Receipt { revision: data.revision, writes: Some(vec![written(0)]), leaf: 0, data, path: Vec::new() };
     assert_eq!(receipt.verify(&tree), Err(Broken::NoWrite));
 }
 

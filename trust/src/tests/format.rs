@@ -20,20 +20,14 @@ fn a_leaf_has_these_bytes() {
         "0beac40fa773649c1f7b2cbdb1cae8c1b0169244e30ac35a97f9c3471e2d488b",
     ];
     assert_eq!(hex(&leaf(0).encode()), expected.concat());
-    assert_eq!(
-        hex(&leaf(0).hash()),
-        "51b43fca634bf23a215b3ec3079aa736ec07170618fc8214bae1d5e85c83bfef"
-    );
+    assert_eq!(hex(&leaf(0).hash()), "51b43fca634bf23a215b3ec3079aa736ec07170618fc8214bae1d5e85c83bfef");
 }
 
 #[test]
 fn a_put_and_a_deletion_have_this_root() {
     let writes = [(b"b", Some(&b""[..])), (b"a", None)];
     let root = writes_root(writes.map(|(key, value)| Write { key, value }));
-    assert_eq!(
-        hex(&root),
-        "440dbbf82860fb64190050043d4d859cc9c7c456fa60b5bfb059a6db3065a923"
-    );
+    assert_eq!(hex(&root), "440dbbf82860fb64190050043d4d859cc9c7c456fa60b5bfb059a6db3065a923");
 }
 
 /// It has a note, verifier keys, and both kinds of proof.

@@ -19,29 +19,16 @@ use std::ops::Range;
 
 /// The same cases in each run.
 fn seeded(cases: u32) -> Config {
-    Config {
-        cases,
-        rng_seed: RngSeed::Fixed(6962),
-        failure_persistence: None,
-        ..Config::default()
-    }
+    Config { cases, rng_seed: RngSeed::Fixed(6962), failure_persistence: None, ..Config::default() }
 }
 
 /// What entry `number` writes.
 fn written(number: u64) -> Written {
-    Written {
-        key: format!("key{number}").into(),
-        value: Some(b"value".into()),
-    }
+    Written { key: format!("key{number}").into(), value: Some(b"value".into()) }
 }
 
 fn leaf(number: u64) -> Leaf {
-    Leaf {
-        kind: Kind::Write,
-        revision: 1000 + number,
-        outcome: 7,
-        writes: written(number).as_write().hash(),
-    }
+    Leaf { kind: Kind::Write, revision: 1000 + number, outcome: 7, writes: written(number).as_write().hash() }
 }
 
 /// The root of some leaves of the one history that these tests have.
@@ -56,19 +43,11 @@ fn inclusion(leaf: u64, size: u64) -> Vec<Hash> {
 
 fn prefix(size: u64, of: u64) -> Prefix {
     let ranges = consistency_ranges(size, of).unwrap();
-    Prefix {
-        size,
-        root: root(0..size),
-        path: ranges.into_iter().map(root).collect(),
-    }
+    Prefix { size, root: root(0..size), path: ranges.into_iter().map(root).collect() }
 }
 
 fn checkpoint(size: u64) -> Checkpoint {
-    Checkpoint {
-        origin: chain_origin("c1", 1),
-        size,
-        root: root(0..size),
-    }
+    Checkpoint { origin: chain_origin("c1", 1), size, root: root(0..size) }
 }
 
 fn secret(node: u8) -> SigningKey {

@@ -62,11 +62,7 @@ fn a_key_that_a_node_does_not_know_is_no_change_of_members() {
 fn only_the_origin_of_a_chain_names_a_group() {
     let group = |origin: &str| {
         let origin = origin.to_owned();
-        Checkpoint {
-            origin,
-            ..checkpoint(0)
-        }
-        .group()
+        Checkpoint { origin, ..checkpoint(0) }.group()
     };
     assert_eq!(group("maree-db/c1/7"), Some(7));
     for other in [&seal_origin("c1", 1), "maree-db/c1/01", "log/c1/1"] {

@@ -3,9 +3,7 @@
 use super::{inclusion, leaf, prefix, root, seeded};
 use crate::hash::{EMPTY, Hash, leaf_hash};
 use crate::leaf::{Kind, Leaf, Write, writes_root};
-use crate::merkle::{
-    ProofError, consistency_ranges, inclusion_ranges, root_of, verify_consistency, verify_inclusion,
-};
+use crate::merkle::{ProofError, consistency_ranges, inclusion_ranges, root_of, verify_consistency, verify_inclusion};
 use crate::tiles::{WIDTH, range_root, whole_tiles};
 use ct_merkle::mem_backed_tree::MemoryBackedTree;
 use proptest::collection::{btree_map, vec};

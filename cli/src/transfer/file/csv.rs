@@ -9,9 +9,7 @@ use std::io::BufRead;
 pub const HEAD: &str = "\u{feff}key,value,encoding,modified,version,expires\r\n";
 /// Characters of a spreadsheet's cell.
 const CELL_MAX: usize = 32_767;
-const MONTHS: [&str; 12] = [
-    "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
-];
+const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 
 /// Whether a spreadsheet may not keep a text as it is, or the text looks like one that was guarded.
 fn needs_guard(text: &str) -> bool {
@@ -20,41 +18,25 @@ fn needs_guard(text: &str) -> bool {
     let is_date = MONTHS.iter().any(|month| word.starts_with(month))
         && word.ends_with(|it: char| it.is_ascii_digit())
         && word.len() <= 20;
-    text.starts_with(|first: char| {
-        first.is_numeric() || first.is_whitespace() || "=+-@.,($#%€£¥".contains(first)
-    }) || matches!(&*word, "true" | "false")
+    text.starts_with(|first: char| first.is_numeric() || first.is_whitespace() || "=+-@.,($#%€£¥".contains(first))
+        || matches!(&*word, "true" | "false")
         || is_date
 }
 
 fn guard(text: String) -> String {
-    if needs_guard(&text) {
-        format!("'{text}")
-    } else {
-        text
-    }
+    if needs_guard(&text) { format!("'{text}") } else { text }
 }
 
 fn unguard(cell: &str) -> &str {
-    cell.strip_prefix('\'')
-        .filter(|text| needs_guard(text))
-        .unwrap_or(cell)
+    cell.strip_prefix('\'').filter(|text| needs_guard(text)).unwrap_or(cell)
 }
 
 /// Adds the row of an item. Returns whether a spreadsheet's cells hold it.
 pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<bool, String> {
     let failed = |error: &dyn std::fmt::Display| error.to_string();
     let (encoding, name) = encoding_of(item);
-    let cell = |bytes| {
-        encoding
-            .write(bytes)
-            .map(guard)
-            .map_err(|error| failed(&error))
-    };
-    let expires = if item.expires_unix_ms == 0 {
-        String::new()
-    } else {
-        time::show(item.expires_unix_ms)
-    };
+    let cell = |bytes| encoding.write(bytes).map(guard).map_err(|error| failed(&error));
+    let expires = if item.expires_unix_ms == 0 { String::new() } else { time::show(item.expires_unix_ms) };
     let row = [
         cell(&item.key)?,
         cell(&item.value)?,
@@ -63,10 +45,7 @@ pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<bool, String> {
         item.version.to_string(),
         expires,
     ];
-    let mut writer = csv::WriterBuilder::new()
-        .terminator(csv::Terminator::CRLF)
-        .buffer_capacity(256)
-        .from_writer(out);
+    let mut writer = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).buffer_capacity(256).from_writer(out);
     writer.write_record(&row).map_err(|error| failed(&error))?;
     writer.flush().map_err(|error| failed(&error))?;
     Ok(row.iter().all(|cell| cell.chars().count() <= CELL_MAX))
@@ -88,21 +67,14 @@ impl Columns {
     fn entry(&self, line: u64, row: &csv::ByteRecord) -> Result<Entry, String> {
         let cells: Result<Vec<&str>, _> = row.iter().map(std::str::from_utf8).collect();
         let cells = cells.map_err(|_| "it is not in UTF-8: save the file as CSV in UTF-8")?;
-        if cells.len() <= self.key.max(self.value)
-            || cells.iter().skip(self.count).any(|cell| !cell.is_empty())
-        {
+        if cells.len() <= self.key.max(self.value) || cells.iter().skip(self.count).any(|cell| !cell.is_empty()) {
             return Err(format!(
                 "it has {} cells, and the first line {}: a cell with a separator or a quote in it needs quotes",
                 cells.len(),
                 self.count
             ));
         }
-        let optional = |at: Option<usize>| {
-            cells
-                .get(at?)
-                .map(|cell| cell.trim())
-                .filter(|cell| !cell.is_empty())
-        };
+        let optional = |at: Option<usize>| cells.get(at?).map(|cell| cell.trim()).filter(|cell| !cell.is_empty());
         let encoding = match optional(self.encoding).map(str::to_lowercase).as_deref() {
             None => self.unnamed,
             Some("utf8" | "utf-8" | "text") => Encoding::Utf8,
@@ -110,9 +82,7 @@ impl Columns {
             Some(other) => return Err(format!("the encoding is '{other}': utf8 or base64")),
         };
         let bytes = |at: usize, what| {
-            encoding
-                .read(unguard(cells[at]))
-                .map_err(|_| format!("the {what} is not base64, which its encoding says"))
+            encoding.read(unguard(cells[at])).map_err(|_| format!("the {what} is not base64, which its encoding says"))
         };
         let ttl_ms = optional(self.ttl_ms).map(|ms| {
             ms.strip_suffix(".0")
@@ -120,8 +90,7 @@ impl Columns {
                 .parse()
                 .map_err(|_| format!("ttl_ms is '{ms}', a whole number is wanted"))
         });
-        let expires = optional(self.expires)
-            .map(|text| time::parse(text).map_err(|error| format!("expires: {error}")));
+        let expires = optional(self.expires).map(|text| time::parse(text).map_err(|error| format!("expires: {error}")));
         Ok(Entry {
             line,
             key: bytes(self.key, "key")?,
@@ -137,24 +106,14 @@ impl Columns {
 fn doubtful(names: &csv::ByteRecord) -> Option<String> {
     const KNOWN: [&str; 5] = ["key", "value", "encoding", "ttl_ms", "expires"];
     if names.iter().skip(1).all(|name| name.starts_with(b" ")) {
-        return Some(
-            "a space follows each separator, and would be a part of each cell: remove those".into(),
-        );
+        return Some("a space follows each separator, and would be a part of each cell: remove those".into());
     }
-    let names: Vec<String> = names
-        .iter()
-        .map(|name| String::from_utf8_lossy(name).trim().to_lowercase())
-        .collect();
-    names
-        .iter()
-        .enumerate()
-        .find_map(|(at, name)| match KNOWN.contains(&&**name) {
-            true => names[..at]
-                .contains(name)
-                .then(|| format!("there are two columns '{name}'")),
-            false => (name.starts_with("ttl") || name.starts_with("expir"))
-                .then(|| format!("the column '{name}' is not known: call it ttl_ms or expires")),
-        })
+    let names: Vec<String> = names.iter().map(|name| String::from_utf8_lossy(name).trim().to_lowercase()).collect();
+    names.iter().enumerate().find_map(|(at, name)| match KNOWN.contains(&&**name) {
+        true => names[..at].contains(name).then(|| format!("there are two columns '{name}'")),
+        false => (name.starts_with("ttl") || name.starts_with("expir"))
+            .then(|| format!("the column '{name}' is not known: call it ttl_ms or expires")),
+    })
 }
 
 /// Follows the quotes that pass: the library reads a cell whose quote is never closed to the end of the file, without an error.
@@ -178,49 +137,28 @@ impl<R: std::io::Read> std::io::Read for Quotes<R> {
     }
 }
 
-pub(super) fn read<'a>(
-    mut input: impl BufRead + 'a,
-    unnamed: Encoding,
-) -> Result<Entries<'a>, (u64, String)> {
+pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Result<Entries<'a>, (u64, String)> {
     let unreadable = |error: &dyn std::fmt::Display| (1, error.to_string());
     // Excel's line that names the separator.
-    let skipped = u64::from(
-        input
-            .fill_buf()
-            .map_err(|error| unreadable(&error))?
-            .starts_with(b"sep="),
-    );
+    let skipped = u64::from(input.fill_buf().map_err(|error| unreadable(&error))?.starts_with(b"sep="));
     if skipped > 0 {
-        input
-            .skip_until(b'\n')
-            .map_err(|error| unreadable(&error))?;
+        input.skip_until(b'\n').map_err(|error| unreadable(&error))?;
     }
     let start = input.fill_buf().map_err(|error| unreadable(&error))?;
-    let delimiter = start
-        .iter()
-        .copied()
-        .find(|byte| b",;\t".contains(byte))
-        .unwrap_or(b',');
-    let mut reader = csv::ReaderBuilder::new()
-        .delimiter(delimiter)
-        .flexible(true)
-        .from_reader(Quotes {
-            input,
-            delimiter,
-            is_open: false,
-            may_open: true,
-        });
-    let names = reader
-        .byte_headers()
-        .map_err(|error| unreadable(&error))?
-        .clone();
-    let find = |name: &str| {
-        names
-            .iter()
-            .position(|cell| cell.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
-    };
+    let delimiter = start.iter().copied().find(|byte| b",;\t".contains(byte)).unwrap_or(b',');
+    let mut reader = csv::ReaderBuilder::new().delimiter(delimiter).flexible(true).from_reader(Quotes {
+        input,
+        delimiter,
+        is_open: false,
+        may_open: true,
+    });
+    let names = reader.byte_headers().map_err(|error| unreadable(&error))?.clone();
+    let find = |name: &str| names.iter().position(|cell| cell.trim_ascii().eq_ignore_ascii_case(name.as_bytes()));
     let (Some(key), Some(value)) = (find("key"), find("value")) else {
-        return Err((1 + skipped, "the first line has to name the columns, key and value among them; or begin with { for JSON lines".into()));
+        return Err((
+            1 + skipped,
+            "the first line has to name the columns, key and value among them; or begin with { for JSON lines".into(),
+        ));
     };
     if let Some(why) = doubtful(&names) {
         return Err((1 + skipped, why));
@@ -248,9 +186,7 @@ pub(super) fn read<'a>(
             let breaks = row.as_slice().iter().filter(|byte| **byte == b'\n').count() as u64;
             // After a line that ends with CRLF the library has not counted the LF yet.
             let next = last.0 + last.1 + 1;
-            let line = row
-                .position()
-                .map_or(next, |at| (at.line() + skipped).max(next));
+            let line = row.position().map_or(next, |at| (at.line() + skipped).max(next));
             last = (line, breaks);
             // A key of spaces would have its apostrophe.
             if !row.as_slice().trim_ascii().is_empty() {
@@ -268,34 +204,14 @@ mod tests {
     type Row = (u64, bytes::Bytes, bytes::Bytes);
 
     fn pairs(file: &[u8]) -> Result<Vec<Row>, (u64, String)> {
-        read(file, Encoding::Utf8)?
-            .map(|entry| entry.map(|it| (it.line, it.key, it.value)))
-            .collect()
+        read(file, Encoding::Utf8)?.map(|entry| entry.map(|it| (it.line, it.key, it.value))).collect()
     }
 
     #[test]
     fn text_stays_text_and_comes_back() {
-        let guarded = [
-            "007",
-            "1e5",
-            "=1+1",
-            "-5",
-            "@x",
-            "TRUE",
-            "MARCH1",
-            "2026-12-18",
-            " a",
-            "'007",
-        ];
-        for text in guarded
-            .into_iter()
-            .chain(["plain", "'tis", "a,\"b\"\nc", "", "\r\0"])
-        {
-            let item = v1::Item {
-                key: "k".into(),
-                value: text.into(),
-                ..v1::Item::default()
-            };
+        let guarded = ["007", "1e5", "=1+1", "-5", "@x", "TRUE", "MARCH1", "2026-12-18", " a", "'007"];
+        for text in guarded.into_iter().chain(["plain", "'tis", "a,\"b\"\nc", "", "\r\0"]) {
+            let item = v1::Item { key: "k".into(), value: text.into(), ..v1::Item::default() };
             let mut file = HEAD.trim_start_matches('\u{feff}').as_bytes().to_vec();
             write(&mut file, &item).unwrap();
             assert_eq!(
@@ -323,11 +239,7 @@ mod tests {
             (b"key, value\n", 1, "a space follows"),
             (b"key,value\na,\"1\nb,2\n", 2, "never closed"),
         ] {
-            assert!(
-                matches!(pairs(file), Err((at, why)) if at == line && why.contains(cause)),
-                "{:?}",
-                pairs(file)
-            );
+            assert!(matches!(pairs(file), Err((at, why)) if at == line && why.contains(cause)), "{:?}", pairs(file));
         }
     }
 }

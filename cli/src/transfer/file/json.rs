@@ -7,8 +7,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::io::BufRead;
 
-const UNNAMED: &str =
-    "it is an item of the API, which does not say its encoding: give --encoding base64 or utf8";
+const UNNAMED: &str = "it is an item of the API, which does not say its encoding: give --encoding base64 or utf8";
 
 /// Adds the line of an item.
 pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<(), String> {
@@ -20,14 +19,7 @@ pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<(), String> {
     }
     let (encoding, name) = encoding_of(item);
     let item = Item::from_proto(item, encoding).map_err(|error| error.to_string())?;
-    serde_json::to_writer(
-        &mut *out,
-        &Written {
-            item,
-            encoding: name,
-        },
-    )
-    .map_err(|error| error.to_string())?;
+    serde_json::to_writer(&mut *out, &Written { item, encoding: name }).map_err(|error| error.to_string())?;
     out.push(b'\n');
     Ok(())
 }
@@ -52,40 +44,25 @@ struct Line {
 
 fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, String> {
     if text.starts_with(b"[") {
-        return Err(
-            "it is a JSON array, and one object a line is wanted: jq -c '.[]' makes that".into(),
-        );
+        return Err("it is a JSON array, and one object a line is wanted: jq -c '.[]' makes that".into());
     }
     let read: Line = serde_json::from_slice(text).map_err(|error| {
         let why = error.to_string();
         let why = why.rsplit_once(" at line ").map_or(&*why, |(why, _)| why);
-        format!(
-            "{why}, at column {}; a line is like {{\"key\": \"a\", \"value\": \"1\"}}",
-            error.column()
-        )
+        format!("{why}, at column {}; a line is like {{\"key\": \"a\", \"value\": \"1\"}}", error.column())
     })?;
     let encoding = match (read.encoding, read.mod_revision) {
-        (Some(name), _) => name
-            .parse()
-            .map_err(|_| format!("the encoding is '{name}': utf8 or base64"))?,
+        (Some(name), _) => name.parse().map_err(|_| format!("the encoding is '{name}': utf8 or base64"))?,
         // Text such as "user" is base64, too.
         (None, Some(_)) => unnamed.ok_or(UNNAMED)?,
         (None, None) => unnamed.unwrap_or(Encoding::Utf8),
     };
     let bytes = |text: &str, field: &str| {
-        encoding
-            .read(text)
-            .map_err(|_| format!("{field} is not base64; for text add \"encoding\": \"utf8\""))
+        encoding.read(text).map_err(|_| format!("{field} is not base64; for text add \"encoding\": \"utf8\""))
     };
     let on_expiry = read.on_expiry.map(|put| {
-        let value = put
-            .value
-            .map(|value| bytes(&value, "on_expiry.value"))
-            .transpose()?;
-        Ok::<_, String>(v1::OnExpiry {
-            key: bytes(&put.key, "on_expiry.key")?,
-            value,
-        })
+        let value = put.value.map(|value| bytes(&value, "on_expiry.value")).transpose()?;
+        Ok::<_, String>(v1::OnExpiry { key: bytes(&put.key, "on_expiry.key")?, value })
     });
     Ok(Entry {
         line,
@@ -93,28 +70,21 @@ fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, Str
         value: bytes(&read.value, "the value")?,
         ttl_ms: read.ttl_ms.map(|ms| ms.0),
         // A lease that has ended tells no time.
-        expires_unix_ms: read
-            .expires_unix_ms
-            .map(|ms| ms.0)
-            .or(read.lease.map(|_| 0)),
+        expires_unix_ms: read.expires_unix_ms.map(|ms| ms.0).or(read.lease.map(|_| 0)),
         on_expiry: on_expiry.transpose()?,
     })
 }
 
 /// `unnamed`: the encoding of lines that name none.
 pub(super) fn read<'a>(input: impl BufRead + 'a, unnamed: Option<Encoding>) -> Entries<'a> {
-    Box::new(
-        (1..)
-            .zip(input.split(b'\n'))
-            .filter_map(move |(line, text)| {
-                let read = match &text {
-                    Ok(text) if text.trim_ascii().is_empty() => return None,
-                    Ok(text) => entry(line, text.trim_ascii(), unnamed),
-                    Err(error) => Err(error.to_string()),
-                };
-                Some(read.map_err(|why| (line, why)))
-            }),
-    )
+    Box::new((1..).zip(input.split(b'\n')).filter_map(move |(line, text)| {
+        let read = match &text {
+            Ok(text) if text.trim_ascii().is_empty() => return None,
+            Ok(text) => entry(line, text.trim_ascii(), unnamed),
+            Err(error) => Err(error.to_string()),
+        };
+        Some(read.map_err(|why| (line, why)))
+    }))
 }
 
 #[cfg(test)]
@@ -124,29 +94,14 @@ mod tests {
     #[test]
     fn a_line_says_its_encoding_or_shows_it() {
         let mut file = Vec::new();
-        let binary = v1::Item {
-            key: "k".into(),
-            value: vec![0, 255].into(),
-            ..v1::Item::default()
-        };
+        let binary = v1::Item { key: "k".into(), value: vec![0, 255].into(), ..v1::Item::default() };
         write(&mut file, &binary).unwrap();
         file.extend(b"\r\n{\"key\":\"test\",\"value\":\"abcd\"}\r\n{\"key\":\"aw==\",\"value\":\"dg==\",\"mod_revision\":\"1\"}\n{\"key\":\"a\",\"value\":\"\",\"ttl\":5}");
-        let read: Vec<_> = read(&file[..], None)
-            .map(|entry| entry.map(|it| (it.line, it.key, it.value)))
-            .collect();
-        assert_eq!(
-            read[..2],
-            [
-                Ok((1, binary.key, binary.value)),
-                Ok((3, "test".into(), "abcd".into()))
-            ]
-        );
+        let read: Vec<_> = read(&file[..], None).map(|entry| entry.map(|it| (it.line, it.key, it.value))).collect();
+        assert_eq!(read[..2], [Ok((1, binary.key, binary.value)), Ok((3, "test".into(), "abcd".into()))]);
         assert!(matches!(&read[2], Err((4, why)) if why.contains("--encoding")));
         let item = br#"{"key":"aw==","value":"dg==","mod_revision":"1"}"#;
         assert_eq!(entry(1, item, Some(Encoding::Base64)).unwrap().key, "k");
-        assert!(
-            matches!(&read[3], Err((5, why)) if why.contains("unknown field `ttl`")),
-            "{read:?}"
-        );
+        assert!(matches!(&read[3], Err((5, why)) if why.contains("unknown field `ttl`")), "{read:?}");
     }
 }

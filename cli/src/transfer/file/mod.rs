@@ -26,21 +26,10 @@ pub type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, (u64, String)>> + '
 /// Text where all of an item is text that people can edit, else base64.
 fn encoding_of(item: &v1::Item) -> (Encoding, &'static str) {
     let is_text = |bytes: &Bytes| {
-        std::str::from_utf8(bytes).is_ok_and(|text| {
-            !text
-                .chars()
-                .any(|it| it.is_control() && !"\n\t".contains(it))
-        })
+        std::str::from_utf8(bytes).is_ok_and(|text| !text.chars().any(|it| it.is_control() && !"\n\t".contains(it)))
     };
-    let then = item
-        .on_expiry
-        .iter()
-        .flat_map(|put| [&put.key].into_iter().chain(&put.value));
-    match [&item.key, &item.value]
-        .into_iter()
-        .chain(then)
-        .all(is_text)
-    {
+    let then = item.on_expiry.iter().flat_map(|put| [&put.key].into_iter().chain(&put.value));
+    match [&item.key, &item.value].into_iter().chain(then).all(is_text) {
         true => (Encoding::Utf8, "utf8"),
         false => (Encoding::Base64, "base64"),
     }
@@ -59,24 +48,15 @@ pub fn read<'a>(
             return Err((1, "the file is in UTF-16: save it as UTF-8".into()));
         }
         [b'P', b'K', 3, 4, ..] => {
-            return Err((
-                1,
-                "it is a workbook or an archive: save it as CSV in UTF-8".into(),
-            ));
+            return Err((1, "it is a workbook or an archive: save it as CSV in UTF-8".into()));
         }
         start if start.starts_with(b"MAREEBAK") => {
-            return Err((
-                1,
-                "it is a backup: maree-db-cli restore or backup cat reads it".into(),
-            ));
+            return Err((1, "it is a backup: maree-db-cli restore or backup cat reads it".into()));
         }
         start if start.starts_with(mark) => input.consume(mark.len()),
         _ => {}
     }
-    let is_json = matches!(
-        input.fill_buf().map_err(unreadable)?.trim_ascii_start(),
-        [] | [b'{' | b'[', ..]
-    );
+    let is_json = matches!(input.fill_buf().map_err(unreadable)?.trim_ascii_start(), [] | [b'{' | b'[', ..]);
     if is_csv.unwrap_or(!is_json) {
         csv::read(input, unnamed.unwrap_or(Encoding::Utf8))
     } else {

@@ -43,38 +43,17 @@ pub(super) fn number(round: Round) -> u32 {
 
 impl Message {
     fn new(vote: Vote) -> Message {
-        let value = vote
-            .block
-            .map_or(NilOrVal::Nil, |id| NilOrVal::Val(BlockId(id)));
-        Message {
-            vote,
-            address: Address(vote.slot.validator),
-            value,
-        }
+        let value = vote.block.map_or(NilOrVal::Nil, |id| NilOrVal::Val(BlockId(id)));
+        Message { vote, address: Address(vote.slot.validator), value }
     }
 
-    pub(super) fn at(
-        step: Step,
-        height: Height,
-        round: Round,
-        value: NilOrVal<BlockId>,
-        address: Address,
-    ) -> Message {
-        let slot = Slot {
-            height: height.0,
-            round: number(round),
-            step,
-            validator: address.0,
-        };
+    pub(super) fn at(step: Step, height: Height, round: Round, value: NilOrVal<BlockId>, address: Address) -> Message {
+        let slot = Slot { height: height.0, round: number(round), step, validator: address.0 };
         let block = match value {
             NilOrVal::Nil => None,
             NilOrVal::Val(BlockId(id)) => Some(id),
         };
-        Message::new(Vote {
-            slot,
-            block,
-            valid_round: None,
-        })
+        Message::new(Vote { slot, block, valid_round: None })
     }
 }
 
@@ -83,10 +62,7 @@ pub(super) fn to_engine(signed: SignedVote) -> SignedMessage<Context, Message> {
 }
 
 pub(super) fn from_engine(signed: &SignedMessage<Context, Message>) -> SignedVote {
-    SignedVote {
-        vote: signed.message.vote,
-        signature: signed.signature,
-    }
+    SignedVote { vote: signed.message.vote, signature: signed.signature }
 }
 
 impl types::Context for Context {
@@ -102,12 +78,7 @@ impl types::Context for Context {
     type Extension = bytes::Bytes;
     type SigningScheme = Unused;
 
-    fn select_proposer<'a>(
-        &self,
-        validators: &'a Validators,
-        _: Height,
-        round: Round,
-    ) -> &'a Address {
+    fn select_proposer<'a>(&self, validators: &'a Validators, _: Height, round: Round) -> &'a Address {
         &validators.0[number(round) as usize % validators.0.len()]
     }
 
@@ -124,23 +95,11 @@ impl types::Context for Context {
         proposal
     }
 
-    fn new_prevote(
-        &self,
-        height: Height,
-        round: Round,
-        value: NilOrVal<BlockId>,
-        address: Address,
-    ) -> Message {
+    fn new_prevote(&self, height: Height, round: Round, value: NilOrVal<BlockId>, address: Address) -> Message {
         Message::at(Step::Prevote, height, round, value, address)
     }
 
-    fn new_precommit(
-        &self,
-        height: Height,
-        round: Round,
-        value: NilOrVal<BlockId>,
-        address: Address,
-    ) -> Message {
+    fn new_precommit(&self, height: Height, round: Round, value: NilOrVal<BlockId>, address: Address) -> Message {
         Message::at(Step::Precommit, height, round, value, address)
     }
 }
@@ -329,8 +288,6 @@ impl fmt::Display for Height {
 
 impl fmt::Display for BlockId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0[..4]
-            .iter()
-            .try_for_each(|byte| write!(f, "{byte:02x}"))
+        self.0[..4].iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }

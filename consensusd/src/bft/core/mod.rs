@@ -8,13 +8,12 @@ mod context;
 use super::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
 use context::{Address, BlockId, Context, Height, Validators, from_engine, number, to_engine};
 use malachite::{
-    ConsensusMsg, Effect, LivenessMsg, LocallyProposedValue, Params, ProposedValue, Resumable,
-    Resume, SignedConsensusMsg, State,
+    ConsensusMsg, Effect, LivenessMsg, LocallyProposedValue, Params, ProposedValue, Resumable, Resume,
+    SignedConsensusMsg, State,
 };
 use malachite_types::{
-    self as types, CertificateError, PolkaCertificate, PolkaSignature, Round, RoundCertificate,
-    RoundCertificateType, RoundSignature, TimeoutKind, Validity, ValueOrigin, ValuePayload,
-    VoteExtensionPolicy,
+    self as types, CertificateError, PolkaCertificate, PolkaSignature, Round, RoundCertificate, RoundCertificateType,
+    RoundSignature, TimeoutKind, Validity, ValueOrigin, ValuePayload, VoteExtensionPolicy,
 };
 use mareedb_ipc::wire::NodeId;
 use mareedb_trust::hash::Hash;
@@ -146,18 +145,10 @@ impl Core {
             },
         };
         // No restart, which would forget what was signed; no target time, by which the machine's clock would decide.
-        let start = malachite::Input::StartHeight(
-            Height(height),
-            validators,
-            false,
-            None,
-            VoteExtensionPolicy::Disabled,
-        );
+        let start =
+            malachite::Input::StartHeight(Height(height), validators, false, None, VoteExtensionPolicy::Disabled);
         core.process(start, signer);
-        let journal: Vec<_> = journal
-            .into_iter()
-            .filter_map(|input| core.convert(input))
-            .collect();
+        let journal: Vec<_> = journal.into_iter().filter_map(|input| core.convert(input)).collect();
         core.state.index_wal_entries(&journal);
         for input in journal {
             core.process(input, signer);
@@ -173,9 +164,7 @@ impl Core {
 
     /// Who proposes in a round.
     pub fn proposer(&self, round: u32) -> NodeId {
-        self.state
-            .get_proposer(self.state.height(), Round::new(round))
-            .0
+        self.state.get_proposer(self.state.height(), Round::new(round)).0
     }
 
     /// The round for which this node has to [propose](Core::propose) now. It is told once.
@@ -212,9 +201,7 @@ impl Core {
     }
 
     fn process(&mut self, input: malachite::Input<Context>, signer: &mut dyn Signer) {
-        match run(&mut self.state, input, |effect| {
-            self.effects.carry_out(effect, signer)
-        }) {
+        match run(&mut self.state, input, |effect| self.effects.carry_out(effect, signer)) {
             Ok(()) => {}
             Err(error @ malachite::Error::ReplayDivergence(..)) => panic!("BFT-1: {error}"),
             Err(error) => tracing::warn!(%error, "the consensus engine has dropped an input"),
@@ -225,15 +212,9 @@ impl Core {
         let height = self.state.height();
         Some(match input {
             Input::Vote(signed) if !is_well_formed(&signed.vote, height.0) => return None,
-            Input::Vote(signed) if signed.slot().step == Step::Propose => {
-                malachite::Input::Proposal(to_engine(signed))
-            }
+            Input::Vote(signed) if signed.slot().step == Step::Propose => malachite::Input::Proposal(to_engine(signed)),
             Input::Vote(signed) => malachite::Input::Vote(to_engine(signed)),
-            Input::Block {
-                round,
-                id,
-                is_valid,
-            } => {
+            Input::Block { round, id, is_valid } => {
                 let value = ProposedValue {
                     height,
                     round: Round::new(round),
@@ -277,33 +258,20 @@ fn is_well_formed(vote: &Vote, height: u64) -> bool {
 }
 
 /// A proof as the engine takes it, if it has the votes that its kind needs. The engine asks for their signatures only if they tell it something new.
-fn to_certificate(
-    proof: &Proof,
-    height: Height,
-    all: &Validators,
-) -> Option<malachite::Input<Context>> {
+fn to_certificate(proof: &Proof, height: Height, all: &Validators) -> Option<malachite::Input<Context>> {
     let first = proof.votes.first()?.vote;
     let fits = |vote: &Vote| match (proof.kind, vote.slot.step) {
         (ProofKind::Polka, Step::Prevote) => vote.block == first.block,
-        (ProofKind::RoundOver, Step::Precommit)
-        | (ProofKind::RoundReached, Step::Prevote | Step::Precommit) => true,
+        (ProofKind::RoundOver, Step::Precommit) | (ProofKind::RoundReached, Step::Prevote | Step::Precommit) => true,
         _ => false,
     };
     let mut signers = BTreeSet::new();
     for SignedVote { vote, .. } in &proof.votes {
-        let is_signer =
-            all.0.contains(&Address(vote.slot.validator)) && signers.insert(vote.slot.validator);
-        (is_signer
-            && vote.slot.round == first.slot.round
-            && is_well_formed(vote, height.0)
-            && fits(vote))
-        .then_some(())?;
+        let is_signer = all.0.contains(&Address(vote.slot.validator)) && signers.insert(vote.slot.validator);
+        (is_signer && vote.slot.round == first.slot.round && is_well_formed(vote, height.0) && fits(vote))
+            .then_some(())?;
     }
-    let thirds = if proof.kind == ProofKind::RoundReached {
-        1
-    } else {
-        2
-    };
+    let thirds = if proof.kind == ProofKind::RoundReached { 1 } else { 2 };
     (3 * signers.len() > thirds * all.0.len()).then_some(())?;
     let round = Round::new(first.slot.round);
     let votes = proof.votes.iter().map(|signed| to_engine(*signed));
@@ -311,42 +279,23 @@ fn to_certificate(
         ProofKind::RoundOver => RoundCertificateType::Precommit,
         ProofKind::RoundReached => RoundCertificateType::Skip,
         ProofKind::Polka => {
-            let signature =
-                |it: &SignedVote| PolkaSignature::new(Address(it.slot().validator), it.signature);
+            let signature = |it: &SignedVote| PolkaSignature::new(Address(it.slot().validator), it.signature);
             let polka_signatures = proof.votes.iter().map(signature).collect();
-            let polka = PolkaCertificate {
-                height,
-                round,
-                value_id: BlockId(first.block?),
-                polka_signatures,
-            };
+            let polka = PolkaCertificate { height, round, value_id: BlockId(first.block?), polka_signatures };
             return Some(malachite::Input::PolkaCertificate(polka));
         }
     };
     let round_signatures = votes.map(|it| {
         use types::Vote;
-        RoundSignature::new(
-            it.vote_type(),
-            *it.value(),
-            *it.validator_address(),
-            it.signature,
-        )
+        RoundSignature::new(it.vote_type(), *it.value(), *it.validator_address(), it.signature)
     });
-    let certificate = RoundCertificate {
-        height,
-        round,
-        cert_type,
-        round_signatures: round_signatures.collect(),
-    };
+    let certificate = RoundCertificate { height, round, cert_type, round_signatures: round_signatures.collect() };
     Some(malachite::Input::RoundCertificate(certificate))
 }
 
 fn polka(certificate: &PolkaCertificate<Context>) -> Proof {
     let votes = certificate.votes(&Context).map(|vote| from_engine(&vote));
-    Proof {
-        kind: ProofKind::Polka,
-        votes: votes.collect(),
-    }
+    Proof { kind: ProofKind::Polka, votes: votes.collect() }
 }
 
 fn round_proof(certificate: &RoundCertificate<Context>) -> Proof {
@@ -355,10 +304,7 @@ fn round_proof(certificate: &RoundCertificate<Context>) -> Proof {
         RoundCertificateType::Skip => ProofKind::RoundReached,
     };
     let votes = certificate.votes(&Context).map(|vote| from_engine(&vote));
-    Proof {
-        kind,
-        votes: votes.collect(),
-    }
+    Proof { kind, votes: votes.collect() }
 }
 
 fn timer(timeout: types::Timeout) -> (u32, Wait) {
@@ -383,22 +329,16 @@ pub fn timeout_ms(propose_ms: u64, round: u32, wait: Wait) -> u64 {
 
 fn verify(proof: &Proof, signer: &mut dyn Signer) -> Result<(), CertificateError<Context>> {
     let is_signed = proof.votes.iter().all(|vote| signer.is_signed(vote));
-    is_signed
-        .then_some(())
-        .ok_or(CertificateError::VerificationError(None))
+    is_signed.then_some(()).ok_or(CertificateError::VerificationError(None))
 }
 
 /// An input of the library as the journal keeps it.
 fn journaled(input: malachite::Input<Context>) -> Input {
     match input {
-        malachite::Input::Vote(signed) | malachite::Input::Proposal(signed) => {
-            Input::Vote(from_engine(&signed))
+        malachite::Input::Vote(signed) | malachite::Input::Proposal(signed) => Input::Vote(from_engine(&signed)),
+        malachite::Input::ProposedValue(value, _) => {
+            Input::Block { round: number(value.round), id: value.value.0, is_valid: value.validity.is_valid() }
         }
-        malachite::Input::ProposedValue(value, _) => Input::Block {
-            round: number(value.round),
-            id: value.value.0,
-            is_valid: value.validity.is_valid(),
-        },
         malachite::Input::PolkaCertificate(certificate) => Input::Proof(polka(&certificate)),
         malachite::Input::TimeoutElapsed(timeout) => {
             let (round, wait) = timer(timeout);
@@ -409,11 +349,7 @@ fn journaled(input: malachite::Input<Context>) -> Input {
 }
 
 impl Effects {
-    fn output(
-        &mut self,
-        output: Output,
-        resume: impl Resumable<Context, Value = ()>,
-    ) -> Resume<Context> {
+    fn output(&mut self, output: Output, resume: impl Resumable<Context, Value = ()>) -> Resume<Context> {
         self.outputs.push(output);
         resume.resume_with(())
     }
@@ -433,10 +369,7 @@ impl Effects {
             }
             Effect::ScheduleTimeout(timeout, resume) => {
                 let (round, wait) = timer(timeout);
-                self.timers.insert(
-                    (round, wait),
-                    self.now + timeout_ms(self.propose_ms, round, wait),
-                );
+                self.timers.insert((round, wait), self.now + timeout_ms(self.propose_ms, round, wait));
                 resume.resume_with(())
             }
             Effect::GetValue(_, round, _, resume) => {
@@ -448,9 +381,7 @@ impl Effects {
                 resume,
             )
             | Effect::PublishLivenessMsg(LivenessMsg::Vote(signed), resume)
-            | Effect::RepublishVote(signed, resume) => {
-                self.output(Output::Vote(from_engine(&signed)), resume)
-            }
+            | Effect::RepublishVote(signed, resume) => self.output(Output::Vote(from_engine(&signed)), resume),
             Effect::PublishLivenessMsg(LivenessMsg::PolkaCertificate(certificate), resume) => {
                 self.output(Output::Proof(polka(&certificate)), resume)
             }
@@ -458,33 +389,19 @@ impl Effects {
             | Effect::RepublishRoundCertificate(certificate, resume) => {
                 self.output(Output::Proof(round_proof(&certificate)), resume)
             }
-            Effect::WalAppend(_, input, resume) => {
-                self.output(Output::Journal(journaled(input)), resume)
-            }
+            Effect::WalAppend(_, input, resume) => self.output(Output::Journal(journaled(input)), resume),
             Effect::Decide(decided, _, resume) => {
                 let signatures = decided.commit_signatures.iter();
-                let mut precommits: Vec<_> =
-                    signatures.map(|it| (it.address.0, it.signature)).collect();
+                let mut precommits: Vec<_> = signatures.map(|it| (it.address.0, it.signature)).collect();
                 precommits.sort_by_key(|(node, _)| *node);
-                let certificate = Certificate {
-                    round: number(decided.round),
-                    precommits: Signatures(precommits),
-                };
+                let certificate = Certificate { round: number(decided.round), precommits: Signatures(precommits) };
                 self.output(Output::Decided(decided.value_id.0, certificate), resume)
             }
-            Effect::SignVote(message, resume) => {
-                resume.resume_with(to_engine(signer.sign(message.vote)))
-            }
-            Effect::SignProposal(message, resume) => {
-                resume.resume_with(to_engine(signer.sign(message.vote)))
-            }
+            Effect::SignVote(message, resume) => resume.resume_with(to_engine(signer.sign(message.vote))),
+            Effect::SignProposal(message, resume) => resume.resume_with(to_engine(signer.sign(message.vote))),
             Effect::VerifySignature(signed, _, resume) => {
-                let (ConsensusMsg::Vote(message) | ConsensusMsg::Proposal(message)) =
-                    signed.message;
-                resume.resume_with(signer.is_signed(&SignedVote {
-                    vote: message.vote,
-                    signature: signed.signature,
-                }))
+                let (ConsensusMsg::Vote(message) | ConsensusMsg::Proposal(message)) = signed.message;
+                resume.resume_with(signer.is_signed(&SignedVote { vote: message.vote, signature: signed.signature }))
             }
             Effect::VerifyPolkaCertificate(certificate, _, _, resume) => {
                 resume.resume_with(verify(&polka(&certificate), signer))
@@ -495,9 +412,9 @@ impl Effects {
             // Only of one that the engine has made, from votes that were verified.
             Effect::VerifyCommitCertificate(_, _, _, resume) => resume.resume_with(Ok(())),
             // A proposal is always sent with its block, and evidence is found outside.
-            Effect::StartRound(.., resume)
-            | Effect::RestreamProposal(.., resume)
-            | Effect::Finalize(.., resume) => resume.resume_with(()),
+            Effect::StartRound(.., resume) | Effect::RestreamProposal(.., resume) | Effect::Finalize(.., resume) => {
+                resume.resume_with(())
+            }
             other @ (Effect::CertVerifiedSyncValue(..)
             | Effect::CertRejectedSyncValue(..)
             | Effect::VerifyExtendedCommitCertificate(..)

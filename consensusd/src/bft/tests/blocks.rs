@@ -23,26 +23,13 @@ fn time_never_goes_back_and_a_block_of_the_future_waits() {
     let chain = Chain::new(7);
     let at = |time_ms| {
         let block = chain.block(Vec::new());
-        Block {
-            header: Header {
-                time_ms,
-                ..block.header
-            },
-            ..block
-        }
+        Block { header: Header { time_ms, ..block.header }, ..block }
     };
-    assert!(
-        chain
-            .refusal(&at(NOW_MS - 1))
-            .contains("older than its parent")
-    );
+    assert!(chain.refusal(&at(NOW_MS - 1)).contains("older than its parent"));
     let is_early = |time_ms, clock_ms| chain.judge().is_early(&at(time_ms).header, clock_ms);
     assert!(is_early(u64::MAX, NOW_MS) && is_early(NOW_MS + 501, NOW_MS));
     assert!(!is_early(NOW_MS + 500, NOW_MS));
-    assert!(
-        !is_early(NOW_MS, 0),
-        "a clock that is behind takes the parent's time"
-    );
+    assert!(!is_early(NOW_MS, 0), "a clock that is behind takes the parent's time");
 }
 
 /// BFT-9, BFT-10
@@ -56,17 +43,9 @@ fn a_node_bundles_only_what_its_own_gateway_could_have_sent() {
     assert!(refusal(write(3, "k")).contains("session of another node"));
     let mut forged = chain.bundle(3, 1, &[write(3, "k")]);
     forged.signed = forged.signed.head.signed(&chain.keys_of(2));
-    assert!(
-        chain
-            .refusal(&chain.block(vec![forged]))
-            .contains("has not signed")
-    );
+    assert!(chain.refusal(&chain.block(vec![forged])).contains("has not signed"));
     let stranger = chain.bundle(8, 1, &[write(8, "k")]);
-    assert!(
-        chain
-            .refusal(&chain.block(vec![stranger]))
-            .contains("no validator")
-    );
+    assert!(chain.refusal(&chain.block(vec![stranger])).contains("no validator"));
 }
 
 /// BFT-12
@@ -80,33 +59,19 @@ fn a_bundle_gets_into_one_block_and_only_in_its_time() {
     late.header.time_ms = bundle.signed.head.until_ms + 1;
     assert!(chain.refusal(&late).contains("out of its time"));
     chain.decide(chain.block(vec![bundle.clone()]));
-    assert!(
-        chain
-            .refusal(&chain.block(vec![bundle]))
-            .contains("repeated")
-    );
-    assert_eq!(
-        chain.refusal(&chain.block(vec![chain.bundle(2, 6, &[write(2, "k")])])),
-        ""
-    );
+    assert!(chain.refusal(&chain.block(vec![bundle])).contains("repeated"));
+    assert_eq!(chain.refusal(&chain.block(vec![chain.bundle(2, 6, &[write(2, "k")])])), "");
 }
 
 /// BFT-19
 #[test]
 fn a_guard_takes_only_what_one_of_its_keys_has_signed_for_now() {
     let mut chain = Chain::new(7);
-    chain
-        .config
-        .guards
-        .insert("bank/".into(), vec![public_key(20)]);
+    chain.config.guards.insert("bank/".into(), vec![public_key(20)]);
     let signed = |client, signed_key, expires_unix_ms| {
         let text = signed_write::text(CLUSTER, "once", &put(signed_key), expires_unix_ms).unwrap();
         let signature = text.sign(&secret(client)).to_vec().into();
-        let signature = Box::new(ClientSignature {
-            public_key: public_key(client),
-            expires_unix_ms,
-            signature,
-        });
+        let signature = Box::new(ClientSignature { public_key: public_key(client), expires_unix_ms, signature });
         encode_command(&Command::Signed {
             origin: origin(2),
             epoch: 1,
@@ -131,24 +96,13 @@ fn blocks_come_back_from_their_entries() {
     let mut chain = Chain::new(7);
     let (mut entries, mut blocks) = (Vec::new(), Vec::new());
     for number in 1..=3 {
-        let bundles = [
-            chain.bundle(2, number, &[write(2, "a"), write(2, "b")]),
-            chain.bundle(3, number, &[write(3, "c")]),
-        ];
-        let mut block = chain.block(if number == 2 {
-            Vec::new()
-        } else {
-            bundles.into()
-        });
+        let bundles =
+            [chain.bundle(2, number, &[write(2, "a"), write(2, "b")]), chain.bundle(3, number, &[write(3, "c")])];
+        let mut block = chain.block(if number == 2 { Vec::new() } else { bundles.into() });
         block.header.seals = number == 1;
         let certificate = chain.certificate(block.header.id(), &[1, 2, 3, 4, 5]);
-        let logged = chain
-            .tip
-            .log(&chain.config, block.clone(), certificate.clone());
-        assert_eq!(
-            logged.entries.last().map(|entry| entry.position),
-            logged.tip.last()
-        );
+        let logged = chain.tip.log(&chain.config, block.clone(), certificate.clone());
+        assert_eq!(logged.entries.last().map(|entry| entry.position), logged.tip.last());
         entries.extend(logged.entries);
         blocks.push((block, certificate));
         chain.tip = logged.tip;
@@ -163,13 +117,7 @@ fn proposers_that_fail_are_passed_over_but_never_more_than_may_lie() {
     let failed = chain.tip.proposers(&chain.config)[0];
     let in_round = |chain: &Chain, round| {
         let block = chain.block(Vec::new());
-        Block {
-            header: Header {
-                round,
-                ..block.header
-            },
-            ..block
-        }
+        Block { header: Header { round, ..block.header }, ..block }
     };
     chain.decide(in_round(&chain, 1));
     for _ in 0..64 {
@@ -178,12 +126,5 @@ fn proposers_that_fail_are_passed_over_but_never_more_than_may_lie() {
     }
     assert!(!chain.tip.is_passed_over(failed));
     chain.decide(in_round(&chain, 5));
-    assert_eq!(
-        chain
-            .config
-            .validators()
-            .filter(|node| chain.tip.is_passed_over(*node))
-            .count(),
-        2
-    );
+    assert_eq!(chain.config.validators().filter(|node| chain.tip.is_passed_over(*node)).count(), 2);
 }

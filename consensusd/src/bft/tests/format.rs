@@ -19,10 +19,7 @@ use mareedb_trust::hash::sha256;
 
 /// The beginning of the hash of a value's bytes, which are too many to stand here.
 fn print(value: &impl serde::Serialize) -> String {
-    format!(
-        "{:016x}",
-        u64::from_be_bytes(*sha256(&[&encode(value)]).first_chunk().unwrap())
-    )
+    format!("{:016x}", u64::from_be_bytes(*sha256(&[&encode(value)]).first_chunk().unwrap()))
 }
 
 #[test]
@@ -32,53 +29,27 @@ fn each_value_has_the_bytes_that_it_always_had() {
     let bundle = chain.bundle(2, 1, &[write(2, "k")]);
     let certificate = chain.certificate([7; 32], &[1, 2, 3, 4, 5]);
     let changes = [
-        Change::Add {
-            facts: facts(8),
-            public_key: public_key(8),
-            replaces: Some(NodeId(1)),
-        },
+        Change::Add { facts: facts(8), public_key: public_key(8), replaces: Some(NodeId(1)) },
         Change::Promote(NodeId(8)),
         Change::Remove(NodeId(1)),
-        Change::Guard {
-            prefix: "a".into(),
-            keys: vec![public_key(20)],
-        },
+        Change::Guard { prefix: "a".into(), keys: vec![public_key(20)] },
         Change::Settings(settings()),
     ];
     let mut block = chain.block(vec![bundle.clone()]);
     (block.header.round, block.header.seals) = (1, true);
     block.header.evidence = Some(Box::new(Evidence(vote, other)));
-    block.header.change = Some(Box::new(Approved {
-        change: changes[4].clone(),
-        approvals: certificate.precommits.clone(),
-    }));
-    let logged = chain
-        .tip
-        .log(&chain.config, block.clone(), certificate.clone());
-    let proof = Proof {
-        kind: ProofKind::RoundReached,
-        votes: vec![vote],
-    };
-    let offer = Offer {
-        tip: logged.tip,
-        config: chain.config.clone(),
-        seal: Head {
-            size: 3,
-            root: [4; 32],
-        },
-        bytes: 5,
-    };
+    block.header.change =
+        Some(Box::new(Approved { change: changes[4].clone(), approvals: certificate.precommits.clone() }));
+    let logged = chain.tip.log(&chain.config, block.clone(), certificate.clone());
+    let proof = Proof { kind: ProofKind::RoundReached, votes: vec![vote] };
+    let offer =
+        Offer { tip: logged.tip, config: chain.config.clone(), seal: Head { size: 3, root: [4; 32] }, bytes: 5 };
     let messages = [
         Message::Vote(vote),
         Message::Proposal(vote, Box::new(block.clone())),
         Message::Proof(proof.clone()),
         Message::Bundle(Box::new(bundle)),
-        Message::Status(Status {
-            height: 1,
-            entries: 2,
-            is_deciding: true,
-            abstains: Some(Abstention::Behind),
-        }),
+        Message::Status(Status { height: 1, entries: 2, is_deciding: true, abstains: Some(Abstention::Behind) }),
         Message::Dissent(vec![other]),
         Message::AskHeight(1),
         Message::Height(1, 2),
@@ -94,34 +65,16 @@ fn each_value_has_the_bytes_that_it_always_had() {
     ];
     let inputs = [
         Input::Vote(vote),
-        Input::Block {
-            round: 1,
-            id: [7; 32],
-            is_valid: false,
-        },
+        Input::Block { round: 1, id: [7; 32], is_valid: false },
         Input::Proof(proof),
         Input::Timeout(1, Wait::For(Step::Precommit)),
     ];
     let journal = (inputs.map(Entry::Input), Entry::Block(1, Box::new(block)));
-    let terms = Terms {
-        public_key: public_key(1),
-        settings: settings(),
-        time_ms: NOW_MS,
-    };
-    let genesis = Some(Genesis {
-        config: chain.config.clone(),
-        time_ms: NOW_MS,
-    });
-    let saved = Saved {
-        terms: terms.clone(),
-        genesis,
-        signatures: [(NodeId(3), vote.signature)].into(),
-    };
-    let founding = [
-        Founding::Terms(terms, saved.signatures.clone()),
-        Founding::Welcome(CLUSTER, chain.config.clone()),
-    ]
-    .map(|message| message.signed(&secret(1)));
+    let terms = Terms { public_key: public_key(1), settings: settings(), time_ms: NOW_MS };
+    let genesis = Some(Genesis { config: chain.config.clone(), time_ms: NOW_MS });
+    let saved = Saved { terms: terms.clone(), genesis, signatures: [(NodeId(3), vote.signature)].into() };
+    let founding = [Founding::Terms(terms, saved.signatures.clone()), Founding::Welcome(CLUSTER, chain.config.clone())]
+        .map(|message| message.signed(&secret(1)));
     let prints = [
         ("messages", print(&messages)),
         ("changes", print(&changes)),
@@ -129,14 +82,7 @@ fn each_value_has_the_bytes_that_it_always_had() {
         ("log", print(&logged.entries)),
         ("journal", print(&journal)),
         ("records", print(&(saved, Anchors::first(chain.config)))),
-        (
-            "signed write",
-            print(
-                &signed_write::text(CLUSTER, "once", &put("k"), NOW_MS)
-                    .unwrap()
-                    .as_bytes(),
-            ),
-        ),
+        ("signed write", print(&signed_write::text(CLUSTER, "once", &put("k"), NOW_MS).unwrap().as_bytes())),
     ];
     let prints = prints.map(|(what, print)| format!("{what} {print}"));
     assert_eq!(

@@ -4,9 +4,7 @@ use super::*;
 use crate::bft::validate::Refusal;
 use crate::bft::{guards, signed_write};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::command::{
-    Compare, CompareOp, CompareTarget, Item, Move, Order, Take,
-};
+use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Item, Move, Order, Take};
 use mareedb_ipc::wire::lasting::expiry::{Expiry, Life, OnExpiry};
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 
@@ -15,13 +13,8 @@ const GUARD: u64 = 20;
 /// Why an operation is refused while `bank/` is guarded, in either branch; empty: it is not.
 fn refusal(op: &Op, signer: Option<u64>) -> String {
     let mut config = Chain::new(7).config;
-    config
-        .guards
-        .insert("bank/".into(), vec![public_key(GUARD)]);
-    let on_failure = Txn {
-        failure: vec![op.clone()],
-        ..Txn::default()
-    };
+    config.guards.insert("bank/".into(), vec![public_key(GUARD)]);
+    let on_failure = Txn { failure: vec![op.clone()], ..Txn::default() };
     let [first, second] = [op.clone().into(), on_failure].map(|txn| {
         match guards::check(&config, &txn, signer.map(public_key).as_ref()) {
             Ok(()) => String::new(),
@@ -34,36 +27,16 @@ fn refusal(op: &Op, signer: Option<u64>) -> String {
 }
 
 fn expiring(key: &'static str, life: Life, on_expiry: Option<OnExpiry>) -> Op {
-    Op::PutExpiring {
-        key: key.into(),
-        value: "v".into(),
-        life,
-        on_expiry: on_expiry.map(Box::new),
-    }
+    Op::PutExpiring { key: key.into(), value: "v".into(), life, on_expiry: on_expiry.map(Box::new) }
 }
 
 fn take(start: &'static str, end: &'static str, to: Option<&'static str>, puts_back: bool) -> Op {
-    let to = to.map(|prefix| Move {
-        prefix: prefix.into(),
-        life: Some(Life::Ttl(100)),
-        puts_back,
-    });
-    Op::Take(Box::new(Take {
-        start: start.into(),
-        end: end.into(),
-        order: Order::Key,
-        to,
-    }))
+    let to = to.map(|prefix| Move { prefix: prefix.into(), life: Some(Life::Ttl(100)), puts_back });
+    Op::Take(Box::new(Take { start: start.into(), end: end.into(), order: Order::Key, to }))
 }
 
 fn restore(records: Vec<Record>) -> Op {
-    Op::Restore(Box::new(RestoreStep {
-        backup: 1,
-        above_unix_ms: 0,
-        first: 0,
-        records,
-        is_last: true,
-    }))
+    Op::Restore(Box::new(RestoreStep { backup: 1, above_unix_ms: 0, first: 0, records, is_last: true }))
 }
 
 #[test]
@@ -73,10 +46,7 @@ fn whatever_may_write_a_guarded_key_needs_a_signature() {
         end: end.into(),
         in_parts: false,
     };
-    let retain = |prefix: &'static str| Op::Retain {
-        prefix: prefix.into(),
-        history_ms: 0,
-    };
+    let retain = |prefix: &'static str| Op::Retain { prefix: prefix.into(), history_ms: 0 };
     let guarded = [
         expiring("bank/a", Life::Ttl(100), None),
         delete("", ""),
@@ -91,10 +61,7 @@ fn whatever_may_write_a_guarded_key_needs_a_signature() {
     ];
     for op in &guarded {
         for signer in [None, Some(GUARD + 1)] {
-            assert!(
-                refusal(op, signer).contains("no key of that guard"),
-                "BFT-19: {op:?}"
-            );
+            assert!(refusal(op, signer).contains("no key of that guard"), "BFT-19: {op:?}");
         }
     }
     let free = [
@@ -103,10 +70,7 @@ fn whatever_may_write_a_guarded_key_needs_a_signature() {
         delete("bank0", ""),
         take("q", "r", Some("banks"), false),
         retain("banks"),
-        Op::Count {
-            start: "".into(),
-            end: "".into(),
-        },
+        Op::Count { start: "".into(), end: "".into() },
         Op::Revoke { lease: 1 },
         Op::EndDue,
     ];
@@ -119,22 +83,13 @@ fn whatever_may_write_a_guarded_key_needs_a_signature() {
 fn a_guarded_key_may_have_a_ttl_and_no_lease() {
     let signed = |life| refusal(&expiring("bank/a", life, None), Some(GUARD));
     assert_eq!(signed(Life::Ttl(100)), "");
-    assert!(
-        signed(Life::Lease(1)).contains("can have no lease"),
-        "BFT-19"
-    );
+    assert!(signed(Life::Lease(1)).contains("can have no lease"), "BFT-19");
 }
 
 #[test]
 fn no_key_is_written_when_another_one_ends() {
-    let on_expiry = Some(OnExpiry {
-        key: "other".into(),
-        value: None,
-    });
-    let expiry = Expiry {
-        on_expiry: on_expiry.clone(),
-        ..Expiry::default()
-    };
+    let on_expiry = Some(OnExpiry { key: "other".into(), value: None });
+    let expiry = Expiry { on_expiry: on_expiry.clone(), ..Expiry::default() };
     let item = Item {
         key: "k".into(),
         value: "v".into(),
@@ -144,32 +99,19 @@ fn no_key_is_written_when_another_one_ends() {
         expiry: Some(Box::new(expiry)),
         by: String::new(),
     };
-    for op in [
-        expiring("k", Life::Ttl(100), on_expiry),
-        take("q", "r", Some("w"), true),
-        restore(vec![Record::Item(item)]),
-    ] {
-        assert!(
-            refusal(&op, Some(GUARD)).contains("on_expiry"),
-            "BFT-19: {op:?}"
-        );
+    for op in
+        [expiring("k", Life::Ttl(100), on_expiry), take("q", "r", Some("w"), true), restore(vec![Record::Item(item)])]
+    {
+        assert!(refusal(&op, Some(GUARD)).contains("on_expiry"), "BFT-19: {op:?}");
     }
 }
 
 #[test]
 fn a_signed_text_has_the_ttl_and_nothing_that_it_cannot_say() {
-    let text = |txn: Txn| {
-        signed_write::text(CLUSTER, "once", &txn, NOW_MS).map(|text| text.as_bytes().to_vec())
-    };
+    let text = |txn: Txn| signed_write::text(CLUSTER, "once", &txn, NOW_MS).map(|text| text.as_bytes().to_vec());
     let ttl = [&b"St"[..], &8_u64.to_be_bytes(), &300_u64.to_be_bytes()].concat();
-    assert_eq!(
-        text(expiring("k", Life::Ttl(300), None).into()),
-        Some([text(put("k")).unwrap(), ttl].concat())
-    );
-    let on_expiry = Some(OnExpiry {
-        key: "other".into(),
-        value: None,
-    });
+    assert_eq!(text(expiring("k", Life::Ttl(300), None).into()), Some([text(put("k")).unwrap(), ttl].concat()));
+    let on_expiry = Some(OnExpiry { key: "other".into(), value: None });
     for op in [
         expiring("k", Life::Lease(1), None),
         expiring("k", Life::Ttl(300), on_expiry),
@@ -178,17 +120,6 @@ fn a_signed_text_has_the_ttl_and_nothing_that_it_cannot_say() {
     ] {
         assert_eq!(text(op.into()), None, "BFT-19");
     }
-    let compare = vec![Compare {
-        key: "k".into(),
-        target: CompareTarget::Version(1),
-        op: CompareOp::EqualOrAbsent,
-    }];
-    assert_eq!(
-        text(Txn {
-            compare,
-            ..put("k")
-        }),
-        None,
-        "BFT-19"
-    );
+    let compare = vec![Compare { key: "k".into(), target: CompareTarget::Version(1), op: CompareOp::EqualOrAbsent }];
+    assert_eq!(text(Txn { compare, ..put("k") }), None, "BFT-19");
 }

@@ -50,40 +50,20 @@ fn settings() -> Settings {
         session_ttl_ms: 600_000,
         history_ms: 1_000,
     };
-    Settings {
-        rules,
-        block_bytes: 1 << 20,
-        page_items: 1_000,
-        clock_offset_ms: 500,
-    }
+    Settings { rules, block_bytes: 1 << 20, page_items: 1_000, clock_offset_ms: 500 }
 }
 
 fn put(key: &'static str) -> Txn {
-    Txn {
-        success: vec![Op::Put {
-            key: key.into(),
-            value: "v".into(),
-        }],
-        ..Txn::default()
-    }
+    Txn { success: vec![Op::Put { key: key.into(), value: "v".into() }], ..Txn::default() }
 }
 
 fn origin(node: u64) -> SessionRef {
-    SessionRef {
-        session: RandomId(1 << 100).owned_by(NodeId(node)),
-        sequence: 1,
-        low_water: 1,
-    }
+    SessionRef { session: RandomId(1 << 100).owned_by(NodeId(node)), sequence: 1, low_water: 1 }
 }
 
 /// A write in a session of this node.
 fn write(node: u64, key: &'static str) -> Bytes {
-    encode_command(&Command::Write {
-        origin: origin(node),
-        epoch: 1,
-        idempotency: None,
-        txn: put(key),
-    })
+    encode_command(&Command::Write { origin: origin(node), epoch: 1, idempotency: None, txn: put(key) })
 }
 
 /// The blocks that are decided so far.
@@ -101,21 +81,9 @@ impl Chain {
             public_key: public_key(node).to_vec().into(),
             ..NodeRow::new(facts(node), NodeState::Member)
         };
-        let nodes = (1..=validators)
-            .map(|node| (NodeId(node), row(node)))
-            .collect();
-        let config = ClusterConfig {
-            genesis: [1; 32],
-            number: 0,
-            nodes,
-            settings: settings(),
-            guards: [].into(),
-        };
-        Chain {
-            keys: Keys::new(&config, secret(1)),
-            tip: first_block(&config, NOW_MS).tip,
-            config,
-        }
+        let nodes = (1..=validators).map(|node| (NodeId(node), row(node))).collect();
+        let config = ClusterConfig { genesis: [1; 32], number: 0, nodes, settings: settings(), guards: [].into() };
+        Chain { keys: Keys::new(&config, secret(1)), tip: first_block(&config, NOW_MS).tip, config }
     }
 
     pub(super) fn keys_of(&self, node: u64) -> Keys {
@@ -123,21 +91,12 @@ impl Chain {
     }
 
     fn judge(&self) -> Judge<'_> {
-        Judge {
-            cluster: CLUSTER,
-            config: &self.config,
-            keys: &self.keys,
-            tip: &self.tip,
-        }
+        Judge { cluster: CLUSTER, config: &self.config, keys: &self.keys, tip: &self.tip }
     }
 
     /// Why the next block is invalid; empty: it is valid.
     fn refusal(&self, block: &Block) -> String {
-        self.judge()
-            .block(block, |_, _| false)
-            .err()
-            .map(|why| why.to_string())
-            .unwrap_or_default()
+        self.judge().block(block, |_, _| false).err().map(|why| why.to_string()).unwrap_or_default()
     }
 
     fn bundle(&self, author: u64, number: u64, commands: &[Bytes]) -> Bundle {
@@ -151,10 +110,7 @@ impl Chain {
             commands,
             body: body.hash(),
         };
-        Bundle {
-            signed: head.signed(&self.keys_of(author)),
-            body,
-        }
+        Bundle { signed: head.signed(&self.keys_of(author)), body }
     }
 
     pub(super) fn block(&self, bundles: Vec<Bundle>) -> Block {
@@ -171,31 +127,13 @@ impl Chain {
 
     /// A vote in the first round of the next height.
     fn vote(&self, node: u64, step: Step, block: Option<Hash>) -> SignedVote {
-        let slot = Slot {
-            height: self.tip.height + 1,
-            round: 0,
-            step,
-            validator: NodeId(node),
-        };
-        Vote {
-            slot,
-            block,
-            valid_round: None,
-        }
-        .signed(&self.keys_of(node))
+        let slot = Slot { height: self.tip.height + 1, round: 0, step, validator: NodeId(node) };
+        Vote { slot, block, valid_round: None }.signed(&self.keys_of(node))
     }
 
     fn certificate(&self, block: Hash, nodes: &[u64]) -> Certificate {
-        let precommit = |node: &u64| {
-            (
-                NodeId(*node),
-                self.vote(*node, Step::Precommit, Some(block)).signature,
-            )
-        };
-        Certificate {
-            round: 0,
-            precommits: Signatures(nodes.iter().map(precommit).collect()),
-        }
+        let precommit = |node: &u64| (NodeId(*node), self.vote(*node, Step::Precommit, Some(block)).signature);
+        Certificate { round: 0, precommits: Signatures(nodes.iter().map(precommit).collect()) }
     }
 
     fn decide(&mut self, block: Block) {

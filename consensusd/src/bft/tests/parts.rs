@@ -17,14 +17,7 @@ fn a_node_that_starts_votes_when_a_quorum_has_answered_this_run() {
     let config = Chain::new(7).config;
     let mut doubt = Doubt::new(NodeId(1), 0);
     let number = doubt.question_for(NodeId(2)).unwrap();
-    for (node, number) in [
-        (2, number),
-        (2, number),
-        (3, number),
-        (4, number),
-        (5, number ^ 1),
-        (8, number),
-    ] {
+    for (node, number) in [(2, number), (2, number), (3, number), (4, number), (5, number ^ 1), (8, number)] {
         doubt.answered(NodeId(node), number);
         doubt.count(&config);
     }
@@ -50,10 +43,7 @@ fn a_flood_takes_only_the_room_of_its_sender() {
             pool.add(bundle, 0);
         }
     }
-    assert_eq!(
-        (early.longest(), pool.bundles().count()),
-        (MESSAGES_MAX, AUTHOR_BUNDLES_MAX)
-    );
+    assert_eq!((early.longest(), pool.bundles().count()), (MESSAGES_MAX, AUTHOR_BUNDLES_MAX));
     assert_eq!(early.take(2), [(NodeId(2), Message::Vote(vote))]);
     assert!(pool.wants(&chain.bundle(2, 1, &[write(2, "k")]).signed, &chain.tip));
 }
@@ -78,11 +68,7 @@ fn a_read_waits_for_a_block_that_one_honest_node_of_a_quorum_names() {
     assert!(indexes.try_recv().is_err());
     chain.decide(chain.block(Vec::new()));
     reads.serve(&chain.config, &chain.tip, 0);
-    assert_eq!(
-        indexes.try_iter().collect::<Vec<_>>(),
-        [Ok(chain.tip.entries - 1)],
-        "the later read asks again"
-    );
+    assert_eq!(indexes.try_iter().collect::<Vec<_>>(), [Ok(chain.tip.entries - 1)], "the later read asks again");
     assert_eq!(reads.next_question(&chain.config, 0), Some(number + 1));
 }
 
@@ -95,10 +81,7 @@ fn a_code_proves_one_frame_of_one_sender_to_one_receiver() {
     assert!(links(2).is_from(NodeId(1), b"frame", &code));
     assert!(!links(2).is_from(NodeId(1), b"other", &code));
     for (to, from) in [(2, 3), (3, 1), (1, 2), (2, 8)] {
-        assert!(
-            !links(to).is_from(NodeId(from), b"frame", &code),
-            "from {from} to {to}"
-        );
+        assert!(!links(to).is_from(NodeId(from), b"frame", &code), "from {from} to {to}");
     }
 }
 
@@ -106,38 +89,23 @@ fn a_code_proves_one_frame_of_one_sender_to_one_receiver() {
 #[test]
 fn liars_that_fill_their_room_keep_no_other_author_out_of_a_block() {
     let (chain, mut pool) = (Chain::new(7), Pool::default());
-    for (author, number) in [1, 2]
-        .into_iter()
-        .flat_map(|author| (1..=8).map(move |number| (author, number)))
-    {
-        pool.add(
-            chain.bundle(author, number, &vec![write(author, "k"); 1024]),
-            0,
-        );
+    for (author, number) in [1, 2].into_iter().flat_map(|author| (1..=8).map(move |number| (author, number))) {
+        pool.add(chain.bundle(author, number, &vec![write(author, "k"); 1024]), 0);
     }
     for (author, number) in [(3, 2), (3, 1), (6, 1)] {
         pool.add(chain.bundle(author, number, &[write(author, "k")]), 0);
     }
     let chosen = pool.choose(NodeId(5), &chain.tip, NOW_MS + 1, 1 << 20);
-    let heads: Vec<_> = chosen
-        .iter()
-        .map(|it| (it.signed.head.author.0, it.signed.head.number))
-        .collect();
+    let heads: Vec<_> = chosen.iter().map(|it| (it.signed.head.author.0, it.signed.head.number)).collect();
     assert_eq!(heads, [(6, 1), (1, 1), (2, 1), (3, 1), (1, 2), (3, 2)]);
-    assert_eq!(
-        chain.refusal(&chain.block(chosen.into_iter().cloned().collect())),
-        ""
-    );
+    assert_eq!(chain.refusal(&chain.block(chosen.into_iter().cloned().collect())), "");
 }
 
 #[test]
 fn a_wish_for_a_snapshot_stands_while_slow_blocks_come_closer_to_it() {
     let (config, mut transfer) = (Chain::new(7).config, Transfer::default());
     for second in 1..=8 {
-        assert_eq!(
-            transfer.wish(99 + second, true, &config, second * 1_000),
-            Some(108)
-        );
+        assert_eq!(transfer.wish(99 + second, true, &config, second * 1_000), Some(108));
     }
     // They have stopped, though votes still come.
     assert_eq!(transfer.wish(107, true, &config, 11_000), Some(107));
@@ -160,9 +128,7 @@ fn a_wish_that_came_too_late_is_followed_by_one_further_ahead_also_if_liars_do_n
 fn after_a_long_halt_a_newer_height_is_wished_within_seconds() {
     let (config, mut transfer) = (Chain::new(7).config, Transfer::default());
     let mut wishes = |height, seconds: std::ops::Range<u64>| {
-        seconds
-            .filter_map(|second| transfer.wish(height, false, &config, second * 1_000))
-            .last()
+        seconds.filter_map(|second| transfer.wish(height, false, &config, second * 1_000)).last()
     };
     assert_eq!(wishes(100, 1..3_600), Some(100));
     assert_eq!(wishes(101, 3_600..3_610), Some(101));

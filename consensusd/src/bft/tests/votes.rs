@@ -15,11 +15,7 @@ fn signing<'a>(keys: &'a Keys, witness: &'a mut Witness) -> Signing<'a> {
 }
 
 /// What an engine makes of a journal and further inputs: its journal, its votes, and its decision.
-fn run(
-    chain: &Chain,
-    journal: Vec<Input>,
-    inputs: Vec<Input>,
-) -> (Vec<Input>, Vec<Vote>, Option<(Hash, Certificate)>) {
+fn run(chain: &Chain, journal: Vec<Input>, inputs: Vec<Input>) -> (Vec<Input>, Vec<Vote>, Option<(Hash, Certificate)>) {
     let (keys, mut witness) = (chain.keys_of(ME), Witness::default());
     for input in &journal {
         if let Input::Vote(signed) = input {
@@ -28,14 +24,7 @@ fn run(
     }
     let mut signing = signing(&keys, &mut witness);
     let proposers: Vec<NodeId> = chain.config.validators().collect();
-    let mut core = Core::start(
-        (chain.tip.height + 1, NodeId(ME)),
-        &proposers,
-        250,
-        journal,
-        &mut signing,
-        0,
-    );
+    let mut core = Core::start((chain.tip.height + 1, NodeId(ME)), &proposers, 250, journal, &mut signing, 0);
     for input in inputs {
         core.feed(input, &mut signing, 0);
     }
@@ -44,10 +33,7 @@ fn run(
         match output {
             Output::Journal(input) => journal.push(input),
             Output::Vote(signed) => {
-                assert!(
-                    journal.contains(&Input::Vote(signed)),
-                    "BFT-2: a vote comes before its record"
-                );
+                assert!(journal.contains(&Input::Vote(signed)), "BFT-2: a vote comes before its record");
                 votes.push(signed.vote);
             }
             Output::Decided(id, certificate) => decided = Some((id, certificate)),
@@ -58,37 +44,19 @@ fn run(
 }
 
 fn proposal(chain: &Chain, id: Hash, is_valid: bool) -> Vec<Input> {
-    vec![
-        Input::Block {
-            round: 0,
-            id,
-            is_valid,
-        },
-        Input::Vote(chain.vote(1, Step::Propose, Some(id))),
-    ]
+    vec![Input::Block { round: 0, id, is_valid }, Input::Vote(chain.vote(1, Step::Propose, Some(id)))]
 }
 
 fn votes(chain: &Chain, step: Step, nodes: &[u64]) -> Vec<Input> {
-    nodes
-        .iter()
-        .map(|node| Input::Vote(chain.vote(*node, step, Some(BLOCK))))
-        .collect()
+    nodes.iter().map(|node| Input::Vote(chain.vote(*node, step, Some(BLOCK)))).collect()
 }
 
 #[test]
 fn five_of_seven_decide_and_seven_of_ten() {
     for (validators, quorum, tolerance) in [(7, 5, 2), (8, 6, 2), (9, 7, 2), (10, 7, 3)] {
         let chain = Chain::new(validators);
-        assert_eq!(
-            (chain.config.quorum(), chain.config.tolerance()),
-            (quorum, tolerance)
-        );
-        let others: Vec<u64> = chain
-            .config
-            .validators()
-            .map(|node| node.0)
-            .filter(|node| *node != ME)
-            .collect();
+        assert_eq!((chain.config.quorum(), chain.config.tolerance()), (quorum, tolerance));
+        let others: Vec<u64> = chain.config.validators().map(|node| node.0).filter(|node| *node != ME).collect();
         let with = |precommits: usize| {
             let inputs = [
                 proposal(&chain, BLOCK, true),
@@ -108,10 +76,7 @@ fn five_of_seven_decide_and_seven_of_ten() {
 fn a_block_that_is_not_here_or_invalid_gets_no_vote() {
     let chain = Chain::new(7);
     let prevotes = votes(&chain, Step::Prevote, &[1, 2, 3, 4, 5]);
-    for proposal in [
-        proposal(&chain, BLOCK, true).split_off(1),
-        proposal(&chain, BLOCK, false),
-    ] {
+    for proposal in [proposal(&chain, BLOCK, true).split_off(1), proposal(&chain, BLOCK, false)] {
         let (_, votes, _) = run(&chain, Vec::new(), [proposal, prevotes.clone()].concat());
         assert!(votes.iter().all(|vote| vote.block.is_none()), "{votes:?}");
     }
@@ -121,28 +86,15 @@ fn a_block_that_is_not_here_or_invalid_gets_no_vote() {
 #[test]
 fn after_a_crash_at_any_record_a_second_proposal_gets_no_second_vote() {
     let chain = Chain::new(7);
-    let inputs = [
-        proposal(&chain, BLOCK, true),
-        votes(&chain, Step::Prevote, &[1, 2, 3, 4]),
-    ]
-    .concat();
+    let inputs = [proposal(&chain, BLOCK, true), votes(&chain, Step::Prevote, &[1, 2, 3, 4])].concat();
     let (journal, sent, _) = run(&chain, Vec::new(), inputs);
     assert_eq!(sent.len(), 2);
     let other = proposal(&chain, [8; 32], true);
-    assert_eq!(
-        run(&chain, Vec::new(), other.clone()).1[0].block,
-        Some([8; 32])
-    );
-    let first = journal
-        .iter()
-        .position(|input| input.slot() == Some(sent[0].slot))
-        .unwrap();
+    assert_eq!(run(&chain, Vec::new(), other.clone()).1[0].block, Some([8; 32]));
+    let first = journal.iter().position(|input| input.slot() == Some(sent[0].slot)).unwrap();
     for end in first + 1..=journal.len() {
         let (_, again, _) = run(&chain, journal[..end].to_vec(), other.clone());
-        assert!(
-            !again.is_empty() && sent.starts_with(&again),
-            "{again:?} after {end} records"
-        );
+        assert!(!again.is_empty() && sent.starts_with(&again), "{again:?} after {end} records");
     }
 }
 
@@ -174,11 +126,7 @@ fn two_votes_for_a_slot_are_evidence_once_and_a_forged_one_is_none() {
     assert_eq!(chain.refusal(&with_evidence(&chain)), "");
     chain.decide(with_evidence(&chain));
     assert_eq!(chain.tip.offences[&NodeId(3)].count, 1);
-    assert!(
-        chain
-            .refusal(&with_evidence(&chain))
-            .contains("nothing new")
-    );
+    assert!(chain.refusal(&with_evidence(&chain)).contains("nothing new"));
 }
 
 /// BFT-4
@@ -204,14 +152,8 @@ fn a_certificate_counts_for_its_block_height_cluster_and_validators() {
     };
     let certificate = chain.certificate(BLOCK, &[1, 2, 3, 4, 5, 6, 7, 8, 9]);
     assert!(proves(&certificate, (2, BLOCK), &chain));
-    assert!(
-        !proves(&certificate, (3, BLOCK), &chain) && !proves(&certificate, (2, [8; 32]), &chain)
-    );
-    assert!(!proves(
-        &chain.certificate(BLOCK, &[1, 2, 3, 4, 5, 6, 7, 8, 8]),
-        (2, BLOCK),
-        &chain
-    ));
+    assert!(!proves(&certificate, (3, BLOCK), &chain) && !proves(&certificate, (2, [8; 32]), &chain));
+    assert!(!proves(&chain.certificate(BLOCK, &[1, 2, 3, 4, 5, 6, 7, 8, 8]), (2, BLOCK), &chain));
 
     let mut elsewhere = chain.clone();
     elsewhere.config.genesis = [2; 32];
@@ -220,21 +162,10 @@ fn a_certificate_counts_for_its_block_height_cluster_and_validators() {
 
     let mut smaller = chain.clone();
     for node in 1..=5 {
-        smaller.config = smaller
-            .config
-            .changed(&Change::Remove(NodeId(node)))
-            .unwrap();
+        smaller.config = smaller.config.changed(&Change::Remove(NodeId(node))).unwrap();
     }
-    assert!(!proves(
-        &chain.certificate(BLOCK, &[1, 2, 3, 4, 5]),
-        (2, BLOCK),
-        &smaller
-    ));
-    assert!(proves(
-        &chain.certificate(BLOCK, &[6, 7, 8, 9, 10]),
-        (2, BLOCK),
-        &smaller
-    ));
+    assert!(!proves(&chain.certificate(BLOCK, &[1, 2, 3, 4, 5]), (2, BLOCK), &smaller));
+    assert!(proves(&chain.certificate(BLOCK, &[6, 7, 8, 9, 10]), (2, BLOCK), &smaller));
 }
 
 /// BFT-13
@@ -243,35 +174,19 @@ fn a_signature_has_one_form_and_one_purpose_and_a_weak_key_none() {
     // The order of the base point, from RFC 8032. Who adds it to `s` gets a signature that careless verifiers take.
     const ORDER: [u128; 2] = [27_742_317_777_372_353_535_851_937_790_883_648_493, 1 << 124];
     let chain = Chain::new(7);
-    let is_signed =
-        |purpose, signature: &Signature| chain.keys.is_signed(NodeId(1), purpose, &5_u8, signature);
+    let is_signed = |purpose, signature: &Signature| chain.keys.is_signed(NodeId(1), purpose, &5_u8, signature);
     let signature @ Signature([r, s]) = chain.keys.sign(Purpose::Vote, &5_u8);
     assert!(is_signed(Purpose::Vote, &signature) && !is_signed(Purpose::Bundle, &signature));
-    let [low, high] =
-        [&s[..16], &s[16..]].map(|half| u128::from_le_bytes(half.try_into().unwrap()));
+    let [low, high] = [&s[..16], &s[16..]].map(|half| u128::from_le_bytes(half.try_into().unwrap()));
     let (low, carry) = low.overflowing_add(ORDER[0]);
-    let larger = [
-        low.to_le_bytes(),
-        (high + ORDER[1] + u128::from(carry)).to_le_bytes(),
-    ]
-    .concat();
-    assert!(!is_signed(
-        Purpose::Vote,
-        &Signature([r, larger.try_into().unwrap()])
-    ));
+    let larger = [low.to_le_bytes(), (high + ORDER[1] + u128::from(carry)).to_le_bytes()].concat();
+    assert!(!is_signed(Purpose::Vote, &Signature([r, larger.try_into().unwrap()])));
 
     let mut neutral = [0; 32];
     neutral[0] = 1;
     assert!(strong_key(&neutral).is_none() && strong_key(&[0; 32]).is_none());
-    let add = Change::Add {
-        facts: facts(8),
-        public_key: neutral,
-        replaces: None,
-    };
-    assert_eq!(
-        chain.config.changed(&add),
-        Err("its key is not valid".into())
-    );
+    let add = Change::Add { facts: facts(8), public_key: neutral, replaces: None };
+    assert_eq!(chain.config.changed(&add), Err("its key is not valid".into()));
 }
 
 /// BFT-13: the owner of a key can make a signature whose `r` has small order. RFC 8032 allows it, and libraries differ on it.
@@ -282,13 +197,8 @@ fn a_signature_that_only_some_verifiers_take_is_refused() {
     let (keys, key) = (Chain::new(7).keys, secret(1));
     let (text, mut neutral) = (keys.text(Purpose::Vote, &5_u8), [0; 32]);
     neutral[0] = 1;
-    let hash = ring::digest::digest(
-        &ring::digest::SHA512,
-        &[&neutral, &public_key(1), &text[..]].concat(),
-    );
-    let s = (Scalar::from_bytes_mod_order_wide(hash.as_ref().try_into().unwrap())
-        * key.to_scalar())
-    .to_bytes();
+    let hash = ring::digest::digest(&ring::digest::SHA512, &[&neutral, &public_key(1), &text[..]].concat());
+    let s = (Scalar::from_bytes_mod_order_wide(hash.as_ref().try_into().unwrap()) * key.to_scalar()).to_bytes();
     let lax = ed25519_dalek::Signature::from_components(neutral, s);
     assert!(key.verifying_key().verify(&text, &lax).is_ok());
     assert!(!keys.is_signed(NodeId(1), Purpose::Vote, &5_u8, &Signature([neutral, s])));

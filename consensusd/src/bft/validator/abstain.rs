@@ -30,11 +30,7 @@ impl Validator {
         // In quarantine nothing is purged, and the log must not fill the disk.
         let has_room = !(self.surroundings.is_quarantined && self.surroundings.is_log_full);
         let fits = self.config.settings.block_bytes <= self.io.link.message_max() as u64;
-        has_room
-            && fits
-            && self.tip.height > 0
-            && !self.is_installing
-            && !self.storage.is_congested()
+        has_room && fits && self.tip.height > 0 && !self.is_installing && !self.storage.is_congested()
     }
 
     /// BFT-3: takes the last vote that a member has of this node.
@@ -42,11 +38,9 @@ impl Validator {
         if !self.doubt.answered(from, number) {
             return;
         }
-        let is_open = |signed: &SignedVote| {
-            signed.slot().validator == self.me && signed.slot().height > self.tip.height
-        };
-        if let Some(signed) =
-            vote.filter(|signed| is_open(signed) && !self.witness.has(&signed.vote))
+        let is_open =
+            |signed: &SignedVote| signed.slot().validator == self.me && signed.slot().height > self.tip.height;
+        if let Some(signed) = vote.filter(|signed| is_open(signed) && !self.witness.has(&signed.vote))
             && signed.slot().height > self.doubt.abstains_until
             && signed.is_signed(&self.keys)
             && !self.lies()
@@ -66,11 +60,7 @@ impl Validator {
 
     /// BFT-15: the height that this node names for a read; `None`: it does not know yet what it has signed.
     pub(super) fn claim(&self) -> Option<u64> {
-        let highest = self
-            .tip
-            .height
-            .max(self.precommitted)
-            .max(self.doubt.abstains_until);
+        let highest = self.tip.height.max(self.precommitted).max(self.doubt.abstains_until);
         (self.doubt.is_cleared() && !self.is_cloned).then_some(highest)
     }
 

@@ -10,10 +10,8 @@ use mareedb_ipc::wire::NodeId;
 impl Validator {
     pub(super) fn bundle_heard(&mut self, from: NodeId, bundle: Bundle) {
         let Bundle { signed, body } = &bundle;
-        let (clock_ms, offset_ms) = (
-            self.io.clock.time_ms().max(self.tip.time_ms),
-            self.config.settings.clock_offset_ms,
-        );
+        let (clock_ms, offset_ms) =
+            (self.io.clock.time_ms().max(self.tip.time_ms), self.config.settings.clock_offset_ms);
         if signed.head.author != from {
             return self.blame(from, "a bundle of another author");
         }
@@ -25,9 +23,7 @@ impl Validator {
         }
         match self.judge().bundle(signed, body) {
             Ok(()) => self.pool.add(bundle, self.now),
-            Err(Refusal::Malformed(what)) if self.peers.of(from).height == self.tip.height => {
-                self.blame(from, what)
-            }
+            Err(Refusal::Malformed(what)) if self.peers.of(from).height == self.tip.height => self.blame(from, what),
             // It may go by another configuration.
             Err(why) => tracing::debug!(%from, %why, "a bundle is dropped"),
         }
@@ -38,12 +34,7 @@ impl Validator {
         if self.author.waiting_since().is_none() {
             return;
         }
-        let judge = Judge {
-            cluster: self.io.cluster,
-            config: &self.config,
-            keys: &self.keys,
-            tip: &self.tip,
-        };
+        let judge = Judge { cluster: self.io.cluster, config: &self.config, keys: &self.keys, tip: &self.tip };
         if let Some(bundle) = self.author.bundle(judge, self.io.clock.time_ms(), self.now) {
             self.offer_bundle(bundle);
         }

@@ -32,14 +32,9 @@ impl Validator {
         if from >= self.tip.entries || !self.serving.insert(node) {
             return;
         }
-        let (end, largest) = (
-            self.tip.entries,
-            usize::try_from(self.config.settings.block_bytes).unwrap_or(usize::MAX),
-        );
-        let (some, link) = (
-            self.storage.read(from, end, ANSWER_BYTES.min(largest / 2)),
-            self.io.link.clone(),
-        );
+        let (end, largest) =
+            (self.tip.entries, usize::try_from(self.config.settings.block_bytes).unwrap_or(usize::MAX));
+        let (some, link) = (self.storage.read(from, end, ANSWER_BYTES.min(largest / 2)), self.io.link.clone());
         self.tasks.spawn(async move {
             let mut entries = some.await;
             if crate::bft::tip::block_end(&entries).is_none() {
@@ -55,12 +50,7 @@ impl Validator {
         let mut blocks = Vec::new();
         for block in blocks_of(entries).into_iter().take(ANSWER_BLOCKS) {
             let bytes = encode(&(&block.0.header, &block.1)).len()
-                + block
-                    .0
-                    .bodies
-                    .iter()
-                    .map(|body| body.0.len() + 8)
-                    .sum::<usize>();
+                + block.0.bodies.iter().map(|body| body.0.len() + 8).sum::<usize>();
             if bytes > left && !blocks.is_empty() {
                 break;
             }
@@ -72,12 +62,7 @@ impl Validator {
     }
 
     /// Takes the answer to a request for the blocks after so many entries. Some of them may have come by votes meanwhile.
-    pub(super) fn blocks_fetched(
-        &mut self,
-        node: NodeId,
-        from: u64,
-        blocks: Option<Vec<(Block, Certificate)>>,
-    ) {
+    pub(super) fn blocks_fetched(&mut self, node: NodeId, from: u64, blocks: Option<Vec<(Block, Certificate)>>) {
         // To a request of the run before, whose last blocks had not reached the disk.
         if from > self.tip.entries {
             return;
@@ -107,11 +92,7 @@ impl Validator {
 
     /// BFT-7: a block counts if it follows this node's tip, and a quorum of the validators there has precommitted it. Honest ones among them
     /// have checked the rest.
-    fn check_fetched(
-        &mut self,
-        block: &Block,
-        certificate: &Certificate,
-    ) -> Result<(), &'static str> {
+    fn check_fetched(&mut self, block: &Block, certificate: &Certificate) -> Result<(), &'static str> {
         let header = &block.header;
         if header.height != self.tip.height + 1 || header.parent != self.tip.hash() {
             return Err("a block that does not follow the last one");
@@ -125,9 +106,7 @@ impl Validator {
             return Err("a block with a certificate that is forged");
         }
         let is_whole = block.is_whole(|signed, body| self.pool.has(signed, body));
-        is_whole
-            .then_some(())
-            .ok_or("a block with other commands than its header names")
+        is_whole.then_some(()).ok_or("a block with other commands than its header names")
     }
 
     /// Asks for blocks or a snapshot, if this node needs them. BFT-16: a copy in quarantine is replaced by a snapshot, too.
@@ -135,9 +114,7 @@ impl Validator {
         self.offers.expire(self.now);
         let is_far = self.is_far_behind() || self.abstention().is_some();
         if self.takes_blocks()
-            && let Some(node) = self
-                .fetch
-                .next(self.tip.height, &self.peers, is_far, self.now)
+            && let Some(node) = self.fetch.next(self.tip.height, &self.peers, is_far, self.now)
         {
             self.send(To::One(node), Message::Fetch(self.tip.entries));
         }
@@ -151,29 +128,16 @@ impl Validator {
             return;
         }
         let height = certain.max(self.tip.height);
-        let has_voted = |node| {
-            self.peers
-                .get(node)
-                .and_then(|peer| peer.voted_at)
-                .is_some_and(|at| self.now < at + MOVING_MS)
-        };
+        let has_voted =
+            |node| self.peers.get(node).and_then(|peer| peer.voted_at).is_some_and(|at| self.now < at + MOVING_MS);
         // While too few vote, the same votes are sent again and again.
-        let is_moving = self
-            .config
-            .validators()
-            .filter(|node| has_voted(*node))
-            .count()
-            + usize::from(!is_passed)
+        let is_moving = self.config.validators().filter(|node| has_voted(*node)).count() + usize::from(!is_passed)
             >= self.config.quorum();
-        if let Some(height) = self
-            .transfer
-            .wish(height, is_moving, &self.config, self.now)
-        {
+        if let Some(height) = self.transfer.wish(height, is_moving, &self.config, self.now) {
             self.send(To::All, Message::WantSnapshot(height));
         }
         if let Some(receive) = self.transfer.begin(self.me, &self.config, &self.io) {
-            self.tasks
-                .spawn(async move { Event::Received(receive.await) });
+            self.tasks.spawn(async move { Event::Received(receive.await) });
         }
     }
 
@@ -187,12 +151,9 @@ impl Validator {
     /// Pins the state for the members that wait for this tip.
     pub(super) fn pin_snapshots(&mut self) {
         while !self.is_installing
-            && let Some((node, hash)) =
-                self.offers
-                    .pin((&self.tip, &self.config), &self.storage, self.now)
+            && let Some((node, hash)) = self.offers.pin((&self.tip, &self.config), &self.storage, self.now)
         {
-            self.tasks
-                .spawn(async move { Event::Hashed(node, hash.await) });
+            self.tasks.spawn(async move { Event::Hashed(node, hash.await) });
         }
     }
 
@@ -204,34 +165,20 @@ impl Validator {
         let (install, offer) = (receiving.install, &receiving.offer);
         let is_ahead = offer.tip.height > self.tip.height;
         if result.is_err() || !is_ahead && !self.surroundings.wants_copy {
-            self.io
-                .link
-                .request_later(StorageRequest::CloseSnapshot { snapshot: install });
+            self.io.link.request_later(StorageRequest::CloseSnapshot { snapshot: install });
             return match result {
                 Ok(()) => self.transfer = Transfer::default(),
                 failed => self.snapshot_installed(failed, false),
             };
         }
-        let meta = SnapshotMeta {
-            last_applied: offer.tip.last(),
-            membership: None,
-        };
+        let meta = SnapshotMeta { last_applied: offer.tip.last(), membership: None };
         self.is_installing = is_ahead;
         // Either request purges the log up to the snapshot's end, and so perhaps the last block, from which a start reads the tip.
         self.save_anchors(None);
         let request = if is_ahead {
-            StorageRequest::FinishInstall {
-                group: GROUP,
-                install,
-                meta,
-            }
+            StorageRequest::FinishInstall { group: GROUP, install, meta }
         } else {
-            StorageRequest::FinishRebuild {
-                group: GROUP,
-                install,
-                meta,
-                from: receiving.from,
-            }
+            StorageRequest::FinishRebuild { group: GROUP, install, meta, from: receiving.from }
         };
         let finished = self.storage.between_blocks(request);
         self.tasks.spawn(async move {
@@ -276,15 +223,11 @@ impl Validator {
     /// What this node does to replace its copy.
     pub fn healing(&self) -> Healing {
         match (&self.transfer.receiving, &self.transfer.failure) {
-            (Some(receiving), _) => Healing::Copying {
-                from: receiving.from,
-                bytes: receiving.bytes.load(Ordering::Relaxed),
-            },
+            (Some(receiving), _) => {
+                Healing::Copying { from: receiving.from, bytes: receiving.bytes.load(Ordering::Relaxed) }
+            }
             (None, Some(why)) if self.transfer.failures() >= FAILURES_MAX => {
-                Healing::NeedsOperator(format!(
-                    "{} copies have failed, the last one: {why}",
-                    self.transfer.failures()
-                ))
+                Healing::NeedsOperator(format!("{} copies have failed, the last one: {why}", self.transfer.failures()))
             }
             (None, Some(why)) => Healing::Waiting(format!("the last copy failed: {why}")),
             (None, None) => Healing::Waiting(format!(

@@ -22,9 +22,7 @@ impl Validator {
         }
         self.config.changed(&change)?;
         if !self.approvals.approve(change, self.now) {
-            return Err(format!(
-                "this node approves {APPROVALS_MAX} changes already"
-            ));
+            return Err(format!("this node approves {APPROVALS_MAX} changes already"));
         }
         self.send_approvals();
         Ok(())
@@ -48,16 +46,11 @@ impl Validator {
     /// Whether a node says that it lacks next to none of the blocks.
     pub fn is_close(&self, node: NodeId) -> bool {
         let status = self.peers.get(node).and_then(|peer| peer.status(self.now));
-        status.is_some_and(|status| {
-            status.height > 0 && status.height.abs_diff(self.tip.height) <= CLOSE_HEIGHTS
-        })
+        status.is_some_and(|status| status.height > 0 && status.height.abs_diff(self.tip.height) <= CLOSE_HEIGHTS)
     }
 
     pub(super) fn send_approvals(&mut self) {
-        for (change, signature) in self
-            .approvals
-            .due(self.me, &self.config, &self.keys, self.now)
-        {
+        for (change, signature) in self.approvals.due(self.me, &self.config, &self.keys, self.now) {
             self.send(To::All, Message::Approval(Box::new(change), signature));
         }
     }

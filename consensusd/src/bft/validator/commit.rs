@@ -31,12 +31,7 @@ pub(super) struct Retention {
 
 impl Retention {
     pub(super) fn new(first: u64) -> Retention {
-        Retention {
-            first,
-            last_block: first,
-            is_purging: false,
-            look_at: 0,
-        }
+        Retention { first, last_block: first, is_purging: false, look_at: 0 }
     }
 }
 
@@ -44,19 +39,12 @@ impl Validator {
     /// Queues the entries of the next block, has them applied, and goes on from it.
     pub(super) fn commit(&mut self, block: Block, certificate: Certificate) {
         let (header, round) = (block.header.clone(), certificate.round);
-        let Logged {
-            tip,
-            config,
-            entries,
-        } = self.tip.log(&self.config, block, certificate);
+        let Logged { tip, config, entries } = self.tip.log(&self.config, block, certificate);
         self.journal.end_height(&mut self.storage);
         if let Some(config) = &config {
             self.save_anchors(Some((&tip, config)));
         }
-        self.storage.write(ToStorage::Append {
-            group: GROUP,
-            entries,
-        });
+        self.storage.write(ToStorage::Append { group: GROUP, entries });
         self.retention.last_block = self.tip.entries;
         let last = tip.last().expect("a block has an entry");
         let mut calls = self.author.decided(&header, self.tip.entries, &tip);
@@ -67,19 +55,9 @@ impl Validator {
         }
         self.storage.apply(last, calls);
         self.journal.purge(tip.height, &mut self.storage);
-        let took = self
-            .height
-            .as_ref()
-            .map(|height| rt::now().saturating_duration_since(height.began));
-        self.tally.decided(
-            (tip.height, round),
-            header.commands(),
-            took,
-            self.config.validators(),
-        );
-        let dissent = self
-            .witness
-            .dissent((tip.height, round), tip.block, self.me, &self.keys);
+        let took = self.height.as_ref().map(|height| rt::now().saturating_duration_since(height.began));
+        self.tally.decided((tip.height, round), header.commands(), took, self.config.validators());
+        let dissent = self.witness.dissent((tip.height, round), tip.block, self.me, &self.keys);
         if !dissent.is_empty() {
             self.send(To::All, Message::Dissent(dissent));
         }
@@ -94,9 +72,7 @@ impl Validator {
                 );
             }
             // This process never does that.
-            if slot.validator == self.me
-                && self.first_voted.is_some_and(|first| first <= slot.height)
-            {
+            if slot.validator == self.me && self.first_voted.is_some_and(|first| first <= slot.height) {
                 self.stop_as_clone();
             }
         }
@@ -117,8 +93,7 @@ impl Validator {
         if let Some(config) = config {
             self.set_config(config);
         }
-        self.witness
-            .advance(&self.tip, |node| self.config.is_validator(node));
+        self.witness.advance(&self.tip, |node| self.config.is_validator(node));
         self.pool.advance(&self.tip, self.now);
         self.fetch.advanced();
         self.tally.reached(self.tip.height, self.now);
@@ -132,9 +107,7 @@ impl Validator {
             "the configuration has changed"
         );
         self.keys = Keys::new(&config, self.keys.secret().clone());
-        self.io
-            .rpc
-            .set_link_keys(LinkKeys::new(self.me, &self.keys));
+        self.io.rpc.set_link_keys(LinkKeys::new(self.me, &self.keys));
 
         self.config = config;
         self.approvals.restart();
@@ -147,21 +120,11 @@ impl Validator {
 
     /// Queues the record from which a start goes on: with the present tip, and with the one that is about to follow.
     pub(super) fn save_anchors(&mut self, next: Option<(&Tip, &ClusterConfig)>) {
-        let installing = self
-            .transfer
-            .receiving
-            .as_ref()
-            .filter(|_| self.is_installing);
+        let installing = self.transfer.receiving.as_ref().filter(|_| self.is_installing);
         let next = next.or(installing.map(|it| (&it.offer.tip, &it.offer.config)));
         let both = [(&self.tip, &self.config)].into_iter().chain(next);
-        let (tips, configs) = both
-            .map(|(tip, config)| (tip.clone(), config.clone()))
-            .unzip();
-        let anchors = Anchors {
-            configs,
-            tips,
-            abstains_until: self.doubt.abstains_until,
-        };
+        let (tips, configs) = both.map(|(tip, config)| (tip.clone(), config.clone())).unzip();
+        let anchors = Anchors { configs, tips, abstains_until: self.doubt.abstains_until };
         self.storage.write(anchors.save());
     }
 
@@ -173,27 +136,15 @@ impl Validator {
     /// Purges a log that is too large. What members need to catch up stays, within bounds (ADR 21).
     pub(super) fn purge_log(&mut self) {
         // TL-6: a copy in quarantine applies nothing, and its next state needs the log.
-        if self.now < self.retention.look_at
-            || self.retention.is_purging
-            || self.surroundings.is_quarantined
-        {
+        if self.now < self.retention.look_at || self.retention.is_purging || self.surroundings.is_quarantined {
             return;
         }
         self.retention.look_at = self.now + PURGE_MS;
         let entries = self.log_entries();
-        let kept = if entries > ENTRIES_MAX {
-            ENTRIES_KEPT
-        } else {
-            entries
-        };
+        let kept = if entries > ENTRIES_MAX { ENTRIES_KEPT } else { entries };
         let kept = kept.min(entries * self.surroundings.log_share / 1000);
-        let heard = self
-            .peers
-            .heard(self.now)
-            .map(|(.., status)| status.entries);
-        let needed = heard
-            .filter(|needed| *needed >= self.retention.first)
-            .chain(self.offers.needed());
+        let heard = self.peers.heard(self.now).map(|(.., status)| status.entries);
+        let needed = heard.filter(|needed| *needed >= self.retention.first).chain(self.offers.needed());
         let needed = needed.min().filter(|_| !self.surroundings.is_log_full);
         let applied = self.storage.applied().map_or(0, |at| at.index + 1);
         let first = self
@@ -211,14 +162,11 @@ impl Validator {
         self.tasks.spawn(async move {
             let last = last.await.first().map(|entry| entry.position);
             let persisted = async |request| match link.request(request).await {
-                StorageAnswer::Snapshot(meta) | StorageAnswer::MaybeSnapshot(Some(meta)) => {
-                    meta.last_applied
-                }
+                StorageAnswer::Snapshot(meta) | StorageAnswer::MaybeSnapshot(Some(meta)) => meta.last_applied,
                 _ => None,
             };
             // STO-PURGE
-            let is_persisted = persisted(StorageRequest::CurrentSnapshot { group: GROUP }).await
-                >= last
+            let is_persisted = persisted(StorageRequest::CurrentSnapshot { group: GROUP }).await >= last
                 || persisted(StorageRequest::BuildSnapshot { group: GROUP }).await >= last;
             Event::Purgeable(last.filter(|_| is_persisted))
         });

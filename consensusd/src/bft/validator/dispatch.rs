@@ -22,28 +22,16 @@ impl Validator {
             self.liar = Some(liar);
             return;
         }
-        let way = if matches!(message, Message::Blocks(..)) {
-            Way::Bulk
-        } else {
-            Way::Peer
-        };
-        let is_receiver =
-            |node: &NodeId| *node != self.me && (to == To::All || to == To::One(*node));
-        self.io.rpc.send_to_members(
-            way,
-            self.config.members().filter(is_receiver),
-            &Frame::Bft(message),
-        );
+        let way = if matches!(message, Message::Blocks(..)) { Way::Bulk } else { Way::Peer };
+        let is_receiver = |node: &NodeId| *node != self.me && (to == To::All || to == To::One(*node));
+        self.io.rpc.send_to_members(way, self.config.members().filter(is_receiver), &Frame::Bft(message));
     }
 
     /// Notes that a member has sent what no honest one does, and does not listen to it for a while.
     pub(super) fn blame(&mut self, node: NodeId, what: &str) {
         let peer = self.peers.of(node);
         if peer.fault(self.now).is_none() {
-            tracing::error!(
-                node = self.config.name(node),
-                "VALIDATOR_FAULTY: it has sent {what}"
-            );
+            tracing::error!(node = self.config.name(node), "VALIDATOR_FAULTY: it has sent {what}");
         }
         peer.set_fault(what.to_owned(), self.now);
     }
@@ -76,9 +64,7 @@ impl Validator {
             Message::LastVote(number, vote) => self.last_vote_told(from, number, vote),
             Message::Height(number, height) => self.reads.answered(from, number, height),
             // Also of one that is a validator at the next height only.
-            Message::Vote(..) | Message::Proposal(..) | Message::Proof(..) => {
-                self.vote_heard(from, message)
-            }
+            Message::Vote(..) | Message::Proposal(..) | Message::Proof(..) => self.vote_heard(from, message),
             _ if !is_validator => {}
             Message::Bundle(bundle) => self.bundle_heard(from, *bundle),
             Message::Dissent(votes) => {
@@ -90,8 +76,7 @@ impl Validator {
             Message::Snapshot(height, offered) => self.transfer.offered(from, height, offered, now),
             Message::WantSeal => self.is_seal_wanted = true,
             Message::Approval(change, signature) => {
-                self.approvals
-                    .take(from, (*change, signature), &self.config, &self.keys, now)
+                self.approvals.take(from, (*change, signature), &self.config, &self.keys, now)
             }
             Message::Removed => {
                 self.removed_by.insert(from);
@@ -105,8 +90,7 @@ impl Validator {
         if let Some(number) = self.doubt.question_for(from) {
             self.send(To::One(from), Message::AskLastVote(number));
         }
-        if status.is_deciding && status.height == self.tip.height && self.config.is_validator(from)
-        {
+        if status.is_deciding && status.height == self.tip.height && self.config.is_validator(from) {
             self.begin_height();
         }
     }

@@ -42,10 +42,7 @@ pub(super) struct Height {
 
 /// Whether the engine has come to each vote that the journal has of this node. If not, it may have lost its lock.
 fn is_replayed(me: NodeId, journal: &[Input], outputs: &[Output]) -> bool {
-    let mut own = journal
-        .iter()
-        .filter_map(Input::slot)
-        .filter(|slot| slot.validator == me);
+    let mut own = journal.iter().filter_map(Input::slot).filter(|slot| slot.validator == me);
     own.all(|slot| {
         outputs.iter().any(|output| match output {
             Output::Vote(signed) => signed.slot() == slot,
@@ -102,25 +99,14 @@ impl Validator {
                 Entry::Block(round, block) => {
                     let id = block.header.id();
                     blocks.insert(id, Some(*block));
-                    Input::Block {
-                        round,
-                        id,
-                        is_valid: true,
-                    }
+                    Input::Block { round, id, is_valid: true }
                 }
             });
         }
         let (height, proposers) = (self.tip.height + 1, self.tip.proposers(&self.config));
         let propose_ms = self.propose_ms();
         let mut signing = Signing::new(self.me, &self.keys, &mut self.witness);
-        let mut core = Core::start(
-            (height, self.me),
-            &proposers,
-            propose_ms,
-            inputs.clone(),
-            &mut signing,
-            self.now,
-        );
+        let mut core = Core::start((height, self.me), &proposers, propose_ms, inputs.clone(), &mut signing, self.now);
         let mut outputs = core.take_outputs();
         if !is_replayed(self.me, &inputs, &outputs) {
             tracing::error!(
@@ -136,31 +122,15 @@ impl Validator {
         });
         let taken = taken.collect();
         // A vote that the crash came before is new.
-        outputs
-            .retain(|output| !matches!(output, Output::Journal(input) if inputs.contains(input)));
+        outputs.retain(|output| !matches!(output, Output::Journal(input) if inputs.contains(input)));
         // The crash may have come before its proposal was sent.
-        let proposal = Slot {
-            height,
-            round: core.round(),
-            step: Step::Propose,
-            validator: self.me,
-        };
-        let proposed = self
-            .witness
-            .of_round(height, proposal.round)
-            .find(|signed| signed.slot() == proposal);
+        let proposal = Slot { height, round: core.round(), step: Step::Propose, validator: self.me };
+        let proposed = self.witness.of_round(height, proposal.round).find(|signed| signed.slot() == proposal);
         outputs.splice(..0, proposed.copied().map(Output::Vote));
         let round = (core.round(), self.now);
         let began = crate::rt::now();
-        self.height = Some(Box::new(Height {
-            core,
-            blocks,
-            taken,
-            proposals: Vec::new(),
-            began,
-            round,
-            has_reminded: false,
-        }));
+        self.height =
+            Some(Box::new(Height { core, blocks, taken, proposals: Vec::new(), began, round, has_reminded: false }));
         self.first_voted.get_or_insert(height);
         self.carry_out(outputs);
         self.take_early();
@@ -187,10 +157,7 @@ impl Validator {
                 self.take_early();
             }
             if self.abstention().is_none()
-                && let Some(round) = self
-                    .height
-                    .as_mut()
-                    .and_then(|height| height.core.take_turn())
+                && let Some(round) = self.height.as_mut().and_then(|height| height.core.take_turn())
             {
                 self.propose_block(round);
             }
@@ -207,10 +174,7 @@ impl Validator {
     /// To be called every few milliseconds: timeouts, and proposals whose time may have come.
     pub(super) fn look_at_height(&mut self) {
         while self.abstention().is_none()
-            && let Some(timeout) = self
-                .height
-                .as_mut()
-                .and_then(|height| height.core.take_timeout(self.now))
+            && let Some(timeout) = self.height.as_mut().and_then(|height| height.core.take_timeout(self.now))
         {
             self.feed(timeout, None);
         }
@@ -235,13 +199,10 @@ impl Validator {
         let bundles = if change.is_some() {
             Vec::new()
         } else {
-            self.pool
-                .choose(self.me, &self.tip, time_ms, room(&self.config))
+            self.pool.choose(self.me, &self.tip, time_ms, room(&self.config))
         };
-        let mut evidence = self
-            .witness
-            .evidence()
-            .filter(|it| self.tip.lacks(it) && self.config.is_validator(it.slot().validator));
+        let mut evidence =
+            self.witness.evidence().filter(|it| self.tip.lacks(it) && self.config.is_validator(it.slot().validator));
         let header = Header {
             height: self.tip.height + 1,
             round,
@@ -253,10 +214,7 @@ impl Validator {
             change,
         };
         drop(evidence);
-        let (id, bodies) = (
-            header.id(),
-            bundles.iter().map(|bundle| bundle.body.clone()).collect(),
-        );
+        let (id, bodies) = (header.id(), bundles.iter().map(|bundle| bundle.body.clone()).collect());
         let Some(height) = &mut self.height else {
             return;
         };
@@ -318,28 +276,16 @@ impl Validator {
 
     /// Whether this is a prevote of a round in which this node has precommitted a block: its signature is not worth verifying.
     fn is_surplus(&self, signed: &SignedVote) -> bool {
-        let Slot {
-            height,
-            round,
-            step,
-            ..
-        } = signed.slot();
+        let Slot { height, round, step, .. } = signed.slot();
         let is_own = |it: &SignedVote| {
-            it.slot().validator == self.me
-                && it.slot().step == Step::Precommit
-                && it.vote.block.is_some()
+            it.slot().validator == self.me && it.slot().step == Step::Precommit && it.vote.block.is_some()
         };
         step == Step::Prevote && self.witness.of_round(height, round).any(is_own)
     }
 
     /// # Errors
     /// What the sender has done that no honest node does.
-    fn consider_proposal(
-        &mut self,
-        from: NodeId,
-        signed: SignedVote,
-        block: Box<Block>,
-    ) -> Result<(), &'static str> {
+    fn consider_proposal(&mut self, from: NodeId, signed: SignedVote, block: Box<Block>) -> Result<(), &'static str> {
         let Some(height) = &self.height else {
             return Ok(());
         };
@@ -348,13 +294,8 @@ impl Validator {
         let is_of_its_round = signed
             .vote
             .valid_round
-            .map_or(header.round == slot.round, |valid| {
-                (header.round..slot.round).contains(&valid)
-            });
-        if signed.vote.block != Some(id)
-            || slot.validator != height.core.proposer(slot.round)
-            || !is_of_its_round
-        {
+            .map_or(header.round == slot.round, |valid| (header.round..slot.round).contains(&valid));
+        if signed.vote.block != Some(id) || slot.validator != height.core.proposer(slot.round) || !is_of_its_round {
             return Err("a proposal that is not in its turn, or not of its block");
         }
         // BFT-2: the engine keeps two blocks of a round. If forged ones took these places, it would drop this node's own when the journal is replayed.
@@ -364,18 +305,13 @@ impl Validator {
             }
             return Ok(());
         }
-        let of_round = height
-            .proposals
-            .iter()
-            .filter(|known| known.slot().round == slot.round);
-        if of_round.clone().any(|known| known.vote == signed.vote)
-            || of_round.count() >= PROPOSALS_MAX
-        {
+        let of_round = height.proposals.iter().filter(|known| known.slot().round == slot.round);
+        if of_round.clone().any(|known| known.vote == signed.vote) || of_round.count() >= PROPOSALS_MAX {
             return Ok(());
         }
         let is_new = !height.taken.contains(&id);
-        let must_wait = self.judge().is_early(header, self.io.clock.time_ms())
-            || header.seals && self.surroundings.is_sealing;
+        let must_wait =
+            self.judge().is_early(header, self.io.clock.time_ms()) || header.seals && self.surroundings.is_sealing;
         if slot.round > height.core.round() || is_new && must_wait {
             self.early.push(from, Message::Proposal(signed, block));
             return Ok(());
@@ -396,20 +332,9 @@ impl Validator {
             if let Some(height) = &mut self.height {
                 height.blocks.insert(id, checked.is_ok().then_some(*block));
             }
-            self.feed(
-                Input::Block {
-                    round: slot.round,
-                    id,
-                    is_valid: checked.is_ok(),
-                },
-                None,
-            );
+            self.feed(Input::Block { round: slot.round, id, is_valid: checked.is_ok() }, None);
         }
-        if let Some(height) = self
-            .height
-            .as_mut()
-            .filter(|_| self.tip.height < slot.height)
-        {
+        if let Some(height) = self.height.as_mut().filter(|_| self.tip.height < slot.height) {
             height.proposals.push(signed);
             self.feed(Input::Vote(signed), Some(from));
         }
@@ -423,14 +348,7 @@ impl Validator {
         };
         let mut signing = Signing::new(self.me, &self.keys, &mut self.witness);
         height.core.feed(input, &mut signing, self.now);
-        let (
-            outputs,
-            Signing {
-                has_forgery,
-                has_foreign_vote,
-                ..
-            },
-        ) = (height.core.take_outputs(), signing);
+        let (outputs, Signing { has_forgery, has_foreign_vote, .. }) = (height.core.take_outputs(), signing);
         if has_foreign_vote {
             self.stop_as_clone();
         }
@@ -444,22 +362,14 @@ impl Validator {
         let number = self.tip.height + 1;
         let mut decided = None;
         for output in outputs {
-            if let (Output::Journal(Input::Block { id, .. }), Some(height)) =
-                (&output, &mut self.height)
-            {
+            if let (Output::Journal(Input::Block { id, .. }), Some(height)) = (&output, &mut self.height) {
                 height.taken.insert(*id);
             }
             let block = |id: Option<Hash>| self.height.as_ref()?.blocks.get(&id?)?.clone();
             match output {
-                Output::Journal(Input::Block {
-                    round,
-                    id,
-                    is_valid: true,
-                }) => {
-                    let block =
-                        block(Some(id)).expect("BFT-5: the engine knows only blocks that are here");
-                    self.journal
-                        .record(number, Entry::Block(round, Box::new(block)));
+                Output::Journal(Input::Block { round, id, is_valid: true }) => {
+                    let block = block(Some(id)).expect("BFT-5: the engine knows only blocks that are here");
+                    self.journal.record(number, Entry::Block(round, Box::new(block)));
                 }
                 Output::Journal(input) => {
                     if let Input::Vote(signed) = &input {
@@ -469,23 +379,17 @@ impl Validator {
                 }
                 Output::Vote(signed) if signed.slot().step == Step::Propose => {
                     if let Some(block) = block(signed.vote.block) {
-                        self.journal
-                            .hold(To::All, Message::Proposal(signed, Box::new(block)));
+                        self.journal.hold(To::All, Message::Proposal(signed, Box::new(block)));
                     }
                 }
                 Output::Vote(signed) => self.journal.hold(To::All, Message::Vote(signed)),
                 Output::Proof(proof) => self.journal.hold(To::All, Message::Proof(proof)),
                 // The engine tells of its own precommit after the decision that this has completed.
-                Output::Decided(id, certificate) => {
-                    decided = decided.or(Some((block(Some(id)), certificate)))
-                }
+                Output::Decided(id, certificate) => decided = decided.or(Some((block(Some(id)), certificate))),
             }
         }
         if let Some((block, certificate)) = decided {
-            self.commit(
-                block.expect("BFT-5: the engine decides only blocks that are here"),
-                certificate,
-            );
+            self.commit(block.expect("BFT-5: the engine decides only blocks that are here"), certificate);
         }
     }
 }

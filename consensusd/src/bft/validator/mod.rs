@@ -151,16 +151,8 @@ pub struct Validator {
 
 impl Validator {
     /// A validator that goes on from what its disk holds. It votes once the others have answered it (BFT-3).
-    pub fn new(
-        restored: Restored,
-        secret: Arc<SigningKey>,
-        io: Io,
-        propose_ms: u64,
-        now: u64,
-    ) -> Validator {
-        let Restored {
-            me, config, tip, ..
-        } = restored;
+    pub fn new(restored: Restored, secret: Arc<SigningKey>, io: Io, propose_ms: u64, now: u64) -> Validator {
+        let Restored { me, config, tip, .. } = restored;
         let mut validator = Validator {
             me,
             propose_ms,
@@ -207,18 +199,12 @@ impl Validator {
         for entry in &restored.journal {
             match entry {
                 Entry::Input(Input::Vote(signed)) => validator.remember(*signed),
-                Entry::Input(Input::Proof(proof)) => proof
-                    .votes
-                    .iter()
-                    .for_each(|signed| validator.remember(*signed)),
+                Entry::Input(Input::Proof(proof)) => proof.votes.iter().for_each(|signed| validator.remember(*signed)),
                 _ => {}
             }
         }
         validator.restored = restored.journal;
-        validator
-            .io
-            .rpc
-            .set_link_keys(LinkKeys::new(me, &validator.keys));
+        validator.io.rpc.set_link_keys(LinkKeys::new(me, &validator.keys));
         validator.apply_again();
         validator
     }
@@ -227,8 +213,7 @@ impl Validator {
     fn remember(&mut self, signed: SignedVote) {
         let slot = signed.slot();
         self.witness.keep(signed, &self.keys);
-        self.tally
-            .voted(slot.validator, slot.height, self.tip.height);
+        self.tally.voted(slot.validator, slot.height, self.tip.height);
         if slot.validator != self.me {
             self.peers.of(slot.validator).voted(signed);
         } else if slot.step == Step::Precommit && signed.vote.block.is_some() {
@@ -253,15 +238,9 @@ impl Validator {
 
     /// The most that one other node has waiting here, as a share of what it may have, in percent (BFT-14).
     pub fn fullness(&self) -> usize {
-        let bundles = |node| {
-            self.pool
-                .bundles()
-                .filter(|it| it.signed.head.author == node)
-                .count()
-        };
+        let bundles = |node| self.pool.bundles().filter(|it| it.signed.head.author == node).count();
         let bundles = self.config.members().map(bundles).max().unwrap_or(0);
-        (100 * bundles / super::pool::AUTHOR_BUNDLES_MAX)
-            .max(100 * self.early.longest() / super::early::MESSAGES_MAX)
+        (100 * bundles / super::pool::AUTHOR_BUNDLES_MAX).max(100 * self.early.longest() / super::early::MESSAGES_MAX)
     }
 
     /// How this node lies.
@@ -280,12 +259,7 @@ impl Validator {
     }
 
     fn judge(&self) -> Judge<'_> {
-        Judge {
-            cluster: self.io.cluster,
-            config: &self.config,
-            keys: &self.keys,
-            tip: &self.tip,
-        }
+        Judge { cluster: self.io.cluster, config: &self.config, keys: &self.keys, tip: &self.tip }
     }
 
     /// Asks all for a block with a seal.
@@ -343,11 +317,7 @@ impl Validator {
             self.tick_at = now + TICK_MS;
             self.tick();
         }
-        if self
-            .author
-            .waiting_since()
-            .is_some_and(|since| self.height.is_none() || now >= since + BUNDLE_WAIT_MS)
-        {
+        if self.author.waiting_since().is_some_and(|since| self.height.is_none() || now >= since + BUNDLE_WAIT_MS) {
             self.send_bundle();
         }
         self.work_on_height();
@@ -395,10 +365,7 @@ impl Validator {
 
 impl Group for Validator {
     fn propose(&mut self, proposals: Vec<Proposal>) {
-        let refusal = if self.abstention() == Some(Abstention::Joining)
-            || self.is_far_behind()
-            || self.is_removed
-        {
+        let refusal = if self.abstention() == Some(Abstention::Joining) || self.is_far_behind() || self.is_removed {
             Some(ConsensusError::NotReady)
         } else {
             (!self.has_quorum()).then_some(ConsensusError::NoQuorum)
@@ -413,9 +380,7 @@ impl Group for Validator {
                 self.seal_calls.push(proposal.call);
                 self.want_seal();
             } else {
-                self.io
-                    .replies
-                    .proposed(proposal.call, Err(ConsensusError::Overloaded));
+                self.io.replies.proposed(proposal.call, Err(ConsensusError::Overloaded));
             }
         }
     }
@@ -427,11 +392,8 @@ impl Group for Validator {
     }
 
     fn members(&self) -> Vec<GroupMember> {
-        let member = |node| GroupMember {
-            node,
-            name: self.config.name(node),
-            is_voter: self.config.is_validator(node),
-        };
+        let member =
+            |node| GroupMember { node, name: self.config.name(node), is_voter: self.config.is_validator(node) };
         self.config.members().map(member).collect()
     }
 

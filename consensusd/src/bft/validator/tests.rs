@@ -37,35 +37,19 @@ impl Tried {
         let to_client = consensus.sender(Role::Gateway, Lane::Client);
         let io = Io {
             cluster: CLUSTER,
-            link: LogLink::new(
-                consensus.sender(Role::Storage, Lane::Log(0)),
-                Arc::default(),
-            ),
+            link: LogLink::new(consensus.sender(Role::Storage, Lane::Log(0)), Arc::default()),
             rpc: crate::testing::rpc(&node).0,
             replies: GatewayReplies::new(Outbox::before(&to_client, || {})),
             clock: Arc::new(HybridClock::new(500, 0)),
             wake: Arc::default(),
         };
-        Tried {
-            validator: Tried::start(&chain, nodes[6], io, Vec::new()),
-            chain,
-            nodes,
-            node,
-        }
+        Tried { validator: Tried::start(&chain, nodes[6], io, Vec::new()), chain, nodes, node }
     }
 
     /// A validator whose question at the start the others have answered.
     fn start(chain: &Chain, me: NodeId, io: Io, journal: Vec<Entry>) -> Validator {
         let (config, tip) = (chain.config.clone(), chain.tip.clone());
-        let restored = Restored {
-            me,
-            config,
-            tip,
-            abstains_until: 0,
-            first: 0,
-            journal_last: None,
-            journal,
-        };
+        let restored = Restored { me, config, tip, abstains_until: 0, first: 0, journal_last: None, journal };
         let mut validator = Validator::new(restored, secret(me.0), io, 250, 0);
         for node in chain.config.validators() {
             if let Some(number) = validator.doubt.question_for(node) {
@@ -78,12 +62,7 @@ impl Tried {
     }
 
     fn restart(&mut self, journal: Vec<Entry>) {
-        self.validator = Tried::start(
-            &self.chain,
-            self.nodes[6],
-            self.validator.io.clone(),
-            journal,
-        );
+        self.validator = Tried::start(&self.chain, self.nodes[6], self.validator.io.clone(), journal);
     }
 
     /// One of many valid blocks.
@@ -97,18 +76,8 @@ impl Tried {
     fn vote(&self, at: usize, round: u32, step: Step, block: &Block) -> SignedVote {
         let (validator, height) = (self.nodes[at], block.header.height);
         let valid_round = (step == Step::Propose && round > 0).then_some(0);
-        let slot = Slot {
-            height,
-            round,
-            step,
-            validator,
-        };
-        Vote {
-            slot,
-            block: Some(block.header.id()),
-            valid_round,
-        }
-        .signed(&self.chain.keys_of(validator.0))
+        let slot = Slot { height, round, step, validator };
+        Vote { slot, block: Some(block.header.id()), valid_round }.signed(&self.chain.keys_of(validator.0))
     }
 
     /// The nodes at these places send their votes.
@@ -152,27 +121,15 @@ async fn a_validator_that_is_shown_a_proposal_of_its_clone_votes_no_more() {
     let mut tried = Tried::new();
     let mut block = tried.block(1);
     block.header.round = 6;
-    let honest = Vote {
-        valid_round: None,
-        ..tried.vote(6, 6, Step::Propose, &block).vote
-    };
+    let honest = Vote { valid_round: None, ..tried.vote(6, 6, Step::Propose, &block).vote };
     for (signer, abstention) in [(0, None), (6, Some(Abstention::Cloned))] {
         let signed = honest.signed(&tried.chain.keys_of(tried.nodes[signer].0));
-        tried.validator.heard(
-            tried.nodes[1],
-            Message::Proposal(signed, Box::new(block.clone())),
-            0,
-        );
+        tried.validator.heard(tried.nodes[1], Message::Proposal(signed, Box::new(block.clone())), 0);
         assert_eq!(tried.validator.abstention(), abstention);
     }
     let block = tried.block(2);
     tried.hear(0..1, 0, Step::Propose, &block);
-    assert!(
-        !tried
-            .validator
-            .witness
-            .has(&tried.vote(6, 0, Step::Prevote, &block).vote)
-    );
+    assert!(!tried.validator.witness.has(&tried.vote(6, 0, Step::Prevote, &block).vote));
     assert_eq!(tried.validator.claim(), None, "no read rests on it");
 }
 
@@ -187,19 +144,8 @@ async fn who_has_said_that_this_node_was_removed_counts_for_one_configuration() 
         tried.validator.is_removed()
     };
     assert!(!say(&mut tried, 0..2));
-    let change = Change::Guard {
-        prefix: "a".into(),
-        keys: vec![secret(9).verifying_key().to_bytes()],
-    };
-    let approve = |node| {
-        (
-            NodeId(node),
-            tried
-                .chain
-                .keys_of(node)
-                .sign(Purpose::Approval, &(0_u64, &change)),
-        )
-    };
+    let change = Change::Guard { prefix: "a".into(), keys: vec![secret(9).verifying_key().to_bytes()] };
+    let approve = |node| (NodeId(node), tried.chain.keys_of(node).sign(Purpose::Approval, &(0_u64, &change)));
     let approvals = Signatures((1..=5).map(approve).collect());
     let mut block = tried.block(1);
     block.header.change = Some(Box::new(Approved { change, approvals }));
@@ -219,21 +165,8 @@ async fn the_tip_is_saved_before_a_rebuild() {
     tried.hear(0..5, 0, Step::Precommit, &block);
     let (validator, mut storage) = (&mut tried.validator, tried.node.attach(Role::Storage));
     let (tip, config) = (validator.tip.clone(), validator.config.clone());
-    let offer = Offer {
-        tip: tip.clone(),
-        config,
-        seal: Head {
-            size: 0,
-            root: [0; 32],
-        },
-        bytes: 0,
-    };
-    let receiving = Receiving {
-        from: tried.nodes[0],
-        install: RandomId(1),
-        offer,
-        bytes: 0.into(),
-    };
+    let offer = Offer { tip: tip.clone(), config, seal: Head { size: 0, root: [0; 32] }, bytes: 0 };
+    let receiving = Receiving { from: tried.nodes[0], install: RandomId(1), offer, bytes: 0.into() };
     validator.transfer.receiving = Some(Arc::new(receiving));
     validator.surroundings.wants_copy = true;
     validator.snapshot_received(Ok(()));
@@ -245,18 +178,12 @@ async fn the_tip_is_saved_before_a_rebuild() {
             Some(ToStorage::SaveNodeRecord { record }) if record.name == ANCHORS => {
                 saved = decode::<Anchors>(&record.value).unwrap().tips;
             }
-            Some(ToStorage::Request {
-                body: StorageRequest::FinishRebuild { .. },
-                ..
-            }) => return assert_eq!(saved, [tip]),
+            Some(ToStorage::Request { body: StorageRequest::FinishRebuild { .. }, .. }) => {
+                return assert_eq!(saved, [tip]);
+            }
             Some(ToStorage::Request { request, .. }) => {
-                let body = StorageAnswer::Failed {
-                    message: "nothing is applied here".into(),
-                };
-                validator
-                    .io
-                    .link
-                    .receive(FromStorage::Answer { request, body });
+                let body = StorageAnswer::Failed { message: "nothing is applied here".into() };
+                validator.io.link.receive(FromStorage::Answer { request, body });
             }
             _ => {}
         }

@@ -8,9 +8,7 @@ use crate::bft::vote::Step;
 use crate::bootstrap::InitialCluster;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use mareedb_ipc::wire::bft::{
-    BftView, EvidenceView, PendingChange, ValidatorView, ValidatorVotes, Votes,
-};
+use mareedb_ipc::wire::bft::{BftView, EvidenceView, PendingChange, ValidatorView, ValidatorVotes, Votes};
 use mareedb_ipc::wire::lasting::bft::Abstention;
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::view::{GroupView, LocalReplica};
@@ -28,10 +26,7 @@ impl Validator {
     fn is_stalled(&self) -> bool {
         self.height.as_ref().is_some_and(|height| {
             let (round, since) = height.round;
-            self.now
-                > since
-                    + 2 * timeout_ms(self.propose_ms(), round, Wait::For(Step::Propose))
-                    + STALL_MS
+            self.now > since + 2 * timeout_ms(self.propose_ms(), round, Wait::For(Step::Propose)) + STALL_MS
         })
     }
 
@@ -39,10 +34,7 @@ impl Validator {
     pub(super) fn shown_abstention(&self) -> Option<Abstention> {
         self.abstention()
             .or(self.is_far_behind().then_some(Abstention::Behind))
-            .or(self
-                .surroundings
-                .is_clock_behind
-                .then_some(Abstention::ClockBehind))
+            .or(self.surroundings.is_clock_behind.then_some(Abstention::ClockBehind))
     }
 
     /// Why a validator does not vote, as it says itself. `Err`: it says nothing, or is not listened to.
@@ -51,17 +43,12 @@ impl Validator {
             return Ok(self.shown_abstention());
         }
         let peer = self.peers.get(node).filter(|peer| !peer.is_muted(self.now));
-        peer.and_then(|peer| peer.status(self.now))
-            .map(|status| status.abstains)
-            .ok_or(())
+        peer.and_then(|peer| peer.status(self.now)).map(|status| status.abstains).ok_or(())
     }
 
     /// BFT-17: whether blocks can be decided, as far as this node knows. If not, it refuses requests and says who is missing.
     pub(super) fn has_quorum(&self) -> bool {
-        let voting = self
-            .config
-            .validators()
-            .filter(|node| self.abstention_of(*node) == Ok(None));
+        let voting = self.config.validators().filter(|node| self.abstention_of(*node) == Ok(None));
         voting.count() >= self.config.quorum() && (!self.is_stalled() || self.is_far_behind())
     }
 
@@ -78,29 +65,16 @@ impl Validator {
     /// Whether a validator has voted in a step of the present round.
     fn has_voted(&self, node: NodeId, step: Step) -> bool {
         let round = self.height.as_ref().map(|height| height.round.0);
-        let mut votes = round
-            .into_iter()
-            .flat_map(|round| self.witness.of_round(self.tip.height + 1, round));
+        let mut votes = round.into_iter().flat_map(|round| self.witness.of_round(self.tip.height + 1, round));
         votes.any(|signed| (signed.slot().validator, signed.slot().step) == (node, step))
     }
 
     fn is_voting(&self, node: NodeId) -> bool {
-        let has_voted_lately = self
-            .peers
-            .get(node)
-            .and_then(|peer| peer.voted_at)
-            .is_some_and(|at| self.now < at + SLOW_MS);
+        let has_voted_lately =
+            self.peers.get(node).and_then(|peer| peer.voted_at).is_some_and(|at| self.now < at + SLOW_MS);
         let has_missed = self.tally.of(node).take_while(|voted| !voted).count() >= MISSED_IN_A_ROW;
-        let step = if self.has_voted(self.me, Step::Precommit) {
-            Step::Precommit
-        } else {
-            Step::Prevote
-        };
-        let is_missing = if self.is_stalled() {
-            !self.has_voted(node, step)
-        } else {
-            has_missed && !has_voted_lately
-        };
+        let step = if self.has_voted(self.me, Step::Precommit) { Step::Precommit } else { Step::Prevote };
+        let is_missing = if self.is_stalled() { !self.has_voted(node, step) } else { has_missed && !has_voted_lately };
         self.abstention_of(node) == Ok(None) && (node == self.me || !is_missing)
     }
 
@@ -109,16 +83,9 @@ impl Validator {
         let height = if node == self.me {
             self.tip.height
         } else {
-            self.peers
-                .get(node)
-                .filter(|it| it.status(self.now).is_some())?
-                .height
+            self.peers.get(node).filter(|it| it.status(self.now).is_some())?.height
         };
-        Some(
-            self.tally
-                .since(height.saturating_add(1))
-                .map_or(0, |at| self.now - at),
-        )
+        Some(self.tally.since(height.saturating_add(1)).map_or(0, |at| self.now - at))
     }
 
     fn validator_view(&self, node: NodeId) -> ValidatorView {
@@ -140,24 +107,13 @@ impl Validator {
         });
         ValidatorView {
             node,
-            public_key: self
-                .config
-                .nodes
-                .get(&node)
-                .map(|row| row.public_key.clone())
-                .unwrap_or_default(),
+            public_key: self.config.nodes.get(&node).map(|row| row.public_key.clone()).unwrap_or_default(),
             is_voting: self.is_voting(node),
             abstains: self.abstention_of(node).unwrap_or_default(),
-            fault: peer
-                .and_then(|peer| peer.fault(self.now))
-                .map(str::to_owned),
+            fault: peer.and_then(|peer| peer.fault(self.now)).map(str::to_owned),
             has_lied: evidence.is_some(),
             votes: ValidatorVotes {
-                height: if node == self.me {
-                    self.tip.height
-                } else {
-                    peer.map_or(0, |peer| peer.height)
-                },
+                height: if node == self.me { self.tip.height } else { peer.map_or(0, |peer| peer.height) },
                 has_prevoted: self.has_voted(node, Step::Prevote),
                 has_precommitted: self.has_voted(node, Step::Precommit),
                 last_heights: self.tally.of(node).collect(),
@@ -172,16 +128,9 @@ impl Validator {
     /// A change in words.
     pub fn describe(&self, change: &Change) -> String {
         match change {
-            Change::Add {
-                facts,
-                replaces: Some(old),
-                ..
-            } => format!(
-                "add {} at {} in the place of {}",
-                facts.name,
-                facts.addr,
-                self.config.name(*old)
-            ),
+            Change::Add { facts, replaces: Some(old), .. } => {
+                format!("add {} at {} in the place of {}", facts.name, facts.addr, self.config.name(*old))
+            }
             Change::Add { facts, .. } => format!("add {} at {}", facts.name, facts.addr),
             Change::Promote(node) => format!("let {} vote", self.config.name(*node)),
             Change::Remove(node) => format!("remove {}", self.config.name(*node)),
@@ -193,27 +142,18 @@ impl Validator {
                 format!("guard '{}' by {}", prefix.escape_ascii(), keys.join(" or "))
             }
             Change::Settings(settings) => {
-                let pairs = settings
-                    .named()
-                    .into_iter()
-                    .zip(self.config.settings.named());
+                let pairs = settings.named().into_iter().zip(self.config.settings.named());
                 let changed = pairs
                     .filter(|(new, old)| new != old)
                     .map(|((name, new), (_, old))| format!("{name} from {old} to {new}"));
-                format!(
-                    "change {}, as their files say",
-                    changed.collect::<Vec<_>>().join(", ")
-                )
+                format!("change {}, as their files say", changed.collect::<Vec<_>>().join(", "))
             }
         }
     }
 
     /// The votes and the configuration, for gatewayd.
     pub fn view(&self) -> BftView {
-        let (round, proposers) = (
-            self.height.as_ref().map(|height| height.round.0),
-            self.tip.proposers(&self.config),
-        );
+        let (round, proposers) = (self.height.as_ref().map(|height| height.round.0), self.tip.proposers(&self.config));
         let pending = self.pending().into_iter().map(|approved| PendingChange {
             text: self.describe(&approved.change),
             approved_by: approved.approvals.0.iter().map(|(node, _)| *node).collect(),
@@ -224,11 +164,7 @@ impl Validator {
             tolerance: self.config.tolerance(),
             has_quorum: self.has_quorum(),
             page_items: self.config.settings.page_items,
-            validators: self
-                .config
-                .validators()
-                .map(|node| self.validator_view(node))
-                .collect(),
+            validators: self.config.validators().map(|node| self.validator_view(node)).collect(),
             guards: self.config.guards.clone().into_iter().collect(),
             pending: pending.collect(),
             votes: Votes {
@@ -237,11 +173,7 @@ impl Validator {
                 time_ms: self.tip.time_ms,
                 last_round: self.tally.last_round,
                 round,
-                proposer: proposers
-                    .iter()
-                    .cycle()
-                    .nth(round.unwrap_or(0) as usize % proposers.len().max(1))
-                    .copied(),
+                proposer: proposers.iter().cycle().nth(round.unwrap_or(0) as usize % proposers.len().max(1)).copied(),
                 rounds_failed: self.tally.rounds_failed,
                 blocks: self.tally.blocks,
                 commands: self.tally.commands,
@@ -257,22 +189,13 @@ impl Validator {
         GroupView {
             id: GROUP,
             range: KeyRange::whole(),
-            replicas: self
-                .config
-                .members()
-                .map(|node| (replica(node), node, self.config.is_validator(node)))
-                .collect(),
+            replicas: self.config.members().map(|node| (replica(node), node, self.config.is_validator(node))).collect(),
             leader: None,
             quorum_ok: has_quorum,
             term: 0,
             local: Some(LocalReplica {
                 replica: replica(self.me),
-                role: if self.config.is_validator(self.me) {
-                    "validator"
-                } else {
-                    "learner"
-                }
-                .into(),
+                role: if self.config.is_validator(self.me) { "validator" } else { "learner" }.into(),
                 durable: self.storage.applied(),
                 committed: self.tip.last(),
                 applied: self.storage.applied(),

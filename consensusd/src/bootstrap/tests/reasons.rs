@@ -12,12 +12,7 @@ fn too_few_nodes_show_whom_they_wait_for() {
     for _ in 0..100 {
         world.step();
     }
-    let forming = world.nodes[0]
-        .bootstrap
-        .as_ref()
-        .unwrap()
-        .forming()
-        .unwrap();
+    let forming = world.nodes[0].bootstrap.as_ref().unwrap().forming().unwrap();
     assert_eq!(forming.awaited, [addr(3)]);
     assert!(forming.message.contains(&addr(3)), "{}", forming.message);
     world.start(2);
@@ -39,25 +34,13 @@ fn awaited(change: impl FnOnce(&mut World)) -> String {
 #[test]
 fn a_waiting_node_shows_for_what_and_whose_configuration_asks_for_it() {
     let many = awaited(|world| world.nodes[2].config.cluster.replication_factor = 5);
-    assert_eq!(
-        many,
-        "3 nodes are there, and cluster.replication_factor of node3 asks for 5"
-    );
+    assert_eq!(many, "3 nodes are there, and cluster.replication_factor of node3 asks for 5");
     let nobody = awaited(|world| world.nodes[2].config.cluster.peers.push(addr(4)));
-    assert_eq!(
-        nobody,
-        "waiting for 10.0.0.4:7001 (in cluster.peers of node3)"
-    );
+    assert_eq!(nobody, "waiting for 10.0.0.4:7001 (in cluster.peers of node3)");
     let lost = awaited(|world| world.nodes[2].addr = addr(9));
-    assert!(
-        lost.starts_with("node1 does not find node3 (10.0.0.9:7001) at this address"),
-        "{lost}"
-    );
+    assert!(lost.starts_with("node1 does not find node3 (10.0.0.9:7001) at this address"), "{lost}");
     let twins = awaited(|world| world.nodes[2].addr = addr(2));
-    assert!(
-        twins.starts_with("node2 and node3 both say that they are at 10.0.0.2:7001"),
-        "{twins}"
-    );
+    assert!(twins.starts_with("node2 and node3 both say that they are at 10.0.0.2:7001"), "{twins}");
 }
 
 /// The members of a cluster dial no other node, so that one that comes too late has to find out itself that it waits in vain.
@@ -87,16 +70,7 @@ fn a_node_of_another_name_or_with_a_damaged_record_does_not_start() {
     assert!(world.settle());
     let records: Vec<NodeRecord> = world.nodes[0].records.values().cloned().collect();
     let mut config = world.nodes[0].config.clone();
-    let started = |config: &Config| {
-        Bootstrap::new(
-            config,
-            "other",
-            "a",
-            "r",
-            &records,
-            Box::new(|| RandomId(1)),
-        )
-    };
+    let started = |config: &Config| Bootstrap::new(config, "other", "a", "r", &records, Box::new(|| RandomId(1)));
     // A container that was recreated has another host name.
     let kept = started(&config).map(|bootstrap| bootstrap.me.name);
     assert_eq!(kept.unwrap(), "node1");
@@ -106,53 +80,18 @@ fn a_node_of_another_name_or_with_a_damaged_record_does_not_start() {
     let renamed = renamed.err().expect("it is another node's");
     assert_eq!(renamed.code, "NAME_CHANGED");
     keeps_the_data(&renamed);
-    let damaged = vec![NodeRecord {
-        name: IDENTITY.into(),
-        value: Bytes::from_static(b"\xff\xff"),
-    }];
-    let refused = Bootstrap::new(
-        config,
-        "node1",
-        "a",
-        "r",
-        &damaged,
-        Box::new(|| RandomId(1)),
-    );
-    assert_eq!(
-        refused.err().map(|reason| reason.code).as_deref(),
-        Some("RECORD_DAMAGED")
-    );
+    let damaged = vec![NodeRecord { name: IDENTITY.into(), value: Bytes::from_static(b"\xff\xff") }];
+    let refused = Bootstrap::new(config, "node1", "a", "r", &damaged, Box::new(|| RandomId(1)));
+    assert_eq!(refused.err().map(|reason| reason.code).as_deref(), Some("RECORD_DAMAGED"));
     // A cluster without members has no founder.
-    let nobody = InitialCluster {
-        cluster: RandomId(9),
-        members: Vec::new(),
-    };
-    let formed = Identity {
-        incarnation: RandomId(1),
-        name: "node1".into(),
-        formed: Some(nobody.clone()),
-    };
-    for (name, value) in [
-        (IDENTITY, mareedb_ipc::wire::encode(&formed)),
-        (ACCEPTED, mareedb_ipc::wire::encode(&nobody)),
-    ] {
-        let record = NodeRecord {
-            name: name.into(),
-            value: value.into(),
-        };
-        let refused = Bootstrap::new(
-            config,
-            "node1",
-            "a",
-            "r",
-            &[record],
-            Box::new(|| RandomId(1)),
-        );
-        assert_eq!(
-            refused.err().map(|reason| reason.code).as_deref(),
-            Some("RECORD_DAMAGED"),
-            "{name}"
-        );
+    let nobody = InitialCluster { cluster: RandomId(9), members: Vec::new() };
+    let formed = Identity { incarnation: RandomId(1), name: "node1".into(), formed: Some(nobody.clone()) };
+    for (name, value) in
+        [(IDENTITY, mareedb_ipc::wire::encode(&formed)), (ACCEPTED, mareedb_ipc::wire::encode(&nobody))]
+    {
+        let record = NodeRecord { name: name.into(), value: value.into() };
+        let refused = Bootstrap::new(config, "node1", "a", "r", &[record], Box::new(|| RandomId(1)));
+        assert_eq!(refused.err().map(|reason| reason.code).as_deref(), Some("RECORD_DAMAGED"), "{name}");
     }
 }
 
@@ -192,14 +131,8 @@ fn nodes_that_are_no_members_are_refused_with_a_reason() {
     };
     assert_eq!(refusal(hello("node2", 5, None)), "EMPTY_DIRECTORY");
     assert_eq!(refusal(hello("node9", 5, None)), "WAITING_FOR_ADD_NODE");
-    assert_eq!(
-        refusal(hello("node9", 5, Some(RandomId(1)))),
-        "FOREIGN_CLUSTER"
-    );
-    assert_eq!(
-        refusal(hello("node9", 5, Some(cluster))),
-        "WAITING_FOR_ADD_NODE"
-    );
+    assert_eq!(refusal(hello("node9", 5, Some(RandomId(1)))), "FOREIGN_CLUSTER");
+    assert_eq!(refusal(hello("node9", 5, Some(cluster))), "WAITING_FOR_ADD_NODE");
     let copy = hello("node1", bootstrap.incarnation().0, Some(cluster));
     bootstrap.message("10.9.9.9:7001", RandomId(5), copy, 0);
     let reason = bootstrap.refused().expect("another node runs on a copy");

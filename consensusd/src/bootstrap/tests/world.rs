@@ -106,8 +106,7 @@ impl World {
             next += 1;
             RandomId(next)
         });
-        let bootstrap =
-            Bootstrap::new(&node.config, &node.name, &node.addr, "rest", &records, draw);
+        let bootstrap = Bootstrap::new(&node.config, &node.name, &node.addr, "rest", &records, draw);
         node.bootstrap = Some(bootstrap.unwrap());
     }
 
@@ -127,10 +126,7 @@ impl World {
         };
         if members.len() > 1 && members[0] == bootstrap.me && bootstrap.may_accept() {
             let members = members.into_iter().zip(1..);
-            let members = members.map(|(facts, id)| Member {
-                id: NodeId(id),
-                facts,
-            });
+            let members = members.map(|(facts, id)| Member { id: NodeId(id), facts });
             let members = members.collect();
             let accept = bootstrap.accept(InitialCluster { cluster, members }, None);
             self.act(at, vec![accept]);
@@ -157,8 +153,7 @@ impl World {
     fn discover(&mut self, at: usize) {
         let (part, now) = (self.nodes[at].part, self.now);
         let others = self.nodes.iter().enumerate();
-        let heard = others
-            .filter(|(other, node)| *other != at && node.part == part && node.bootstrap.is_some());
+        let heard = others.filter(|(other, node)| *other != at && node.part == part && node.bootstrap.is_some());
         let heard: Vec<usize> = heard.map(|(other, _)| other).collect();
         let heard = heard.into_iter().map(|other| (other, now + FOUND_MS));
         self.nodes[at].found.extend(heard);
@@ -175,14 +170,11 @@ impl World {
         let from = std::mem::replace(&mut self.nodes[at].listens, to.clone());
         self.nodes[at].addr.clone_from(&to);
         // Its connections are gone.
-        self.in_flight
-            .retain(|(_, _, sender, _)| sender.addr != from);
+        self.in_flight.retain(|(_, _, sender, _)| sender.addr != from);
         for at in 0..self.nodes.len() {
             self.crash(at);
             let peers = self.nodes[at].config.cluster.peers.iter_mut();
-            peers
-                .filter(|peer| **peer == from)
-                .for_each(|peer| peer.clone_from(&to));
+            peers.filter(|peer| **peer == from).for_each(|peer| peer.clone_from(&to));
         }
     }
 
@@ -193,11 +185,7 @@ impl World {
                     self.nodes[at].writing.push_back(record.clone());
                     if self.early_answers == Some(record.name.as_str()) {
                         // The fault: the answer is sent before the record is durable.
-                        let answers = self.nodes[at]
-                            .bootstrap
-                            .as_mut()
-                            .unwrap()
-                            .saved(&record.name);
+                        let answers = self.nodes[at].bootstrap.as_mut().unwrap().saved(&record.name);
                         self.act(at, answers);
                         if self.random.below(2) == 0 {
                             self.crash(at);
@@ -210,8 +198,7 @@ impl World {
                     // There are no other connections.
                     if self.random.below(100) >= self.loss && bootstrap.targets().contains(&to) {
                         let due = self.now + self.random.below(4 * STEP_MS);
-                        self.in_flight
-                            .push((due, to, bootstrap.me.clone(), message));
+                        self.in_flight.push((due, to, bootstrap.me.clone(), message));
                     }
                 }
             }
@@ -229,9 +216,7 @@ impl World {
             let (_, votes) = votes.or_insert((proposal, BTreeSet::new()));
             votes.extend(who);
         }
-        self.nodes[at]
-            .records
-            .insert(record.name.clone(), record.clone());
+        self.nodes[at].records.insert(record.name.clone(), record.clone());
         if let Some(bootstrap) = &mut self.nodes[at].bootstrap {
             let actions = bootstrap.saved(&record.name);
             self.act(at, actions);
@@ -251,12 +236,7 @@ impl World {
             let mut members = proposal.members.iter();
             members.all(|member| votes.contains(&member.facts.incarnation))
         };
-        let complete: Vec<&InitialCluster> = self
-            .accepted
-            .values()
-            .filter(is_complete)
-            .map(|one| &one.0)
-            .collect();
+        let complete: Vec<&InitialCluster> = self.accepted.values().filter(is_complete).map(|one| &one.0).collect();
         for (at, one) in complete.iter().enumerate() {
             for other in &complete[at + 1..] {
                 let shared = |member: &&Member| other.member(member.facts.incarnation).is_some();
@@ -329,12 +309,7 @@ impl World {
 
     /// Whether bootstrap is over: each node has formed its cluster, or is a member of none and is left out.
     pub(super) fn is_settled(&self) -> bool {
-        let formed = |at: usize| {
-            self.nodes[at]
-                .bootstrap
-                .as_ref()
-                .and_then(Bootstrap::formed)
-        };
+        let formed = |at: usize| self.nodes[at].bootstrap.as_ref().and_then(Bootstrap::formed);
         let taken: BTreeSet<RandomId> = (0..self.nodes.len())
             .filter_map(formed)
             .flat_map(|formed| &formed.members)
@@ -377,7 +352,5 @@ impl World {
 }
 
 pub(super) fn all_know_all(count: usize) -> Vec<Vec<String>> {
-    (1..=count)
-        .map(|me| (1..=count).filter(|other| *other != me).map(addr).collect())
-        .collect()
+    (1..=count).map(|me| (1..=count).filter(|other| *other != me).map(addr).collect()).collect()
 }

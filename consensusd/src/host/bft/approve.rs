@@ -58,9 +58,7 @@ fn job_of(config: &ClusterConfig, change: &Change) -> Option<Job> {
 /// Takes back this node's approvals that concern a node, and approves to remove it if it has begun to join.
 fn cancel(validator: &mut Validator, name: &str) -> Result<(), MembersError> {
     let config = validator.config().clone();
-    let joining = config
-        .members()
-        .find(|node| !config.is_validator(*node) && config.name(*node) == name);
+    let joining = config.members().find(|node| !config.is_validator(*node) && config.name(*node) == name);
     if let Some(node) = joining {
         return validator.approve(Change::Remove(node)).map_err(refused);
     }
@@ -79,9 +77,7 @@ impl Host {
     pub(in crate::host) fn serve_approvals(&mut self, now: u64) {
         for waiting in std::mem::take(&mut self.requests) {
             match self.approve(&waiting, now) {
-                Some(result) => self
-                    .replies
-                    .members(waiting.call, result.map(|()| self.bft_jobs())),
+                Some(result) => self.replies.members(waiting.call, result.map(|()| self.bft_jobs())),
                 None => self.requests.push(waiting),
             }
         }
@@ -91,10 +87,7 @@ impl Host {
     /// `None`: it waits for the node that is to be added, or for the disk.
     fn approve(&mut self, waiting: &Waiting, now: u64) -> Option<Result<(), MembersError>> {
         // Also before this node has joined, so that it is never open.
-        if let MembersAction::SetPolicy {
-            replaces, policy, ..
-        } = &waiting.request.action
-        {
+        if let MembersAction::SetPolicy { replaces, policy, .. } = &waiting.request.action {
             return self.save_policy(replaces, policy);
         }
         let Some(config) = self.validator().map(Validator::config) else {
@@ -103,24 +96,17 @@ impl Host {
         let change = match &waiting.request.action {
             MembersAction::Jobs | MembersAction::Finalize => return Some(Ok(())),
             MembersAction::InstallLicence { text } => {
-                self.save_record(NodeRecord {
-                    name: LICENCE.into(),
-                    value: encode(text).into(),
-                });
+                self.save_record(NodeRecord { name: LICENCE.into(), value: encode(text).into() });
                 self.bft.as_mut()?.licence.clone_from(text);
                 return Some(Ok(()));
             }
             MembersAction::SetPolicy { .. } => unreachable!("it is answered above"),
             MembersAction::Cancel { name } => return Some(cancel(self.validator_mut()?, name)),
-            MembersAction::Add {
-                reads_only: true, ..
-            } => Err(refused(
-                "in BFT mode each member is a validator: there are none for reads only",
-            )),
+            MembersAction::Add { reads_only: true, .. } => {
+                Err(refused("in BFT mode each member is a validator: there are none for reads only"))
+            }
             MembersAction::Add { addr, replaces, .. } => {
-                if config.members().any(|node| {
-                    !config.is_validator(node) && config.nodes[&node].facts.addr == *addr
-                }) {
+                if config.members().any(|node| !config.is_validator(node) && config.nodes[&node].facts.addr == *addr) {
                     return Some(Ok(()));
                 }
                 match self.newcomer(addr, &config.rows(), waiting.since) {
@@ -135,38 +121,25 @@ impl Host {
                 let mut keys = keys.clone();
                 keys.sort_unstable();
                 keys.dedup();
-                Ok(Change::Guard {
-                    prefix: prefix.clone().into(),
-                    keys,
-                })
+                Ok(Change::Guard { prefix: prefix.clone().into(), keys })
             }
         };
         let validator = self.validator_mut()?;
         Some(change.and_then(|change| {
-            tracing::info!(
-                change = validator.describe(&change),
-                "an operator approves a change"
-            );
+            tracing::info!(change = validator.describe(&change), "an operator approves a change");
             validator.approve(change).map_err(refused)
         }))
     }
 
     /// `None`: it is not on the disk yet.
-    fn save_policy(
-        &mut self,
-        replaces: &[u8; 32],
-        policy: &[u8],
-    ) -> Option<Result<(), MembersError>> {
+    fn save_policy(&mut self, replaces: &[u8; 32], policy: &[u8]) -> Option<Result<(), MembersError>> {
         let bft = self.bft.as_mut().filter(|bft| bft.next_policy.is_none())?;
         match is_next_policy(bft.policy.as_ref()?, replaces, policy) {
             Ok(true) => {}
             other => return Some(other.map(drop)),
         }
         let value = encode(bft.next_policy.insert(policy.to_vec().into())).into();
-        self.save_record(NodeRecord {
-            name: POLICY.into(),
-            value,
-        });
+        self.save_record(NodeRecord { name: POLICY.into(), value });
         None
     }
 
@@ -175,10 +148,7 @@ impl Host {
             return Vec::new();
         };
         let (config, total_bytes) = (validator.config(), self.storage_board.get(Gauge::DataBytes));
-        let pending = validator
-            .pending()
-            .into_iter()
-            .filter(|it| !matches!(it.change, Change::Promote(_)));
+        let pending = validator.pending().into_iter().filter(|it| !matches!(it.change, Change::Promote(_)));
         let pending = pending.filter_map(|it| {
             let missing = config.quorum().saturating_sub(it.approvals.0.len());
             let waits_for = match missing {
@@ -187,11 +157,7 @@ impl Host {
             };
             Some(Job {
                 waits_for,
-                total_bytes: if matches!(it.change, Change::Add { .. }) {
-                    total_bytes
-                } else {
-                    0
-                },
+                total_bytes: if matches!(it.change, Change::Add { .. }) { total_bytes } else { 0 },
                 ..job_of(config, &it.change)?
             })
         });
@@ -218,17 +184,13 @@ impl Host {
             return;
         };
         let (config, settings) = (validator.config(), self.own_settings());
-        let ready = self
-            .close_joiners()
-            .filter(|node| self.tamperlock.has_own_seal(GROUP, *node) == Some(true));
+        let ready = self.close_joiners().filter(|node| self.tamperlock.has_own_seal(GROUP, *node) == Some(true));
         let changes: Vec<Change> = ready
             .map(Change::Promote)
             .chain((settings != config.settings).then_some(Change::Settings(settings)))
             .collect();
         if let Some(validator) = self.validator_mut() {
-            changes
-                .into_iter()
-                .for_each(|change| validator.keep_approving(change));
+            changes.into_iter().for_each(|change| validator.keep_approving(change));
         }
     }
 
@@ -236,9 +198,7 @@ impl Host {
     pub(in crate::host) fn close_joiners(&self) -> impl Iterator<Item = NodeId> {
         self.validator().into_iter().flat_map(|validator| {
             let config = validator.config();
-            config
-                .members()
-                .filter(|node| !config.is_validator(*node) && validator.is_close(*node))
+            config.members().filter(|node| !config.is_validator(*node) && validator.is_close(*node))
         })
     }
 }
@@ -249,32 +209,13 @@ fn addition(
     replaces: &str,
 ) -> Result<Change, MembersError> {
     let node = &newcomer.hello.identity;
-    if let Some(member) = config
-        .members()
-        .find(|id| config.nodes[id].facts.incarnation == node.incarnation)
-    {
-        let what = format!(
-            "the node at {} is a member already: {}",
-            node.addr,
-            config.name(member)
-        );
-        return Err(MembersError::new(
-            RefusalKind::IsMember,
-            what,
-            "There is nothing to do.",
-        ));
+    if let Some(member) = config.members().find(|id| config.nodes[id].facts.incarnation == node.incarnation) {
+        let what = format!("the node at {} is a member already: {}", node.addr, config.name(member));
+        return Err(MembersError::new(RefusalKind::IsMember, what, "There is nothing to do."));
     }
-    let key = newcomer
-        .report
-        .as_ref()
-        .and_then(|report| PublicKey::try_from(&report.public_key[..]).ok());
-    let Some(public_key) =
-        key.filter(|key| node.cluster.is_none() && incarnation_of(key) == node.incarnation)
-    else {
-        let what = format!(
-            "the node at {} has been in a cluster, or is not in BFT mode",
-            node.addr
-        );
+    let key = newcomer.report.as_ref().and_then(|report| PublicKey::try_from(&report.public_key[..]).ok());
+    let Some(public_key) = key.filter(|key| node.cluster.is_none() && incarnation_of(key) == node.incarnation) else {
+        let what = format!("the node at {} has been in a cluster, or is not in BFT mode", node.addr);
         return Err(MembersError::new(
             RefusalKind::Precondition,
             what,
@@ -287,12 +228,6 @@ fn addition(
         addr: node.addr.clone(),
         rest_addr: node.rest_addr.clone(),
     };
-    let replaces = (!replaces.is_empty())
-        .then(|| named(config, replaces))
-        .transpose()?;
-    Ok(Change::Add {
-        facts,
-        public_key,
-        replaces,
-    })
+    let replaces = (!replaces.is_empty()).then(|| named(config, replaces)).transpose()?;
+    Ok(Change::Add { facts, public_key, replaces })
 }

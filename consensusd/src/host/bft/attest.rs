@@ -12,21 +12,13 @@ use mareedb_ipc::wire::tamperlock::ChainError;
 impl Host {
     pub(in crate::host) fn attest(&mut self, call: Call, key: Bytes, nonce: String) {
         let (replies, permit) = (self.replies.clone(), self.tamperlock.call_permit());
-        let Some(validator) = self
-            .validator_mut()
-            .filter(|validator| validator.has_data())
-        else {
-            return replies.attested(
-                call,
-                Err(ChainError::NotReady("this node is no validator yet".into())),
-            );
+        let Some(validator) = self.validator_mut().filter(|validator| validator.has_data()) else {
+            return replies.attested(call, Err(ChainError::NotReady("this node is no validator yet".into())));
         };
         let Some(permit) = permit else {
             return replies.attested(call, Err(ChainError::Overloaded));
         };
-        let attested = validator
-            .attester()
-            .attest(key, nonce, validator.confirmed_index());
+        let attested = validator.attester().attest(key, nonce, validator.confirmed_index());
         rt::spawn(async move {
             replies.attested(call, attested.await);
             drop(permit);
@@ -34,38 +26,18 @@ impl Host {
     }
 
     /// Answers the member at `addr`.
-    pub(in crate::host) fn attest_requested(
-        &mut self,
-        addr: &str,
-        route: Route,
-        call: u64,
-        question: Question,
-    ) {
+    pub(in crate::host) fn attest_requested(&mut self, addr: &str, route: Route, call: u64, question: Question) {
         let (rpc, addr, permit) = (self.rpc.clone(), addr.to_owned(), self.request_permit(addr));
-        let answer = self
-            .validator_mut()
-            .filter(|_| permit.is_some())
-            .map(|validator| {
-                let index = question.at.is_none().then(|| validator.confirmed_index());
-                validator.attester().answer(question, async {
-                    index.ok_or(ConsensusError::NotReady)?.await
-                })
-            });
+        let answer = self.validator_mut().filter(|_| permit.is_some()).map(|validator| {
+            let index = question.at.is_none().then(|| validator.confirmed_index());
+            validator.attester().answer(question, async { index.ok_or(ConsensusError::NotReady)?.await })
+        });
         rt::spawn(async move {
             let response = match answer {
-                Some(answer) => answer
-                    .await
-                    .map_or_else(Response::Refused, Response::Attest),
+                Some(answer) => answer.await.map_or_else(Response::Refused, Response::Attest),
                 None => Response::Refused("it starts, or too many requests wait".into()),
             };
-            rpc.send(
-                &addr,
-                &Frame::Response {
-                    route: route.back(),
-                    call,
-                    response,
-                },
-            );
+            rpc.send(&addr, &Frame::Response { route: route.back(), call, response });
             drop(permit);
         });
     }

@@ -37,9 +37,7 @@ impl Host {
             return;
         };
         let config = validator.config();
-        let silent = config
-            .members()
-            .filter(|node| !config.is_validator(*node) && validator.lag_ms(*node).is_none());
+        let silent = config.members().filter(|node| !config.is_validator(*node) && validator.lag_ms(*node).is_none());
         for addr in silent.filter_map(|node| self.rpc.addresses().get(node)) {
             self.send_founding([addr], Founding::Welcome(formed.cluster, config.clone()));
         }
@@ -47,30 +45,17 @@ impl Host {
 
     /// The cluster and the configuration with which more nodes have welcomed this one than can lie.
     pub(super) fn welcomed(&self) -> Option<&Welcome> {
-        self.bft
-            .as_ref()?
-            .welcomes
-            .believed(self.config.cluster.peers.len())
+        self.bft.as_ref()?.welcomes.believed(self.config.cluster.peers.len())
     }
 
     /// Takes a message of a member or, before this node has a cluster, of one of its `cluster.peers`.
     pub(super) fn founding_heard(&mut self, signed: SignedFounding) {
-        let (Some(bootstrap), Some(bft), sender) =
-            (self.cluster.bootstrap(), &mut self.bft, signed.sender())
-        else {
+        let (Some(bootstrap), Some(bft), sender) = (self.cluster.bootstrap(), &mut self.bft, signed.sender()) else {
             return;
         };
-        let member = bootstrap
-            .formed()
-            .and_then(|formed| formed.member(sender))
-            .map(|member| member.id);
-        let is_known =
-            member.is_some() || bootstrap.formed().is_none() && bootstrap.is_peer(sender);
-        match (
-            is_known.then(|| signed.verified()).flatten(),
-            &mut bft.founder,
-            member,
-        ) {
+        let member = bootstrap.formed().and_then(|formed| formed.member(sender)).map(|member| member.id);
+        let is_known = member.is_some() || bootstrap.formed().is_none() && bootstrap.is_peer(sender);
+        match (is_known.then(|| signed.verified()).flatten(), &mut bft.founder, member) {
             (Some(Founding::Terms(terms, signatures)), Some(founder), Some(from)) => {
                 founder.take(from, terms, &signatures);
                 if founder.genesis().is_some()
@@ -80,13 +65,10 @@ impl Host {
                     self.send_founding(self.rpc.addresses().get(from), answer);
                 }
             }
-            (Some(Founding::Welcome(cluster, config)), None, _)
-                if matches!(bft.stage, Stage::Waiting) =>
-            {
+            (Some(Founding::Welcome(cluster, config)), None, _) if matches!(bft.stage, Stage::Waiting) => {
                 let own = bootstrap.incarnation();
                 // One node may be at an address after another one, with a new key each time.
-                bft.welcomes
-                    .retain(|sender| bootstrap.formed().is_some() || bootstrap.is_peer(sender));
+                bft.welcomes.retain(|sender| bootstrap.formed().is_some() || bootstrap.is_peer(sender));
                 bft.welcomes.take(own, sender, (cluster, config));
                 let invitation = self.welcomed().and_then(|(cluster, config)| {
                     let rows = config.rows();

@@ -15,8 +15,7 @@ fn is_allowed(from: NodeId, frame: &Frame) -> bool {
         // A member reads only snapshots that were offered to it, and gives no orders.
         Frame::Request { request, .. } => matches!(
             request,
-            Request::Attest(_)
-                | Request::Chain(ChainRequest::Root { .. } | ChainRequest::ReadCopy { .. })
+            Request::Attest(_) | Request::Chain(ChainRequest::Root { .. } | ChainRequest::ReadCopy { .. })
         ),
         Frame::Response { route, .. } => route.from == InitialCluster::replica(GROUP, from),
         // That is the word of one node.
@@ -29,22 +28,13 @@ impl Host {
     pub(in crate::host) fn bft_frame_received(&mut self, from: &PeerHello, frame: Frame, now: u64) {
         let (sender, member) = (from.identity.id, self.sender_addr(from));
         match (frame, sender) {
-            (Frame::Authenticated { code, frame }, Some(node))
-                if self.rpc.is_from(node, &frame, &code) =>
-            {
+            (Frame::Authenticated { code, frame }, Some(node)) if self.rpc.is_from(node, &frame, &code) => {
                 match decode_record(&frame) {
                     Ok(Frame::Bft(Message::Status(_)))
-                        if self
-                            .cluster
-                            .rows()
-                            .is_some_and(|rows| rows.is_removed(node)) =>
+                        if self.cluster.rows().is_some_and(|rows| rows.is_removed(node)) =>
                     {
                         self.called_by(&from.identity, now);
-                        self.rpc.send_to_removed(
-                            node,
-                            &from.identity.addr,
-                            &Frame::Bft(Message::Removed),
-                        );
+                        self.rpc.send_to_removed(node, &from.identity.addr, &Frame::Bft(Message::Removed));
                     }
                     Ok(frame) if is_allowed(node, &frame) && member.is_some() => {
                         self.frame_received(from, member, frame, now)
@@ -54,25 +44,16 @@ impl Host {
                 }
             }
             (Frame::Founding(signed), _) => self.founding_heard(*signed),
-            (frame @ (Frame::Bootstrap(_) | Frame::BftBootstrap(_)), _) => {
-                self.frame_received(from, None, frame, now)
-            }
+            (frame @ (Frame::Bootstrap(_) | Frame::BftBootstrap(_)), _) => self.frame_received(from, None, frame, now),
             // Of a node that waits to be added.
-            (frame @ Frame::Report(_), None)
-                if self.rpc.addresses().node_at(&from.identity.addr).is_none() =>
-            {
+            (frame @ Frame::Report(_), None) if self.rpc.addresses().node_at(&from.identity.addr).is_none() => {
                 self.frame_received(from, None, frame, now)
             }
             _ => {}
         }
     }
 
-    pub(in crate::host) fn validator_heard(
-        &mut self,
-        from: &PeerHello,
-        message: Message,
-        now: u64,
-    ) {
+    pub(in crate::host) fn validator_heard(&mut self, from: &PeerHello, message: Message, now: u64) {
         if let (Some(node), Some(validator)) = (from.identity.id, self.validator_mut()) {
             validator.heard(node, message, now);
         }

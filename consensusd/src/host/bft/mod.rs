@@ -59,10 +59,7 @@ pub(super) struct Bft {
 
 impl Bft {
     pub(super) fn new(wake: Arc<Notify>) -> Bft {
-        Bft {
-            wake,
-            ..Bft::default()
-        }
+        Bft { wake, ..Bft::default() }
     }
 
     pub(super) fn is_restoring(&self) -> bool {
@@ -78,14 +75,9 @@ impl Bft {
 }
 
 /// The record of this name. `Err`: its name, if it cannot be read.
-fn read_record<T: DeserializeOwned>(
-    records: &[NodeRecord],
-    name: &'static str,
-) -> Result<Option<T>, &'static str> {
+fn read_record<T: DeserializeOwned>(records: &[NodeRecord], name: &'static str) -> Result<Option<T>, &'static str> {
     let record = records.iter().find(|record| record.name == name);
-    record
-        .map(|record| decode(&record.value).map_err(|_| name))
-        .transpose()
+    record.map(|record| decode(&record.value).map_err(|_| name)).transpose()
 }
 
 impl Host {
@@ -113,9 +105,7 @@ impl Host {
             Ok(())
         };
         let read = read();
-        bft.licence = read_record(records, approve::LICENCE)
-            .unwrap_or_default()
-            .unwrap_or_default();
+        bft.licence = read_record(records, approve::LICENCE).unwrap_or_default().unwrap_or_default();
         if let Err(name) = read {
             self.record_damaged(name);
         }
@@ -125,12 +115,7 @@ impl Host {
         if let Some(bft) = self.bft.as_mut().filter(|_| name == approve::POLICY) {
             bft.policy = bft.next_policy.take();
         }
-        if let Some(founder) = self
-            .bft
-            .as_mut()
-            .and_then(|bft| bft.founder.as_mut())
-            .filter(|_| name == GENESIS)
-        {
+        if let Some(founder) = self.bft.as_mut().and_then(|bft| bft.founder.as_mut()).filter(|_| name == GENESIS) {
             founder.saved();
         }
     }
@@ -159,11 +144,8 @@ impl Host {
         let Some(bootstrap) = self.cluster.bootstrap() else {
             return;
         };
-        let (Some(formed), Some(me), Some(secret)) = (
-            bootstrap.formed(),
-            bootstrap.my_id(),
-            bootstrap.signing_key(),
-        ) else {
+        let (Some(formed), Some(me), Some(secret)) = (bootstrap.formed(), bootstrap.my_id(), bootstrap.signing_key())
+        else {
             return;
         };
         // MEM-6
@@ -180,32 +162,16 @@ impl Host {
             return;
         };
         if bootstrap.is_first_member() && bft.founder.is_none() {
-            bft.founder = Some(Founder::new(
-                me,
-                formed.clone(),
-                secret,
-                bft.saved.take(),
-                terms,
-            ));
+            bft.founder = Some(Founder::new(me, formed.clone(), secret, bft.saved.take(), terms));
         }
         let genesis = bft.founder.as_ref().and_then(Founder::genesis).cloned();
-        let first = genesis
-            .as_ref()
-            .map(|genesis| genesis.config.clone())
-            .or(welcomed);
+        let first = genesis.as_ref().map(|genesis| genesis.config.clone()).or(welcomed);
         let Some(anchors) = bft.anchors.take().or(first.map(Anchors::first)) else {
             return self.continue_founding();
         };
         bft.stage = Stage::Restoring;
         let state = |group| self.recovery.state_of(group)?.1;
-        let start = Start {
-            me,
-            anchors,
-            genesis,
-            log: state(GROUP),
-            journal: state(JOURNAL),
-            link: self.link.clone(),
-        };
+        let start = Start { me, anchors, genesis, log: state(GROUP), journal: state(JOURNAL), link: self.link.clone() };
         self.events.spawn(async move {
             match start.restore().await {
                 Ok(restored) => Event::Restored(Box::new(restored)),
@@ -216,10 +182,7 @@ impl Host {
 
     pub(super) fn validator_restored(&mut self, restored: Restored) {
         let (now, bootstrap) = (self.now(), self.cluster.bootstrap());
-        let (Some(formed), Some(secret)) = (
-            self.cluster.formed(),
-            bootstrap.and_then(|it| it.signing_key()),
-        ) else {
+        let (Some(formed), Some(secret)) = (self.cluster.formed(), bootstrap.and_then(|it| it.signing_key())) else {
             return;
         };
         let Some(bft) = self.bft.as_mut().filter(|bft| bft.is_restoring()) else {
@@ -233,13 +196,7 @@ impl Host {
             clock: self.clock.clone(),
             wake: bft.wake.clone(),
         };
-        let validator = Validator::new(
-            restored,
-            secret,
-            io,
-            self.config.cluster.election_timeout_min_ms / 2,
-            now,
-        );
+        let validator = Validator::new(restored, secret, io, self.config.cluster.election_timeout_min_ms / 2, now);
         tracing::info!(height = validator.tip().height, "the validator has started");
         bft.stage = Stage::Running(Box::new(validator));
         self.show_config();
@@ -268,12 +225,7 @@ impl Host {
 
     /// Makes the members of the validator's configuration those of the main loop.
     fn show_config(&mut self) {
-        let Some(Bft {
-            stage: Stage::Running(validator),
-            shown,
-            ..
-        }) = &mut self.bft
-        else {
+        let Some(Bft { stage: Stage::Running(validator), shown, .. }) = &mut self.bft else {
             return;
         };
         let config = validator.config();
@@ -289,14 +241,9 @@ impl Host {
         let Some(validator) = self.validator() else {
             return;
         };
-        let (retain, files) = (
-            self.config.storage.log_retain_bytes,
-            self.storage_board.get(Gauge::LogFileBytes),
-        );
+        let (retain, files) = (self.config.storage.log_retain_bytes, self.storage_board.get(Gauge::LogFileBytes));
         let addrs = self.member_addrs();
-        let round_trips = addrs
-            .iter()
-            .map(|addr| self.clocks.round_trips().shortest(addr).unwrap_or(0));
+        let round_trips = addrs.iter().map(|addr| self.clocks.round_trips().shortest(addr).unwrap_or(0));
         let surroundings = Surroundings {
             round_trip_ms: median(round_trips),
             is_clock_behind: self.is_clock_behind(),
@@ -304,11 +251,7 @@ impl Host {
             is_quarantined: self.tamperlock.quarantine(GROUP).is_some(),
             wants_copy: self.tamperlock.wants_copy(GROUP),
             is_log_full: self.is_too_large(0, validator.log_entries()),
-            log_share: retain
-                .saturating_mul(1000)
-                .checked_div(files)
-                .unwrap_or(1000)
-                .min(1000),
+            log_share: retain.saturating_mul(1000).checked_div(files).unwrap_or(1000).min(1000),
         };
         if let Some(validator) = self.validator_mut() {
             validator.set_surroundings(surroundings);
@@ -320,10 +263,7 @@ impl Host {
     fn read_lie(&mut self) {
         let file = std::path::Path::new(&self.config.server.data_dir).join("liar");
         let name = std::fs::read_to_string(file).unwrap_or_default();
-        if let Some(validator) = self
-            .validator_mut()
-            .filter(|_| !mareedb_ipc::world::is_simulated())
-        {
+        if let Some(validator) = self.validator_mut().filter(|_| !mareedb_ipc::world::is_simulated()) {
             validator.set_lie(crate::bft::liar::Lie::named(name.trim()));
         }
     }
@@ -349,12 +289,8 @@ impl Host {
             // Rounds wait longer by themselves.
             member.slow_round_trip_ms = None;
         }
-        view.ready =
-            validator.is_ready() && view.quarantine.is_none() && self.tamperlock.has_chain(GROUP);
-        view.lacks_data = view
-            .me
-            .id
-            .is_none_or(|me| !validator.config().is_validator(me));
+        view.ready = validator.is_ready() && view.quarantine.is_none() && self.tamperlock.has_chain(GROUP);
+        view.lacks_data = view.me.id.is_none_or(|me| !validator.config().is_validator(me));
         view.groups = vec![validator.group_view()];
         view.bft = Some(validator.view());
     }

@@ -27,9 +27,7 @@ impl Host {
     pub(in crate::host) fn request_permit(&mut self, addr: &str) -> Option<OwnedSemaphorePermit> {
         let all = &mut self.tamperlock.requests;
         all.retain(|_, permits| permits.available_permits() < 2 * CALLS_MAX);
-        let permits = all
-            .entry(addr.to_owned())
-            .or_insert_with(|| Arc::new(Semaphore::new(2 * CALLS_MAX)));
+        let permits = all.entry(addr.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(2 * CALLS_MAX)));
         permits.clone().try_acquire_owned().ok()
     }
 
@@ -49,13 +47,7 @@ impl Host {
     }
 
     /// Answers a member at `addr`, also while the group restarts.
-    pub(in crate::host) fn chain_requested(
-        &mut self,
-        addr: &str,
-        route: Route,
-        call: u64,
-        request: ChainRequest,
-    ) {
+    pub(in crate::host) fn chain_requested(&mut self, addr: &str, route: Route, call: u64, request: ChainRequest) {
         let group = self.chain_group(route.group);
         // FORM-2, RAFT-5
         let group = group.filter(|group| group.route_to(group.me).to == route.to);

@@ -121,8 +121,7 @@ impl TamperLock {
 
     /// Whether storaged has reported a chain of a group.
     pub(super) fn has_chain(&self, group: GroupId) -> bool {
-        self.status(group)
-            .is_some_and(|status| status.chain.is_some())
+        self.status(group).is_some_and(|status| status.chain.is_some())
     }
 
     /// Whether this node's replica of a group computes a seal.
@@ -132,26 +131,15 @@ impl TamperLock {
 
     /// Whether the validator is to replace this node's replica of a group now.
     pub(super) fn wants_copy(&self, group: GroupId) -> bool {
-        self.chains
-            .get(&group)
-            .is_some_and(|chain| chain.rebuild.wants_copy)
+        self.chains.get(&group).is_some_and(|chain| chain.rebuild.wants_copy)
     }
 
     /// Whether a node has signed the same last seal as this one. `None`: the two are of different sizes, and the next one shows it.
     pub(super) fn has_own_seal(&self, group: GroupId, node: NodeId) -> Option<bool> {
-        let Some(report) = self
-            .chains
-            .get(&group)?
-            .watch
-            .last_report_of(node)
-            .filter(|it| !it.is_sealing)
-        else {
+        let Some(report) = self.chains.get(&group)?.watch.last_report_of(node).filter(|it| !it.is_sealing) else {
             return Some(false);
         };
-        let (own, other) = (
-            self.status(group)?.standing.seal?,
-            report.seal.as_ref()?.head,
-        );
+        let (own, other) = (self.status(group)?.standing.seal?, report.seal.as_ref()?.head);
         (own.size == other.size).then_some(own == other)
     }
 
@@ -179,8 +167,7 @@ impl Host {
         let now = self.now();
         let is_up = |addr: &String| self.peers.is_online(addr, now);
         if now >= formed_at + FIRST_LEAF_MS
-            || now >= formed_at + FIRST_LEAF_WITHOUT_ALL_MS
-                && !self.member_addrs().iter().all(is_up)
+            || now >= formed_at + FIRST_LEAF_WITHOUT_ALL_MS && !self.member_addrs().iter().all(is_up)
         {
             return false;
         }
@@ -193,8 +180,7 @@ impl Host {
             })
         };
         let own = self.report();
-        own.is_none_or(|own| own.first_level >= CHAIN_LEVEL)
-            && !self.member_addrs().iter().any(is_old)
+        own.is_none_or(|own| own.first_level >= CHAIN_LEVEL) && !self.member_addrs().iter().any(is_old)
     }
 
     /// A group as this node knows it now. `None`: there is no such group, or this node is no member.
@@ -288,9 +274,7 @@ impl Host {
             return;
         };
         self.tamperlock.chain(id).is_polling = true;
-        self.events.spawn(async move {
-            Event::Chain(id, ChainEvent::Status(group.status().await.map(Box::new)))
-        });
+        self.events.spawn(async move { Event::Chain(id, ChainEvent::Status(group.status().await.map(Box::new))) });
     }
 
     pub(super) fn chain_event(&mut self, id: GroupId, event: ChainEvent) {
@@ -306,12 +290,7 @@ impl Host {
             }
             ChainEvent::Compared(tree, Compared { equal, mismatch }) => {
                 chain.is_comparing = false;
-                if chain
-                    .watch
-                    .status
-                    .as_ref()
-                    .is_some_and(|it| it.tree == tree)
-                {
+                if chain.watch.status.as_ref().is_some_and(|it| it.tree == tree) {
                     chain.watch.take_comparison(&equal, mismatch, now);
                     self.look_at_chain(id, false);
                 }
@@ -334,9 +313,7 @@ impl Host {
         let was_quarantined = self.tamperlock.quarantine(id).is_some();
         let (tree, own) = (status.tree, status.chain);
         let is_quarantined = status.standing.quarantine.is_some();
-        let Chain {
-            watch, seal_age, ..
-        } = self.tamperlock.chain(id);
+        let Chain { watch, seal_age, .. } = self.tamperlock.chain(id);
         if let Some(seal) = own.and_then(|own| own.seal) {
             seal_age.see(seal, now, wall_ms());
         }
@@ -440,9 +417,7 @@ impl Host {
         let is_confirmed = |seal| seals::is_confirmed(&group.members, seal, group.me);
         let change = match outvoted {
             Some(found) => StandingChange::Quarantine(QuarantineCause::Outvoted(found.difference)),
-            None if status.standing.is_unconfirmed && seal.is_some_and(is_confirmed) => {
-                StandingChange::Confirm
-            }
+            None if status.standing.is_unconfirmed && seal.is_some_and(is_confirmed) => StandingChange::Confirm,
             None => return,
         };
         let chain = self.tamperlock.chain(group.id);
@@ -451,11 +426,7 @@ impl Host {
         }
         let (group, tree) = (group.clone(), status.tree);
         self.events.spawn(async move {
-            let request = StorageRequest::ChangeStanding {
-                group: group.id,
-                tree,
-                change,
-            };
+            let request = StorageRequest::ChangeStanding { group: group.id, tree, change };
             if let Err(why) = group.storage(request).await {
                 tracing::warn!(group = %group.id, why, "the standing of this node's copy is not saved");
             }
@@ -466,20 +437,12 @@ impl Host {
     fn seal_if_due(&mut self, group: &Group, status: &ChainStatus, now: u64) {
         let leader = self.groups.led().find(|it| it.group() == group.id);
         let proposals = leader.map(|leader| leader.proposals().clone());
-        let Some(own) = status
-            .chain
-            .filter(|_| proposals.is_some() || self.bft.is_some())
-        else {
+        let Some(own) = status.chain.filter(|_| proposals.is_some() || self.bft.is_some()) else {
             return;
         };
-        let is_awaited = self
-            .close_joiners()
-            .any(|node| self.tamperlock.has_own_seal(group.id, node).is_none());
+        let is_awaited = self.close_joiners().any(|node| self.tamperlock.has_own_seal(group.id, node).is_none());
         // A validator goes by its own needs: a liar could claim to compute a seal for ever.
-        let members = group
-            .members
-            .iter()
-            .filter(|it| proposals.is_some() || it.node == group.me);
+        let members = group.members.iter().filter(|it| proposals.is_some() || it.node == group.me);
         let members: Vec<Member> = members.cloned().collect();
         let interval_ms = self.config.storage.seal_interval_ms;
         let chain = self.tamperlock.chain(group.id);
@@ -491,11 +454,7 @@ impl Host {
             return;
         };
         let is_repeated = due == Due::Again && !chain.seal_series.is_due(now);
-        chain.repeated_seals = if is_repeated {
-            chain.repeated_seals + 1
-        } else {
-            0
-        };
+        chain.repeated_seals = if is_repeated { chain.repeated_seals + 1 } else { 0 };
         let (first, longest) = SEAL_PAUSE_MS;
         let pause = (first << chain.repeated_seals.min(16)).min(longest);
         chain.seal.start(now, pause);

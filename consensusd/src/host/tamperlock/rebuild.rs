@@ -47,10 +47,7 @@ impl Rebuild {
     /// A new order begins without the failures and the pause of the one before.
     fn follow(&mut self, quarantine: &Quarantine) {
         if self.quarantine.as_ref() != Some(quarantine) {
-            *self = Rebuild {
-                quarantine: Some(quarantine.clone()),
-                ..Rebuild::default()
-            };
+            *self = Rebuild { quarantine: Some(quarantine.clone()), ..Rebuild::default() };
         }
     }
 
@@ -69,10 +66,7 @@ impl Host {
     /// Takes the next step for a replica with this standing. Returns what it does about its quarantine; `None`: it is in none.
     pub(super) fn heal(&mut self, group: &Group, standing: &Standing, now: u64) -> Option<Healing> {
         if let Some(healing) = self.validator().map(Validator::healing) {
-            let may_heal = standing
-                .quarantine
-                .as_ref()
-                .map(|it| healing::check_alone(standing, it, wall_ms()));
+            let may_heal = standing.quarantine.as_ref().map(|it| healing::check_alone(standing, it, wall_ms()));
             self.tamperlock.chain(group.id).rebuild.wants_copy = may_heal == Some(Ok(()));
             return Some(may_heal?.err().unwrap_or(healing));
         }
@@ -142,17 +136,11 @@ impl Host {
             Err(why) => {
                 // It takes as much room as the data.
                 let snapshot = pull.install;
-                self.link
-                    .request_later(StorageRequest::CloseSnapshot { snapshot });
+                self.link.request_later(StorageRequest::CloseSnapshot { snapshot });
                 return self.rebuild_ended(group, Err(why));
             }
         };
-        let finish = StorageRequest::FinishRebuild {
-            group,
-            install: pull.install,
-            meta,
-            from: pull.from,
-        };
+        let finish = StorageRequest::FinishRebuild { group, install: pull.install, meta, from: pull.from };
         let link = self.link.clone();
         self.events.spawn(async move {
             replica.shut_down().await;
@@ -167,10 +155,7 @@ impl Host {
     pub(super) fn rebuild_ended(&mut self, group: GroupId, result: Result<(), String>) {
         let now = self.now();
         let rebuild = &mut self.tamperlock.chain(group).rebuild;
-        let is_wanted = rebuild
-            .pull
-            .take()
-            .is_some_and(|it| it.check_wanted().is_ok());
+        let is_wanted = rebuild.pull.take().is_some_and(|it| it.check_wanted().is_ok());
         match result {
             Ok(()) => {
                 tracing::warn!(%group, "this node's copy is rebuilt, and serves again");
@@ -194,11 +179,7 @@ mod tests {
 
     #[test]
     fn copies_that_go_on_failing_call_an_operator_whose_order_begins_anew() {
-        let mut quarantine = Quarantine {
-            cause: QuarantineCause::Ordered,
-            since_unix_ms: 0,
-            order: None,
-        };
+        let mut quarantine = Quarantine { cause: QuarantineCause::Ordered, since_unix_ms: 0, order: None };
         let mut rebuild = Rebuild::default();
         for _ in 0..FAILURES_MAX {
             rebuild.follow(&quarantine);

@@ -4,9 +4,7 @@ use crate::messages::tamperlock::ChainReport;
 use crate::tamperlock::{Group, Member, Tree, seals};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
-use mareedb_ipc::wire::tamperlock::{
-    Agreement, ChainState, ChainStatus, ChainView, Healing, Mismatch, ReplicaChain,
-};
+use mareedb_ipc::wire::tamperlock::{Agreement, ChainState, ChainStatus, ChainView, Healing, Mismatch, ReplicaChain};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -75,22 +73,14 @@ impl Watch {
     /// Forgets nodes that have no replica any more, and notes how far the others are.
     pub(super) fn look_at(&mut self, members: &[Member], liars: usize, now: u64) {
         self.heard.retain(|node, heard| {
-            now.saturating_sub(heard.at) <= FRESH_MS
-                || members.iter().any(|member| member.node == *node)
+            now.saturating_sub(heard.at) <= FRESH_MS || members.iter().any(|member| member.node == *node)
         });
-        let heads = members
-            .iter()
-            .filter_map(|it| it.sound_report()?.head.as_ref());
+        let heads = members.iter().filter_map(|it| it.sound_report()?.head.as_ref());
         let mut sizes: Vec<u64> = heads.map(|signed| signed.head.size).collect();
         sizes.sort_unstable();
         // The largest one that an honest replica has reached.
-        self.sizes
-            .push_back((now, sizes.into_iter().nth_back(liars).unwrap_or(0)));
-        while self
-            .sizes
-            .get(1)
-            .is_some_and(|(at, _)| now.saturating_sub(*at) >= BEHIND_MS)
-        {
+        self.sizes.push_back((now, sizes.into_iter().nth_back(liars).unwrap_or(0)));
+        while self.sizes.get(1).is_some_and(|(at, _)| now.saturating_sub(*at) >= BEHIND_MS) {
             self.sizes.pop_front();
         }
     }
@@ -113,12 +103,7 @@ impl Watch {
         heads
     }
 
-    pub(super) fn take_comparison(
-        &mut self,
-        equal: &[NodeId],
-        mismatch: Option<Mismatch>,
-        now: u64,
-    ) {
+    pub(super) fn take_comparison(&mut self, equal: &[NodeId], mismatch: Option<Mismatch>, now: u64) {
         self.chain_mismatch = mismatch;
         for (_, heard) in self.heard.iter_mut().filter(|it| equal.contains(it.0)) {
             heard.equal_at = Some(now);
@@ -141,11 +126,7 @@ impl Watch {
     }
 
     /// This replica's report. `None`: the group has no chain.
-    pub(super) fn own_report(
-        &self,
-        group: &Group,
-        healing: Option<Healing>,
-    ) -> Option<ChainReport> {
+    pub(super) fn own_report(&self, group: &Group, healing: Option<Healing>) -> Option<ChainReport> {
         let status = self.status.as_ref()?;
         if status.chain.is_none() && status.standing.quarantine.is_none() {
             return None;
@@ -177,18 +158,13 @@ impl Watch {
         let Some(head) = member.report.as_ref().and_then(|it| it.head.as_ref()) else {
             return Agreement::Unknown;
         };
-        let earlier = self
-            .sizes
-            .front()
-            .filter(|(at, _)| now.saturating_sub(*at) >= BEHIND_MS);
+        let earlier = self.sizes.front().filter(|(at, _)| now.saturating_sub(*at) >= BEHIND_MS);
         let equal_at = self.heard.get(&member.node).and_then(|it| it.equal_at);
         // A replica in quarantine compares nothing: it goes by what the others find.
         let is_compared = member.node == group.me
             || equal_at.is_some_and(|at| now.saturating_sub(at) <= FRESH_MS)
             || !odd.is_empty()
-            || self
-                .last_report_of(group.me)
-                .is_some_and(|it| !it.is_sound());
+            || self.last_report_of(group.me).is_some_and(|it| !it.is_sound());
         if odd.contains(&member.node) {
             Agreement::Differs
         } else if earlier.is_some_and(|(_, size)| head.head.size < *size) {
@@ -210,9 +186,7 @@ impl Watch {
             odd.any(|report| report.is_none_or(ChainReport::is_sound))
         };
         // Liars could claim one.
-        let reported = reports
-            .filter_map(|report| report.mismatch.clone().filter(is_open))
-            .nth(group.liars);
+        let reported = reports.filter_map(|report| report.mismatch.clone().filter(is_open)).nth(group.liars);
         let mismatch = own.mismatch.clone().or(reported);
         let odd = mismatch.as_ref().map_or(&[][..], |found| &found.nodes);
         let replica = |member: &Member| {

@@ -11,18 +11,11 @@ fn newcomer(name: &str) -> Newcomer {
     let mut hello = crate::testing::hello("10.0.0.9:7001", "0.2.0");
     hello.identity.name = name.into();
     hello.identity.incarnation = RandomId(99);
-    Newcomer {
-        hello,
-        report: heard().report,
-    }
+    Newcomer { hello, report: heard().report }
 }
 
 fn add(rows: &Rows, newcomer: &Newcomer, replaces: &str) -> Result<Option<Rows>, MembersError> {
-    let add = Add {
-        addr: "10.0.0.9:7001",
-        replaces,
-        reads_only: false,
-    };
+    let add = Add { addr: "10.0.0.9:7001", replaces, reads_only: false };
     add.apply(rows, newcomer, CLUSTER, DATA)
 }
 
@@ -40,9 +33,7 @@ fn a_node_gets_the_next_id_once() {
     assert_eq!(add(&next, &node, ""), Ok(None), "the same is under way");
     let mut emptied = newcomer("node4");
     emptied.hello.identity.incarnation = RandomId(98);
-    let again = add(&next, &emptied, "")
-        .unwrap()
-        .expect("another directory");
+    let again = add(&next, &emptied, "").unwrap().expect("another directory");
     assert_eq!(again.nodes[&NodeId(4)].state, NodeState::Leaving);
     assert_eq!(again.nodes[&NodeId(5)].state, NodeState::Joining);
     let invitation = next.invitation(CLUSTER, NodeId(4));
@@ -89,11 +80,7 @@ fn nodes_that_never_vote_do_not_take_every_voters_place() {
     let reader = |rows: &Rows, name: &str, replaces| {
         let mut node = newcomer(name);
         node.hello.identity.incarnation = RandomId(name.bytes().map(u128::from).sum());
-        let add = Add {
-            addr: "10.0.0.9:7001",
-            replaces,
-            reads_only: true,
-        };
+        let add = Add { addr: "10.0.0.9:7001", replaces, reads_only: true };
         add.apply(rows, &node, CLUSTER, DATA)
     };
     let rows = reader(&rows_of(2), "node3", "node1").unwrap().unwrap();
@@ -138,11 +125,7 @@ fn one_name_belongs_to_one_node_that_is_being_added() {
     let error = add(&rows, &second, "node3").unwrap_err();
     assert!(error.remedy.contains("--cancel node3"), "{error:?}");
     // The first one's directory is emptied, and it is added again.
-    second
-        .hello
-        .identity
-        .addr
-        .clone_from(&first.hello.identity.addr);
+    second.hello.identity.addr.clone_from(&first.hello.identity.addr);
     let rows = add(&rows, &second, "node3").unwrap().unwrap();
     let states = [4, 5].map(|id| rows.nodes[&NodeId(id)].state);
     assert_eq!(states, [NodeState::Leaving, NodeState::Joining]);
@@ -155,11 +138,7 @@ fn one_name_belongs_to_one_node_that_is_being_added() {
 #[test]
 fn the_last_voter_is_not_replaced_by_a_node_that_never_votes() {
     let add = |nodes| {
-        let add = Add {
-            addr: "10.0.0.9:7001",
-            replaces: "node1",
-            reads_only: true,
-        };
+        let add = Add { addr: "10.0.0.9:7001", replaces: "node1", reads_only: true };
         add.apply(&rows_of(nodes), &newcomer("node4"), CLUSTER, DATA)
     };
     assert!(add(1).unwrap_err().message.contains("last member"));
@@ -172,10 +151,7 @@ fn a_member_is_removed_only_if_the_others_can_go_on() {
     let all = voters(&[1, 2, 3]);
     let mut seen = seen_of(&rows);
     let find = |seen: &AllSeen, name: &str, force| remove(&rows, seen, &all, name, force);
-    assert_eq!(
-        find(&seen, "node9", false).unwrap_err().kind,
-        RefusalKind::NotFound
-    );
+    assert_eq!(find(&seen, "node9", false).unwrap_err().kind, RefusalKind::NotFound);
     let next = find(&seen, "node3", false).unwrap().unwrap();
     assert_eq!(next.nodes[&NodeId(3)].state, NodeState::Leaving);
     assert_eq!(remove(&next, &seen, &all, "node3", false), Ok(None));
@@ -190,10 +166,7 @@ fn a_member_is_removed_only_if_the_others_can_go_on() {
     let next = find(&seen, "node3", true).unwrap().unwrap();
     assert!(next.nodes[&NodeId(3)].is_lost);
     seen.insert(NodeId(2), Seen::default());
-    assert_eq!(
-        find(&seen, "node3", true).unwrap_err().kind,
-        RefusalKind::NoQuorum
-    );
+    assert_eq!(find(&seen, "node3", true).unwrap_err().kind, RefusalKind::NoQuorum);
     let last = remove(&rows_of(1), &seen, &voters(&[1]), "node1", false);
     assert!(last.unwrap_err().message.contains("last member"));
 }

@@ -73,12 +73,10 @@ impl<T> Future for Handle<T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut *self {
             // A panic ends the simulation.
-            Handle::World(result) => Pin::new(result)
-                .poll(context)
-                .map_err(|_| NoResult { panicked: false }),
-            Handle::Tokio(task) => Pin::new(task).poll(context).map_err(|error| NoResult {
-                panicked: error.is_panic(),
-            }),
+            Handle::World(result) => Pin::new(result).poll(context).map_err(|_| NoResult { panicked: false }),
+            Handle::Tokio(task) => {
+                Pin::new(task).poll(context).map_err(|error| NoResult { panicked: error.is_panic() })
+            }
         }
     }
 }
@@ -95,9 +93,7 @@ impl<F: Future> Future for Timeout<F> {
         if let Poll::Ready(output) = self.future.as_mut().poll(context) {
             return Poll::Ready(Ok(output));
         }
-        Pin::new(&mut self.sleep)
-            .poll(context)
-            .map(|()| Err(Elapsed))
+        Pin::new(&mut self.sleep).poll(context).map(|()| Err(Elapsed))
     }
 }
 
@@ -147,24 +143,12 @@ impl AsyncRuntime for Runtime {
         sleep_until(deadline.0)
     }
 
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(
-        duration: Duration,
-        future: F,
-    ) -> Timeout<F> {
-        Timeout {
-            future: Box::pin(future),
-            sleep: sleep(duration),
-        }
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Timeout<F> {
+        Timeout { future: Box::pin(future), sleep: sleep(duration) }
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
-        deadline: Moment,
-        future: F,
-    ) -> Timeout<F> {
-        Timeout {
-            future: Box::pin(future),
-            sleep: sleep_until(deadline.0),
-        }
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Moment, future: F) -> Timeout<F> {
+        Timeout { future: Box::pin(future), sleep: sleep_until(deadline.0) }
     }
 
     fn is_panic(error: &NoResult) -> bool {

@@ -42,16 +42,10 @@ fn shown(samples: &SamplesByNode, elections: &[v1::Election]) -> v1::History {
 fn counts_of_all_nodes_are_added() {
     let whole = samples(|_, _| true);
     let half = samples(|ago, _| ago < 300);
-    let history = shown(
-        &[("node1".into(), whole), ("node2".into(), half)].into(),
-        &[],
-    );
+    let history = shown(&[("node1".into(), whole), ("node2".into(), half)].into(), &[]);
     let last = history.points.last().unwrap();
     assert_eq!((last.reads_per_s, last.writes_per_s), (20.0, 10.0));
-    assert_eq!(
-        (last.first_bucket, &*last.write_counts),
-        (12, &[160, 0, 40][..])
-    );
+    assert_eq!((last.first_bucket, &*last.write_counts), (12, &[160, 0, 40][..]));
     let first = history.points.first().unwrap();
     assert_eq!(first.writes_per_s, 5.0);
     // Nobody knows of the time before.
@@ -63,11 +57,7 @@ fn a_node_that_fell_silent_is_down_since_then_and_one_that_came_back_was() {
     let whole = samples(|_, _| true);
     let gone = samples(|ago, _| ago > 100);
     let back = samples(|ago, _| !(200..300).contains(&ago));
-    let all = [
-        ("node1".into(), whole),
-        ("node2".into(), gone),
-        ("node3".into(), back),
-    ];
+    let all = [("node1".into(), whole), ("node2".into(), gone), ("node3".into(), back)];
     let election = v1::Election {
         at_unix_ms: NOW - 109_000,
         group: 1,
@@ -75,26 +65,16 @@ fn a_node_that_fell_silent_is_down_since_then_and_one_that_came_back_was() {
         leader: "node1".into(),
         reason: "node2 refused connections".into(),
     };
-    let before = v1::Election {
-        at_unix_ms: NOW - 9_000_000,
-        leader: "node2".into(),
-        ..election.clone()
-    };
+    let before = v1::Election { at_unix_ms: NOW - 9_000_000, leader: "node2".into(), ..election.clone() };
     let history = shown(&all.into(), &[election, before]);
-    let marks: Vec<_> = history
-        .marks
-        .iter()
-        .map(|mark| (&*mark.node, &*mark.kind, mark.until_unix_ms.is_some()))
-        .collect();
+    let marks: Vec<_> =
+        history.marks.iter().map(|mark| (&*mark.node, &*mark.kind, mark.until_unix_ms.is_some())).collect();
     assert_eq!(marks, [("node3", "down", true), ("node2", "down", false)]);
     assert_eq!(
         history.events[0].text,
         "node2 went down. node1 leads since then; writes waited up to 1 ms. No request failed."
     );
-    assert_eq!(
-        history.events[1].text,
-        "node3 was down for 100 s. No request failed."
-    );
+    assert_eq!(history.events[1].text, "node3 was down for 100 s. No request failed.");
     assert_eq!(history.leader_changes[0].from, "node2");
 }
 
@@ -133,15 +113,8 @@ fn a_disk_that_was_always_slow_is_marked_beside_a_quick_one() {
         sample.step_us[DISK] = 205_000;
         true
     });
-    let history = shown(
-        &[("node1".into(), quick), ("node2".into(), slow)].into(),
-        &[],
-    );
-    let marks: Vec<_> = history
-        .marks
-        .iter()
-        .map(|mark| (&*mark.node, &*mark.kind, mark.until_unix_ms))
-        .collect();
+    let history = shown(&[("node1".into(), quick), ("node2".into(), slow)].into(), &[]);
+    let marks: Vec<_> = history.marks.iter().map(|mark| (&*mark.node, &*mark.kind, mark.until_unix_ms)).collect();
     assert_eq!(marks, [("node2", "slow_disk", None)]);
 }
 
@@ -158,12 +131,7 @@ fn nobody_leads_where_most_know_no_leader() {
     let history = shown(&[("node1".into(), node)].into(), &[]);
     let leaders: Vec<_> = history.leaders.iter().map(|span| &*span.node).collect();
     assert_eq!(leaders, ["node1", "", "node2"]);
-    assert!(
-        history
-            .leaders
-            .windows(2)
-            .all(|two| two[0].until_unix_ms == two[1].from_unix_ms)
-    );
+    assert!(history.leaders.windows(2).all(|two| two[0].until_unix_ms == two[1].from_unix_ms));
 }
 
 #[test]
@@ -179,10 +147,7 @@ fn an_outage_comes_before_all_that_matters_less() {
         true
     });
     let history = shown(&[("node1".into(), node)].into(), &[]);
-    assert_eq!(
-        history.events[0].text,
-        "Nobody led for 30 s: reads and writes waited, and 93 requests failed."
-    );
+    assert_eq!(history.events[0].text, "Nobody led for 30 s: reads and writes waited, and 93 requests failed.");
 }
 
 #[test]
@@ -217,15 +182,7 @@ fn a_clock_that_was_never_set_has_a_history() {
     let soon_after_1970 = 5_000;
     let samples = SamplesByNode::new();
     assert_eq!(day(soon_after_1970, &samples).shares.len(), 96);
-    history(
-        HOUR,
-        soon_after_1970,
-        &samples,
-        &samples,
-        &[],
-        &names(),
-        false,
-    );
+    history(HOUR, soon_after_1970, &samples, &samples, &[], &names(), false);
 }
 
 #[test]
@@ -237,10 +194,6 @@ fn a_node_that_is_still_to_tell_does_not_lower_the_last_rate() {
     let busy = samples(|ago, _| ago >= 10);
     let all = [("node1".into(), idle), ("node2".into(), busy)];
     let history = shown(&all.into(), &[]);
-    let rates: Vec<f64> = history
-        .points
-        .iter()
-        .map(|point| point.writes_per_s)
-        .collect();
+    let rates: Vec<f64> = history.points.iter().map(|point| point.writes_per_s).collect();
     assert!(rates.iter().all(|rate| *rate == 5.0), "{rates:?}");
 }

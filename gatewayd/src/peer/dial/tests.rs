@@ -58,11 +58,7 @@ impl Fixture {
     }
 
     fn dial(&self, addr: &str) {
-        let target = Target {
-            addr: addr.to_owned(),
-            node: None,
-            member: None,
-        };
+        let target = Target { addr: addr.to_owned(), node: None, member: None };
         self.peers.set_targets(&me(), &[target]);
     }
 
@@ -142,11 +138,7 @@ impl Leader {
         port.set_recv_buffer_size(64 << 10).unwrap();
         port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let port = port.listen(8).unwrap();
-        Leader {
-            port,
-            time,
-            asked: watch::Sender::new(0),
-        }
+        Leader { port, time, asked: watch::Sender::new(0) }
     }
 
     fn addr(&self) -> String {
@@ -186,9 +178,7 @@ impl Leader {
                             Reply::Clock(up_us())
                         }
                         Call::Command(_) => continue,
-                        Call::ProposeSoon { clock_us_min, .. }
-                            if clock::propose_until(clock_us_min).is_over() =>
-                        {
+                        Call::ProposeSoon { clock_us_min, .. } if clock::propose_until(clock_us_min).is_over() => {
                             Reply::Proposed(Err(ConsensusError::NotReady))
                         }
                         Call::ProposeSoon { .. } => Reply::Proposed(Ok(Bytes::new())),
@@ -252,10 +242,7 @@ async fn the_clock_is_asked_for_however_much_waits_for_the_stream() {
     let full = async {
         // The first call does not go through the queue.
         asked.wait_for(|asked| *asked == 2).await.unwrap();
-        let queue = fixture
-            .peers
-            .queue(&leader.addr(), Purpose::Client)
-            .unwrap();
+        let queue = fixture.peers.queue(&leader.addr(), Purpose::Client).unwrap();
         queue.bytes.store(2 * WAITING_BYTES_MAX, Ordering::Relaxed);
         assert!(!queue.push(Frame::Peer(Bytes::new())));
         asked.wait_for(|asked| *asked == 4).await.unwrap();
@@ -280,11 +267,7 @@ async fn of_too_many_targets_the_first_are_dialled_and_only_while_they_are_targe
         dialled.map(|dialled| dialled.task.clone()).collect()
     };
     // Addresses of this machine where nobody listens.
-    let target = |n: usize| Target {
-        addr: format!("127.1.{}.{}:1", n / 250, n % 250 + 1),
-        node: None,
-        member: None,
-    };
+    let target = |n: usize| Target { addr: format!("127.1.{}.{}:1", n / 250, n % 250 + 1), node: None, member: None };
     let targets: Vec<Target> = (0..1_000).map(target).collect();
     peers.set_targets(&me(), &targets);
     let all = tasks();

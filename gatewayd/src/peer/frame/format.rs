@@ -5,9 +5,7 @@ use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::lasting::command::{Cause, Election, Item};
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
-use mareedb_ipc::wire::lasting::members::{
-    Job, JobKind, MembersAction, MembersError, MembersRequest, RefusalKind,
-};
+use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, MembersRequest, RefusalKind};
 use mareedb_ipc::wire::{NodeId, RandomId, Revision};
 
 const GROUP: GroupId = GroupId(1);
@@ -36,18 +34,8 @@ fn letter(letter: &'static str) -> Bytes {
 }
 
 fn calls() -> Vec<(Call, &'static str)> {
-    let read = |min_index, query| {
-        Call::Read(ReadRequest {
-            group: GROUP,
-            epoch: 0,
-            min_index,
-            query,
-        })
-    };
-    let get = |revision| Query::Get {
-        key: letter("k"),
-        revision,
-    };
+    let read = |min_index, query| Call::Read(ReadRequest { group: GROUP, epoch: 0, min_index, query });
+    let get = |revision| Query::Get { key: letter("k"), revision };
     let range = Query::Range {
         start: letter("a"),
         end: letter("b"),
@@ -57,45 +45,19 @@ fn calls() -> Vec<(Call, &'static str)> {
         keys_only: true,
     };
     let (group, command) = (GROUP, letter("c"));
-    let members = |action| {
-        Call::Members(MembersRequest {
-            by: "u".into(),
-            wait_ms: 5,
-            action,
-        })
-    };
-    let add = MembersAction::Add {
-        addr: "a".into(),
-        replaces: "b".into(),
-        reads_only: true,
-    };
-    let remove = MembersAction::Remove {
-        name: "n".into(),
-        force: true,
-    };
+    let members = |action| Call::Members(MembersRequest { by: "u".into(), wait_ms: 5, action });
+    let add = MembersAction::Add { addr: "a".into(), replaces: "b".into(), reads_only: true };
+    let remove = MembersAction::Remove { name: "n".into(), force: true };
     let cancel = MembersAction::Cancel { name: "n".into() };
     vec![
-        (
-            Call::Propose {
-                group,
-                command: command.clone(),
-            },
-            "00 01 0163",
-        ),
+        (Call::Propose { group, command: command.clone() }, "00 01 0163"),
         (read(9, get(None)), "01 01 00 09  00 016b 00"),
         (read(0, get(Some(REVISION))), "01 01 00 00  00 016b 0105"),
         (read(0, range), "01 01 00 00  01 0161 0162 0a 64 00 01"),
         (read(0, Query::Elections), "01 01 00 00  02"),
         (Call::Transfer { to: Some(3) }, "02 0103"),
         (Call::Clock, "03"),
-        (
-            Call::ProposeSoon {
-                group,
-                command: command.clone(),
-                clock_us_min: 5,
-            },
-            "04 01 0163 05",
-        ),
+        (Call::ProposeSoon { group, command: command.clone(), clock_us_min: 5 }, "04 01 0163 05"),
         (Call::Command(command), "05 0163"),
         (members(MembersAction::Jobs), "06 0175 05 00"),
         (members(add), "06 0175 05 01 0161 0162 01"),
@@ -130,63 +92,33 @@ fn replies() -> Vec<(Reply, &'static str)> {
             expiry: None,
             by: String::new(),
         }],
-        elections: vec![(
-            REVISION,
-            Election {
-                term: 4,
-                node: NodeId(2),
-                cause: Cause::HandOver(NodeId(1)),
-            },
-        )],
+        elections: vec![(REVISION, Election { term: 4, node: NodeId(2), cause: Cause::HandOver(NodeId(1)) })],
         more: true,
         revision: Revision(6),
         applied_index: 9,
     };
     vec![
         (Reply::Proposed(Ok(letter("o"))), "00 00 016f"),
-        (
-            refused(ConsensusError::NotLeader {
-                leader: Some(NodeId(3)),
-            }),
-            "00 01 00 0103",
-        ),
+        (refused(ConsensusError::NotLeader { leader: Some(NodeId(3)) }), "00 01 00 0103"),
         (refused(ConsensusError::Uncertain), "00 01 01"),
         (refused(ConsensusError::NoQuorum), "00 01 02"),
         (refused(ConsensusError::NotReady), "00 01 03"),
         (refused(ConsensusError::Overloaded), "00 01 04"),
         (refused(ConsensusError::Refused(no())), "00 01 05 026e6f"),
         (refused(ConsensusError::TooLarge(no())), "00 01 06 026e6f"),
-        (
-            Reply::Read(Ok(Ok(response))),
-            "01 00 00  01 016b 0176 01 02 03  01 05 04 02 03 01  01 06 09",
-        ),
+        (Reply::Read(Ok(Ok(response))), "01 00 00  01 016b 0176 01 02 03  01 05 04 02 03 01  01 06 09"),
         (unread(ReadError::NoReplica(GROUP)), "01 00 01 00 01"),
         (unread(ReadError::WrongEpoch { epoch: 2 }), "01 00 01 01 02"),
-        (
-            unread(ReadError::Compacted { oldest: REVISION }),
-            "01 00 01 02 05",
-        ),
-        (
-            unread(ReadError::FutureRevision { newest: REVISION }),
-            "01 00 01 03 05",
-        ),
+        (unread(ReadError::Compacted { oldest: REVISION }), "01 00 01 02 05"),
+        (unread(ReadError::FutureRevision { newest: REVISION }), "01 00 01 03 05"),
         (unread(ReadError::NotApplied), "01 00 01 04"),
         (unread(ReadError::Storage(no())), "01 00 01 05 026e6f"),
-        (
-            unread(ReadError::KeyTooLarge { bytes: 7, max: 8 }),
-            "01 00 01 06 07 08",
-        ),
+        (unread(ReadError::KeyTooLarge { bytes: 7, max: 8 }), "01 00 01 06 07 08"),
         (Reply::Read(Err(ConsensusError::NoQuorum)), "01 01 02"),
         (Reply::Transferred(Ok("n".to_owned())), "02 00 016e"),
         (Reply::Clock(5), "03 05"),
-        (
-            Reply::Members(Ok(vec![job])),
-            "04 00 01 00 04 016e 0161 0177 05 06",
-        ),
-        (
-            Reply::Members(Err(MembersError::new(RefusalKind::NotFound, "m", "r"))),
-            "04 01 01 016d 0172",
-        ),
+        (Reply::Members(Ok(vec![job])), "04 00 01 00 04 016e 0161 0177 05 06"),
+        (Reply::Members(Err(MembersError::new(RefusalKind::NotFound, "m", "r"))), "04 01 01 016d 0172"),
         (Reply::Drained, "05"),
         (Reply::Index(Ok(9)), "06 00 09"),
         (Reply::Index(Err(ConsensusError::NoQuorum)), "06 01 02"),
@@ -214,10 +146,7 @@ fn the_bytes_of_each_frame_never_change() {
     });
     for (frame, kind, payload) in hellos.into_iter().chain(calls).chain(replies) {
         let payload = hex(&payload);
-        let mut bytes = u32::try_from(payload.len() + 1)
-            .unwrap()
-            .to_le_bytes()
-            .to_vec();
+        let mut bytes = u32::try_from(payload.len() + 1).unwrap().to_le_bytes().to_vec();
         bytes.push(kind);
         bytes.extend(payload);
         let mut out = BytesMut::new();

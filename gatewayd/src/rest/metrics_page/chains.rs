@@ -27,39 +27,23 @@ fn seconds(ms: u64) -> f64 {
 /// `me`: the name of this node.
 pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64) {
     let families: [Family<Shown<'_>>; 7] = [
-        (
-            "mareedb_tamperlock_size",
-            "gauge",
-            "Leaves of this node's chain.",
-            |shown| Some(shown.chain.size as f64),
-        ),
-        (
-            "mareedb_tamperlock_agreeing",
-            "gauge",
-            "Copies that are known to have the same history.",
-            |shown| Some(shown.chain.agreeing.into()),
-        ),
-        (
-            "mareedb_tamperlock_mismatch",
-            "gauge",
-            "1: copies that serve differ.",
-            |shown| Some(zero_or_one(shown.chain.mismatch.is_some())),
-        ),
-        (
-            "mareedb_tamperlock_quarantined",
-            "gauge",
-            "1: this node's copy is in quarantine.",
-            |shown| Some(zero_or_one(shown.quarantine().is_some())),
-        ),
+        ("mareedb_tamperlock_size", "gauge", "Leaves of this node's chain.", |shown| Some(shown.chain.size as f64)),
+        ("mareedb_tamperlock_agreeing", "gauge", "Copies that are known to have the same history.", |shown| {
+            Some(shown.chain.agreeing.into())
+        }),
+        ("mareedb_tamperlock_mismatch", "gauge", "1: copies that serve differ.", |shown| {
+            Some(zero_or_one(shown.chain.mismatch.is_some()))
+        }),
+        ("mareedb_tamperlock_quarantined", "gauge", "1: this node's copy is in quarantine.", |shown| {
+            Some(zero_or_one(shown.quarantine().is_some()))
+        }),
         (
             "mareedb_tamperlock_needs_operator",
             "gauge",
             "1: this node's copy stays in quarantine until an operator acts.",
             |shown| {
                 let healing = shown.quarantine().map(|one| one.healing.as_str());
-                Some(zero_or_one(
-                    healing == Some(Healing::NeedsOperator.as_str()),
-                ))
+                Some(zero_or_one(healing == Some(Healing::NeedsOperator.as_str())))
             },
         ),
         (

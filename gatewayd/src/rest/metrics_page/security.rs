@@ -8,66 +8,34 @@ use mareedb_ipc::world::wall_ms;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(super) fn security(out: &mut Text, core: &Core) {
-    let (tls, count) = (&core.peers().tls, |count: &AtomicU64| {
-        count.load(Ordering::Relaxed) as f64
-    });
+    let (tls, count) = (&core.peers().tls, |count: &AtomicU64| count.load(Ordering::Relaxed) as f64);
     let name = "mareedb_certificate_expiry_seconds";
-    out.family(
-        name,
-        "gauge",
-        "Time until this node's certificate ends; negative: it has. Absent without TLS.",
-    );
+    out.family(name, "gauge", "Time until this node's certificate ends; negative: it has. Absent without TLS.");
     if let Some(node) = tls.node() {
-        out.sample(
-            name,
-            &[],
-            node.expires_unix_s as f64 - (wall_ms() / 1_000) as f64,
-        );
+        out.sample(name, &[], node.expires_unix_s as f64 - (wall_ms() / 1_000) as f64);
     }
-    let plain = [("client", PlainKind::Client), ("peer", PlainKind::Peer)]
-        .map(|(name, kind)| (name, tls.plain.count(kind)));
+    let plain =
+        [("client", PlainKind::Client), ("peer", PlainKind::Peer)].map(|(name, kind)| (name, tls.plain.count(kind)));
     let name = "mareedb_plain_connections";
-    out.family(
-        name,
-        "gauge",
-        "Open connections without TLS. Health checks do not count.",
-    );
+    out.family(name, "gauge", "Open connections without TLS. Health checks do not count.");
     for (kind, (_, open)) in plain {
         out.sample(name, &[("kind", kind)], open as f64);
     }
     let name = "mareedb_plain_connections_opened_total";
-    out.family(
-        name,
-        "counter",
-        "Connections without TLS. Health checks do not count.",
-    );
+    out.family(name, "counter", "Connections without TLS. Health checks do not count.");
     for (kind, (opened, _)) in plain {
         out.sample(name, &[("kind", kind)], opened as f64);
     }
     let name = "mareedb_tls_handshakes_failed_total";
-    out.family(
-        name,
-        "counter",
-        "Handshakes that others have begun, and that failed.",
-    );
+    out.family(name, "counter", "Handshakes that others have begun, and that failed.");
     out.sample(name, &[], count(&tls.failed_handshakes));
     let name = "mareedb_auth_refusals_total";
-    out.family(
-        name,
-        "counter",
-        "Requests that were refused for their credentials or their rights.",
-    );
-    for (code, refusals) in [ErrorCode::Unauthenticated, ErrorCode::PermissionDenied]
-        .iter()
-        .zip(&core.access.refusals)
+    out.family(name, "counter", "Requests that were refused for their credentials or their rights.");
+    for (code, refusals) in [ErrorCode::Unauthenticated, ErrorCode::PermissionDenied].iter().zip(&core.access.refusals)
     {
         out.sample(name, &[("code", code.as_str())], count(refusals));
     }
-    out.gauge(
-        "mareedb_audit_failing",
-        "1: the audit log cannot be written.",
-        core.audit.trouble().is_some().into(),
-    );
+    out.gauge("mareedb_audit_failing", "1: the audit log cannot be written.", core.audit.trouble().is_some().into());
     let name = "mareedb_audit_lost_total";
     out.family(name, "counter", "Lines that the audit log lacks.");
     out.sample(name, &[], count(&core.audit.lost));

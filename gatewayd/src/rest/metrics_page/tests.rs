@@ -120,10 +120,7 @@ fn of_several_rings_between_two_daemons_the_fullest_is_shown() {
         (vec![link(0, 100), link(0, 1_000), link(0, 10)], (0, 1_000)),
     ];
     for (links, (used, capacity)) in cases {
-        let node = v1::NodeStatusResponse {
-            links,
-            ..v1::NodeStatusResponse::default()
-        };
+        let node = v1::NodeStatusResponse { links, ..v1::NodeStatusResponse::default() };
         let mut out = Text::default();
         rings(&mut out, &node);
         for (name, value) in [("used", used), ("capacity", capacity)] {
@@ -179,10 +176,7 @@ fn page_of_a_new_node() -> String {
     let peers = Peers::new(own.start(), outbox.clone(), outbox);
     let core = Core::new(calls, peers, Sessions::new(), Config::default());
     core.answer_bytes.count_refusal();
-    let boards = Boards {
-        supervisor: own.peer_board(Role::Supervisor),
-        storage: own.peer_board(Role::Storage),
-    };
+    let boards = Boards { supervisor: own.peer_board(Role::Supervisor), storage: own.peer_board(Role::Storage) };
     text(&core, &boards)
 }
 
@@ -197,26 +191,14 @@ fn refused_answers_are_counted_apart_from_requests() {
 #[test]
 fn docs_metrics_names_every_metric_and_no_other() {
     let mut page = Text(page_of_a_new_node());
-    bft::votes(
-        &mut page,
-        &mareedb_ipc::wire::bft::BftView::default(),
-        |node| node.to_string(),
-    );
+    bft::votes(&mut page, &mareedb_ipc::wire::bft::BftView::default(), |node| node.to_string());
     let page = page.0;
-    let families: BTreeMap<&str, &str> = page
-        .lines()
-        .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))
-        .collect();
-    assert!(
-        families.contains_key("mareedb_raft_term"),
-        "not every family is there:\n{page}"
-    );
+    let families: BTreeMap<&str, &str> =
+        page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
+    assert!(families.contains_key("mareedb_raft_term"), "not every family is there:\n{page}");
     for (name, kind) in &families {
         let row = format!("| `{name}` | {kind} |");
-        assert!(
-            MANUAL.lines().any(|line| line.starts_with(&row)),
-            "docs/metrics.md has no row that begins with {row}"
-        );
+        assert!(MANUAL.lines().any(|line| line.starts_with(&row)), "docs/metrics.md has no row that begins with {row}");
     }
     let words = MANUAL.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     for word in words.filter(|word| word.starts_with("mareedb_")) {
@@ -226,9 +208,6 @@ fn docs_metrics_names_every_metric_and_no_other() {
             .find_map(|part| word.strip_suffix(part))
             .filter(|family| families.get(family).copied() == Some("histogram"))
             .unwrap_or(word);
-        assert!(
-            families.contains_key(family),
-            "docs/metrics.md names {word}, which no node has"
-        );
+        assert!(families.contains_key(family), "docs/metrics.md names {word}, which no node has");
     }
 }

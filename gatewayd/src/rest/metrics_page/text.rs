@@ -6,8 +6,8 @@ use std::fmt::Write;
 /// Bounds of the buckets on the page, in microseconds. Boards and alerts rest on them since release 0.1, so they stay: each bucket is the sum of
 /// finer ones.
 const PAGE_BOUNDS_US: [u64; 16] = [
-    50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 204_800, 409_600,
-    1_638_400, 6_553_600,
+    50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 204_800, 409_600, 1_638_400,
+    6_553_600,
 ];
 // Otherwise no sum of finer buckets would end there.
 const _: () = {
@@ -31,10 +31,8 @@ impl Text {
     }
 
     pub(super) fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
-        let labels: Vec<String> = labels
-            .iter()
-            .map(|(label, value)| format!("{label}=\"{}\"", escaped(value)))
-            .collect();
+        let labels: Vec<String> =
+            labels.iter().map(|(label, value)| format!("{label}=\"{}\"", escaped(value))).collect();
         let labels = match labels.len() {
             0 => String::new(),
             _ => format!("{{{}}}", labels.join(",")),
@@ -67,8 +65,5 @@ impl Text {
 }
 
 fn escaped(value: &str) -> String {
-    value
-        .replace('\\', "\\\\")
-        .replace('"', "\\\"")
-        .replace('\n', "\\n")
+    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }

@@ -28,11 +28,7 @@ impl TilePath {
             None => (rest, None),
         };
         let index = number.replace(['x', '/'], "").parse().ok()?;
-        (index_path(index) == number).then_some(TilePath {
-            level,
-            index,
-            width,
-        })
+        (index_path(index) == number).then_some(TilePath { level, index, width })
     }
 }
 
@@ -64,11 +60,7 @@ mod tests {
             ("63/x001/000.p/255", Some(63), 1_000, Some(255)),
             ("entries/005.p/1", None, 5, Some(1)),
         ] {
-            let named = TilePath {
-                level,
-                index,
-                width,
-            };
+            let named = TilePath { level, index, width };
             assert_eq!(TilePath::parse(path), Some(named), "{path}");
         }
     }

@@ -62,16 +62,12 @@ fn answer(connection: &mut Connection, stream: u32, len: usize) {
 }
 
 fn data_of(frames: &[(Header, BytesMut)], stream: u32) -> usize {
-    let data = frames
-        .iter()
-        .filter(|(header, _)| (header.kind, header.stream) == (kind::DATA, stream));
+    let data = frames.iter().filter(|(header, _)| (header.kind, header.stream) == (kind::DATA, stream));
     data.map(|(header, _)| header.len).sum()
 }
 
 fn has_end(frames: &[(Header, BytesMut)], stream: u32) -> bool {
-    frames
-        .iter()
-        .any(|(header, _)| header.stream == stream && header.has(flag::END_STREAM))
+    frames.iter().any(|(header, _)| header.stream == stream && header.has(flag::END_STREAM))
 }
 
 #[test]
@@ -80,21 +76,10 @@ fn a_put_is_taken_out_and_answered_and_hyper_gets_the_rest() {
     let data = frame(kind::DATA, flag::END_STREAM, 1, b"message");
     let all = [&begin(1)[..], &foreign(3), &data, &update(3, 9)].concat();
     let taken = events(&mut connection, &all);
-    let head = Head {
-        method: Method::Put,
-        timeout_ms: None,
-        token: None,
-    };
+    let head = Head { method: Method::Put, timeout_ms: None, token: None };
     assert_eq!(
         taken,
-        [
-            Event::Begun { stream: 1, head },
-            Event::Body {
-                stream: 1,
-                bytes: b"message"[..].into(),
-                is_end: true
-            }
-        ]
+        [Event::Begun { stream: 1, head }, Event::Body { stream: 1, bytes: b"message"[..].into(), is_end: true }]
     );
     let rest = [&foreign(3)[..], &update(3, 9)].concat();
     assert_eq!(passed(&mut connection), rest);
@@ -179,10 +164,7 @@ fn a_smaller_window_in_the_settings_holds_answers_back() {
     let mut connection = Connection::default();
     events(&mut connection, &begin(1));
     let window = |bytes: u32| {
-        let entry = [
-            &setting::INITIAL_WINDOW_SIZE.to_be_bytes()[..],
-            &bytes.to_be_bytes(),
-        ];
+        let entry = [&setting::INITIAL_WINDOW_SIZE.to_be_bytes()[..], &bytes.to_be_bytes()];
         frame(kind::SETTINGS, 0, 0, &entry.concat())
     };
     // As hyper, which acknowledges settings.
@@ -198,10 +180,7 @@ fn a_smaller_window_in_the_settings_holds_answers_back() {
     assert_eq!(data_of(&sent(&mut connection), 1), 10);
     assert_eq!(connection.waiting().count(), 1);
     events(&mut connection, &window(25));
-    assert!(
-        sent(&mut connection).is_empty(),
-        "the client does not take it yet"
-    );
+    assert!(sent(&mut connection).is_empty(), "the client does not take it yet");
     acknowledge(&mut connection);
     let frames = sent(&mut connection);
     assert_eq!(frames[0].0.kind, kind::SETTINGS);
@@ -227,10 +206,7 @@ fn a_client_gets_what_was_sent_before_its_settings_were_acknowledged_first() {
     assert!(sent(&mut connection).is_empty(), "there is no window");
     assert_eq!(connection.stream_window, WINDOW);
     events(&mut connection, &update(0, 1_000));
-    let kinds: Vec<_> = sent(&mut connection)
-        .iter()
-        .map(|(header, _)| header.kind)
-        .collect();
+    let kinds: Vec<_> = sent(&mut connection).iter().map(|(header, _)| header.kind).collect();
     assert_eq!(kinds, [kind::DATA, kind::SETTINGS]);
     assert_eq!((connection.stream_window, connection.held_bytes), (0, 0));
 }
@@ -247,10 +223,7 @@ fn once_2_a_goaway_covers_the_calls_that_hyper_does_not_know() {
         assert_eq!((&payload[..]).get_u32(), told);
     }
     assert_eq!(events(&mut connection, &begin(7)), []);
-    assert!(
-        sent(&mut connection).is_empty(),
-        "the client asks elsewhere"
-    );
+    assert!(sent(&mut connection).is_empty(), "the client asks elsewhere");
     answer(&mut connection, 5, 1);
     assert!(has_end(&sent(&mut connection), 5));
 }
@@ -292,10 +265,7 @@ fn more_calls_than_allowed_are_refused_and_trailers_end_a_body() {
         assert_eq!(events(&mut connection, &begin(stream)).len(), 1);
     }
     assert_eq!(events(&mut connection, &begin(streams)), []);
-    assert_eq!(
-        sent(&mut connection)[0].1[..],
-        code::REFUSED_STREAM.to_be_bytes()
-    );
+    assert_eq!(sent(&mut connection)[0].1[..], code::REFUSED_STREAM.to_be_bytes());
     let trailers = |block: &[u8]| {
         let flags = flag::END_HEADERS | flag::END_STREAM;
         frame(kind::HEADERS, flags, 1, block)
@@ -312,14 +282,7 @@ fn more_calls_than_allowed_are_refused_and_trailers_end_a_body() {
 fn a_stream_of_hypers_that_lasts_stays_its_own() {
     let mut connection = Connection::default();
     events(&mut connection, &foreign(1));
-    let end = |stream| {
-        frame(
-            kind::HEADERS,
-            flag::END_STREAM | flag::END_HEADERS,
-            stream,
-            b"\x88",
-        )
-    };
+    let end = |stream| frame(kind::HEADERS, flag::END_STREAM | flag::END_HEADERS, stream, b"\x88");
     for stream in (3..20_000).step_by(2) {
         events(&mut connection, &foreign(stream));
         connection.from_hyper.extend_from_slice(&end(stream));

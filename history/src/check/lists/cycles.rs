@@ -14,22 +14,13 @@ const WR: u8 = Kind::Wr as u8;
 const RW: u8 = Kind::Rw as u8;
 
 /// Orders of time that may be part of a cycle, from none to all: a cycle without them is simpler.
-const TIMES: [u8; 3] = [
-    0,
-    Kind::Process as u8,
-    Kind::Process as u8 | Kind::Realtime as u8,
-];
+const TIMES: [u8; 3] = [0, Kind::Process as u8, Kind::Process as u8 | Kind::Realtime as u8];
 
 /// A cycle: each transaction with the dependency to the next one, and from the last to the first.
 type Cycle = Vec<(Txn, Edge)>;
 
 /// Reports a cycle of each strongly connected component.
-pub(super) fn find(
-    graph: &Graph,
-    operations: &[&Operation],
-    observed: &Observed<'_>,
-    report: &mut Report,
-) {
+pub(super) fn find(graph: &Graph, operations: &[&Operation], observed: &Observed<'_>, report: &mut Report) {
     let everything: Vec<Txn> = (0..graph.len()).collect();
     let all = WW | WR | RW | TIMES[2];
     let components = components(graph, &everything, all, |_| true);
@@ -56,8 +47,7 @@ fn simplest_cycle(graph: &Graph, component: &[Txn]) -> Option<Cycle> {
                 return Some(cycle);
             }
         }
-        if let Some(cycle) = cycle_with_one_rw(graph, component, WW | WR | time, inside, &mut steps)
-        {
+        if let Some(cycle) = cycle_with_one_rw(graph, component, WW | WR | time, inside, &mut steps) {
             return Some(cycle);
         }
         if let Some(cycle) = any_cycle(graph, component, WW | WR | RW | time, inside) {
@@ -68,15 +58,8 @@ fn simplest_cycle(graph: &Graph, component: &[Txn]) -> Option<Cycle> {
 }
 
 /// A short cycle with only the dependencies in `mask`, if there is one.
-fn any_cycle(
-    graph: &Graph,
-    within: &[Txn],
-    mask: u8,
-    inside: impl Fn(Txn) -> bool,
-) -> Option<Cycle> {
-    let component = components(graph, within, mask, &inside)
-        .into_iter()
-        .next()?;
+fn any_cycle(graph: &Graph, within: &[Txn], mask: u8, inside: impl Fn(Txn) -> bool) -> Option<Cycle> {
+    let component = components(graph, within, mask, &inside).into_iter().next()?;
     let member: HashMap<Txn, ()> = component.iter().map(|txn| (*txn, ())).collect();
     // From 16 transactions, evenly spread: the shortest cycle of all would take a search from each.
     let stride = component.len().div_ceil(16);
@@ -154,12 +137,7 @@ fn shortest_path(
 }
 
 /// The strongly connected components with more than one member, by Tarjan's algorithm without recursion.
-fn components(
-    graph: &Graph,
-    within: &[Txn],
-    mask: u8,
-    inside: impl Fn(Txn) -> bool,
-) -> Vec<Vec<Txn>> {
+fn components(graph: &Graph, within: &[Txn], mask: u8, inside: impl Fn(Txn) -> bool) -> Vec<Vec<Txn>> {
     const UNSEEN: usize = usize::MAX;
     #[derive(Clone, Copy)]
     struct Mark {
@@ -180,11 +158,7 @@ fn components(
         while let Some((txn, next)) = work.last_mut() {
             let txn = *txn;
             if *next == 0 && mark(&marks, txn) == UNSEEN {
-                let new = Mark {
-                    index: count,
-                    low: count,
-                    on_stack: true,
-                };
+                let new = Mark { index: count, low: count, on_stack: true };
                 marks.insert(txn, new);
                 count += 1;
                 stack.push(txn);
@@ -250,21 +224,14 @@ fn anomaly_name(cycle: &[(Txn, Edge)]) -> String {
     format!("{base}{suffix}")
 }
 
-fn report_cycle(
-    cycle: &[(Txn, Edge)],
-    operations: &[&Operation],
-    observed: &Observed<'_>,
-    report: &mut Report,
-) {
+fn report_cycle(cycle: &[(Txn, Edge)], operations: &[&Operation], observed: &Observed<'_>, report: &mut Report) {
     let mut words = Vec::new();
     for (at, (_, edge)) in cycle.iter().enumerate() {
         let (from, to) = (at + 1, (at + 1) % cycle.len() + 1);
         let list = observed.lists.get(edge.list).map_or("", |list| list.name);
         let element = edge.element;
         words.push(match edge.kind {
-            Kind::Ww => format!(
-                "T{to} appended {element} to '{list}' after T{from} had appended to it (ww)"
-            ),
+            Kind::Ww => format!("T{to} appended {element} to '{list}' after T{from} had appended to it (ww)"),
             Kind::Wr => format!("T{to} read {element} in '{list}', which T{from} appended (wr)"),
             Kind::Rw => {
                 format!("T{from} read '{list}' without {element}, which T{to} appended (rw)")

@@ -54,10 +54,7 @@ impl Graph {
         for index in 1..begins.len() {
             begins[index] += begins[index - 1];
         }
-        Graph {
-            edges: pairs.into_iter().map(|(_, edge)| edge).collect(),
-            begins,
-        }
+        Graph { edges: pairs.into_iter().map(|(_, edge)| edge).collect(), begins }
     }
 
     /// The dependencies of later transactions on this one.
@@ -73,18 +70,9 @@ impl Graph {
 
 /// Adds the dependencies that follow from one list.
 fn add_list(index: usize, list: &List<'_>, observed: &Observed<'_>, pairs: &mut Vec<(Txn, Edge)>) {
-    let edge = |to, kind, element| Edge {
-        to,
-        kind,
-        list: index,
-        element,
-    };
-    let writer = |element: &u64| {
-        list.appends
-            .get(element)
-            .map(|append| append.txn)
-            .filter(|txn| observed.committed[*txn])
-    };
+    let edge = |to, kind, element| Edge { to, kind, list: index, element };
+    let writer =
+        |element: &u64| list.appends.get(element).map(|append| append.txn).filter(|txn| observed.committed[*txn]);
     // Appends that took place and that no read shows come after all that reads show.
     let mut unseen: Vec<(Txn, u64)> = list
         .appends
@@ -127,20 +115,11 @@ fn add_list(index: usize, list: &List<'_>, observed: &Observed<'_>, pairs: &mut 
 }
 
 fn time_edge(to: Txn, kind: Kind) -> Edge {
-    Edge {
-        to,
-        kind,
-        list: 0,
-        element: 0,
-    }
+    Edge { to, kind, list: 0, element: 0 }
 }
 
 /// Adds the order of each client's transactions. One of unknown outcome can take effect after those that follow it.
-fn add_process_order(
-    operations: &[&Operation],
-    observed: &Observed<'_>,
-    pairs: &mut Vec<(Txn, Edge)>,
-) {
+fn add_process_order(operations: &[&Operation], observed: &Observed<'_>, pairs: &mut Vec<(Txn, Edge)>) {
     let mut last: HashMap<u64, Txn> = HashMap::new();
     for (txn, operation) in operations.iter().enumerate() {
         if !observed.committed[txn] {
@@ -156,11 +135,7 @@ fn add_process_order(
 }
 
 /// Adds the real-time order: a transaction comes after those that were acknowledged before it began. Edges that follow from others are left out.
-fn add_real_time_order(
-    operations: &[&Operation],
-    observed: &Observed<'_>,
-    pairs: &mut Vec<(Txn, Edge)>,
-) {
+fn add_real_time_order(operations: &[&Operation], observed: &Observed<'_>, pairs: &mut Vec<(Txn, Edge)>) {
     let mut by_end: Vec<(u64, Txn)> = operations
         .iter()
         .enumerate()

@@ -35,10 +35,7 @@ pub const NAME: &str = "lists";
 /// Checks all list transactions of a history.
 pub fn check(history: &History) -> Report {
     let mut report = Report::new(NAME);
-    let operations = history
-        .by_object()
-        .remove(&Object::Lists)
-        .unwrap_or_default();
+    let operations = history.by_object().remove(&Object::Lists).unwrap_or_default();
     report.operations = operations.len() as u64;
     let Some(observed) = reads::Observed::new(&operations, &mut report) else {
         return report;

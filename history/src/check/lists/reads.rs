@@ -51,16 +51,13 @@ impl<'a> Observed<'a> {
             for (at, step) in steps.iter().enumerate() {
                 let (Micro::Append { key, .. } | Micro::Read { key }) = step;
                 let list = *names.entry(key).or_insert_with(|| {
-                    lists.push(List {
-                        name: key,
-                        ..List::default()
-                    });
+                    lists.push(List { name: key, ..List::default() });
                     lists.len() - 1
                 });
                 if let Micro::Append { element, .. } = step {
-                    let more_follow = steps[at + 1..].iter().any(
-                        |later| matches!(later, Micro::Append { key: other, .. } if other == key),
-                    );
+                    let more_follow = steps[at + 1..]
+                        .iter()
+                        .any(|later| matches!(later, Micro::Append { key: other, .. } if other == key));
                     let append = Append { txn, more_follow };
                     if lists[list].appends.insert(*element, append).is_some() {
                         let why = format!("clients appended {element} to '{key}' twice");
@@ -73,16 +70,13 @@ impl<'a> Observed<'a> {
         for (txn, operation) in operations.iter().enumerate() {
             collect(txn, operation, &names, &mut lists, report);
         }
-        let mut committed: Vec<bool> = operations
-            .iter()
-            .map(|operation| matches!(operation.outcome, Outcome::Ok(_)))
-            .collect();
+        let mut committed: Vec<bool> =
+            operations.iter().map(|operation| matches!(operation.outcome, Outcome::Ok(_))).collect();
         for list in &mut lists {
             derive_order(list, operations, report);
             for element in list.order {
                 if let Some(append) = list.appends.get(element) {
-                    committed[append.txn] |=
-                        matches!(operations[append.txn].outcome, Outcome::Unknown(_));
+                    committed[append.txn] |= matches!(operations[append.txn].outcome, Outcome::Unknown(_));
                 }
             }
         }
@@ -98,9 +92,7 @@ fn collect<'a>(
     lists: &mut [List<'a>],
     report: &mut Report,
 ) {
-    let (Call::Lists(steps), Outcome::Ok(Answer::Lists { results, .. })) =
-        (&operation.call, &operation.outcome)
-    else {
+    let (Call::Lists(steps), Outcome::Ok(Answer::Lists { results, .. })) = (&operation.call, &operation.outcome) else {
         return;
     };
     let mut own: HashMap<&str, Vec<u64>> = HashMap::new();
@@ -127,14 +119,8 @@ fn collect<'a>(
             }
             Some(_) => {}
             None => {
-                let updates = steps
-                    .iter()
-                    .any(|step| matches!(step, Micro::Append { key: other, .. } if other == key));
-                lists[names[key]].reads.push(Read {
-                    txn,
-                    elements: earlier,
-                    updates,
-                });
+                let updates = steps.iter().any(|step| matches!(step, Micro::Append { key: other, .. } if other == key));
+                lists[names[key]].reads.push(Read { txn, elements: earlier, updates });
             }
         }
     }
@@ -153,11 +139,7 @@ fn derive_order<'a>(list: &mut List<'a>, operations: &[&'a Operation], report: &
     for (at, read) in list.reads.iter().enumerate() {
         if !order.starts_with(read.elements) {
             incompatible.insert(at);
-            let same = order
-                .iter()
-                .zip(read.elements)
-                .take_while(|(a, b)| a == b)
-                .count();
+            let same = order.iter().zip(read.elements).take_while(|(a, b)| a == b).count();
             let why = format!(
                 "after the first {same} elements of '{}' one read has {:?} and the other {:?}",
                 list.name,
@@ -190,13 +172,7 @@ fn derive_order<'a>(list: &mut List<'a>, operations: &[&'a Operation], report: &
 }
 
 /// Checks that each element of a read was appended, by a transaction that did not fail, and is there once.
-fn check_sources(
-    list: &List<'_>,
-    elements: &[u64],
-    reader: Txn,
-    operations: &[&Operation],
-    report: &mut Report,
-) {
+fn check_sources(list: &List<'_>, elements: &[u64], reader: Txn, operations: &[&Operation], report: &mut Report) {
     let mut seen = HashSet::new();
     for element in elements {
         if !seen.insert(element) {
@@ -220,21 +196,14 @@ fn check_sources(
 }
 
 /// Checks that a read does not end between two appends of one transaction.
-fn check_intermediate(
-    list: &List<'_>,
-    read: &Read<'_>,
-    operations: &[&Operation],
-    report: &mut Report,
-) {
+fn check_intermediate(list: &List<'_>, read: &Read<'_>, operations: &[&Operation], report: &mut Report) {
     if let Some(last) = read.elements.last()
         && let Some(append) = list.appends.get(last)
         && append.more_follow
         && append.txn != read.txn
     {
-        let why = format!(
-            "'{}' was read with {last} at its end, to which the same transaction appended more",
-            list.name
-        );
+        let why =
+            format!("'{}' was read with {last} at its end, to which the same transaction appended more", list.name);
         let shown = [operations[read.txn], operations[append.txn]];
         report.violate("intermediate read (G1b)", Object::Lists, why, &shown);
     }

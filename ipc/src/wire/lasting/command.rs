@@ -7,9 +7,7 @@
 use super::expiry::{Life, OnExpiry};
 pub use super::item::Item;
 use super::restore::RestoreStep;
-use crate::wire::{
-    NodeId, RandomId, Revision, WireError, decode_first, decode_record, encode_into,
-};
+use crate::wire::{NodeId, RandomId, Revision, WireError, decode_first, decode_record, encode_into};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -404,10 +402,9 @@ impl Op {
     /// The key that it is about, or the start and end of its range. `None`: it is about the group.
     pub fn keys(&self) -> Option<(&Bytes, Option<&Bytes>)> {
         match self {
-            Op::Put { key, .. }
-            | Op::PutExpiring { key, .. }
-            | Op::Delete { key }
-            | Op::Get { key } => Some((key, None)),
+            Op::Put { key, .. } | Op::PutExpiring { key, .. } | Op::Delete { key } | Op::Get { key } => {
+                Some((key, None))
+            }
             Op::Range { start, end, .. }
             | Op::Sorted { start, end, .. }
             | Op::Count { start, end }
@@ -425,10 +422,7 @@ impl Op {
 
     /// Whether the state decides which keys it writes.
     pub fn writes_unnamed_keys(&self) -> bool {
-        matches!(
-            self,
-            Op::DeleteRange { .. } | Op::Take(_) | Op::Revoke { .. } | Op::EndDue | Op::Restore(_)
-        )
+        matches!(self, Op::DeleteRange { .. } | Op::Take(_) | Op::Revoke { .. } | Op::EndDue | Op::Restore(_))
     }
 }
 
@@ -440,22 +434,14 @@ impl Txn {
 
     /// Whether it has something that nodes below [`WATCH_LEVEL`] do not know.
     pub fn needs_watch_level(&self) -> bool {
-        let is_old = |op: &Op| {
-            matches!(
-                op,
-                Op::Put { .. } | Op::Delete { .. } | Op::Get { .. } | Op::Range { .. }
-            )
-        };
+        let is_old = |op: &Op| matches!(op, Op::Put { .. } | Op::Delete { .. } | Op::Get { .. } | Op::Range { .. });
         !self.ops().all(is_old) || self.compare.iter().any(|it| it.op.admits_absent())
     }
 }
 
 impl From<Op> for Txn {
     fn from(op: Op) -> Txn {
-        Txn {
-            success: vec![op],
-            ..Txn::default()
-        }
+        Txn { success: vec![op], ..Txn::default() }
     }
 }
 
@@ -603,10 +589,7 @@ pub const STAMP_BYTES: usize = 12;
 impl Stamp {
     /// A stamp that counts no time.
     pub fn at(revision: Revision) -> Stamp {
-        Stamp {
-            revision,
-            elapsed_ms: 0,
-        }
+        Stamp { revision, elapsed_ms: 0 }
     }
 
     /// Puts it in front of an encoded command.
@@ -624,19 +607,12 @@ impl Stamp {
 /// # Errors
 /// It is too short, or no command follows.
 pub fn unstamp(payload: &Bytes) -> Result<(Stamp, Command), WireError> {
-    let split = payload
-        .split_first_chunk::<8>()
-        .and_then(|(revision, rest)| Some((revision, rest.first_chunk::<4>()?)));
+    let split =
+        payload.split_first_chunk::<8>().and_then(|(revision, rest)| Some((revision, rest.first_chunk::<4>()?)));
     let Some((revision, elapsed)) = split else {
-        return Err(WireError {
-            what: "stamped command",
-            source: postcard::Error::DeserializeUnexpectedEnd,
-        });
+        return Err(WireError { what: "stamped command", source: postcard::Error::DeserializeUnexpectedEnd });
     };
-    let stamp = Stamp {
-        revision: Revision(u64::from_le_bytes(*revision)),
-        elapsed_ms: u32::from_le_bytes(*elapsed),
-    };
+    let stamp = Stamp { revision: Revision(u64::from_le_bytes(*revision)), elapsed_ms: u32::from_le_bytes(*elapsed) };
     Ok((stamp, decode_record(&payload.slice(STAMP_BYTES..))?))
 }
 
@@ -664,10 +640,7 @@ mod tests {
     #[test]
     fn a_stamp_comes_off_again() {
         let command = Command::Tick;
-        let stamp = Stamp {
-            revision: Revision(7),
-            elapsed_ms: 9,
-        };
+        let stamp = Stamp { revision: Revision(7), elapsed_ms: 9 };
         let stamped = stamp.on(&encode_command(&command));
         assert_eq!(unstamp(&stamped).unwrap(), (stamp, command));
         for cut in 0..=STAMP_BYTES {

@@ -2,8 +2,8 @@
 //! reads them.
 
 use super::command::{
-    Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, Move, Op, OpResult,
-    Order, Outcome, Rules, SessionRef, Stamp, Take, Txn, TxnResult,
+    Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, Move, Op, OpResult, Order, Outcome, Rules,
+    SessionRef, Stamp, Take, Txn, TxnResult,
 };
 use super::expiry::{Expiry, Life, OnExpiry};
 use super::forwarded::{Query, ReadError, Sorted};
@@ -29,34 +29,17 @@ fn letter(letter: &'static str) -> Bytes {
 
 #[test]
 fn commands() {
-    let rules = Rules {
-        quota_bytes: 1,
-        idempotency_keys_max: 2,
-        idempotency_ttl_ms: 3,
-        session_ttl_ms: 4,
-        history_ms: 300,
-    };
-    let lead = |cause| Command::Lead {
-        node: NodeId(3),
-        cause,
-        rules: rules.clone(),
-    };
+    let rules =
+        Rules { quota_bytes: 1, idempotency_keys_max: 2, idempotency_ttl_ms: 3, session_ttl_ms: 4, history_ms: 300 };
+    let lead = |cause| Command::Lead { node: NodeId(3), cause, rules: rules.clone() };
     let write = |idempotency, txn| Command::Write {
-        origin: SessionRef {
-            session: RandomId(300),
-            sequence: 5,
-            low_water: 4,
-        },
+        origin: SessionRef { session: RandomId(300), sequence: 5, low_water: 4 },
         epoch: 1,
         idempotency,
         txn,
     };
     let key = || letter("k");
-    let compare = |target, op| Compare {
-        key: key(),
-        target,
-        op,
-    };
+    let compare = |target, op| Compare { key: key(), target, op };
     let txn = Txn {
         compare: vec![
             compare(CompareTarget::Value(letter("v")), CompareOp::Equal),
@@ -64,34 +47,12 @@ fn commands() {
             compare(CompareTarget::CreateRevision(2), CompareOp::Less),
             compare(CompareTarget::ModRevision(3), CompareOp::Greater),
         ],
-        success: vec![
-            Op::Put {
-                key: key(),
-                value: letter("v"),
-            },
-            Op::Delete { key: key() },
-        ],
-        failure: vec![
-            Op::Get { key: key() },
-            Op::Range {
-                start: letter("a"),
-                end: letter("b"),
-                limit: 300,
-            },
-        ],
+        success: vec![Op::Put { key: key(), value: letter("v") }, Op::Delete { key: key() }],
+        failure: vec![Op::Get { key: key() }, Op::Range { start: letter("a"), end: letter("b"), limit: 300 }],
     };
-    let named = IdempotencyKey {
-        key: "i".into(),
-        fingerprint: 300,
-    };
+    let named = IdempotencyKey { key: "i".into(), fingerprint: 300 };
     are(vec![
-        (
-            Command::OpenSession {
-                session: RandomId(300),
-                node: NodeId(3),
-            },
-            "00ac0203",
-        ),
+        (Command::OpenSession { session: RandomId(300), node: NodeId(3) }, "00ac0203"),
         (write(None, Txn::default()), "01ac0205040100000000"),
         (
             write(Some(named), txn),
@@ -108,11 +69,7 @@ fn commands() {
         (Command::Seal, "06"),
         (
             Command::WriteBy {
-                origin: SessionRef {
-                    session: RandomId(1),
-                    sequence: 2,
-                    low_water: 1,
-                },
+                origin: SessionRef { session: RandomId(1), sequence: 2, low_water: 1 },
                 epoch: 1,
                 idempotency: None,
                 txn: Txn::default(),
@@ -138,21 +95,11 @@ fn outcomes() {
         OpResult::Put,
         OpResult::Delete { deleted: true },
         OpResult::Get { item: Some(item()) },
-        OpResult::Range {
-            items: vec![item()],
-            more: true,
-        },
+        OpResult::Range { items: vec![item()], more: true },
     ];
-    let done = TxnResult {
-        succeeded: true,
-        revision: Revision(300),
-        results,
-    };
+    let done = TxnResult { succeeded: true, revision: Revision(300), results };
     are(vec![
-        (
-            Outcome::Done(done),
-            "0001ac02040001010201016b017601ac02020301016b017601ac020201",
-        ),
+        (Outcome::Done(done), "0001ac02040001010201016b017601ac02020301016b017601ac020201"),
         (Outcome::SessionOpen, "01"),
         (Outcome::Ticked, "02"),
         (Outcome::SessionUnknown, "03"),
@@ -161,12 +108,7 @@ fn outcomes() {
         (Outcome::IdempotencyKeysExhausted, "06"),
         (Outcome::WrongEpoch { epoch: 2 }, "0702"),
         (Outcome::QuotaExceeded, "08"),
-        (
-            Outcome::Invalid {
-                message: "m".into(),
-            },
-            "09016d",
-        ),
+        (Outcome::Invalid { message: "m".into() }, "09016d"),
         (Outcome::Unsupported, "0a"),
         (Outcome::Led, "0b"),
         // 0.2.0
@@ -193,43 +135,15 @@ fn item(expiry: Option<Expiry>) -> Item {
 
 #[test]
 fn an_item_has_its_expiry_and_its_user_behind_a_version_of_0() {
-    let expiry = |value| Expiry {
-        lease: 4,
-        due_ms: 5,
-        unix_ms: 6,
-        on_expiry: Some(OnExpiry {
-            key: letter("t"),
-            value,
-        }),
-    };
+    let expiry =
+        |value| Expiry { lease: 4, due_ms: 5, unix_ms: 6, on_expiry: Some(OnExpiry { key: letter("t"), value }) };
     are(vec![
         (item(None), "016b 0176 01 03 02"),
-        (
-            item(Some(Expiry::default())),
-            "016b 0176 01 03 00 02 01 000000 00 00",
-        ),
-        (
-            item(Some(expiry(None))),
-            "016b 0176 01 03 00 02 01 040506 01 0174 00 00",
-        ),
-        (
-            item(Some(expiry(Some(letter("w"))))),
-            "016b 0176 01 03 00 02 01 040506 01 0174 01 0177 00",
-        ),
-        (
-            Item {
-                by: "a".into(),
-                ..item(None)
-            },
-            "016b 0176 01 03 00 02 00 0161",
-        ),
-        (
-            Item {
-                version: 0,
-                ..item(None)
-            },
-            "016b 0176 01 03 00 00 00 00",
-        ),
+        (item(Some(Expiry::default())), "016b 0176 01 03 00 02 01 000000 00 00"),
+        (item(Some(expiry(None))), "016b 0176 01 03 00 02 01 040506 01 0174 00 00"),
+        (item(Some(expiry(Some(letter("w"))))), "016b 0176 01 03 00 02 01 040506 01 0174 01 0177 00"),
+        (Item { by: "a".into(), ..item(None) }, "016b 0176 01 03 00 02 00 0161"),
+        (Item { version: 0, ..item(None) }, "016b 0176 01 03 00 00 00 00"),
     ]);
 }
 
@@ -241,104 +155,32 @@ fn operations_of_level_3() {
         (CompareOp::LessOrAbsent, "06"),
         (CompareOp::GreaterOrAbsent, "07"),
     ]);
-    are(vec![
-        (Order::Key, "00"),
-        (Order::KeyDescending, "01"),
-        (Order::Newest, "02"),
-        (Order::Oldest, "03"),
-    ]);
+    are(vec![(Order::Key, "00"), (Order::KeyDescending, "01"), (Order::Newest, "02"), (Order::Oldest, "03")]);
     let (start, end, order) = (|| letter("a"), || letter("b"), Order::Newest);
-    let put = |life, on_expiry| Op::PutExpiring {
-        key: letter("k"),
-        value: letter("v"),
-        life,
-        on_expiry,
-    };
-    let then = Box::new(OnExpiry {
-        key: letter("t"),
-        value: None,
-    });
-    let take = |to| {
-        Op::Take(Box::new(Take {
-            start: start(),
-            end: end(),
-            order,
-            to,
-        }))
-    };
-    let to = Move {
-        prefix: letter("p"),
-        life: Some(Life::Ttl(5)),
-        puts_back: true,
-    };
+    let put = |life, on_expiry| Op::PutExpiring { key: letter("k"), value: letter("v"), life, on_expiry };
+    let then = Box::new(OnExpiry { key: letter("t"), value: None });
+    let take = |to| Op::Take(Box::new(Take { start: start(), end: end(), order, to }));
+    let to = Move { prefix: letter("p"), life: Some(Life::Ttl(5)), puts_back: true };
     let records = vec![
         Record::Item(item(None)),
-        Record::Lease {
-            id: 4,
-            ttl_ms: 5,
-            left_ms: 6,
-            by: String::new(),
-        },
-        Record::IdempotencyKey {
-            key: "i".into(),
-            fingerprint: 7,
-            outcome: letter("o"),
-        },
-        Record::Retention {
-            prefix: letter("p"),
-            history_ms: 8,
-        },
+        Record::Lease { id: 4, ttl_ms: 5, left_ms: 6, by: String::new() },
+        Record::IdempotencyKey { key: "i".into(), fingerprint: 7, outcome: letter("o") },
+        Record::Retention { prefix: letter("p"), history_ms: 8 },
     ];
-    let step = RestoreStep {
-        backup: 300,
-        above_unix_ms: 2,
-        first: 3,
-        records,
-        is_last: true,
-    };
+    let step = RestoreStep { backup: 300, above_unix_ms: 2, first: 3, records, is_last: true };
     are(vec![
         (put(Life::Ttl(300), None), "04 016b 0176 00 ac02 00"),
-        (
-            put(Life::Lease(5), Some(then)),
-            "04 016b 0176 01 05 01 0174 00",
-        ),
-        (
-            Op::Sorted {
-                start: start(),
-                end: end(),
-                limit: 5,
-                order,
-            },
-            "05 0161 0162 05 02",
-        ),
-        (
-            Op::Count {
-                start: start(),
-                end: end(),
-            },
-            "06 0161 0162",
-        ),
-        (
-            Op::DeleteRange {
-                start: start(),
-                end: end(),
-                in_parts: true,
-            },
-            "07 0161 0162 01",
-        ),
+        (put(Life::Lease(5), Some(then)), "04 016b 0176 01 05 01 0174 00"),
+        (Op::Sorted { start: start(), end: end(), limit: 5, order }, "05 0161 0162 05 02"),
+        (Op::Count { start: start(), end: end() }, "06 0161 0162"),
+        (Op::DeleteRange { start: start(), end: end(), in_parts: true }, "07 0161 0162 01"),
         (take(None), "08 0161 0162 02 00"),
         (take(Some(to)), "08 0161 0162 02 01 0170 01 00 05 01"),
         (Op::Grant { ttl_ms: 300 }, "09 ac02"),
         (Op::Renew { leases: vec![4, 5] }, "0a 02 04 05"),
         (Op::Revoke { lease: 5 }, "0b 05"),
         (Op::EndDue, "0c"),
-        (
-            Op::Retain {
-                prefix: letter("p"),
-                history_ms: 5,
-            },
-            "0d 0170 05",
-        ),
+        (Op::Retain { prefix: letter("p"), history_ms: 5 }, "0d 0170 05"),
         (
             Op::Restore(Box::new(step)),
             "0e ac02 02 03 04  00 016b 0176 01 03 02  01 04 05 06 00  02 0169 07 016f  03 0170 08  01",
@@ -352,35 +194,12 @@ fn results_of_level_3() {
     let next = || Some(letter("n"));
     are(vec![
         (OpResult::Count { count: 300 }, "04 ac02"),
-        (
-            OpResult::DeleteRange {
-                deleted: 2,
-                next: next(),
-            },
-            "05 02 01 016e",
-        ),
-        (
-            OpResult::Take {
-                item: Some(item(None)),
-                moved_to: next(),
-            },
-            "06 01 016b 0176 01 03 02 01 016e",
-        ),
+        (OpResult::DeleteRange { deleted: 2, next: next() }, "05 02 01 016e"),
+        (OpResult::Take { item: Some(item(None)), moved_to: next() }, "06 01 016b 0176 01 03 02 01 016e"),
         (OpResult::Done, "07"),
-        (
-            OpResult::Renew {
-                ttls_ms: vec![5, 0],
-            },
-            "08 02 05 00",
-        ),
+        (OpResult::Renew { ttls_ms: vec![5, 0] }, "08 02 05 00"),
         (OpResult::End { more: true }, "09 01"),
-        (
-            OpResult::Restore {
-                records: 5,
-                is_whole: true,
-            },
-            "0a 05 01",
-        ),
+        (OpResult::Restore { records: 5, is_whole: true }, "0a 05 01"),
     ]);
 }
 
@@ -396,22 +215,13 @@ fn reads_of_level_3() {
         order: Order::Oldest,
         after: Some((Revision(7), letter("k"))),
     };
-    are(vec![(
-        Query::Sorted(Box::new(sorted)),
-        "03 0161 0162 04 05 0106 01 03 01 07 016b",
-    )]);
-    are(vec![
-        (ReadError::Restoring, "07"),
-        (ReadError::TooLargeToSort { keys: 4, bytes: 5 }, "08 04 05"),
-    ]);
+    are(vec![(Query::Sorted(Box::new(sorted)), "03 0161 0162 04 05 0106 01 03 01 07 016b")]);
+    are(vec![(ReadError::Restoring, "07"), (ReadError::TooLargeToSort { keys: 4, bytes: 5 }, "08 04 05")]);
 }
 
 #[test]
 fn a_stamp() {
-    let stamp = Stamp {
-        revision: Revision(0x0102),
-        elapsed_ms: 0x0304,
-    };
+    let stamp = Stamp { revision: Revision(0x0102), elapsed_ms: 0x0304 };
     let stamped = stamp.on(&[9]);
     assert_eq!(stamped[..], hex("0201000000000000 04030000 09")[..]);
 }

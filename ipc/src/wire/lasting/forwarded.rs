@@ -138,9 +138,7 @@ pub enum ReadError {
     #[error("a restore is under way")]
     Restoring,
     /// The range is too large to be sorted by revisions.
-    #[error(
-        "the range has more than {keys} keys or {bytes} bytes, which is too much to be sorted by revisions"
-    )]
+    #[error("the range has more than {keys} keys or {bytes} bytes, which is too much to be sorted by revisions")]
     TooLargeToSort {
         /// Most keys.
         keys: u64,

@@ -35,10 +35,7 @@ pub struct Item {
 impl Item {
     /// Bytes of its key, its value, its expiry and its user.
     pub fn bytes(&self) -> usize {
-        self.key.len()
-            + self.value.len()
-            + self.by.len()
-            + self.expiry.as_deref().map_or(0, Expiry::bytes)
+        self.key.len() + self.value.len() + self.by.len() + self.expiry.as_deref().map_or(0, Expiry::bytes)
     }
 }
 

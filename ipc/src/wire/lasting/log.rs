@@ -23,9 +23,7 @@ impl EntryBody {
     pub fn payload_bytes(&self) -> usize {
         match self {
             EntryBody::Blank => 0,
-            EntryBody::Normal(bytes) | EntryBody::Membership(bytes) | EntryBody::Block(bytes) => {
-                bytes.len()
-            }
+            EntryBody::Normal(bytes) | EntryBody::Membership(bytes) | EntryBody::Block(bytes) => bytes.len(),
         }
     }
 }
@@ -53,11 +51,7 @@ pub struct KeyRange {
 impl KeyRange {
     /// The whole key space in its first epoch.
     pub fn whole() -> Self {
-        KeyRange {
-            start: Bytes::new(),
-            end: Bytes::new(),
-            epoch: 1,
-        }
+        KeyRange { start: Bytes::new(), end: Bytes::new(), epoch: 1 }
     }
     /// Whether `key` lies in the range.
     pub fn contains(&self, key: &[u8]) -> bool {

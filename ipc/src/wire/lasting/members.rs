@@ -70,11 +70,7 @@ impl fmt::Display for MembersAction {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             MembersAction::Jobs => write!(out, "list the jobs"),
-            MembersAction::Add {
-                addr,
-                replaces,
-                reads_only,
-            } => {
+            MembersAction::Add { addr, replaces, reads_only } => {
                 write!(out, "add the node at {addr}")?;
                 if !replaces.is_empty() {
                     write!(out, " in place of {replaces}")?;
@@ -86,12 +82,9 @@ impl fmt::Display for MembersAction {
             MembersAction::Cancel { name } => write!(out, "cancel the change of {name}"),
             MembersAction::Finalize => write!(out, "finish the upgrade"),
             MembersAction::InstallLicence { .. } => write!(out, "install a licence"),
-            MembersAction::Guard { prefix, keys } => write!(
-                out,
-                "guard '{}' by {} keys",
-                prefix.escape_ascii(),
-                keys.len()
-            ),
+            MembersAction::Guard { prefix, keys } => {
+                write!(out, "guard '{}' by {} keys", prefix.escape_ascii(), keys.len())
+            }
             MembersAction::SetPolicy { what, .. } => out.write_str(what),
         }
     }
@@ -174,15 +167,7 @@ pub enum RefusalKind {
 
 impl MembersError {
     /// A refusal.
-    pub fn new(
-        kind: RefusalKind,
-        message: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> MembersError {
-        MembersError {
-            kind,
-            message: message.into(),
-            remedy: remedy.into(),
-        }
+    pub fn new(kind: RefusalKind, message: impl Into<String>, remedy: impl Into<String>) -> MembersError {
+        MembersError { kind, message: message.into(), remedy: remedy.into() }
     }
 }

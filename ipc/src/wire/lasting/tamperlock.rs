@@ -59,14 +59,9 @@ pub enum Difference {
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Difference::Chain {
-                leaf,
-                index,
-                revision: Some(revision),
-            } => write!(
-                f,
-                "from the write of revision {revision} on (leaf {leaf}, log entry {index})"
-            ),
+            Difference::Chain { leaf, index, revision: Some(revision) } => {
+                write!(f, "from the write of revision {revision} on (leaf {leaf}, log entry {index})")
+            }
             Difference::Chain { leaf, index, .. } => {
                 write!(f, "from leaf {leaf} (log entry {index}) or a later one on")
             }

@@ -39,11 +39,7 @@ impl World {
             .unwrap_or_else(|error| panic!("LOG-3: a crash alone is no damage: {error}"));
         let log = Log::open(&mut copy, options(), &|| {})
             .unwrap_or_else(|error| panic!("LOG-11: beside old segments {deleted:?}: {error}"));
-        assert_eq!(
-            content_of(&log.index),
-            content_of(&whole.index),
-            "LOG-11: beside old segments {deleted:?}"
-        );
+        assert_eq!(content_of(&log.index), content_of(&whole.index), "LOG-11: beside old segments {deleted:?}");
         check_entries(&log, &copy);
         let again = recover(&copy, 7, CACHE, 0, &|| {}).unwrap();
         assert!(again.left_over.is_empty(), "LOG-11: they stay");

@@ -71,62 +71,32 @@ impl World {
         let remembered = acknowledged * self.random(2);
         let remembered = remembered.max(self.disk.remembered().unwrap());
         let expected = expected(&batches, &whole, segment, bit / 8, remembered);
-        self.note(format!(
-            "rot: bit {bit} of segment {segment}, the board has {remembered}: {expected:?}"
-        ));
+        self.note(format!("rot: bit {bit} of segment {segment}, the board has {remembered}: {expected:?}"));
         self.tally.rotten += 1;
         let before = rotten.segments().unwrap();
-        let options = LogOptions {
-            acknowledged: remembered,
-            ..options()
-        };
+        let options = LogOptions { acknowledged: remembered, ..options() };
         match (Log::open(&mut rotten, options, &|| {}), expected) {
-            (
-                Err(LogError::Damaged {
-                    segment: named,
-                    offset,
-                    what,
-                }),
-                Expected::Damage {
-                    segment,
-                    offset: at,
-                },
-            ) => {
+            (Err(LogError::Damaged { segment: named, offset, what }), Expected::Damage { segment, offset: at }) => {
                 assert!(
                     (named, offset) == (segment, at) || named < segment,
                     "LOG-3: the error for damage at {segment}, {at} names {named}, {offset}: {what}"
                 );
-                assert_eq!(
-                    rotten.segments().unwrap(),
-                    before,
-                    "LOG-3: something was written"
-                );
+                assert_eq!(rotten.segments().unwrap(), before, "LOG-3: something was written");
             }
             (Ok(log), Expected::Unchanged) => {
-                assert_eq!(
-                    content_of(&log.index),
-                    content_of(&whole.index),
-                    "DUR-2: rot"
-                );
+                assert_eq!(content_of(&log.index), content_of(&whole.index), "DUR-2: rot");
                 check_entries(&log, &rotten);
             }
             (Ok(log), Expected::Prefix { below }) => {
                 self.tally.excused += u64::from(below <= acknowledged);
                 let kept = self.inputs.partition_point(|(lsn, _)| *lsn < below);
-                assert_eq!(
-                    content_of(&log.index),
-                    replay(&self.inputs[..kept]),
-                    "DUR-2: rot"
-                );
+                assert_eq!(content_of(&log.index), replay(&self.inputs[..kept]), "DUR-2: rot");
                 check_entries(&log, &rotten);
             }
             // The batch had purged entries that are overwritten since: only by them its loss is noticed.
             (Err(LogError::Damaged { what, .. }), Expected::Prefix { below })
                 if below <= acknowledged && what.ends_with("is missing") => {}
-            (Ok(log), expected) => panic!(
-                "LOG-3: it opens up to batch {}: {expected:?}",
-                log.durable()
-            ),
+            (Ok(log), expected) => panic!("LOG-3: it opens up to batch {}: {expected:?}", log.durable()),
             (Err(error), expected) => panic!("LOG-3: {error}: {expected:?}"),
         }
     }
@@ -143,59 +113,37 @@ impl World {
         let at = batches.len() as u64 - 1;
         let back = if self.random(2) == 0 { at.min(8) } else { at };
         let batch = &batches[usize::try_from(at - self.random(back + 1)).unwrap()];
-        let bit = if self.random(2) == 0 {
-            self.random(HEADER_BYTES as u64 * 8)
-        } else {
-            self.random(batch.covered * 8)
-        };
+        let bit =
+            if self.random(2) == 0 { self.random(HEADER_BYTES as u64 * 8) } else { self.random(batch.covered * 8) };
         (batch.segment, batch.offset * 8 + bit)
     }
 }
 
-fn expected(
-    batches: &[DiskBatch],
-    whole: &Recovered,
-    segment: u64,
-    byte: u64,
-    remembered: u64,
-) -> Expected {
+fn expected(batches: &[DiskBatch], whole: &Recovered, segment: u64, byte: u64, remembered: u64) -> Expected {
     let hit = batches.iter().find(|batch| {
         // The header's last bytes have no meaning.
         let within = byte.wrapping_sub(batch.offset);
         batch.segment == segment && within < batch.covered && !(60..64).contains(&within)
     });
     let first = |segment: u64| {
-        batches
-            .iter()
-            .find(|batch| batch.segment == segment && batch.offset == 0)
-            .map(|batch| batch.lsn)
+        batches.iter().find(|batch| batch.segment == segment && batch.offset == 0).map(|batch| batch.lsn)
     };
     let mut segments = whole.segments.iter().copied();
-    let needed = segments
-        .clone()
-        .any(|other| other <= segment && whole.index.live_in(other) > 0);
+    let needed = segments.clone().any(|other| other <= segment && whole.index.live_in(other) > 0);
     let later = segments.find(|other| *other > segment);
     // What follows the end of a sealed segment, or of the log, is ignored.
     let end = later.and_then(first).unwrap_or(whole.next_lsn);
     let Some(hit) = hit.filter(|hit| hit.lsn < end) else {
         return Expected::Unchanged;
     };
-    let damage = Expected::Damage {
-        segment,
-        offset: hit.offset,
-    };
-    let alone = !batches
-        .iter()
-        .any(|batch| batch.segment == segment && batch.lsn != hit.lsn);
+    let damage = Expected::Damage { segment, offset: hit.offset };
+    let alone = !batches.iter().any(|batch| batch.segment == segment && batch.lsn != hit.lsn);
     if later.is_some() {
         // LOG-11: the next segment begins with all small state.
         return if needed { damage } else { Expected::Unchanged };
     }
-    let confirmed = batches
-        .iter()
-        .filter(|batch| batch.segment == segment && batch.lsn > hit.lsn)
-        .map(|batch| batch.durable)
-        .max();
+    let confirmed =
+        batches.iter().filter(|batch| batch.segment == segment && batch.lsn > hit.lsn).map(|batch| batch.durable).max();
     if confirmed.max(Some(remembered)) >= Some(hit.lsn) || (hit.offset == 0 && !alone) {
         damage
     } else {
@@ -224,17 +172,12 @@ fn damage_to_acknowledged_bytes_is_an_error_with_a_place() {
             0 => {
                 // Any bit of the header that has a meaning, or of the records.
                 let bit = world.random(51 * 8) + place.offset * 8;
-                world
-                    .disk
-                    .flip(place.segment, usize::try_from(bit).unwrap());
+                world.disk.flip(place.segment, usize::try_from(bit).unwrap());
             }
             1 => {
                 // A write that was confirmed and not made.
                 let zeros = vec![0; place.bytes];
-                world
-                    .disk
-                    .write(place.segment, place.offset, &zeros)
-                    .unwrap();
+                world.disk.write(place.segment, place.offset, &zeros).unwrap();
             }
             _ if place.segment != last => world.disk.delete(place.segment).unwrap(),
             _ => continue,
@@ -244,16 +187,10 @@ fn damage_to_acknowledged_bytes_is_an_error_with_a_place() {
             // LOG-3
             Err(LogError::Damaged { .. }) => {}
             Err(other) => panic!("{other}"),
-            Ok(log) => panic!(
-                "damage {kind} at {place:?} went unnoticed: {:?}",
-                log.index.last
-            ),
+            Ok(log) => panic!("damage {kind} at {place:?} went unnoticed: {:?}", log.index.last),
         }
     }
-    assert!(
-        seeds(120).count() < 100 || kinds.iter().all(|count| *count > 5),
-        "{kinds:?} were tried"
-    );
+    assert!(seeds(120).count() < 100 || kinds.iter().all(|count| *count > 5), "{kinds:?} were tried");
 }
 
 #[test]
@@ -265,11 +202,7 @@ fn rot_is_noticed_when_an_entry_is_read() {
     }
     world.settle();
     let state = &world.log.index.groups[&FIRST_DATA_GROUP];
-    let (index, slot) = state
-        .entries
-        .iter()
-        .find(|(_, slot)| slot.cached.is_none())
-        .unwrap();
+    let (index, slot) = state.entries.iter().find(|(_, slot)| slot.cached.is_none()).unwrap();
     let (index, place) = (*index, slot.location);
     let bit = usize::try_from(place.offset * 8).unwrap() + HEADER_BYTES * 8 + 3;
     world.disk.flip(place.segment, bit);
@@ -294,10 +227,7 @@ fn a_missing_end_is_noticed_by_what_the_board_remembers() {
         done(world.append());
     }
     world.finish_all();
-    let remembered = LogOptions {
-        acknowledged: world.log.durable(),
-        ..options()
-    };
+    let remembered = LogOptions { acknowledged: world.log.durable(), ..options() };
     let last = *world.log.segments.last().unwrap();
     let mut lost = world.disk.clone();
     // The last batch: no later one records that it was durable.

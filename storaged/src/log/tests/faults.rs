@@ -12,11 +12,10 @@ fn found(failpoint: Failpoint) -> Option<(u64, String)> {
         let ran = catch_unwind(AssertUnwindSafe(|| run(seed, &mut Tally::default())));
         plant(None);
         if let Err(payload) = ran {
-            let message = payload.downcast_ref::<String>().cloned().or_else(|| {
-                payload
-                    .downcast_ref::<&str>()
-                    .map(|message| (*message).to_owned())
-            });
+            let message = payload
+                .downcast_ref::<String>()
+                .cloned()
+                .or_else(|| payload.downcast_ref::<&str>().map(|message| (*message).to_owned()));
             return Some((seed, message.unwrap_or_default()));
         }
     }
@@ -29,10 +28,7 @@ fn must_find(failpoint: Failpoint, rules: &[&str]) {
     };
     let head: String = message.chars().take(100).collect();
     eprintln!("{failpoint:?} is found by seed {seed}: {head}");
-    assert!(
-        rules.iter().any(|rule| message.contains(rule)),
-        "{failpoint:?} is found, but not by {rules:?}: {message}"
-    );
+    assert!(rules.iter().any(|rule| message.contains(rule)), "{failpoint:?} is found, but not by {rules:?}: {message}");
 }
 
 #[test]

@@ -4,46 +4,27 @@ use super::batch::{Change, Checkpoint, Found, GroupMark, LogBatch, Record};
 use bytes::Bytes;
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
-use mareedb_ipc::wire::{
-    GroupId, LogPosition, OperationId, RandomId, ReplicaId, Vote, decode, encode,
-};
+use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, RandomId, ReplicaId, Vote, decode, encode};
 
 const GROUP: GroupId = GroupId(1);
 const REPLICA: ReplicaId = ReplicaId(5);
-const ID: OperationId = OperationId {
-    generation: RandomId(7),
-    position: 300,
-};
-const VOTE: Vote = Vote {
-    term: 2,
-    voted_for: Some(REPLICA),
-    committed: true,
-};
+const ID: OperationId = OperationId { generation: RandomId(7), position: 300 };
+const VOTE: Vote = Vote { term: 2, voted_for: Some(REPLICA), committed: true };
 
 fn at(index: u64) -> LogPosition {
     LogPosition { term: 2, index }
 }
 
 fn range() -> KeyRange {
-    KeyRange {
-        start: Bytes::from_static(b"a"),
-        end: Bytes::new(),
-        epoch: 1,
-    }
+    KeyRange { start: Bytes::from_static(b"a"), end: Bytes::new(), epoch: 1 }
 }
 
 fn entry(index: u64, body: EntryBody) -> LogEntry {
-    LogEntry {
-        position: at(index),
-        body,
-    }
+    LogEntry { position: at(index), body }
 }
 
 fn node_record() -> NodeRecord {
-    NodeRecord {
-        name: "id".to_owned(),
-        value: Bytes::from_static(b"v"),
-    }
+    NodeRecord { name: "id".to_owned(), value: Bytes::from_static(b"v") }
 }
 
 /// Each change with its encoding, without that of the operation's id before it.
@@ -56,35 +37,13 @@ fn changes() -> Vec<(Change, &'static str)> {
     ];
     let range = range();
     vec![
-        (
-            Change::Create {
-                group,
-                replica,
-                range,
-            },
-            "00 01 05 0161 00 01",
-        ),
+        (Change::Create { group, replica, range }, "00 01 05 0161 00 01"),
         (Change::Vote { group, vote: VOTE }, "01 01 02 0105 01"),
-        (
-            Change::Append { group, entries },
-            "02 01 03  02 09 00  02 0a 01 0178  02 0b 02 016d",
-        ),
-        (
-            Change::Truncate {
-                group,
-                last: Some(at(9)),
-            },
-            "03 01 01 02 09",
-        ),
+        (Change::Append { group, entries }, "02 01 03  02 09 00  02 0a 01 0178  02 0b 02 016d"),
+        (Change::Truncate { group, last: Some(at(9)) }, "03 01 01 02 09"),
         (Change::Truncate { group, last: None }, "03 01 00"),
         (Change::Purge { group, upto: at(9) }, "04 01 02 09"),
-        (
-            Change::Committed {
-                group,
-                committed: Some(at(9)),
-            },
-            "05 01 01 02 09",
-        ),
+        (Change::Committed { group, committed: Some(at(9)) }, "05 01 01 02 09"),
         (Change::Node(node_record()), "06 026964 0176"),
         // 0.2.0
         (Change::Drop { group, replica }, "07 01 05"),
@@ -105,20 +64,9 @@ fn records() -> Vec<(Record, String)> {
         last: Some(at(9)),
         committed: None,
     };
-    let checkpoint = Checkpoint {
-        groups: vec![mark],
-        records: vec![node_record()],
-        last: Some(ID),
-    };
-    let moved = Record::Moved {
-        group: GROUP,
-        entries: vec![entry(9, EntryBody::Blank)],
-    };
-    let installed = Record::Installed {
-        group: GROUP,
-        upto: at(9),
-        alone: true,
-    };
+    let checkpoint = Checkpoint { groups: vec![mark], records: vec![node_record()], last: Some(ID) };
+    let moved = Record::Moved { group: GROUP, entries: vec![entry(9, EntryBody::Blank)] };
+    let installed = Record::Installed { group: GROUP, upto: at(9), alone: true };
     let others = [
         (
             Record::Checkpoint(checkpoint),
@@ -153,15 +101,10 @@ fn a_batch_has_the_bytes_that_it_always_had() {
         key: 0x1122_3344_5566_7788,
         records: vec![Record::Mark],
     };
-    let mut bytes = hex(
-        "4d41524545554e54 0300000000000000 0201000000000000 0101000000000000 0600000000000000 \
-         02000000 00000000 bdc26e53 8877665544332211 00000000  01 03",
-    );
+    let mut bytes = hex("4d41524545554e54 0300000000000000 0201000000000000 0101000000000000 0600000000000000 \
+         02000000 00000000 bdc26e53 8877665544332211 00000000  01 03");
     bytes.resize(4096, 0);
     assert_eq!(batch.encode(), bytes);
     let found = LogBatch::decode(&bytes, batch.key);
-    assert!(
-        matches!(&found, Found::Batch(read, _) if *read == batch),
-        "{found:?}"
-    );
+    assert!(matches!(&found, Found::Batch(read, _) if *read == batch), "{found:?}");
 }

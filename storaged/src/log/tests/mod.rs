@@ -27,12 +27,7 @@ const CACHE: usize = 8 << 10;
 const GROUPS: [GroupId; 2] = [META_GROUP, FIRST_DATA_GROUP];
 
 fn options() -> LogOptions {
-    LogOptions {
-        segment_bytes: SEGMENT,
-        cache_bytes_max: CACHE,
-        writer: 1,
-        acknowledged: 0,
-    }
+    LogOptions { segment_bytes: SEGMENT, cache_bytes_max: CACHE, writer: 1, acknowledged: 0 }
 }
 
 fn open(disk: &mut SimDisk) -> Result<Log, LogError> {
@@ -43,10 +38,7 @@ fn open(disk: &mut SimDisk) -> Result<Log, LogError> {
 pub(crate) fn seeds(default: u64) -> RangeInclusive<u64> {
     let number = |name: &str| {
         let text = std::env::var(name).ok()?;
-        Some(
-            text.parse::<u64>()
-                .unwrap_or_else(|_| panic!("{name} is a number")),
-        )
+        Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} is a number")))
     };
     match number("CRASH_SEED") {
         Some(seed) => seed..=seed,

@@ -73,12 +73,7 @@ impl Input {
                 let at = |entry: Option<&mareedb_ipc::wire::lasting::log::LogEntry>| {
                     entry.map_or_else(String::new, |entry| entry.position.to_string())
                 };
-                format!(
-                    "[{}] append {}..={} to {group}",
-                    id.position,
-                    at(entries.first()),
-                    at(entries.last())
-                )
+                format!("[{}] append {}..={} to {group}", id.position, at(entries.first()), at(entries.last()))
             }
             Input::Operation(id, change) => format!("[{}] {change:?}", id.position),
             Input::Installed(group, upto) => format!("snapshot of {group} up to {upto}"),
@@ -139,23 +134,11 @@ pub(super) fn content_of(index: &Index) -> Content {
         purged: state.purged,
         last: state.last,
         committed: state.committed,
-        entries: state
-            .entries
-            .iter()
-            .map(|(index, slot)| (*index, slot.position))
-            .collect(),
+        entries: state.entries.iter().map(|(index, slot)| (*index, slot.position)).collect(),
     };
     Content {
-        groups: index
-            .groups
-            .iter()
-            .map(|(group, state)| (*group, plain(state)))
-            .collect(),
+        groups: index.groups.iter().map(|(group, state)| (*group, plain(state))).collect(),
         dropped: index.dropped.clone(),
-        records: index
-            .records
-            .iter()
-            .map(|(name, record)| (name.clone(), record.value.clone()))
-            .collect(),
+        records: index.records.iter().map(|(name, record)| (name.clone(), record.value.clone())).collect(),
     }
 }

@@ -10,43 +10,25 @@ use mareedb_ipc::wire::{RandomId, ReplicaId};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 fn operation(change: Change) -> Record {
-    let id = OperationId {
-        generation: RandomId(1),
-        position: 64,
-    };
+    let id = OperationId { generation: RandomId(1), position: 64 };
     Record::Operation { id, change }
 }
 
 /// A replica, and a log of so many entries of so many bytes.
 fn entries(count: u64, bytes: usize) -> [Record; 2] {
     let group = FIRST_DATA_GROUP;
-    let create = Change::Create {
-        group,
-        replica: ReplicaId(1),
-        range: KeyRange::whole(),
-    };
-    let entry = |index| LogEntry {
-        position: LogPosition { term: 1, index },
-        body: EntryBody::Normal(vec![0; bytes].into()),
-    };
+    let create = Change::Create { group, replica: ReplicaId(1), range: KeyRange::whole() };
+    let entry =
+        |index| LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(vec![0; bytes].into()) };
     let entries = (0..count).map(entry).collect();
-    [
-        operation(create),
-        operation(Change::Append { group, entries }),
-    ]
+    [operation(create), operation(Change::Append { group, entries })]
 }
 
 #[test]
 fn numbers_that_no_log_has_are_refused() {
-    let last = LogPosition {
-        term: 1,
-        index: u64::MAX,
-    };
+    let last = LogPosition { term: 1, index: u64::MAX };
     let group = FIRST_DATA_GROUP;
-    let id = OperationId {
-        generation: RandomId(1),
-        position: 64,
-    };
+    let id = OperationId { generation: RandomId(1), position: 64 };
     let mark = |purged, last| {
         let mark = batch::GroupMark {
             group,
@@ -57,42 +39,25 @@ fn numbers_that_no_log_has_are_refused() {
             last,
             committed: None,
         };
-        Record::Checkpoint(batch::Checkpoint {
-            groups: vec![mark],
-            ..batch::Checkpoint::default()
-        })
+        Record::Checkpoint(batch::Checkpoint { groups: vec![mark], ..batch::Checkpoint::default() })
     };
     let first = LogPosition { index: 0, ..last };
     let operation = |change| Record::Operation { id, change };
     let records = [
-        operation(Change::Truncate {
-            group,
-            last: Some(last),
-        }),
+        operation(Change::Truncate { group, last: Some(last) }),
         operation(Change::Purge { group, upto: last }),
-        Record::Installed {
-            group,
-            upto: last,
-            alone: true,
-        },
+        Record::Installed { group, upto: last, alone: true },
         mark(None, Some(last)),
         // The last entry lies below the purged ones.
         mark(Some(first), None),
     ];
-    let create = || {
-        operation(Change::Create {
-            group,
-            replica: ReplicaId(1),
-            range: KeyRange::whole(),
-        })
-    };
+    let create = || operation(Change::Create { group, replica: ReplicaId(1), range: KeyRange::whole() });
     for record in records {
         // As a record to be written, and on the disk.
         let mut disk = SimDisk::new(1);
         let mut log = open(&mut disk).unwrap();
         let write = log.take(vec![create()]).unwrap();
-        disk.write(write.location.segment, write.location.offset, &write.bytes)
-            .unwrap();
+        disk.write(write.location.segment, write.location.offset, &write.bytes).unwrap();
         log.written(write.lsn);
         assert!(log.take(vec![record.clone()]).is_err(), "{record:?}");
         let mut next = write.location;
@@ -109,45 +74,23 @@ fn numbers_that_no_log_has_are_refused() {
         let worn = batch(u64::MAX, vec![Record::Mark]).encode();
         let mut other = disk.clone();
         disk.write(next.segment, next.offset, &forged).unwrap();
-        assert!(
-            matches!(open(&mut disk), Err(LogError::Damaged { .. })),
-            "{record:?}"
-        );
+        assert!(matches!(open(&mut disk), Err(LogError::Damaged { .. })), "{record:?}");
         other.write(next.segment, 0, &worn).unwrap();
         assert!(matches!(open(&mut other), Err(LogError::Damaged { .. })));
     }
     let mut index = Index::new(0);
-    let location = Location {
-        segment: 1,
-        offset: 0,
-        bytes: batch::BLOCK,
-        lsn: 1,
-    };
+    let location = Location { segment: 1, offset: 0, bytes: batch::BLOCK, lsn: 1 };
     index.take(create(), location).unwrap();
     // The end never lies below the purge mark.
     let upto = LogPosition { index: 2, ..last };
-    index
-        .take(operation(Change::Purge { group, upto }), location)
-        .unwrap();
-    let alone = Record::Installed {
-        group,
-        upto: first,
-        alone: true,
-    };
+    index.take(operation(Change::Purge { group, upto }), location).unwrap();
+    let alone = Record::Installed { group, upto: first, alone: true };
     index.take(alone, location).unwrap();
     assert_eq!(index.groups[&group].last, Some(upto));
     // The one before the last takes no entry after it.
-    let upto = LogPosition {
-        index: u64::MAX - 1,
-        ..last
-    };
-    index
-        .take(operation(Change::Purge { group, upto }), location)
-        .unwrap();
-    let entries = vec![LogEntry {
-        position: last,
-        body: EntryBody::Blank,
-    }];
+    let upto = LogPosition { index: u64::MAX - 1, ..last };
+    index.take(operation(Change::Purge { group, upto }), location).unwrap();
+    let entries = vec![LogEntry { position: last, body: EntryBody::Blank }];
     let append = operation(Change::Append { group, entries });
     assert!(index.take(append, location).is_err());
 }
@@ -159,44 +102,16 @@ fn a_checkpoint_that_contradicts_the_log_is_refused() {
     let replica = ReplicaId(1);
     let operation = |change| {
         let generation = RandomId(1);
-        let id = OperationId {
-            generation,
-            position: 64,
-        };
+        let id = OperationId { generation, position: 64 };
         Record::Operation { id, change }
     };
-    let create = |range| {
-        operation(Change::Create {
-            group,
-            replica,
-            range,
-        })
-    };
-    let node = NodeRecord {
-        name: "node".into(),
-        value: Bytes::from_static(b"1"),
-    };
-    let mark = |range| batch::GroupMark {
-        group,
-        replica,
-        range,
-        vote: None,
-        purged: None,
-        last: None,
-        committed: None,
-    };
-    let checkpoint = |groups, records| {
-        Record::Checkpoint(batch::Checkpoint {
-            groups,
-            records,
-            last: None,
-        })
-    };
+    let create = |range| operation(Change::Create { group, replica, range });
+    let node = NodeRecord { name: "node".into(), value: Bytes::from_static(b"1") };
+    let mark =
+        |range| batch::GroupMark { group, replica, range, vote: None, purged: None, last: None, committed: None };
+    let checkpoint = |groups, records| Record::Checkpoint(batch::Checkpoint { groups, records, last: None });
     let whole = KeyRange::whole();
-    let part = KeyRange {
-        start: Bytes::from_static(b"m"),
-        ..whole.clone()
-    };
+    let part = KeyRange { start: Bytes::from_static(b"m"), ..whole.clone() };
     let records = || vec![node.clone()];
     let contradicts = [
         (true, checkpoint(Vec::new(), records())),
@@ -227,10 +142,7 @@ fn a_checkpoint_that_contradicts_the_log_is_refused() {
         disk.write(at.segment, next, &forged.encode()).unwrap();
         let opened = open(&mut disk);
         if refused {
-            assert!(
-                matches!(opened, Err(LogError::Damaged { .. })),
-                "{record:?}"
-            );
+            assert!(matches!(opened, Err(LogError::Damaged { .. })), "{record:?}");
         } else {
             opened.unwrap();
         }
@@ -241,12 +153,7 @@ fn a_checkpoint_that_contradicts_the_log_is_refused() {
 #[test]
 fn a_truncation_beyond_the_end_is_refused() {
     let group = FIRST_DATA_GROUP;
-    let location = Location {
-        segment: 1,
-        offset: 0,
-        bytes: batch::BLOCK,
-        lsn: 1,
-    };
+    let location = Location { segment: 1, offset: 0, bytes: batch::BLOCK, lsn: 1 };
     let mut log = Index::new(0);
     for record in entries(3, 1) {
         log.take(record, location).unwrap();

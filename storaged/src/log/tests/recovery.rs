@@ -86,10 +86,7 @@ impl World {
             }
             // The status board remembers it, unless the whole machine has crashed.
             let remembered = acknowledged * self.random(2);
-            let options = LogOptions {
-                acknowledged: remembered,
-                ..options()
-            };
+            let options = LogOptions { acknowledged: remembered, ..options() };
             match Log::open(&mut self.disk, options, &|| {}) {
                 Ok(log) => {
                     self.note(format!("open up to batch {}", log.durable()));
@@ -121,10 +118,7 @@ impl World {
         for kept in least..=self.inputs.len() {
             let tail = &self.inputs[kept..];
             let lost = tail.iter().any(|(lsn, _)| *lsn <= acknowledged);
-            let halved = kept > 0
-                && tail
-                    .first()
-                    .is_some_and(|(lsn, _)| *lsn == self.inputs[kept - 1].0);
+            let halved = kept > 0 && tail.first().is_some_and(|(lsn, _)| *lsn == self.inputs[kept - 1].0);
             if !lost && !halved && replay(&self.inputs[..kept]) == found {
                 return kept;
             }
@@ -135,10 +129,7 @@ impl World {
         panic!(
             "DUR-2: acknowledged up to batch {acknowledged}, found {last:?}, {least} of {} records; then {:?}\nis {found:?}\nmust {:?}",
             self.inputs.len(),
-            self.inputs[least..]
-                .iter()
-                .map(|(lsn, _)| lsn)
-                .collect::<Vec<_>>(),
+            self.inputs[least..].iter().map(|(lsn, _)| lsn).collect::<Vec<_>>(),
             replay(&self.inputs[..least]),
         );
     }

@@ -16,14 +16,8 @@ fn a_redelivered_operation_is_recognised() {
     world.log = open(&mut world.disk).unwrap();
     // LOG-6
     assert!(world.log.has(last));
-    assert!(!world.log.has(OperationId {
-        position: last.position + 64,
-        ..last
-    }));
-    assert!(!world.log.has(OperationId {
-        generation: RandomId(0),
-        ..last
-    }));
+    assert!(!world.log.has(OperationId { position: last.position + 64, ..last }));
+    assert!(!world.log.has(OperationId { generation: RandomId(0), ..last }));
 }
 
 #[test]
@@ -51,10 +45,7 @@ fn a_segment_size_that_changes_is_no_damage() {
     world.settle();
     world.crash();
     world.settle();
-    let larger = LogOptions {
-        segment_bytes: 2 * SEGMENT,
-        ..options()
-    };
+    let larger = LogOptions { segment_bytes: 2 * SEGMENT, ..options() };
     world.log = Log::open(&mut world.disk, larger, &|| {}).unwrap();
     world.in_flight.clear();
     world.files.clear();
@@ -75,25 +66,15 @@ fn a_dropped_replica_never_comes_back() {
     let group = GROUPS[0];
     let state = &world.log.index.groups[&group];
     let (first, range) = (state.replica, state.range.clone());
-    let create = |replica| Change::Create {
-        group,
-        replica,
-        range: range.clone(),
-    };
-    let drop = Change::Drop {
-        group,
-        replica: first,
-    };
+    let create = |replica| Change::Create { group, replica, range: range.clone() };
+    let drop = Change::Drop { group, replica: first };
     done(world.put(vec![drop, create(ReplicaId(99))]));
     for _ in 0..600 {
         done(world.step());
     }
     world.settle();
     world.log = open(&mut world.disk).unwrap();
-    let id = OperationId {
-        generation: RandomId(9),
-        position: 1,
-    };
+    let id = OperationId { generation: RandomId(9), position: 1 };
     let change = create(first);
     let again = world.log.take(vec![Record::Operation { id, change }]);
     let why = again.expect_err("it is refused");

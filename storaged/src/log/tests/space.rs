@@ -28,10 +28,7 @@ fn a_cold_group_neither_pins_the_log_nor_is_it_lost() {
             }
             let live = world.log.index.live_bytes() as u64;
             let used = world.log.segments.len() as u64 * SEGMENT;
-            assert!(
-                used <= 2 * live + 4 * SEGMENT,
-                "{used} bytes of segments hold {live} bytes"
-            );
+            assert!(used <= 2 * live + 4 * SEGMENT, "{used} bytes of segments hold {live} bytes");
             let files = world.log.segments.len() + world.log.spare.len() + 1;
             assert!(world.log.spare.len() <= SPARES_MAX);
             assert!(world.segments_on_disk() <= files + world.files.len());
@@ -64,10 +61,7 @@ fn a_segment_that_a_plan_points_to_is_not_used_again() {
     assert_eq!(world.log.spare.front(), Some(&oldest));
     // LOG-7
     world.log.next = NextSegment::Missing;
-    assert!(matches!(
-        world.log.prepare(),
-        Some(FileWork::Prepare { from: None, .. })
-    ));
+    assert!(matches!(world.log.prepare(), Some(FileWork::Prepare { from: None, .. })));
     assert_eq!(plan.fetch(&world.disk).unwrap().len(), 1);
     world.log.next = NextSegment::Missing;
     assert!(matches!(
@@ -98,10 +92,7 @@ fn the_segment_before_is_kept_until_a_batch_follows_the_checkpoint_of_the_open_o
     let mut rotten = world.disk.clone();
     rotten.delete(1).unwrap();
     rotten.flip(2, 100);
-    assert!(matches!(
-        open(&mut rotten),
-        Err(LogError::Damaged { segment: 2, .. })
-    ));
+    assert!(matches!(open(&mut rotten), Err(LogError::Damaged { segment: 2, .. })));
 }
 
 /// A start makes the next segment. It must not take the file of the segment before the open one: after a crash in the middle, one damaged
@@ -181,11 +172,7 @@ fn a_full_disk_without_spare_segments_takes_nothing_and_loses_nothing() {
         let small = world.log.open_bytes();
         assert!(small <= SEGMENT / 8, "{small}");
         assert_eq!(world.disk.taken(), taken + restart * small);
-        let vote = Vote {
-            term: restart,
-            voted_for: None,
-            committed: false,
-        };
+        let vote = Vote { term: restart, voted_for: None, committed: false };
         let group = FIRST_DATA_GROUP;
         done(world.put(vec![Change::Vote { group, vote }]));
         world.finish_all();
@@ -216,10 +203,7 @@ fn a_file_that_could_not_be_used_again_keeps_its_place() {
         }
     }
     world.settle();
-    let larger = LogOptions {
-        segment_bytes: 2 * SEGMENT,
-        ..options()
-    };
+    let larger = LogOptions { segment_bytes: 2 * SEGMENT, ..options() };
     world.log = Log::open(&mut world.disk, larger, &|| {}).unwrap();
     assert!(world.log.spare.len() > 1, "{:?}", world.log.spare);
     let oldest = world.log.spare[0];

@@ -99,22 +99,14 @@ impl World {
         let (replica, range) = (state.replica, state.range.clone());
         self.put(vec![
             Change::Drop { group, replica },
-            Change::Create {
-                group,
-                replica: ReplicaId(replica.0 + 100),
-                range,
-            },
+            Change::Create { group, replica: ReplicaId(replica.0 + 100), range },
         ])
     }
 
     fn vote(&mut self) -> Result<(), Held> {
         let group = self.group();
         self.term += 1;
-        let vote = Vote {
-            term: self.term,
-            voted_for: None,
-            committed: false,
-        };
+        let vote = Vote { term: self.term, voted_for: None, committed: false };
         self.put(vec![Change::Vote { group, vote }])
     }
 
@@ -126,13 +118,7 @@ impl World {
         };
         self.term += 1;
         let last = Some(last);
-        self.put(vec![
-            Change::Truncate { group, last },
-            Change::Committed {
-                group,
-                committed: last,
-            },
-        ])
+        self.put(vec![Change::Truncate { group, last }, Change::Committed { group, committed: last }])
     }
 
     fn install(&mut self) -> Result<(), Held> {
@@ -140,14 +126,8 @@ impl World {
         let last = self.log.index.groups[&group].last;
         let upto = match self.some_position(group) {
             Some(known) if self.random(2) == 0 => known,
-            Some(known) if self.random(2) == 0 => LogPosition {
-                term: self.term + 1,
-                ..known
-            },
-            _ => LogPosition {
-                term: self.term,
-                index: last.map_or(0, |last| last.index) + self.random(9),
-            },
+            Some(known) if self.random(2) == 0 => LogPosition { term: self.term + 1, ..known },
+            _ => LogPosition { term: self.term, index: last.map_or(0, |last| last.index) + self.random(9) },
         };
         self.term += 1;
         self.write(vec![Input::Installed(group, upto)])?;
@@ -165,9 +145,7 @@ impl World {
         // Fetched one step after they were planned, when the log has changed (LOG-7).
         for plan in std::mem::take(&mut self.cold) {
             let group = plan.group();
-            let entries = plan
-                .fetch(&self.disk)
-                .unwrap_or_else(|error| panic!("LOG-7: {group}: {error}"));
+            let entries = plan.fetch(&self.disk).unwrap_or_else(|error| panic!("LOG-7: {group}: {error}"));
             self.make_room(mareedb_ipc::wire::encode(&entries).len() + 64)?;
             if let Some(record) = self.log.moved(group, entries) {
                 self.tally.moves += 1;

@@ -83,11 +83,7 @@ impl World {
             tally: Tally::default(),
         };
         for group in GROUPS {
-            let create = Change::Create {
-                group,
-                replica: ReplicaId(1),
-                range: KeyRange::whole(),
-            };
+            let create = Change::Create { group, replica: ReplicaId(1), range: KeyRange::whole() };
             done(world.put(vec![create]));
         }
         world.finish_all();
@@ -107,10 +103,7 @@ impl World {
         let mut operations = Vec::new();
         for change in changes {
             self.position += 64;
-            let id = OperationId {
-                generation: self.generation,
-                position: self.position,
-            };
+            let id = OperationId { generation: self.generation, position: self.position };
             operations.push(Input::Operation(id, change));
         }
         self.write(operations)
@@ -133,8 +126,7 @@ impl World {
         let write = self.log.take(records).unwrap();
         let brief: Vec<String> = inputs.iter().map(Input::brief).collect();
         self.note(format!("batch {}: {}", write.lsn, brief.join(", ")));
-        self.inputs
-            .extend(inputs.into_iter().map(|input| (write.lsn, input)));
+        self.inputs.extend(inputs.into_iter().map(|input| (write.lsn, input)));
         self.start_write(write);
         Ok(())
     }
@@ -149,10 +141,7 @@ impl World {
             self.files.extend(self.log.prepare());
             if let Some(write) = self.log.begin_segment() {
                 self.tally.rolls += 1;
-                self.note(format!(
-                    "segment {} begins with batch {}",
-                    write.location.segment, write.lsn
-                ));
+                self.note(format!("segment {} begins with batch {}", write.location.segment, write.lsn));
                 self.start_write(write);
                 self.finish_all();
                 return Ok(());
@@ -191,20 +180,13 @@ impl World {
 
     /// LOG-2: each batch has blocks of its own, whatever was recovered or used again before.
     pub(super) fn start_write(&mut self, write: Write) {
-        let Location {
-            segment,
-            offset,
-            bytes,
-            lsn,
-        } = write.location;
+        let Location { segment, offset, bytes, lsn } = write.location;
         let end = self.ends.insert(segment, offset + bytes as u64);
         assert!(
             end.is_none_or(|end| end <= offset),
             "LOG-2: batch {lsn} of segment {segment} at {offset}, the one before ends at {end:?}"
         );
-        let flight = self
-            .disk
-            .start(write.location.segment, write.location.offset, &write.bytes);
+        let flight = self.disk.start(write.location.segment, write.location.offset, &write.bytes);
         self.in_flight.push((flight, write.lsn));
     }
 
@@ -228,19 +210,11 @@ impl World {
     pub(super) fn append(&mut self) -> Result<(), Held> {
         let group = self.group();
         let count = 1 + self.random(5);
-        let from = self.log.index.groups[&group]
-            .last
-            .map_or(0, |last| last.index + 1);
+        let from = self.log.index.groups[&group].last.map_or(0, |last| last.index + 1);
         let entries = (from..from + count)
             .map(|index| {
-                let position = LogPosition {
-                    term: self.term,
-                    index,
-                };
-                LogEntry {
-                    position,
-                    body: body(position),
-                }
+                let position = LogPosition { term: self.term, index };
+                LogEntry { position, body: body(position) }
             })
             .collect();
         self.put(vec![Change::Append { group, entries }])
@@ -249,8 +223,7 @@ impl World {
     /// The position of a random entry.
     pub(super) fn some_position(&mut self, group: GroupId) -> Option<LogPosition> {
         let state = &self.log.index.groups[&group];
-        let positions: Vec<LogPosition> =
-            state.entries.values().map(|slot| slot.position).collect();
+        let positions: Vec<LogPosition> = state.entries.values().map(|slot| slot.position).collect();
         let at = self.random(positions.len() as u64);
         positions.get(usize::try_from(at).unwrap()).copied()
     }
@@ -273,9 +246,7 @@ pub(super) fn check_entries(log: &Log, disk: &SimDisk) {
         while at < to {
             let plan = log.plan(*group, at, to, 20 << 10);
             assert!(!plan.is_empty(), "DUR-2: {group} has no entry {at}");
-            let entries = plan
-                .fetch(disk)
-                .unwrap_or_else(|error| panic!("LOG-8: {group}: {error}"));
+            let entries = plan.fetch(disk).unwrap_or_else(|error| panic!("LOG-8: {group}: {error}"));
             for entry in entries {
                 assert_eq!(entry.position.index, at, "DUR-2: {group}");
                 assert_eq!(entry.body, body(entry.position), "DUR-2: {group}");
@@ -289,22 +260,14 @@ impl Drop for World {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let from = self.journal.len().saturating_sub(400);
-            eprintln!(
-                "seed {}: the last {} of {} steps:",
-                self.seed,
-                self.journal.len() - from,
-                self.journal.len()
-            );
+            eprintln!("seed {}: the last {} of {} steps:", self.seed, self.journal.len() - from, self.journal.len());
             for step in &self.journal[from..] {
                 eprintln!("  {step}");
             }
             eprintln!(
                 "again: CRASH_SEED={} cargo test -p mareedb-storaged --lib log::tests::{}",
                 self.seed,
-                std::thread::current()
-                    .name()
-                    .and_then(|name| name.strip_prefix("log::tests::"))
-                    .unwrap_or("crash")
+                std::thread::current().name().and_then(|name| name.strip_prefix("log::tests::")).unwrap_or("crash")
             );
         }
     }

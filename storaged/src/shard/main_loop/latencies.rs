@@ -17,8 +17,7 @@ impl Latencies {
         if self.recent.len() == 1024 {
             self.recent.pop_front();
         }
-        self.recent
-            .push_back(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        self.recent.push_back(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
 
     pub(super) fn show(&self, board: &BoardWriter) {

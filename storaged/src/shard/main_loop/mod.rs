@@ -181,9 +181,7 @@ impl<W: BatchWriter> ShardLoop<W> {
     /// To be called before the first turn.
     pub(super) fn begin(&mut self) {
         self.complete_installs();
-        self.answers.send(&FromStorage::Up {
-            attachment: self.answers.attachment(),
-        });
+        self.answers.send(&FromStorage::Up { attachment: self.answers.attachment() });
     }
 
     /// Logs installed snapshots whose record a crash has prevented. That no end of the log is missing instead was checked before it was
@@ -192,17 +190,10 @@ impl<W: BatchWriter> ShardLoop<W> {
         let log = self.log.lock();
         for (group, ..) in self.store.replicas() {
             if let Some(meta) = self.store.persisted(group)
-                && meta
-                    .last_applied
-                    .is_some_and(|at| log.index.lacks(group, at))
+                && meta.last_applied.is_some_and(|at| log.index.lacks(group, at))
             {
                 let request = None;
-                self.internal
-                    .push_back(InternalRecord::Installed(Installed {
-                        request,
-                        group,
-                        meta,
-                    }));
+                self.internal.push_back(InternalRecord::Installed(Installed { request, group, meta }));
             }
         }
     }
@@ -239,11 +230,7 @@ impl<W: BatchWriter> ShardLoop<W> {
         // The doorbell rings when a write, a file or a replica is done.
         let blocked = self.pending.is_some() || self.creating.is_some() || self.dropping.is_some();
         let receives = !stopping && !blocked && self.may_write();
-        if idle && answered && (!receives || self.receiver.arm()?) {
-            Ok(Next::Wait)
-        } else {
-            Ok(Next::Turn)
-        }
+        if idle && answered && (!receives || self.receiver.arm()?) { Ok(Next::Wait) } else { Ok(Next::Turn) }
     }
 
     fn take_reports(&mut self) -> Result<(), Ended> {
@@ -262,8 +249,7 @@ impl<W: BatchWriter> ShardLoop<W> {
         self.internal.extend(installed);
         if let Some(moved) = reports.moved.take() {
             let moved = moved.into_iter();
-            self.internal
-                .extend(moved.map(|(group, entries)| InternalRecord::Moved(group, entries)));
+            self.internal.extend(moved.map(|(group, entries)| InternalRecord::Moved(group, entries)));
             self.moving = false;
         }
         if std::mem::take(&mut reports.replica_created)
@@ -280,10 +266,7 @@ impl<W: BatchWriter> ShardLoop<W> {
     fn finish_writes(&mut self) -> Result<(), Ended> {
         while let Some(Written { lsn, took, result }) = self.writer.next_written() {
             if let Err(why) = result {
-                return Err(Ended::Failed(
-                    exit_code_of(&why),
-                    format!("write of batch {lsn} of the log: {why}"),
-                ));
+                return Err(Ended::Failed(exit_code_of(&why), format!("write of batch {lsn} of the log: {why}")));
             }
             self.latencies.record(took);
             self.board.add(Gauge::Flushes, 1);
@@ -294,10 +277,7 @@ impl<W: BatchWriter> ShardLoop<W> {
 
     fn show_stall(&self) {
         let creating = self.creating.as_ref().map(|creating| creating.since);
-        let since = [self.pending_since, creating, self.dropping]
-            .into_iter()
-            .flatten()
-            .min();
+        let since = [self.pending_since, creating, self.dropping].into_iter().flatten().min();
         let waited = since.map_or(Duration::ZERO, |at| now().saturating_duration_since(at));
         let longest = self.writer.oldest_age().max(waited);
         let stalled = longest.as_millis() > u128::from(self.config.storage.stall_limit_ms);
@@ -306,11 +286,8 @@ impl<W: BatchWriter> ShardLoop<W> {
 
     /// Acknowledges durable messages: moves the ring's head past them (LOG-1).
     fn release(&mut self) -> Result<(), Ended> {
-        let durable = if failpoint(Failpoint::HeadBeforeDurable) {
-            self.log.lock().issued()
-        } else {
-            self.log.lock().durable()
-        };
+        let durable =
+            if failpoint(Failpoint::HeadBeforeDurable) { self.log.lock().issued() } else { self.log.lock().durable() };
         let mut on_board = false;
         while let Some(step) = self.queue.front()
             && step.lsn <= durable
@@ -332,10 +309,7 @@ impl<W: BatchWriter> ShardLoop<W> {
                 }
                 AfterDurable::Request { request, body } => self.dispatch(request, body)?,
                 AfterDurable::Installed(installed) => {
-                    enqueue(
-                        &self.threads.maintenance,
-                        MaintenanceJob::Installed(installed),
-                    )?;
+                    enqueue(&self.threads.maintenance, MaintenanceJob::Installed(installed))?;
                 }
                 AfterDurable::Dropped(group, replica) => {
                     enqueue(&self.threads.apply, ApplyJob::Drop(group, replica))?;
@@ -392,9 +366,7 @@ impl<W: BatchWriter> ShardLoop<W> {
         let need = pending.bytes + records + BATCH_EXTRA_BYTES;
         let mut log = self.log.lock();
         if log.fits(need) {
-            let write = log
-                .take(std::mem::take(&mut pending.records))
-                .map_err(Ended::broken)?;
+            let write = log.take(std::mem::take(&mut pending.records)).map_err(Ended::broken)?;
             return Ok(Placement::Fits(write));
         }
         if !log.fits_empty(need) {
@@ -404,16 +376,13 @@ impl<W: BatchWriter> ShardLoop<W> {
             ));
         }
         // A segment begins once everything before is durable (LOG-4).
-        let begun = (log.in_flight() == 0)
-            .then(|| log.begin_segment())
-            .flatten();
+        let begun = (log.in_flight() == 0).then(|| log.begin_segment()).flatten();
         Ok(begun.map_or(Placement::Wait, Placement::NewSegment))
     }
 
     fn queue_steps(&mut self, steps: Vec<(Option<u64>, AfterDurable)>) {
         let lsn = self.log.lock().issued();
-        self.queue
-            .extend(steps.into_iter().map(|(end, what)| Step { end, lsn, what }));
+        self.queue.extend(steps.into_iter().map(|(end, what)| Step { end, lsn, what }));
     }
 
     async fn write(&mut self, write: Write) -> Result<(), Ended> {
@@ -459,10 +428,7 @@ pub(super) struct IdleTimer {
 
 impl IdleTimer {
     pub(super) fn new() -> IdleTimer {
-        IdleTimer {
-            since: now(),
-            last_lsn: 0,
-        }
+        IdleTimer { since: now(), last_lsn: 0 }
     }
 
     /// To be called after each turn.

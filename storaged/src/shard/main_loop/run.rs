@@ -29,9 +29,8 @@ pub(in crate::shard) struct Executor(pub(in crate::shard) Receiver<()>);
 
 impl Runtime for Executor {
     async fn wait(&mut self) {
-        let wake = glommio::timer::timeout(TURN_INTERVAL, async {
-            Ok::<_, glommio::GlommioError<()>>(self.0.next().await)
-        });
+        let wake =
+            glommio::timer::timeout(TURN_INTERVAL, async { Ok::<_, glommio::GlommioError<()>>(self.0.next().await) });
         if wake.await.is_ok() {
             while self.0.try_recv().is_ok() {}
         }
@@ -107,11 +106,7 @@ impl<W: BatchWriter> ShardLoop<W> {
     /// Stops gracefully: logs commit positions or a closing mark, and flushes the state machines.
     async fn close(&mut self, runtime: &mut impl Runtime) -> Result<(), Ended> {
         // Not before the entries that they name.
-        let commits = if self.pending.is_none() {
-            self.take_commit_records()
-        } else {
-            Vec::new()
-        };
+        let commits = if self.pending.is_none() { self.take_commit_records() } else { Vec::new() };
         let closing = {
             let mut log = self.log.lock();
             if !commits.is_empty() && log.fits(RECORD_EXTRA_BYTES * commits.len()) {

@@ -1,8 +1,6 @@
 //! Collects the records of the next batch, and the steps that follow once they are durable.
 
-use super::{
-    AfterDurable, BatchWriter, Creating, Ended, InternalRecord, Pending, ShardLoop, enqueue,
-};
+use super::{AfterDurable, BatchWriter, Creating, Ended, InternalRecord, Pending, ShardLoop, enqueue};
 use crate::log::BATCH_BYTES_MAX;
 use crate::log::batch::{Change, Record};
 use crate::log::index::entry_bytes;
@@ -60,10 +58,7 @@ impl<W: BatchWriter> ShardLoop<W> {
     pub(super) fn take_commit_records(&mut self) -> Vec<Record> {
         std::mem::take(&mut self.unlogged_commits)
             .into_iter()
-            .map(|(group, (id, committed))| Record::Operation {
-                id,
-                change: Change::Committed { group, committed },
-            })
+            .map(|(group, (id, committed))| Record::Operation { id, change: Change::Committed { group, committed } })
             .collect()
     }
 
@@ -74,9 +69,7 @@ impl<W: BatchWriter> ShardLoop<W> {
                 let upto = installed.meta.last_applied;
                 let record = upto.and_then(|upto| log.installed(installed.group, upto));
                 pending.records.extend(record);
-                pending
-                    .steps
-                    .push((None, AfterDurable::Installed(installed)));
+                pending.steps.push((None, AfterDurable::Installed(installed)));
             }
             InternalRecord::Moved(group, entries) => {
                 pending.bytes += entries.iter().map(entry_bytes).sum::<usize>();
@@ -86,22 +79,11 @@ impl<W: BatchWriter> ShardLoop<W> {
     }
 
     /// Adds a message to the next batch: as a record if it is an operation, and the step that follows.
-    fn accept(
-        &mut self,
-        message: ToStorage,
-        end: u64,
-        bytes: usize,
-        pending: &mut Pending,
-    ) -> Result<(), Ended> {
-        let id = OperationId {
-            generation: self.receiver.generation(),
-            position: end,
-        };
+    fn accept(&mut self, message: ToStorage, end: u64, bytes: usize, pending: &mut Pending) -> Result<(), Ended> {
+        let id = OperationId { generation: self.receiver.generation(), position: end };
         let change = match message {
             ToStorage::Hello { attachment, number } => {
-                pending
-                    .steps
-                    .push((Some(end), AfterDurable::Hello { attachment, number }));
+                pending.steps.push((Some(end), AfterDurable::Hello { attachment, number }));
                 return Ok(());
             }
             ToStorage::Request { request, body } => {
@@ -114,37 +96,16 @@ impl<W: BatchWriter> ShardLoop<W> {
                 pending.steps.push((Some(end), AfterDurable::Operation));
                 return Ok(());
             }
-            ToStorage::CreateReplica {
-                group,
-                replica,
-                range,
-            } if group.is_journal() || self.store.has(group, replica) => Change::Create {
-                group,
-                replica,
-                range,
-            },
+            ToStorage::CreateReplica { group, replica, range }
+                if group.is_journal() || self.store.has(group, replica) =>
+            {
+                Change::Create { group, replica, range }
+            }
             // Logged once a thread has created it, which takes too long for the main loop on a slow disk.
-            ToStorage::CreateReplica {
-                group,
-                replica,
-                ref range,
-            } => {
+            ToStorage::CreateReplica { group, replica, ref range } => {
                 let range = range.clone();
-                enqueue(
-                    &self.threads.create,
-                    CreateReplica {
-                        group,
-                        replica,
-                        range,
-                    },
-                )?;
-                self.creating = Some(Creating {
-                    message,
-                    end,
-                    bytes,
-                    since: now(),
-                    done: false,
-                });
+                enqueue(&self.threads.create, CreateReplica { group, replica, range })?;
+                self.creating = Some(Creating { message, end, bytes, since: now(), done: false });
                 return Ok(());
             }
             ToStorage::DropReplica { group, replica } => {

@@ -8,13 +8,9 @@ use crate::io::{Disk, StdDisk};
 use crate::state::StoreError;
 use bytes::Bytes;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::lasting::command::{
-    Cause, Command, Op, Rules, SessionRef, Stamp, Txn, encode_command,
-};
+use mareedb_ipc::wire::lasting::command::{Cause, Command, Op, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, SnapshotMeta};
-use mareedb_ipc::wire::storage::{
-    FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage,
-};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use tempfile::TempDir;
 
@@ -51,11 +47,7 @@ impl Consensus {
 /// A temporary directory, in memory if the system has one there.
 fn scratch() -> TempDir {
     let memory = Path::new("/dev/shm");
-    if memory.is_dir() {
-        TempDir::new_in(memory).unwrap()
-    } else {
-        TempDir::new().unwrap()
-    }
+    if memory.is_dir() { TempDir::new_in(memory).unwrap() } else { TempDir::new().unwrap() }
 }
 
 fn config(dir: &Path) -> Config {
@@ -69,11 +61,7 @@ fn config(dir: &Path) -> Config {
 
 /// Blank entries; the second one is a leader's `Lead`.
 fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<LogEntry> {
-    let lead = Command::Lead {
-        node: NodeId(1),
-        cause: Cause::NoLeader,
-        rules: Rules::default(),
-    };
+    let lead = Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() };
     let entry = |index| LogEntry {
         position: at(index),
         body: if index == 1 {
@@ -116,36 +104,17 @@ impl Scene {
 
     /// Drops the shard as after a crash, and starts another one.
     fn restart(self) -> Scene {
-        let Scene {
-            dir,
-            node,
-            shard,
-            disk,
-            consensus,
-        } = self;
+        let Scene { dir, node, shard, disk, consensus } = self;
         drop(shard);
         let shard = open(&node, dir.path());
-        Scene {
-            dir,
-            node,
-            shard,
-            disk,
-            consensus,
-        }
+        Scene { dir, node, shard, disk, consensus }
     }
 
     /// A shard with a replica whose log has these entries.
     fn with_log(entries: Vec<LogEntry>) -> Scene {
         let mut scene = Scene::new();
-        scene.send(&ToStorage::CreateReplica {
-            group: GROUP,
-            replica: ReplicaId(1),
-            range: KeyRange::whole(),
-        });
-        scene.send(&ToStorage::Append {
-            group: GROUP,
-            entries,
-        });
+        scene.send(&ToStorage::CreateReplica { group: GROUP, replica: ReplicaId(1), range: KeyRange::whole() });
+        scene.send(&ToStorage::Append { group: GROUP, entries });
         scene.run(&Thread::ALL);
         scene
     }
@@ -190,31 +159,22 @@ impl Scene {
     fn restart_consensus(&mut self) -> u64 {
         self.consensus = Consensus::attach(&self.node);
         let attachment = self.consensus.sender.attachment();
-        self.send(&ToStorage::Hello {
-            attachment,
-            number: 1,
-        });
+        self.send(&ToStorage::Hello { attachment, number: 1 });
         attachment
     }
 
     fn answer(&self, wanted: u64) -> Option<&StorageAnswer> {
-        self.consensus
-            .received
-            .iter()
-            .find_map(|message| match message {
-                FromStorage::Answer { request, body } if *request == wanted => Some(body),
-                _ => None,
-            })
+        self.consensus.received.iter().find_map(|message| match message {
+            FromStorage::Answer { request, body } if *request == wanted => Some(body),
+            _ => None,
+        })
     }
 
     fn recovered(&self) -> Option<&ReplicaState> {
-        self.consensus
-            .received
-            .iter()
-            .find_map(|message| match message {
-                FromStorage::Recovered { replicas, .. } => replicas.first(),
-                _ => None,
-            })
+        self.consensus.received.iter().find_map(|message| match message {
+            FromStorage::Recovered { replicas, .. } => replicas.first(),
+            _ => None,
+        })
     }
 }
 
@@ -222,9 +182,7 @@ impl Scene {
 fn receive(target: &Store, last: u64) -> (RandomId, SnapshotMeta) {
     let dir = scratch();
     let source = Store::open(store_options(&config(dir.path()))).unwrap();
-    source
-        .create_replica(GROUP, ReplicaId(2), KeyRange::whole())
-        .unwrap();
+    source.create_replica(GROUP, ReplicaId(2), KeyRange::whole()).unwrap();
     source.apply(GROUP, &entries(0..=last), u64::MAX).unwrap();
     let (snapshot, meta) = source.open_snapshot(GROUP).unwrap();
     let install = RandomId::draw();
@@ -247,14 +205,7 @@ fn all_but_apply() -> Vec<Thread> {
 fn a_new_consensusd_gets_no_state_while_a_snapshot_is_being_installed() {
     let mut scene = Scene::with_log(entries(0..=5));
     let (install, meta) = receive(scene.shard.store(), 50);
-    scene.ask(
-        1,
-        StorageRequest::FinishInstall {
-            group: GROUP,
-            install,
-            meta: meta.clone(),
-        },
-    );
+    scene.ask(1, StorageRequest::FinishInstall { group: GROUP, install, meta: meta.clone() });
     scene.run(&all_but_apply());
     let attachment = scene.restart_consensus();
     scene.run(&all_but_apply());
@@ -267,33 +218,23 @@ fn a_new_consensusd_gets_no_state_while_a_snapshot_is_being_installed() {
     let state = scene.recovered().unwrap();
     assert_eq!((state.last, state.purged), (Some(at(50)), Some(at(50))));
     assert_eq!(state.applied, meta);
-    assert!(scene.consensus.received.iter().any(
-        |message| matches!(message, FromStorage::Recovered { attachment: of, .. } if *of == attachment)
-    ));
-    // What it appends then follows.
-    scene.send(&ToStorage::Append {
-        group: GROUP,
-        entries: entries(51..=52),
-    });
-    scene.run(&Thread::ALL);
-    assert_eq!(
-        scene.shard.log().index.groups[&GROUP].last,
-        Some(at(52)),
-        "RAFT-2"
+    assert!(
+        scene
+            .consensus
+            .received
+            .iter()
+            .any(|message| matches!(message, FromStorage::Recovered { attachment: of, .. } if *of == attachment))
     );
+    // What it appends then follows.
+    scene.send(&ToStorage::Append { group: GROUP, entries: entries(51..=52) });
+    scene.run(&Thread::ALL);
+    assert_eq!(scene.shard.log().index.groups[&GROUP].last, Some(at(52)), "RAFT-2");
 }
 
 #[test]
 fn a_new_consensusd_gets_no_state_while_its_predecessors_entries_are_applied() {
     let mut scene = Scene::with_log(entries(0..=5));
-    scene.ask(
-        1,
-        StorageRequest::Apply {
-            group: GROUP,
-            results_from: u64::MAX,
-            upto: at(3),
-        },
-    );
+    scene.ask(1, StorageRequest::Apply { group: GROUP, results_from: u64::MAX, upto: at(3) });
     scene.run(&all_but_apply());
     scene.restart_consensus();
     scene.run(&all_but_apply());
@@ -305,17 +246,10 @@ fn a_new_consensusd_gets_no_state_while_its_predecessors_entries_are_applied() {
     scene.shard.store().flush(GROUP).unwrap();
     scene.ask(2, StorageRequest::CurrentSnapshot { group: GROUP });
     scene.run(&Thread::ALL);
-    let persisted = scene
-        .consensus
-        .received
-        .iter()
-        .find_map(|message| match message {
-            FromStorage::Answer {
-                request: 2,
-                body: StorageAnswer::MaybeSnapshot(meta),
-            } => meta.clone(),
-            _ => None,
-        });
+    let persisted = scene.consensus.received.iter().find_map(|message| match message {
+        FromStorage::Answer { request: 2, body: StorageAnswer::MaybeSnapshot(meta) } => meta.clone(),
+        _ => None,
+    });
     assert_eq!(persisted.unwrap().last_applied, applied);
 }
 
@@ -323,15 +257,8 @@ fn a_new_consensusd_gets_no_state_while_its_predecessors_entries_are_applied() {
 #[test]
 fn nothing_is_settled_while_an_installation_is_under_way() {
     let mut scene = Scene::with_log(entries(0..=2));
-    let meta = SnapshotMeta {
-        last_applied: Some(at(2)),
-        membership: None,
-    };
-    let installed = || Installed {
-        request: Some(1),
-        group: GROUP,
-        meta: meta.clone(),
-    };
+    let meta = SnapshotMeta { last_applied: Some(at(2)), membership: None };
+    let installed = || Installed { request: Some(1), group: GROUP, meta: meta.clone() };
     let durable = || AfterDurable::Installed(installed());
     let main_loop = &mut scene.shard.main_loop;
     assert!(main_loop.is_settled(u64::MAX));
@@ -341,9 +268,7 @@ fn nothing_is_settled_while_an_installation_is_under_way() {
     main_loop.reports.lock().installed.push(installed());
     assert!(!main_loop.is_settled(u64::MAX), "the thread has reported");
     main_loop.reports.lock().installed.clear();
-    main_loop
-        .internal
-        .push_back(InternalRecord::Installed(installed()));
+    main_loop.internal.push_back(InternalRecord::Installed(installed()));
     assert!(!main_loop.is_settled(u64::MAX), "it is to be logged");
     main_loop.internal.clear();
     let mut pending = Pending::default();
@@ -362,11 +287,7 @@ fn nothing_is_settled_while_an_installation_is_under_way() {
 fn an_installation_with_an_unknown_result_is_answered_by_the_next_shard() {
     let mut scene = Scene::with_log(entries(0..=5));
     let (install, meta) = receive(scene.shard.store(), 50);
-    let finish = || StorageRequest::FinishInstall {
-        group: GROUP,
-        install,
-        meta: meta.clone(),
-    };
+    let finish = || StorageRequest::FinishInstall { group: GROUP, install, meta: meta.clone() };
     scene.ask(1, finish());
     scene.run(&all_but_apply());
     // No fault of the disk, which would end the process by itself.
@@ -389,14 +310,7 @@ fn an_installation_with_an_unknown_result_is_answered_by_the_next_shard() {
 #[test]
 fn a_snapshot_is_built_when_the_disk_has_room_for_it() {
     let mut scene = Scene::with_log(entries(0..=5));
-    scene.ask(
-        1,
-        StorageRequest::Apply {
-            group: GROUP,
-            results_from: u64::MAX,
-            upto: at(5),
-        },
-    );
+    scene.ask(1, StorageRequest::Apply { group: GROUP, results_from: u64::MAX, upto: at(5) });
     scene.run(&Thread::ALL);
     let full = FreeBytes::set(0);
     scene.ask(2, StorageRequest::BuildSnapshot { group: GROUP });
@@ -420,34 +334,18 @@ fn a_purged_entry_has_no_outcome_any_more() {
     const LAST: u64 = 9;
     let normal = |index, command: &Command| {
         let stamp = Stamp::at(Revision::from_unix_ms(index + 1));
-        LogEntry {
-            position: at(index),
-            body: EntryBody::Normal(stamp.on(&encode_command(command))),
-        }
+        LogEntry { position: at(index), body: EntryBody::Normal(stamp.on(&encode_command(command))) }
     };
     let key = Bytes::from_static(b"k");
     let session = RandomId(1);
     let write = |sequence, op| Command::Write {
-        origin: SessionRef {
-            session,
-            sequence,
-            low_water: 1,
-        },
+        origin: SessionRef { session, sequence, low_water: 1 },
         epoch: 1,
         idempotency: None,
-        txn: Txn {
-            success: vec![op],
-            ..Txn::default()
-        },
+        txn: Txn { success: vec![op], ..Txn::default() },
     };
-    let open = Command::OpenSession {
-        session,
-        node: NodeId(1),
-    };
-    let put = Op::Put {
-        key: key.clone(),
-        value: vec![7_u8; 60 << 10].into(),
-    };
+    let open = Command::OpenSession { session, node: NodeId(1) };
+    let put = Op::Put { key: key.clone(), value: vec![7_u8; 60 << 10].into() };
     let mut log = vec![normal(0, &open), normal(1, &write(1, put))];
     // Together they are larger than any message in this ring.
     for index in 2..=LAST {
@@ -455,11 +353,7 @@ fn a_purged_entry_has_no_outcome_any_more() {
         log.push(normal(index, &write(index, Op::Get { key })));
     }
     let mut scene = Scene::with_log(log);
-    let apply = |results_from| StorageRequest::Apply {
-        group: GROUP,
-        results_from,
-        upto: at(LAST),
-    };
+    let apply = |results_from| StorageRequest::Apply { group: GROUP, results_from, upto: at(LAST) };
     let answered = |scene: &Scene, request| match scene.answer(request) {
         Some(StorageAnswer::Applied { outcomes, .. }) => {
             let indexes = outcomes.iter().map(|(index, _)| *index);
@@ -467,10 +361,7 @@ fn a_purged_entry_has_no_outcome_any_more() {
         }
         other => panic!("{other:?}"),
     };
-    let purge = |upto| ToStorage::Purge {
-        group: GROUP,
-        upto: at(upto),
-    };
+    let purge = |upto| ToStorage::Purge { group: GROUP, upto: at(upto) };
     scene.ask(1, apply(0));
     scene.ask(2, StorageRequest::BuildSnapshot { group: GROUP });
     scene.run(&Thread::ALL);
@@ -503,15 +394,8 @@ fn a_purged_entry_has_no_outcome_any_more() {
 #[test]
 fn a_replica_is_created_by_a_thread_and_later_messages_wait_for_it() {
     let mut scene = Scene::new();
-    scene.send(&ToStorage::CreateReplica {
-        group: GROUP,
-        replica: ReplicaId(1),
-        range: KeyRange::whole(),
-    });
-    scene.send(&ToStorage::Append {
-        group: GROUP,
-        entries: entries(0..=2),
-    });
+    scene.send(&ToStorage::CreateReplica { group: GROUP, replica: ReplicaId(1), range: KeyRange::whole() });
+    scene.send(&ToStorage::Append { group: GROUP, entries: entries(0..=2) });
     let mut threads = Thread::ALL.to_vec();
     threads.retain(|thread| *thread != Thread::Create);
     scene.run(&threads);
@@ -535,14 +419,7 @@ fn a_replica_is_created_by_a_thread_and_later_messages_wait_for_it() {
 #[test]
 fn damage_that_a_reader_meets_ends_the_shard() {
     let mut scene = Scene::with_log(entries(0..=5));
-    scene.ask(
-        1,
-        StorageRequest::Apply {
-            group: GROUP,
-            results_from: u64::MAX,
-            upto: at(5),
-        },
-    );
+    scene.ask(1, StorageRequest::Apply { group: GROUP, results_from: u64::MAX, upto: at(5) });
     scene.run(&Thread::ALL);
     scene.shard.store().flush(GROUP).unwrap();
     let tables = scene.dir.path().join("state/tree-0/tables");

@@ -53,13 +53,7 @@ impl Writer {
                 .name(format!("write-{number}"))
                 .spawn(move || write_all(&queue, &done, &bell))?;
         }
-        Ok(Writer {
-            disk,
-            file: None,
-            jobs,
-            done,
-            in_flight: InFlight::default(),
-        })
+        Ok(Writer { disk, file: None, jobs, done, in_flight: InFlight::default() })
     }
 }
 
@@ -94,25 +88,15 @@ impl BatchWriter for Writer {
 
     fn begin(&mut self, write: Write) {
         let (segment, file) = self.file.as_ref().expect("a segment is open");
-        assert_eq!(
-            *segment, write.location.segment,
-            "LOG-2: a batch for another segment"
-        );
+        assert_eq!(*segment, write.location.segment, "LOG-2: a batch for another segment");
         self.in_flight.begin(write.lsn);
         let job = Job {
             file: file.clone(),
             #[cfg(feature = "faults")]
-            faults: self
-                .disk
-                .path(*segment)
-                .parent()
-                .map(crate::io::faults::injected)
-                .unwrap_or_default(),
+            faults: self.disk.path(*segment).parent().map(crate::io::faults::injected).unwrap_or_default(),
             write,
         };
-        self.jobs
-            .send(job)
-            .expect("the threads live as long as the writer");
+        self.jobs.send(job).expect("the threads live as long as the writer");
     }
 }
 
@@ -142,11 +126,7 @@ fn write_all(jobs: &Receiver<Job>, done: &Mutex<VecDeque<Written>>, bell: &Bell)
                 async |bytes| buffer.borrow_mut().put(&job.file, bytes, offset),
             ))
         };
-        done.lock().push_back(Written {
-            lsn: job.write.lsn,
-            took: age(&began),
-            result,
-        });
+        done.lock().push_back(Written { lsn: job.write.lsn, took: age(&began), result });
         bell.ring();
     }
 }
@@ -186,10 +166,7 @@ mod tests {
     use mareedb_ipc::{Role, Waiter};
 
     fn opened(writer: &mut Writer, segment: u64) -> io::Result<()> {
-        writer
-            .open(segment)
-            .now_or_never()
-            .expect("it waits for nothing")
+        writer.open(segment).now_or_never().expect("it waits for nothing")
     }
 
     #[test]
@@ -205,24 +182,14 @@ mod tests {
         let error = opened(&mut writer, 2).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::ENOENT), "{error}");
         opened(&mut writer, 1).unwrap();
-        let batch =
-            |lsn: u64| vec![u8::try_from(lsn).unwrap(); 4096 * usize::try_from(lsn).unwrap()];
+        let batch = |lsn: u64| vec![u8::try_from(lsn).unwrap(); 4096 * usize::try_from(lsn).unwrap()];
         let mut offset = 0;
         for lsn in 1..=4 {
             let bytes = batch(lsn);
-            let location = Location {
-                lsn,
-                segment: 1,
-                offset,
-                bytes: bytes.len(),
-            };
+            let location = Location { lsn, segment: 1, offset, bytes: bytes.len() };
             offset += bytes.len() as u64;
             assert!(writer.has_room());
-            writer.begin(Write {
-                lsn,
-                location,
-                bytes,
-            });
+            writer.begin(Write { lsn, location, bytes });
         }
         assert!(!writer.has_room(), "no more than there are threads");
         let mut ended = Vec::new();
@@ -238,9 +205,6 @@ mod tests {
         ended.sort_unstable();
         assert_eq!(ended, [1, 2, 3, 4]);
         let written = StdDisk::unlocked(dir.path()).read_at(1, 0, 10 * 4096);
-        assert_eq!(
-            written.unwrap(),
-            (1..=4).flat_map(batch).collect::<Vec<_>>()
-        );
+        assert_eq!(written.unwrap(), (1..=4).flat_map(batch).collect::<Vec<_>>());
     }
 }

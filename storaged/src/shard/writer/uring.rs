@@ -65,12 +65,8 @@ impl BatchWriter for Writer {
         // For writing only: the executor reads a little of a device's first file to learn whether it can be polled, and on kernels before
         // 6.12 that works on disks that cannot. Their writes would then go to a ring that is polled without a pause. Files that cannot be
         // read go to the ring that waits for interrupts.
-        let file = OpenOptions::new()
-            .write(true)
-            .custom_flags(libc::O_DSYNC)
-            .dma_open(&path)
-            .await
-            .map_err(system_error)?;
+        let file =
+            OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).dma_open(&path).await.map_err(system_error)?;
         // LOG-5
         lock(&file)?;
         self.file = Some((segment, Rc::new(file)));
@@ -87,10 +83,7 @@ impl BatchWriter for Writer {
 
     fn begin(&mut self, write: Write) {
         let (segment, file) = self.file.as_ref().expect("a segment is open");
-        assert_eq!(
-            *segment, write.location.segment,
-            "LOG-2: a batch for another segment"
-        );
+        assert_eq!(*segment, write.location.segment, "LOG-2: a batch for another segment");
         let (file, done, mut wake) = (file.clone(), self.done.clone(), self.wake.clone());
         #[cfg(feature = "faults")]
         let faults = crate::io::faults::injected(&self.dir);
@@ -98,17 +91,11 @@ impl BatchWriter for Writer {
         glommio::spawn_local(async move {
             let began = now();
             #[cfg(feature = "faults")]
-            let result = with_faults(&write, faults, sleep, async |bytes| {
-                put(&file, bytes, write.location.offset).await
-            })
-            .await;
+            let result =
+                with_faults(&write, faults, sleep, async |bytes| put(&file, bytes, write.location.offset).await).await;
             #[cfg(not(feature = "faults"))]
             let result = put(&file, &write.bytes, write.location.offset).await;
-            done.borrow_mut().push_back(Written {
-                lsn: write.lsn,
-                took: age(&began),
-                result,
-            });
+            done.borrow_mut().push_back(Written { lsn: write.lsn, took: age(&began), result });
             // Fails if the main loop has ended, or is about to be woken already.
             let _ = wake.try_send(());
         })
@@ -175,9 +162,7 @@ mod tests {
             };
             // Opening a file also reads its properties, and wraps an error of that once more.
             let twice = GlommioError::EnhancedIoError {
-                source: io::Error::from(GlommioError::<()>::from(io::Error::from_raw_os_error(
-                    code,
-                ))),
+                source: io::Error::from(GlommioError::<()>::from(io::Error::from_raw_os_error(code))),
                 op: "Opening",
                 path: None,
                 fd: None,
@@ -197,11 +182,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut disk = StdDisk::open(dir.path()).unwrap();
         disk.create(1, 4096).unwrap();
-        let executor = LocalExecutorBuilder::new(Placement::Unbound)
-            .io_memory(1 << 20)
-            .ring_depth(128)
-            .make()
-            .unwrap();
+        let executor = LocalExecutorBuilder::new(Placement::Unbound).io_memory(1 << 20).ring_depth(128).make().unwrap();
         executor.run(async move {
             let opened = OpenOptions::new().read(true).dma_open(disk.path(1)).await;
             let file = opened.unwrap();

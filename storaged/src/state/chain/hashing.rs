@@ -15,17 +15,13 @@ pub(in crate::state) struct Writes {
 impl Writes {
     /// With room for so many writes, whose keys and values have so many bytes in all.
     pub(in crate::state) fn with_capacity(writes: usize, bytes: usize) -> Writes {
-        Writes {
-            texts: Vec::with_capacity(bytes),
-            ends: Vec::with_capacity(writes),
-        }
+        Writes { texts: Vec::with_capacity(bytes), ends: Vec::with_capacity(writes) }
     }
 
     pub(in crate::state) fn push(&mut self, write: Write<'_>) {
         self.texts.extend_from_slice(&write.header());
         self.texts.extend_from_slice(write.key);
-        self.texts
-            .extend_from_slice(write.value.unwrap_or_default());
+        self.texts.extend_from_slice(write.value.unwrap_or_default());
         self.ends.push(self.texts.len());
     }
 

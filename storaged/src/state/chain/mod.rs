@@ -53,19 +53,11 @@ pub(super) struct Added {
 impl Chain {
     /// A chain whose first leaf will be that of this entry.
     pub(super) fn begin(first_index: u64, since: Revision) -> Chain {
-        Chain {
-            first_index,
-            since,
-            tree: Frontier::default(),
-            seal: None,
-        }
+        Chain { first_index, since, tree: Frontier::default(), seal: None }
     }
 
     pub(super) fn head(&self) -> Head {
-        Head {
-            size: self.tree.size(),
-            root: self.tree.root(),
-        }
+        Head { size: self.tree.size(), root: self.tree.root() }
     }
 
     /// Whether it has one leaf for each entry from its first one up to `applied`.
@@ -77,10 +69,7 @@ impl Chain {
     /// Adds the leaves of a batch.
     pub(super) fn extend(&mut self, entries: &Unhashed) -> Added {
         let leaves = entries.leaves();
-        let mut added = Added {
-            leaves: Vec::with_capacity(leaves.len() * LEAF_BYTES),
-            hashes: Vec::new(),
-        };
+        let mut added = Added { leaves: Vec::with_capacity(leaves.len() * LEAF_BYTES), hashes: Vec::new() };
         for leaf in leaves {
             let number = self.tree.size();
             added.leaves.extend_from_slice(&leaf.encode());
@@ -124,11 +113,7 @@ impl Leaves {
         let mut tiles = pin.range(Bound::Included(keys::tile(0, 0)), after_prefix(b"t\0"));
         let oldest = tiles.next().transpose()?;
         let oldest = oldest.and_then(|(key, _)| keys::parse_tile(&key));
-        Ok(Leaves {
-            oldest_tile: oldest.map_or(open_tile, |(_, number)| number),
-            open_tile,
-            open: open.to_vec(),
-        })
+        Ok(Leaves { oldest_tile: oldest.map_or(open_tile, |(_, number)| number), open_tile, open: open.to_vec() })
     }
 
     /// The first leaf that is not pruned.

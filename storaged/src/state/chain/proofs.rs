@@ -47,10 +47,7 @@ impl From<ProofError> for Failure {
 
 impl ChainReader {
     /// The inner error is the asker's.
-    pub(in crate::state) fn answer(
-        &self,
-        query: ChainQuery,
-    ) -> Result<Result<ChainAnswer, ChainError>, StoreError> {
+    pub(in crate::state) fn answer(&self, query: ChainQuery) -> Result<Result<ChainAnswer, ChainError>, StoreError> {
         match self.try_answer(query) {
             Ok(answer) => Ok(Ok(answer)),
             Err(Failure::Question(error)) => Ok(Err(error)),
@@ -78,11 +75,7 @@ impl ChainReader {
             }
             ChainQuery::Consistency { from, to } => {
                 let ranges = consistency_ranges(from, to)?;
-                ChainAnswer::Consistency {
-                    to: self.head(to)?,
-                    from: self.head(from)?,
-                    path: self.roots(&ranges)?,
-                }
+                ChainAnswer::Consistency { to: self.head(to)?, from: self.head(from)?, path: self.roots(&ranges)? }
             }
             ChainQuery::Hashes { level, tile, width } => {
                 let hashes = self.hashes(level, self.tile_range(level, tile, width)?)?;
@@ -146,8 +139,7 @@ impl ChainReader {
             hashes.extend(Hash::try_from(&pair?.1[..]));
         }
         if hashes.len() as u64 != numbers.end - numbers.start {
-            let what =
-                format!("hashes {numbers:?} of level {level} of the chain are not all there");
+            let what = format!("hashes {numbers:?} of level {level} of the chain are not all there");
             return Err(StoreError::Damaged(what).into());
         }
         Ok(hashes)

@@ -35,9 +35,9 @@ impl TilesCheck {
         match (is_right, level) {
             (true, _) => Ok(()),
             (false, 0) => Err(format!("tile {number} of the chain is invalid")),
-            (false, _) => Err(format!(
-                "hash {number} of level {level} of the chain does not follow from what lies below it"
-            )),
+            (false, _) => {
+                Err(format!("hash {number} of level {level} of the chain does not follow from what lies below it"))
+            }
         }
     }
 

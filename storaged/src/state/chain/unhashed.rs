@@ -35,12 +35,7 @@ impl Unhashed {
     /// Ends the entry at hand. `outcome`: of a command, or the members.
     pub(in crate::state) fn end_entry(&mut self, kind: Kind, revision: Revision, outcome: &[u8]) {
         let first = self.entries.last().map_or(0, |(_, writes)| writes.end);
-        let leaf = Leaf {
-            kind,
-            revision: revision.0,
-            outcome: xxhash_rust::xxh3::xxh3_64(outcome),
-            writes: EMPTY,
-        };
+        let leaf = Leaf { kind, revision: revision.0, outcome: xxhash_rust::xxh3::xxh3_64(outcome), writes: EMPTY };
         self.entries.push((leaf, first..self.writes.count()));
     }
 

@@ -21,18 +21,9 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         (id.clone(), any::<u64>()).prop_map(|(id, used)| Step::Session { id, used }),
         id.clone().prop_map(|id| Step::RemoveSession { id }),
-        (id.clone(), number.clone(), 0..40usize).prop_map(|(id, number, bytes)| Step::Outcome {
-            id,
-            number,
-            bytes
-        }),
-        (id, number.clone(), prop::option::of(number)).prop_map(|(id, from, more)| {
-            Step::RemoveOutcomes {
-                id,
-                from,
-                to: more.map(|more| from + more),
-            }
-        }),
+        (id.clone(), number.clone(), 0..40usize).prop_map(|(id, number, bytes)| Step::Outcome { id, number, bytes }),
+        (id, number.clone(), prop::option::of(number))
+            .prop_map(|(id, from, more)| { Step::RemoveOutcomes { id, from, to: more.map(|more| from + more) } }),
         any::<bool>().prop_map(|kept| Step::EndBatch { kept }),
         Just(Step::WriteBack),
     ]
@@ -50,11 +41,7 @@ fn digest(model: &Model) -> u128 {
 fn change(changing: &mut Changing, model: &mut Model, step: &Step) -> u128 {
     match *step {
         Step::Session { id, used } => {
-            let session = Session {
-                node: NodeId(1),
-                low_water: 0,
-                used,
-            };
+            let session = Session { node: NodeId(1), low_water: 0, used };
             let id = RandomId(id.into());
             model.insert(keys::session(id), encode(&session).into());
             changing.set_session(id, Some(session))
@@ -73,9 +60,8 @@ fn change(changing: &mut Changing, model: &mut Model, step: &Step) -> u128 {
         Step::RemoveOutcomes { id, from, to } => {
             let id = RandomId(id.into());
             model.retain(|key, _| {
-                keys::parse_result(key).is_none_or(|(of, number)| {
-                    of != id || number < from || to.is_some_and(|to| number >= to)
-                })
+                keys::parse_result(key)
+                    .is_none_or(|(of, number)| of != id || number < from || to.is_some_and(|to| number >= to))
             });
             changing.remove_outcomes(id, from, to)
         }

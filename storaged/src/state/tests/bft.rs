@@ -8,17 +8,8 @@ use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
 /// A store whose log has a block.
 fn store_with_block(dir: &TempDir) -> Store {
     let store = store(dir.path());
-    let block = LogEntry {
-        position: LogPosition { term: 1, index: 1 },
-        body: EntryBody::Block(Bytes::new()),
-    };
-    store
-        .apply(
-            GROUP,
-            &[entry(0, 1, &Command::Raise { level: CHAIN_LEVEL }), block],
-            u64::MAX,
-        )
-        .unwrap();
+    let block = LogEntry { position: LogPosition { term: 1, index: 1 }, body: EntryBody::Block(Bytes::new()) };
+    store.apply(GROUP, &[entry(0, 1, &Command::Raise { level: CHAIN_LEVEL }), block], u64::MAX).unwrap();
     store
 }
 
@@ -35,36 +26,18 @@ fn run(store: &Store, command: &Command) -> Outcome {
 fn open(store: &Store, node: u64) -> RandomId {
     let (node, id) = (NodeId(node), RandomId(u128::from(next_index(store)) << 64));
     let session = id.owned_by(node);
-    assert_eq!(
-        run(store, &Command::OpenSession { session, node }),
-        Outcome::SessionOpen
-    );
+    assert_eq!(run(store, &Command::OpenSession { session, node }), Outcome::SessionOpen);
     session
 }
 
 /// Writes the key `k`. Each request claims the same fingerprint.
 fn write_in(store: &Store, session: RandomId, key: Option<&str>, value: &[u8]) -> Outcome {
     let sequence = next_index(store);
-    let idempotency = key.map(|key| IdempotencyKey {
-        key: key.into(),
-        fingerprint: 1,
-    });
-    let txn = Txn {
-        success: vec![put(b"k", value)],
-        ..Txn::default()
-    };
+    let idempotency = key.map(|key| IdempotencyKey { key: key.into(), fingerprint: 1 });
+    let txn = Txn { success: vec![put(b"k", value)], ..Txn::default() };
     run(
         store,
-        &Command::Write {
-            origin: SessionRef {
-                session,
-                sequence,
-                low_water: sequence,
-            },
-            epoch: 1,
-            idempotency,
-            txn,
-        },
+        &Command::Write { origin: SessionRef { session, sequence, low_water: sequence }, epoch: 1, idempotency, txn },
     )
 }
 
@@ -82,18 +55,11 @@ fn an_idempotency_key_that_another_node_has_taken_first_changes_nothing_for_its_
     let first = write_in(&store, one, Some("once"), b"true");
     assert_eq!(get(&store, b"k", None), Some(("true".into(), 2)));
     for session in [one, other, liar] {
-        assert_eq!(
-            write_in(&store, session, Some("once"), b"true"),
-            first,
-            "ONCE-1"
-        );
+        assert_eq!(write_in(&store, session, Some("once"), b"true"), first, "ONCE-1");
     }
     assert_eq!(get(&store, b"k", None), Some(("true".into(), 2)));
     write_in(&store, one, Some("own"), b"1");
-    assert_eq!(
-        write_in(&store, one, Some("own"), b"2"),
-        Outcome::IdempotencyKeyReused
-    );
+    assert_eq!(write_in(&store, one, Some("own"), b"2"), Outcome::IdempotencyKeyReused);
 }
 
 /// BFT-14
@@ -106,78 +72,48 @@ fn a_node_that_opens_many_sessions_ends_only_its_own() {
         open(&store, 1);
     }
     assert_eq!(write_in(&store, first, None, b"1"), Outcome::SessionUnknown);
-    assert!(matches!(
-        write_in(&store, honest, None, b"2"),
-        Outcome::Done(_)
-    ));
+    assert!(matches!(write_in(&store, honest, None, b"2"), Outcome::Done(_)));
 }
 
 pub(super) fn root(store: &Store, snapshot: RandomId) -> Head {
-    std::iter::repeat_with(|| store.hash_snapshot(snapshot).unwrap())
-        .flatten()
-        .next()
-        .unwrap()
-        .0
+    std::iter::repeat_with(|| store.hash_snapshot(snapshot).unwrap()).flatten().next().unwrap().0
 }
 
 /// BFT-6
 #[test]
 fn a_snapshot_is_installed_only_with_the_root_that_others_have_computed() {
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
-    let (honest, liar, late) = (
-        store_with_block(&dirs[0]),
-        store_with_block(&dirs[1]),
-        store(dirs[2].path()),
-    );
-    let [(true_one, meta), (forged, _)] =
-        [(&honest, b"true"), (&liar, b"fake")].map(|(store, value)| {
-            let session = open(store, 1);
-            write_in(store, session, None, b"old");
-            write_in(store, session, Some("once"), value);
-            store.open_sealed(GROUP).unwrap()
-        });
+    let (honest, liar, late) = (store_with_block(&dirs[0]), store_with_block(&dirs[1]), store(dirs[2].path()));
+    let [(true_one, meta), (forged, _)] = [(&honest, b"true"), (&liar, b"fake")].map(|(store, value)| {
+        let session = open(store, 1);
+        write_in(store, session, None, b"old");
+        write_in(store, session, Some("once"), value);
+        store.open_sealed(GROUP).unwrap()
+    });
     let install = |chunk: &SnapshotChunk, seal| {
         let install = RandomId::draw();
         late.begin_sealed(GROUP, install, seal).unwrap();
-        late.install_chunk(install, 0, chunk)
-            .map(|()| install)
-            .map_err(|error| error.to_string())
+        late.install_chunk(install, 0, chunk).map(|()| install).map_err(|error| error.to_string())
     };
     let seal = root(&honest, true_one);
     // It is sound in itself: its digest and its chain fit its pairs.
     let chunk = liar.read_snapshot(forged, &[], u32::MAX).unwrap();
     install(&chunk, root(&liar, forged)).unwrap();
-    assert!(
-        install(&chunk, seal)
-            .unwrap_err()
-            .contains("do not have the root")
-    );
+    assert!(install(&chunk, seal).unwrap_err().contains("do not have the root"));
 
     let whole = honest.read_snapshot(true_one, &[], u32::MAX).unwrap();
     let mut chunk = whole.clone();
-    let at = chunk
-        .entries
-        .partition_point(|(key, _)| &key[..] < keys::FLOOR);
-    chunk
-        .entries
-        .insert(at, (keys::FLOOR.into(), Bytes::from_static(&[0])));
-    assert!(
-        install(&chunk, seal)
-            .unwrap_err()
-            .contains("no seal covers")
-    );
+    let at = chunk.entries.partition_point(|(key, _)| &key[..] < keys::FLOOR);
+    chunk.entries.insert(at, (keys::FLOOR.into(), Bytes::from_static(&[0])));
+    assert!(install(&chunk, seal).unwrap_err().contains("no seal covers"));
     assert_eq!(late.applied(GROUP).unwrap().last_applied, None);
 
-    late.finish_install(GROUP, install(&whole, seal).unwrap(), &meta)
-        .unwrap();
+    late.finish_install(GROUP, install(&whole, seal).unwrap(), &meta).unwrap();
     assert_eq!(late.digest(GROUP), honest.digest(GROUP));
     assert_eq!(get(&late, b"k", None), Some(("true".into(), 2)));
     let past = Some(Revision::from_unix_ms(4));
     assert_eq!(read_all(&honest, past).unwrap().items[0].value, "old");
-    assert!(
-        read_all(&late, past).is_err(),
-        "LIN-2: it has no old versions"
-    );
+    assert!(read_all(&late, past).is_err(), "LIN-2: it has no old versions");
 }
 
 /// BFT-14
@@ -187,12 +123,8 @@ fn two_nodes_that_take_all_the_idempotency_keys_they_get_leave_some() {
     let store = store_with_block(&dir);
     let sessions = [1, 2, 3].map(|node| open(&store, node));
     let taken = |store: &Store, session: RandomId| {
-        let is_taken = |_: &u32| {
-            matches!(
-                write_in(store, session, Some(&next_index(store).to_string()), b""),
-                Outcome::Done(_)
-            )
-        };
+        let is_taken =
+            |_: &u32| matches!(write_in(store, session, Some(&next_index(store).to_string()), b""), Outcome::Done(_));
         (0..20).take_while(is_taken).count()
     };
     assert_eq!(taken(&store, sessions[0]), 10);
@@ -206,10 +138,7 @@ fn two_nodes_that_take_all_the_idempotency_keys_they_get_leave_some() {
 
 fn pass(store: &Store, ms: u64) {
     let index = next_index(store);
-    outcome(
-        store,
-        &later(index, index + 1, u32::try_from(ms).unwrap(), &Command::Tick),
-    );
+    outcome(store, &later(index, index + 1, u32::try_from(ms).unwrap(), &Command::Tick));
 }
 
 /// BFT-11, BFT-19
@@ -221,30 +150,10 @@ fn a_signed_write_is_never_refused_for_its_key_and_each_repeat_is_remembered_ane
     write_in(&store, session, Some("once"), b"squatted");
     for _ in 0..3 {
         let sequence = next_index(&store);
-        let signature = Box::new(ClientSignature {
-            public_key: [0; 32],
-            expires_unix_ms: 0,
-            signature: Bytes::new(),
-        });
-        let txn = Txn {
-            success: vec![put(b"k", b"signed")],
-            ..Txn::default()
-        };
-        let origin = SessionRef {
-            session,
-            sequence,
-            low_water: sequence,
-        };
-        run(
-            &store,
-            &Command::Signed {
-                origin,
-                epoch: 1,
-                idempotency_key: "once".into(),
-                txn,
-                signature,
-            },
-        );
+        let signature = Box::new(ClientSignature { public_key: [0; 32], expires_unix_ms: 0, signature: Bytes::new() });
+        let txn = Txn { success: vec![put(b"k", b"signed")], ..Txn::default() };
+        let origin = SessionRef { session, sequence, low_water: sequence };
+        run(&store, &Command::Signed { origin, epoch: 1, idempotency_key: "once".into(), txn, signature });
         assert_eq!(get(&store, b"k", None), Some(("signed".into(), 2)));
         pass(&store, TTL_MS - 1);
     }
@@ -261,8 +170,5 @@ fn the_expired_key_of_another_node_is_no_way_past_the_limit() {
     for number in 0..10 {
         write_in(&store, liar, Some(&number.to_string()), b"");
     }
-    assert_eq!(
-        write_in(&store, liar, Some("old"), b""),
-        Outcome::IdempotencyKeysExhausted
-    );
+    assert_eq!(write_in(&store, liar, Some("old"), b""), Outcome::IdempotencyKeysExhausted);
 }

@@ -12,10 +12,7 @@ use std::ops::Range;
 const FIRST: u64 = 2;
 
 fn puts(ops: Vec<Op>) -> Txn {
-    Txn {
-        success: ops,
-        ..Txn::default()
-    }
+    Txn { success: ops, ..Txn::default() }
 }
 
 fn written(index: u64, txn: Txn) -> LogEntry {
@@ -30,9 +27,7 @@ pub(super) fn log(indexes: Range<u64>) -> Vec<LogEntry> {
         _ => {
             let key = (index % 50).to_be_bytes();
             // Some are large.
-            let value = index
-                .to_be_bytes()
-                .repeat(if index.is_multiple_of(3) { 3 } else { 1 });
+            let value = index.to_be_bytes().repeat(if index.is_multiple_of(3) { 3 } else { 1 });
             written(index, puts(vec![put(&key, &value)]))
         }
     };
@@ -124,16 +119,8 @@ fn the_chain_is_the_same_however_a_replica_came_by_its_entries() {
         assert_eq!(other.digest(GROUP), at_once.digest(GROUP));
         assert_eq!(head_at(other, 300), head_at(&at_once, 300));
     }
-    let is_unconfirmed = |it: &Store| {
-        it.chain_status(GROUP, None)
-            .unwrap()
-            .standing
-            .is_unconfirmed
-    };
-    assert!(
-        is_unconfirmed(&copied) && !is_unconfirmed(&restarts),
-        "TL-3"
-    );
+    let is_unconfirmed = |it: &Store| it.chain_status(GROUP, None).unwrap().standing.is_unconfirmed;
+    assert!(is_unconfirmed(&copied) && !is_unconfirmed(&restarts), "TL-3");
 }
 
 #[test]
@@ -149,20 +136,11 @@ fn a_leaf_has_what_its_entry_wrote_and_nothing_else() {
         Op::Delete { key: key.clone() },
     ];
     let first = written(3, puts(ops));
-    let repeat = LogEntry {
-        position: LogPosition { term: 1, index: 4 },
-        ..first.clone()
-    };
+    let repeat = LogEntry { position: LogPosition { term: 1, index: 4 }, ..first.clone() };
     let twice = written(5, puts(vec![put(b"k", b"1"), put(b"k", b"2")]));
     store.apply(GROUP, &[first, repeat, twice], 0).unwrap();
-    let deleted = Write {
-        key: &key,
-        value: None,
-    };
-    let created = Write {
-        key: b"z",
-        value: Some(b"1"),
-    };
+    let deleted = Write { key: &key, value: None };
+    let created = Write { key: b"z", value: Some(b"1") };
     let at = Revision::from_unix_ms;
     let leaf = proved(&store, at(4)).unwrap();
     assert_eq!((leaf.kind, leaf.revision), (Kind::Write, at(4).0));
@@ -171,27 +149,18 @@ fn a_leaf_has_what_its_entry_wrote_and_nothing_else() {
         assert_eq!(proved(&store, nothing).unwrap().writes, EMPTY);
     }
     let since = at(3);
-    assert_eq!(
-        proved(&store, at(2)),
-        Err(ChainError::BeforeChain { since })
-    );
+    assert_eq!(proved(&store, at(2)), Err(ChainError::BeforeChain { since }));
     for other in [since, at(5)] {
         assert_eq!(proved(&store, other), Err(ChainError::NoSuchWrite));
     }
-    assert_eq!(
-        proved(&store, at(7)),
-        Err(ChainError::NotReached { size: 4 })
-    );
+    assert_eq!(proved(&store, at(7)), Err(ChainError::NotReached { size: 4 }));
 }
 
 #[test]
 fn whole_tiles_stay_provable_when_their_leaves_are_pruned() {
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
     let open = |dir: &TempDir| {
-        let options = StoreOptions {
-            proofs_bytes: 2 * 256 * LEAF_BYTES as u64,
-            ..options(dir.path())
-        };
+        let options = StoreOptions { proofs_bytes: 2 * 256 * LEAF_BYTES as u64, ..options(dir.path()) };
         let store = Store::open(options).unwrap();
         let range = KeyRange::whole();
         store.create_replica(GROUP, ReplicaId(1), range).unwrap();
@@ -215,17 +184,14 @@ fn whole_tiles_stay_provable_when_their_leaves_are_pruned() {
         assert_eq!(check_consistent(&store, within), Err(pruned.clone()));
         assert_eq!(proved(&store, Revision::from_unix_ms(600)), Err(pruned));
         proved(&store, Revision::from_unix_ms(66_050)).unwrap();
-        let tile = |level, tile, width| match store
-            .ask_chain(GROUP, ChainQuery::Hashes { level, tile, width })
-        {
+        let tile = |level, tile, width| match store.ask_chain(GROUP, ChainQuery::Hashes { level, tile, width }) {
             Ok(ChainAnswer::Tile(bytes)) => Some(bytes),
             _ => None,
         };
         let root = head_at(&store, 1 << 16).unwrap().root;
         assert_eq!(tile(2, 0, 1).unwrap(), root[..]);
         assert_eq!(tile(1, 1, 2).unwrap().len(), 64);
-        for (level, number, width) in [(1, 1, 3), (0, 0, 1), (9, 0, 1), (1, u64::MAX, 1), (1, 0, 0)]
-        {
+        for (level, number, width) in [(1, 1, 3), (0, 0, 1), (9, 0, 1), (1, u64::MAX, 1), (1, 0, 0)] {
             assert_eq!(tile(level, number, width), None);
         }
     }

@@ -41,12 +41,7 @@ impl Scene {
     fn new() -> Scene {
         let dir = TempDir::new().unwrap();
         let store = store(dir.path());
-        let mut scene = Scene {
-            dir,
-            store,
-            log: Vec::new(),
-            digests: Vec::new(),
-        };
+        let mut scene = Scene { dir, store, log: Vec::new(), digests: Vec::new() };
         scene.add(&open_session());
         scene
     }
@@ -54,30 +49,21 @@ impl Scene {
     fn add(&mut self, command: &Command) {
         let index = self.log.len() as u64;
         self.log.push(entry(index, 1 + index * 10, command));
-        self.store
-            .apply(GROUP, &self.log[self.log.len() - 1..], 0)
-            .unwrap();
+        self.store.apply(GROUP, &self.log[self.log.len() - 1..], 0).unwrap();
         self.digests.push(self.store.digest(GROUP).unwrap());
     }
 
     fn write(&mut self) {
         let number = self.log.len() as u64;
-        let idempotency = number.is_multiple_of(3).then(|| IdempotencyKey {
-            key: format!("key-{}", number % 5),
-            fingerprint: 1,
-        });
+        let idempotency =
+            number.is_multiple_of(3).then(|| IdempotencyKey { key: format!("key-{}", number % 5), fingerprint: 1 });
         let name = [b'k', u8::try_from(number % 7).unwrap()];
         let op = if number.is_multiple_of(4) {
-            Op::Delete {
-                key: Bytes::copy_from_slice(&name),
-            }
+            Op::Delete { key: Bytes::copy_from_slice(&name) }
         } else {
             put(&name, &number.to_be_bytes())
         };
-        let txn = Txn {
-            success: vec![op],
-            ..Txn::default()
-        };
+        let txn = Txn { success: vec![op], ..Txn::default() };
         self.add(&write(number, number.saturating_sub(2), idempotency, txn));
     }
 
@@ -86,22 +72,12 @@ impl Scene {
         let again = Store::open(options(image)).unwrap_or_else(|error| panic!("{what}: {error}"));
         assert_eq!(again.applied(GROUP).as_ref(), Some(applied), "{what}");
         assert_eq!(again.persisted(GROUP).as_ref(), Some(applied), "{what}");
-        let from = applied
-            .last_applied
-            .map_or(0, |at| usize::try_from(at.index).unwrap() + 1);
+        let from = applied.last_applied.map_or(0, |at| usize::try_from(at.index).unwrap() + 1);
         if from > 0 {
-            assert_eq!(
-                again.digest(GROUP).as_ref(),
-                Some(&self.digests[from - 1]),
-                "{what}"
-            );
+            assert_eq!(again.digest(GROUP).as_ref(), Some(&self.digests[from - 1]), "{what}");
         }
         again.apply(GROUP, &self.log[from..], u64::MAX).unwrap();
-        assert_eq!(
-            again.digest(GROUP).as_ref(),
-            self.digests.last(),
-            "DET-1: {what}"
-        );
+        assert_eq!(again.digest(GROUP).as_ref(), self.digests.last(), "DET-1: {what}");
         // And it can be flushed and merged.
         again.flush(GROUP).unwrap();
         again.maintain().unwrap();
@@ -118,26 +94,15 @@ fn after_a_crash_in_a_flush_or_a_merge_the_log_restores_the_state() {
             let persisted = scene.store.persisted(GROUP).unwrap();
             scene.check_image(image(scene.dir.path()).path(), &persisted, "between writes");
         }
-        let (before, persisted) = (
-            image(scene.dir.path()),
-            scene.store.persisted(GROUP).unwrap(),
-        );
+        let (before, persisted) = (image(scene.dir.path()), scene.store.persisted(GROUP).unwrap());
         let flushed = scene.store.flush(GROUP).unwrap();
         let what = format!("in the middle of flush {round}");
-        scene.check_image(
-            halfway(before.path(), scene.dir.path()).path(),
-            &persisted,
-            &what,
-        );
+        scene.check_image(halfway(before.path(), scene.dir.path()).path(), &persisted, &what);
         scene.check_image(image(scene.dir.path()).path(), &flushed, "after a flush");
         let before = image(scene.dir.path());
         scene.store.maintain().unwrap();
         let what = format!("in the middle of merge {round}");
-        scene.check_image(
-            halfway(before.path(), scene.dir.path()).path(),
-            &flushed,
-            &what,
-        );
+        scene.check_image(halfway(before.path(), scene.dir.path()).path(), &flushed, &what);
         scene.check_image(image(scene.dir.path()).path(), &flushed, "after a merge");
     }
 }
@@ -151,10 +116,7 @@ fn after_a_crash_in_an_installation_the_old_or_the_new_state_is_there() {
     }
     let behind = TempDir::new().unwrap();
     let target = store(behind.path());
-    target
-        .apply(GROUP, &scene.log[..5], u64::MAX)
-        .and_then(|_| target.flush(GROUP))
-        .unwrap();
+    target.apply(GROUP, &scene.log[..5], u64::MAX).and_then(|_| target.flush(GROUP)).unwrap();
     let old = target.applied(GROUP).unwrap();
     let (snapshot, meta) = scene.store.open_snapshot(GROUP).unwrap();
     // The state goes on while the snapshot is read.
@@ -176,16 +138,8 @@ fn after_a_crash_in_an_installation_the_old_or_the_new_state_is_there() {
     }
     let before = image(behind.path());
     target.finish_install(GROUP, install, &meta).unwrap();
-    scene.check_image(
-        halfway(before.path(), behind.path()).path(),
-        &old,
-        "all but the manifest",
-    );
-    std::fs::copy(
-        behind.path().join("manifest"),
-        before.path().join("manifest.new"),
-    )
-    .unwrap();
+    scene.check_image(halfway(before.path(), behind.path()).path(), &old, "all but the manifest");
+    std::fs::copy(behind.path().join("manifest"), before.path().join("manifest.new")).unwrap();
     scene.check_image(before.path(), &old, "a new manifest that was not renamed");
     scene.check_image(image(behind.path()).path(), &meta, "installed");
     // Replaced trees are removed.
@@ -213,24 +167,15 @@ fn a_snapshot_that_is_installed_again_undoes_nothing_and_returns_a_durable_posit
     let (old, old_meta) = scene.store.open_snapshot(GROUP).unwrap();
     let old_chunk = scene.store.read_snapshot(old, &[], u32::MAX).unwrap();
     scene.write();
-    target
-        .apply(GROUP, &scene.log[scene.log.len() - 1..], u64::MAX)
-        .unwrap();
+    target.apply(GROUP, &scene.log[scene.log.len() - 1..], u64::MAX).unwrap();
     let install = RandomId(5);
     target.begin_install(GROUP, install).unwrap();
     target.install_chunk(install, 0, &old_chunk).unwrap();
     let durable = target.finish_install(GROUP, install, &old_meta).unwrap();
-    assert_eq!(
-        target.digest(GROUP).as_ref(),
-        scene.digests.last(),
-        "nothing is undone"
-    );
+    assert_eq!(target.digest(GROUP).as_ref(), scene.digests.last(), "nothing is undone");
     drop(target);
     let again = Store::open(options(dir.path())).unwrap();
-    assert!(
-        again.applied(GROUP).unwrap().last_applied >= durable.last_applied,
-        "the log is purged up to there"
-    );
+    assert!(again.applied(GROUP).unwrap().last_applied >= durable.last_applied, "the log is purged up to there");
 }
 
 #[test]
@@ -287,10 +232,7 @@ fn damage_that_a_read_finds_is_kept_with_its_file() {
     let image = image(scene.dir.path());
     let table = std::fs::read_dir(image.path().join("tree-0/tables")).unwrap();
     let table = table.last().unwrap().unwrap().path();
-    let again = Store::open(StoreOptions {
-        cache_bytes: 0,
-        ..options(image.path())
-    });
+    let again = Store::open(StoreOptions { cache_bytes: 0, ..options(image.path()) });
     let again = again.unwrap();
     let (snapshot, _) = again.open_snapshot(GROUP).unwrap();
     let mut bytes = std::fs::read(&table).unwrap();
@@ -303,10 +245,7 @@ fn damage_that_a_read_finds_is_kept_with_its_file() {
         group: GROUP,
         epoch: 1,
         min_index: 0,
-        query: Query::Get {
-            key: Bytes::from_static(b"k\x01"),
-            revision: None,
-        },
+        query: Query::Get { key: Bytes::from_static(b"k\x01"), revision: None },
     };
     let Err(ReadError::Storage(text)) = again.read(&request) else {
         panic!("it is read");

@@ -5,32 +5,17 @@ use crate::state::elections::ELECTIONS_MAX;
 use mareedb_ipc::wire::lasting::command::Cause;
 
 fn lead(term: u64, index: u64) -> LogEntry {
-    let command = Command::Lead {
-        node: NodeId(term % 3),
-        cause: Cause::HandOver(NodeId(9)),
-        rules: Rules::default(),
-    };
+    let command = Command::Lead { node: NodeId(term % 3), cause: Cause::HandOver(NodeId(9)), rules: Rules::default() };
     LogEntry {
         position: LogPosition { term, index },
-        body: EntryBody::Normal(
-            Stamp::at(Revision::from_unix_ms(index)).on(&encode_command(&command)),
-        ),
+        body: EntryBody::Normal(Stamp::at(Revision::from_unix_ms(index)).on(&encode_command(&command))),
     }
 }
 
 fn terms(store: &Store) -> Vec<u64> {
-    let request = ReadRequest {
-        group: GROUP,
-        epoch: 0,
-        min_index: 0,
-        query: Query::Elections,
-    };
+    let request = ReadRequest { group: GROUP, epoch: 0, min_index: 0, query: Query::Elections };
     let answer = store.read(&request).unwrap();
-    answer
-        .elections
-        .iter()
-        .map(|(_, election)| election.term)
-        .collect()
+    answer.elections.iter().map(|(_, election)| election.term).collect()
 }
 
 #[test]
@@ -38,9 +23,7 @@ fn a_thousand_elections_are_kept_newest_first() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
     // Every leader logs `Lead` twice, as after a restart.
-    let log: Vec<LogEntry> = (0..2 * (ELECTIONS_MAX + 5))
-        .map(|index| lead(1 + index / 2, index))
-        .collect();
+    let log: Vec<LogEntry> = (0..2 * (ELECTIONS_MAX + 5)).map(|index| lead(1 + index / 2, index)).collect();
     for batch in log.chunks(37) {
         store.apply(GROUP, batch, u64::MAX).unwrap();
     }

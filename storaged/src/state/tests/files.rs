@@ -37,9 +37,7 @@ fn tables(dir: &Path) -> BTreeSet<PathBuf> {
 
 fn bytes_of_tables(dir: &Path) -> u64 {
     let files = std::fs::read_dir(dir.join("tables")).unwrap();
-    files
-        .map(|file| file.unwrap().metadata().unwrap().len())
-        .sum()
+    files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
 }
 
 #[test]
@@ -51,10 +49,7 @@ fn files_that_were_merged_are_gone_before_anything_else_is_written() {
     tree.compact().unwrap();
     let after = bytes_of_tables(dir.path());
     assert!(after < before / 2, "{after} bytes of {before} are left");
-    assert_eq!(
-        tree.pin().get(&[7]).unwrap().unwrap()[..],
-        [1, FLUSHES - 1, 7]
-    );
+    assert_eq!(tree.pin().get(&[7]).unwrap().unwrap()[..], [1, FLUSHES - 1, 7]);
     // With nothing to merge no list is made.
     let files = || std::fs::read_dir(dir.path()).unwrap().count();
     let (lists, visible) = (files(), tree.visible());
@@ -74,10 +69,7 @@ fn flushes_without_merges_leave_a_tree_that_can_be_opened() {
     }
     drop(tree);
     let again = self::tree(dir.path());
-    assert_eq!(
-        again.pin().get(b"k").unwrap().unwrap()[..],
-        299u16.to_be_bytes()
-    );
+    assert_eq!(again.pin().get(b"k").unwrap().unwrap()[..], 299u16.to_be_bytes());
 }
 
 #[test]
@@ -99,10 +91,7 @@ fn a_read_keeps_the_files_that_it_began_with() {
     // After a restart the tree has everything.
     drop(tree);
     let again = self::tree(dir.path());
-    assert_eq!(
-        again.pin().get(&[7]).unwrap().unwrap()[..],
-        [3, FLUSHES - 1, 7]
-    );
+    assert_eq!(again.pin().get(&[7]).unwrap().unwrap()[..], [3, FLUSHES - 1, 7]);
 }
 
 /// Otherwise it would leave parts of its tables, which take the room that is missing.
@@ -130,10 +119,7 @@ fn no_flush_or_merge_begins_that_the_disk_has_no_room_for() {
     tree.flush().unwrap();
     tree.compact().unwrap();
     drop(tree);
-    assert_eq!(
-        self::tree(dir.path()).pin().get(b"k").unwrap().unwrap(),
-        value
-    );
+    assert_eq!(self::tree(dir.path()).pin().get(b"k").unwrap().unwrap(), value);
 }
 
 /// Like those of a received snapshot, which may take most of the disk.

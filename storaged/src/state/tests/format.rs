@@ -27,12 +27,7 @@ fn each_value_has_the_bytes_that_it_always_had() {
         modified: Revision(301),
         version: 2,
         value: Some(Bytes::from_static(b"v")),
-        expiry: Some(Box::new(Expiry {
-            lease: 4,
-            due_ms: 5,
-            unix_ms: 6,
-            on_expiry: None,
-        })),
+        expiry: Some(Box::new(Expiry { lease: 4, due_ms: 5, unix_ms: 6, on_expiry: None })),
         by: String::new(),
     };
     let version_is = |version: &Version, bytes| {
@@ -47,27 +42,12 @@ fn each_value_has_the_bytes_that_it_always_had() {
     version_is(&version, "ac02 ad02 02 01 0176");
     version.value = None;
     version_is(&version, "ac02 ad02 02 00");
-    let lease = Lease {
-        ttl_ms: 300,
-        due_ms: 4,
-        unix_ms: 5,
-        look_ms: 6,
-        has_expired: Some(false),
-        by: String::new(),
-    };
+    let lease = Lease { ttl_ms: 300, due_ms: 4, unix_ms: 5, look_ms: 6, has_expired: Some(false), by: String::new() };
     is_written_as(&lease, "ac02 04 05 06 01 00 00");
     let outcome = Bytes::from_static(b"o");
-    let idempotent = IdempotencyRecord {
-        fingerprint: 300,
-        at: 4,
-        outcome,
-    };
+    let idempotent = IdempotencyRecord { fingerprint: 300, at: 4, outcome };
     is_written_as(&idempotent, "ac02 04 016f");
-    let session = Session {
-        node: NodeId(3),
-        low_water: 4,
-        used: 5,
-    };
+    let session = Session { node: NodeId(3), low_water: 4, used: 5 };
     is_written_as(&session, "03 04 05");
 }
 
@@ -77,10 +57,7 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
     let mut state = StateRecord {
         is_bft: false,
         keys_by_node: BTreeMap::new(),
-        meta: SnapshotMeta {
-            last_applied: Some(at(9)),
-            membership: Some((at(3), Bytes::from_static(b"m"))),
-        },
+        meta: SnapshotMeta { last_applied: Some(at(9)), membership: Some((at(3), Bytes::from_static(b"m"))) },
         clock: Revision(5),
         logged_ms: 6,
         data_bytes: 7,
@@ -103,16 +80,13 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
         chain: None,
         extension: Extension::default(),
     };
-    let bytes = hex(
-        "04 85038a8e  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01",
-    );
+    let bytes = hex("04 85038a8e  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01");
     assert_eq!(state.encode(), bytes);
     assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
     // 0.2.0
     state.level = 1;
-    let mut bytes = hex(
-        "05 00000000  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01  01",
-    );
+    let mut bytes =
+        hex("05 00000000  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01  01");
     let sum = crc32c::crc32c(&bytes[5..]);
     bytes[1..5].copy_from_slice(&sum.to_le_bytes());
     assert_eq!(state.encode(), bytes);
@@ -122,17 +96,10 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
     assert!(StateRecord::decode(&state.encode()).is_err(), "TL-1");
     let mut chain = Chain::begin(8, Revision(4));
     chain.tree.push_subtree(1, [0xaa; 32], |_, _| {});
-    chain.seal = Some(SealMark {
-        size: 2,
-        revision: Revision(5),
-        previous: 0,
-    });
+    chain.seal = Some(SealMark { size: 2, revision: Revision(5), previous: 0 });
     state.chain = Some(chain);
     bytes.pop();
-    bytes.extend(hex(&format!(
-        "02  08 04  02 01 {}  01 02 05 00",
-        "aa".repeat(32)
-    )));
+    bytes.extend(hex(&format!("02  08 04  02 01 {}  01 02 05 00", "aa".repeat(32))));
     let sum = crc32c::crc32c(&bytes[5..]);
     bytes[0] = 6;
     bytes[1..5].copy_from_slice(&sum.to_le_bytes());
@@ -156,11 +123,7 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
         due_ms: 5,
         leases: 6,
         retained: vec![retained],
-        restore: Some(Restore {
-            backup: 8,
-            records: 9,
-            is_whole: true,
-        }),
+        restore: Some(Restore { backup: 8, records: 9, is_whole: true }),
     };
     let mut bytes = hex(&format!(
         "08 00000000  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01  \
@@ -184,15 +147,9 @@ fn a_state_of_a_newer_version_is_no_damage() {
     assert!(matches!(decoded(&state), Err(StoreError::Newer(_))));
     let mut bytes = state.encode();
     bytes[0] = 9;
-    assert!(matches!(
-        StateRecord::decode(&bytes),
-        Err(StoreError::Newer(_))
-    ));
+    assert!(matches!(StateRecord::decode(&bytes), Err(StoreError::Newer(_))));
     bytes[0] = 3;
-    assert!(matches!(
-        StateRecord::decode(&bytes),
-        Err(StoreError::Damaged(_))
-    ));
+    assert!(matches!(StateRecord::decode(&bytes), Err(StoreError::Damaged(_))));
 }
 
 /// Each kind of pair: versions of a key, a session with an outcome, an idempotency key, an election.
@@ -200,26 +157,13 @@ fn a_state_of_a_newer_version_is_no_damage() {
 fn a_snapshot_has_the_bytes_that_it_always_had() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
-    let lead = Command::Lead {
-        node: NodeId(3),
-        cause: Cause::NoLeader,
-        rules: options(dir.path()).first_rules,
-    };
-    let txn = |value: &[u8]| Txn {
-        success: vec![put(b"k", value)],
-        ..Txn::default()
-    };
-    let idempotency = IdempotencyKey {
-        key: "i".to_owned(),
-        fingerprint: 5,
-    };
+    let lead = Command::Lead { node: NodeId(3), cause: Cause::NoLeader, rules: options(dir.path()).first_rules };
+    let txn = |value: &[u8]| Txn { success: vec![put(b"k", value)], ..Txn::default() };
+    let idempotency = IdempotencyKey { key: "i".to_owned(), fingerprint: 5 };
     outcome(&store, &entry(0, 1, &open_session()));
     outcome(&store, &entry(1, 2, &lead));
     outcome(&store, &entry(2, 3, &write(1, 1, None, txn(b"1"))));
-    outcome(
-        &store,
-        &entry(3, 4, &write(2, 2, Some(idempotency), txn(b"2"))),
-    );
+    outcome(&store, &entry(3, 4, &write(2, 2, Some(idempotency), txn(b"2"))));
     let (id, _) = store.open_snapshot(GROUP).unwrap();
     let chunk = store.read_snapshot(id, &[], u32::MAX).unwrap();
     let [mut pairs, mut expected] = [Vec::new(), Vec::new()];
@@ -233,11 +177,7 @@ fn a_snapshot_has_the_bytes_that_it_always_had() {
         ("h", "6b 0001 fffffffffff3ffff", "808030 808030 01 01 0131"),
         ("i", "69", "05 00 07 00 01 808040 01 00"),
         ("o", "00000000000000000000000000000007", "01 02 00"),
-        (
-            "r",
-            "00000000000000000000000000000007 0000000000000002",
-            "00 01 808040 01 00",
-        ),
+        ("r", "00000000000000000000000000000007 0000000000000002", "00 01 808040 01 00"),
         (
             "s-state",
             "",
@@ -258,24 +198,11 @@ fn a_snapshot_above_level_0_has_the_bytes_that_it_always_had() {
     let store = store(dir.path());
     outcome(&store, &entry(0, 1, &open_session()));
     outcome(&store, &entry(1, 2, &Command::Raise { level: 1 }));
-    let ops = [
-        put(b"k", &[7; 20]),
-        put(b"k", b"1"),
-        put(b"k", b"2"),
-        Op::Delete {
-            key: Bytes::from_static(b"k"),
-        },
-    ];
+    let ops = [put(b"k", &[7; 20]), put(b"k", b"1"), put(b"k", b"2"), Op::Delete { key: Bytes::from_static(b"k") }];
     for (op, index) in ops.into_iter().zip(2..) {
         let success = vec![op];
-        let txn = Txn {
-            success,
-            ..Txn::default()
-        };
-        outcome(
-            &store,
-            &entry(index, index + 1, &write(index, 1, None, txn)),
-        );
+        let txn = Txn { success, ..Txn::default() };
+        outcome(&store, &entry(index, index + 1, &write(index, 1, None, txn)));
     }
     let (id, _) = store.open_snapshot(GROUP).unwrap();
     let chunk = store.read_snapshot(id, &[], u32::MAX).unwrap();
@@ -285,16 +212,8 @@ fn a_snapshot_above_level_0_has_the_bytes_that_it_always_had() {
     let expected = [
         ("L", "", "01"),
         ("g", "0000000000100000 68 6b 0001 fffffffffff3ffff", ""),
-        (
-            "h",
-            "6b 0001 ffffffffffebffff 0000000000180000",
-            "808030 808050 03 01 0132",
-        ),
-        (
-            "h",
-            "6b 0001 ffffffffffefffff 0000000000140000",
-            "808030 808040 02 01 0131",
-        ),
+        ("h", "6b 0001 ffffffffffebffff 0000000000180000", "808030 808050 03 01 0132"),
+        ("h", "6b 0001 ffffffffffefffff 0000000000140000", "808030 808040 02 01 0131"),
         ("h", "6b 0001 fffffffffff3ffff", &large),
     ];
     let expected = expected.map(|(space, key, value)| {
@@ -318,20 +237,14 @@ fn a_snapshot_of_level_3_has_the_bytes_that_it_always_had() {
         on_expiry: None,
     };
     let ops = [
-        Op::Retain {
-            prefix: Bytes::from_static(b"k"),
-            history_ms: 1_000,
-        },
+        Op::Retain { prefix: Bytes::from_static(b"k"), history_ms: 1_000 },
         Op::Grant { ttl_ms: 100 },
         expiring(b"k", Life::Ttl(100)),
         expiring(b"k", Life::Lease(Revision::from_unix_ms(4).0)),
         expiring(b"t", Life::Ttl(101)),
     ];
     for (op, index) in ops.into_iter().zip(2..) {
-        outcome(
-            &store,
-            &entry(index, index + 1, &write(index, 1, None, op.into())),
-        );
+        outcome(&store, &entry(index, index + 1, &write(index, 1, None, op.into())));
     }
     let (id, _) = store.open_snapshot(GROUP).unwrap();
     let chunk = store.read_snapshot(id, &[], u32::MAX).unwrap();
@@ -339,25 +252,13 @@ fn a_snapshot_of_level_3_has_the_bytes_that_it_always_had() {
     let pairs = pairs.filter(|(key, _)| b"Labcdklx".contains(&key[0]));
     let expected = [
         ("L", "", "03"),
-        (
-            "a",
-            "6b 0001 ffffffffffebffff 0000000000180000",
-            "808050 808050 01 01 0176  01 00 d804 69 00  00",
-        ),
+        ("a", "6b 0001 ffffffffffebffff 0000000000180000", "808050 808050 01 01 0176  01 00 d804 69 00  00"),
         ("b", "00000000000c0000 0000000000140000 6b", "00 00 00 00"),
-        (
-            "b",
-            "00000000000c0000 0000000000180000 6b",
-            "00 00 01 808050 00",
-        ),
+        ("b", "00000000000c0000 0000000000180000 6b", "00 00 01 808050 00"),
         ("c", "0000000000140000 00000000", "808050 00 00 00 016b"),
         ("c", "0000000000180000 00000000", "808060 00 00 00 016b"),
         ("c", "00000000001c0000 00000000", "808070 00 00 00 0174"),
-        (
-            "d",
-            "6b",
-            "808050 808060 02 01 0176  01 808040 00 00 00  00",
-        ),
+        ("d", "6b", "808050 808060 02 01 0176  01 808040 00 00 00  00"),
         ("d", "74", "808070 808070 01 01 0176  01 00 d904 6c 00  00"),
         ("k", "0000000000100000 6b", ""),
         ("l", "0000000000100000", "64 d804 68 d804 00 00"),

@@ -32,11 +32,7 @@ impl Fixture {
         let store = open(dir.path());
         let range = KeyRange::whole();
         store.create_replica(GROUP, ReplicaId(1), range).unwrap();
-        let mut fixture = Fixture {
-            dir,
-            store,
-            next: 0,
-        };
+        let mut fixture = Fixture { dir, store, next: 0 };
         fixture.apply(0, &open_session());
         fixture.apply(0, &Command::Raise { level });
         fixture
@@ -51,10 +47,7 @@ impl Fixture {
 
     fn write(&mut self, op: Op) -> Revision {
         let success = vec![op];
-        let txn = Txn {
-            success,
-            ..Txn::default()
-        };
+        let txn = Txn { success, ..Txn::default() };
         self.apply(0, &write(self.next, self.next, None, txn))
     }
 
@@ -63,9 +56,7 @@ impl Fixture {
     }
 
     fn delete(&mut self) -> Revision {
-        self.write(Op::Delete {
-            key: Bytes::from_static(b"k"),
-        })
+        self.write(Op::Delete { key: Bytes::from_static(b"k") })
     }
 
     /// No revision up to now can be read after it.
@@ -99,9 +90,7 @@ impl Fixture {
         let (pin, _) = replica.pin();
         let pairs = pin.range(Bound::Included(b"g".to_vec()), Bound::Unbounded);
         let (pairs, _) = chunk(pairs, usize::MAX).unwrap();
-        let older = pairs
-            .iter()
-            .filter(|(key, _)| matches!(key[0], b'g' | b'h'));
+        let older = pairs.iter().filter(|(key, _)| matches!(key[0], b'g' | b'h'));
         older.count()
     }
 }
@@ -233,10 +222,7 @@ fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
     let tables = || lsm.tables().iter().sum::<usize>();
     let get = |key: &[u8], number| lsm.get(key, number).unwrap();
     let older = |key: &[u8]| keys::superseded(key, Revision(1), Revision(2));
-    let behind = |number| Horizon {
-        revision: Revision(3),
-        number,
-    };
+    let behind = |number| Horizon { revision: Revision(3), number };
     table(&[(&older(b"a"), true), (&older(b"c"), true)]);
     let next = lsm.take_number();
     // That batch may have superseded others.
@@ -280,9 +266,7 @@ fn the_past_is_the_same_while_it_is_collected() {
             scope.spawn(move || {
                 let mut random = reader + 1;
                 while !done.load(Ordering::Acquire) {
-                    random = random
-                        .wrapping_mul(6_364_136_223_846_793_005)
-                        .wrapping_add(1_442_695_040_888_963_407);
+                    random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
                     let (at, moment) = {
                         let past = past.read();
                         if past.is_empty() {
@@ -294,8 +278,7 @@ fn the_past_is_the_same_while_it_is_collected() {
                     match read_all(store, Some(at)) {
                         Ok(found) => {
                             let expected: Vec<Bytes> = moment.iter().flatten().cloned().collect();
-                            let found: Vec<Bytes> =
-                                found.items.into_iter().map(|item| item.value).collect();
+                            let found: Vec<Bytes> = found.items.into_iter().map(|item| item.value).collect();
                             assert_eq!(found, expected, "SM-6 at {at}");
                             reads.fetch_add(1, Ordering::Relaxed);
                         }
@@ -318,9 +301,7 @@ fn the_past_is_the_same_while_it_is_collected() {
         let mut now: Moment = vec![None; usize::try_from(KEYS).unwrap()];
         let mut random = 99_u64;
         for _ in 0..3000 {
-            random = random
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             let which = (random >> 33) % KEYS;
             let key = key_of(which);
             let (op, value) = match (random >> 40) % 8 {
@@ -336,10 +317,7 @@ fn the_past_is_the_same_while_it_is_collected() {
                 }
             };
             now[usize::try_from(which).unwrap()] = value;
-            let txn = Txn {
-                success: vec![op],
-                ..Txn::default()
-            };
+            let txn = Txn { success: vec![op], ..Txn::default() };
             let elapsed = if random >> 62 == 0 { 20 } else { 0 };
             let at = of.apply(elapsed, &write(of.next, of.next, None, txn));
             past.write().push((at, now.clone()));

@@ -9,18 +9,9 @@ pub(super) fn source() -> (TempDir, Store) {
     let store = store(dir.path());
     outcome(&store, &entry(0, 1, &open_session()));
     for index in 1..12u64 {
-        let idempotency = (index < 4).then(|| IdempotencyKey {
-            key: format!("key-{index}"),
-            fingerprint: 1,
-        });
-        let txn = Txn {
-            success: vec![put(&[b'k', u8::try_from(index % 5).unwrap()], b"value")],
-            ..Txn::default()
-        };
-        outcome(
-            &store,
-            &entry(index, index, &write(index, 1, idempotency, txn)),
-        );
+        let idempotency = (index < 4).then(|| IdempotencyKey { key: format!("key-{index}"), fingerprint: 1 });
+        let txn = Txn { success: vec![put(&[b'k', u8::try_from(index % 5).unwrap()], b"value")], ..Txn::default() };
+        outcome(&store, &entry(index, index, &write(index, 1, idempotency, txn)));
     }
     (dir, store)
 }
@@ -33,17 +24,10 @@ pub(super) fn snapshot(store: &Store) -> (Vec<(Bytes, Bytes)>, SnapshotMeta) {
     (chunk.entries, meta)
 }
 
-fn install(
-    target: &Store,
-    entries: &[(Bytes, Bytes)],
-    meta: &SnapshotMeta,
-) -> Result<(), StoreError> {
+fn install(target: &Store, entries: &[(Bytes, Bytes)], meta: &SnapshotMeta) -> Result<(), StoreError> {
     let id = RandomId::draw();
     target.begin_install(GROUP, id)?;
-    let chunk = SnapshotChunk {
-        entries: entries.to_vec(),
-        next: None,
-    };
+    let chunk = SnapshotChunk { entries: entries.to_vec(), next: None };
     target.install_chunk(id, 0, &chunk)?;
     target.finish_install(GROUP, id, meta).map(drop)
 }
@@ -103,21 +87,14 @@ fn a_snapshot_of_keys_outside_the_range_is_refused() {
     let (entries, meta) = snapshot(&source);
     let dir = TempDir::new().unwrap();
     let target = Store::open(options(dir.path())).unwrap();
-    let range = KeyRange {
-        start: Bytes::from_static(b"m"),
-        end: Bytes::new(),
-        epoch: 1,
-    };
+    let range = KeyRange { start: Bytes::from_static(b"m"), end: Bytes::new(), epoch: 1 };
     target.create_replica(GROUP, ReplicaId(1), range).unwrap();
     assert!(install(&target, &entries, &meta).is_err());
 }
 
 /// Changes the state record of a snapshot, with the right checksum.
 pub(super) fn change_state(entries: &mut [(Bytes, Bytes)], change: impl FnOnce(&mut StateRecord)) {
-    let pair = entries
-        .iter_mut()
-        .find(|(key, _)| key[..] == *keys::STATE_RECORD)
-        .unwrap();
+    let pair = entries.iter_mut().find(|(key, _)| key[..] == *keys::STATE_RECORD).unwrap();
     let mut state = StateRecord::decode(&pair.1).unwrap();
     change(&mut state);
     pair.1 = state.encode().into();
@@ -131,16 +108,10 @@ fn a_snapshot_after_which_no_number_is_left_is_refused() {
     let target = store(dir.path());
     let mut last = entries.clone();
     let mut end = meta.clone();
-    end.last_applied = Some(LogPosition {
-        term: 1,
-        index: u64::MAX,
-    });
+    end.last_applied = Some(LogPosition { term: 1, index: u64::MAX });
     change_state(&mut last, |state| state.meta = end.clone());
     let refused = install(&target, &last, &end);
-    assert!(
-        matches!(refused, Err(StoreError::Refused(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(StoreError::Refused(_))), "{refused:?}");
     // A key with the highest version number, which could not be written again.
     let mut worn = entries.clone();
     let pair = worn.iter_mut().find(|(key, _)| key[0] == b'd').unwrap();
@@ -153,10 +124,7 @@ fn a_snapshot_after_which_no_number_is_left_is_refused() {
         state.digest = state.digest.wrapping_sub(old).wrapping_add(new);
     });
     let refused = install(&target, &worn, &meta);
-    assert!(
-        matches!(refused, Err(StoreError::Refused(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(StoreError::Refused(_))), "{refused:?}");
     install(&target, &entries, &meta).unwrap();
 }
 

@@ -11,10 +11,7 @@ const INSTALL: RandomId = RandomId(3);
 fn halves(entries: &[(Bytes, Bytes)]) -> [SnapshotChunk; 2] {
     let (first, last) = entries.split_at(entries.len() / 2);
     let next = Some(last[0].0.clone());
-    let chunk = |entries: &[(Bytes, Bytes)], next| SnapshotChunk {
-        entries: entries.to_vec(),
-        next,
-    };
+    let chunk = |entries: &[(Bytes, Bytes)], next| SnapshotChunk { entries: entries.to_vec(), next };
     [chunk(first, next), chunk(last, None)]
 }
 
@@ -24,9 +21,7 @@ fn is_full<T>(done: Result<T, StoreError>) -> bool {
 
 /// The number of tables of the received tree.
 fn tables(dir: &Path) -> usize {
-    std::fs::read_dir(dir.join("tree-1").join("tables"))
-        .unwrap()
-        .count()
+    std::fs::read_dir(dir.join("tree-1").join("tables")).unwrap().count()
 }
 
 #[test]
@@ -84,16 +79,10 @@ fn a_snapshot_that_is_not_what_its_record_says_is_refused_with_its_last_chunk() 
     target.install_chunk(INSTALL, 0, &first).unwrap();
     for _ in 0..2 {
         let refused = target.install_chunk(INSTALL, 1, &last);
-        assert!(
-            matches!(refused, Err(StoreError::Refused(_))),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(StoreError::Refused(_))), "{refused:?}");
     }
     let refused = target.finish_install(GROUP, INSTALL, &meta);
-    assert!(
-        matches!(refused, Err(StoreError::Refused(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(StoreError::Refused(_))), "{refused:?}");
     assert_eq!(target.applied(GROUP).unwrap().last_applied, None);
 }
 
@@ -139,10 +128,7 @@ fn an_open_snapshot_keeps_no_memtables_and_stays_as_it_was() {
     };
     let put = |number: u8, keys: &[&[u8]]| {
         let value = vec![number; 1 << 19];
-        let txn = Txn {
-            success: keys.iter().map(|key| put(key, &value)).collect(),
-            ..Txn::default()
-        };
+        let txn = Txn { success: keys.iter().map(|key| put(key, &value)).collect(), ..Txn::default() };
         write(number.into(), number.into(), None, txn)
     };
     apply(&sender, &open_session());

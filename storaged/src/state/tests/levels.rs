@@ -12,12 +12,7 @@ fn raise(index: u64, level: u32) -> LogEntry {
 
 #[test]
 fn a_level_stays_and_never_falls() {
-    let entries = [
-        entry(0, 1, &open_session()),
-        raise(1, LEVEL),
-        raise(2, 0),
-        entry(3, 4, &Command::Tick),
-    ];
+    let entries = [entry(0, 1, &open_session()), raise(1, LEVEL), raise(2, 0), entry(3, 4, &Command::Tick)];
     let (one, other, third) = (TempDir::new(), TempDir::new(), TempDir::new());
     let dirs = [one.unwrap(), other.unwrap(), third.unwrap()];
     let [applies, restarts, copied] = dirs.each_ref().map(|dir| store(dir.path()));
@@ -26,10 +21,7 @@ fn a_level_stays_and_never_falls() {
         assert_eq!(outcome(&applies, entry), Outcome::Raised { level: LEVEL });
     }
     // Applied already: who asks again gets the same.
-    assert_eq!(
-        outcome(&applies, &entries[2]),
-        Outcome::Raised { level: LEVEL }
-    );
+    assert_eq!(outcome(&applies, &entries[2]), Outcome::Raised { level: LEVEL });
     outcome(&applies, &entries[3]);
     // DET-1: whether a replica was restarted behind the entry, or has got a snapshot.
     restarts.apply(GROUP, &entries[..2], 0).unwrap();
@@ -53,10 +45,7 @@ fn a_replica_that_knows_no_such_level_ends_and_says_why() {
     outcome(&store, &entry(0, 1, &open_session()));
     let before = store.digest(GROUP);
     let mut newer = raise(1, LEVEL + 1);
-    let unknown = LogEntry {
-        body: EntryBody::Normal(Stamp::at(Revision(9)).on(&[99, 1, 2])),
-        ..newer.clone()
-    };
+    let unknown = LogEntry { body: EntryBody::Normal(Stamp::at(Revision(9)).on(&[99, 1, 2])), ..newer.clone() };
     for entry in [&newer, &unknown] {
         let error = store.apply(GROUP, std::slice::from_ref(entry), 0);
         let Ended::Failed(exit, why) = Ended::from(error.unwrap_err()) else {
@@ -81,10 +70,7 @@ fn a_snapshot_of_a_newer_level_ends_the_process_and_says_why() {
     store.begin_install(GROUP, install).unwrap();
     let newer = Bytes::from(encode(&(LEVEL + 1)));
     let chunk = SnapshotChunk {
-        entries: vec![
-            (Bytes::from_static(b"L"), newer),
-            (Bytes::from_static(b"a new kind"), Bytes::new()),
-        ],
+        entries: vec![(Bytes::from_static(b"L"), newer), (Bytes::from_static(b"a new kind"), Bytes::new())],
         next: None,
     };
     let error = store.install_chunk(install, 0, &chunk).unwrap_err();

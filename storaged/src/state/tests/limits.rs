@@ -4,17 +4,11 @@ use super::*;
 use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
 
 fn txn(ops: Vec<Op>) -> Txn {
-    Txn {
-        success: ops,
-        ..Txn::default()
-    }
+    Txn { success: ops, ..Txn::default() }
 }
 
 fn keyed(name: &str, fingerprint: u128) -> Option<IdempotencyKey> {
-    Some(IdempotencyKey {
-        key: name.into(),
-        fingerprint,
-    })
+    Some(IdempotencyKey { key: name.into(), fingerprint })
 }
 
 /// A store with counters for the index and the request number.
@@ -30,12 +24,7 @@ impl Writer {
         let dir = TempDir::new().unwrap();
         let store = store(dir.path());
         outcome(&store, &entry(0, 1, &open_session()));
-        Writer {
-            _dir: dir,
-            store,
-            index: 0,
-            ms: 1,
-        }
+        Writer { _dir: dir, store, index: 0, ms: 1 }
     }
 
     fn command(&mut self, ms: u64, command: &Command) -> Outcome {
@@ -58,31 +47,17 @@ fn a_key_repeated_through_another_session_gets_the_first_outcome() {
     let other = RandomId(8);
     let first = writer.write(2, keyed("a", 1), txn(vec![put(b"k", b"1")]));
     assert!(matches!(first, Outcome::Done(_)));
-    let open = Command::OpenSession {
-        session: other,
-        node: NodeId(2),
-    };
+    let open = Command::OpenSession { session: other, node: NodeId(2) };
     assert_eq!(writer.command(3, &open), Outcome::SessionOpen);
     let mut again = |sequence, fingerprint| {
-        let origin = SessionRef {
-            session: other,
-            sequence,
-            low_water: 1,
-        };
-        let command = Command::Write {
-            origin,
-            epoch: 1,
-            idempotency: keyed("a", fingerprint),
-            txn: txn(vec![put(b"k", b"2")]),
-        };
+        let origin = SessionRef { session: other, sequence, low_water: 1 };
+        let command =
+            Command::Write { origin, epoch: 1, idempotency: keyed("a", fingerprint), txn: txn(vec![put(b"k", b"2")]) };
         writer.command(4, &command)
     };
     assert_eq!(again(1, 1), first);
     assert_eq!(again(2, 2), Outcome::IdempotencyKeyReused);
-    assert_eq!(
-        get(&writer.store, b"k", None),
-        Some((Bytes::from_static(b"1"), 1))
-    );
+    assert_eq!(get(&writer.store, b"k", None), Some((Bytes::from_static(b"1"), 1)));
 }
 
 #[test]
@@ -94,13 +69,8 @@ fn no_idempotency_key_expires_early_and_a_new_one_is_refused_only_if_all_are_liv
         let done = writer.write(10, keyed(&name, 1), txn(vec![put(b"k", b"v")]));
         assert!(matches!(done, Outcome::Done(_)), "{done:?}");
     }
-    let more = |writer: &mut Writer, ms: u64, name: &str| {
-        writer.write(ms, keyed(name, 1), txn(vec![put(b"k", b"v")]))
-    };
-    assert_eq!(
-        more(&mut writer, 10 + TTL_MS, "more"),
-        Outcome::IdempotencyKeysExhausted
-    );
+    let more = |writer: &mut Writer, ms: u64, name: &str| writer.write(ms, keyed(name, 1), txn(vec![put(b"k", b"v")]));
+    assert_eq!(more(&mut writer, 10 + TTL_MS, "more"), Outcome::IdempotencyKeysExhausted);
     // Live to the last millisecond.
     for number in 0..20 {
         let first = more(&mut writer, 10 + TTL_MS, &format!("key-{number}"));
@@ -114,15 +84,9 @@ fn no_idempotency_key_expires_early_and_a_new_one_is_refused_only_if_all_are_liv
         let Outcome::Done(done) = new else {
             panic!("{new:?}");
         };
-        assert!(
-            done.revision > Revision::from_unix_ms(10 + TTL_MS),
-            "expired counts as new"
-        );
+        assert!(done.revision > Revision::from_unix_ms(10 + TTL_MS), "expired counts as new");
     }
-    assert_eq!(
-        more(&mut writer, 11 + TTL_MS, "more"),
-        Outcome::IdempotencyKeysExhausted
-    );
+    assert_eq!(more(&mut writer, 11 + TTL_MS, "more"), Outcome::IdempotencyKeysExhausted);
 }
 
 #[test]
@@ -147,8 +111,7 @@ fn no_wall_clock_that_jumps_lets_a_repeat_take_effect_again() {
 fn numbers_that_contradict_themselves_are_refused() {
     let mut writer = Writer::new();
     let done = txn(vec![put(b"k", b"v")]);
-    let mut ask =
-        |sequence, low_water| writer.command(5, &write(sequence, low_water, None, done.clone()));
+    let mut ask = |sequence, low_water| writer.command(5, &write(sequence, low_water, None, done.clone()));
     assert_eq!(ask(0, 0), Outcome::BelowLowWater);
     assert_eq!(ask(3, 7), Outcome::BelowLowWater);
     assert!(matches!(ask(3, 3), Outcome::Done(_)), "7 was not believed");
@@ -163,34 +126,14 @@ fn an_expired_session_applies_nothing_but_still_repeats_outcomes() {
     let mut options = options(dir.path());
     options.first_rules.session_ttl_ms = 100;
     let store = Store::open(options).unwrap();
-    store
-        .create_replica(GROUP, ReplicaId(1), KeyRange::whole())
-        .unwrap();
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
     outcome(&store, &entry(0, 1, &open_session()));
-    let first = outcome(
-        &store,
-        &entry(1, 2, &write(1, 1, None, txn(vec![put(b"k", b"1")]))),
-    );
+    let first = outcome(&store, &entry(1, 2, &write(1, 1, None, txn(vec![put(b"k", b"1")]))));
     let late = write(2, 1, None, txn(vec![put(b"k", b"2")]));
-    assert_eq!(
-        outcome(&store, &later(2, 103, 101, &late)),
-        Outcome::SessionUnknown
-    );
-    assert_eq!(
-        outcome(
-            &store,
-            &entry(3, 104, &write(1, 1, None, txn(vec![put(b"k", b"1")])))
-        ),
-        first
-    );
-    assert_eq!(
-        outcome(&store, &entry(4, 105, &open_session())),
-        Outcome::SessionOpen
-    );
-    assert!(matches!(
-        outcome(&store, &entry(5, 106, &late)),
-        Outcome::Done(_)
-    ));
+    assert_eq!(outcome(&store, &later(2, 103, 101, &late)), Outcome::SessionUnknown);
+    assert_eq!(outcome(&store, &entry(3, 104, &write(1, 1, None, txn(vec![put(b"k", b"1")])))), first);
+    assert_eq!(outcome(&store, &entry(4, 105, &open_session())), Outcome::SessionOpen);
+    assert!(matches!(outcome(&store, &entry(5, 106, &late)), Outcome::Done(_)));
     assert_eq!(get(&store, b"k", None), Some((Bytes::from_static(b"2"), 2)));
 }
 
@@ -214,47 +157,25 @@ fn an_outcome_that_is_too_large_rolls_back_the_whole_transaction() {
             Op::Delete { key: key(b"a") },
             Op::Get { key: key(b"b") },
             put(b"a2", b"value"),
-            Op::Range {
-                start: Bytes::new(),
-                end: Bytes::new(),
-                limit: 10,
-            },
+            Op::Range { start: Bytes::new(), end: Bytes::new(), limit: 10 },
         ]),
     );
     // DET-1: the text is in the digest, so that it never changes.
     let message = "the transaction reads more than 1638400 bytes: nothing of it was done";
-    assert_eq!(
-        refused,
-        Outcome::Invalid {
-            message: message.to_owned()
-        }
-    );
+    assert_eq!(refused, Outcome::Invalid { message: message.to_owned() });
     assert_eq!(quota(&writer), before, "SM-5");
     assert_eq!(get(&writer.store, b"new", None), None);
     assert_eq!(get(&writer.store, b"a2", None), None);
-    assert_eq!(
-        get(&writer.store, b"a", None),
-        Some((Bytes::from(large.clone()), 1))
-    );
+    assert_eq!(get(&writer.store, b"a", None), Some((Bytes::from(large.clone()), 1)));
     // It had no effect, so that the same key may be tried again.
     let done = writer.write(4, keyed("key", 2), txn(vec![Op::Get { key: key(b"a") }]));
     assert!(matches!(done, Outcome::Done(_)), "{done:?}");
     // A range alone is cut, not refused.
-    let range = Op::Range {
-        start: Bytes::new(),
-        end: Bytes::new(),
-        limit: u32::MAX,
-    };
-    let writes: Vec<Op> = (0..5u8)
-        .map(|number| put(&[b'c', number], &large[..300 << 10]))
-        .collect();
+    let range = Op::Range { start: Bytes::new(), end: Bytes::new(), limit: u32::MAX };
+    let writes: Vec<Op> = (0..5u8).map(|number| put(&[b'c', number], &large[..300 << 10])).collect();
     writer.write(5, None, txn(writes));
     let start = |start: &'static [u8]| match range.clone() {
-        Op::Range { end, limit, .. } => Op::Range {
-            start: key(start),
-            end,
-            limit,
-        },
+        Op::Range { end, limit, .. } => Op::Range { start: key(start), end, limit },
         other => other,
     };
     let Outcome::Done(done) = writer.write(6, None, txn(vec![start(b"c")])) else {
@@ -274,34 +195,18 @@ fn a_rollback_keeps_the_changes_of_earlier_entries_in_the_batch() {
     for key in [b"a", b"b"] {
         writer.write(2, None, txn(vec![put(key, &large)]));
     }
-    let read = |key: &'static [u8]| Op::Get {
-        key: Bytes::from_static(key),
-    };
-    let delete = |key: &'static [u8]| Op::Delete {
-        key: Bytes::from_static(key),
-    };
+    let read = |key: &'static [u8]| Op::Get { key: Bytes::from_static(key) };
+    let delete = |key: &'static [u8]| Op::Delete { key: Bytes::from_static(key) };
     let done = vec![put(b"k", b"1"), put(b"gone", b"1")];
-    let refused = vec![
-        put(b"k", b"22"),
-        delete(b"gone"),
-        put(b"new", b"value"),
-        read(b"a"),
-        read(b"b"),
-    ];
+    let refused = vec![put(b"k", b"22"), delete(b"gone"), put(b"new", b"value"), read(b"a"), read(b"b")];
     let entries: Vec<LogEntry> = [done, refused]
         .into_iter()
         .zip(writer.index + 1..)
         .map(|(ops, number)| entry(number, 3, &write(number, number, None, txn(ops))))
         .collect();
     let outcomes = writer.store.apply(GROUP, &entries, 0).unwrap();
-    let outcomes: Vec<Outcome> = outcomes
-        .iter()
-        .map(|(_, outcome)| decode(outcome).unwrap())
-        .collect();
-    assert!(
-        matches!(&outcomes[..], [Outcome::Done(_), Outcome::Invalid { .. }]),
-        "{outcomes:?}"
-    );
+    let outcomes: Vec<Outcome> = outcomes.iter().map(|(_, outcome)| decode(outcome).unwrap()).collect();
+    assert!(matches!(&outcomes[..], [Outcome::Done(_), Outcome::Invalid { .. }]), "{outcomes:?}");
     let one = Some((Bytes::from_static(b"1"), 1));
     assert_eq!(get(&writer.store, b"k", None), one);
     assert_eq!(get(&writer.store, b"gone", None), one);
@@ -317,10 +222,7 @@ fn the_outcome_of_the_largest_transaction_that_only_writes_is_small_enough() {
     let mut writer = Writer::new();
     let writes = (0..4096u32).map(|number| put(&number.to_be_bytes(), b"v"));
     let done = writer.write(2, None, txn(writes.collect()));
-    assert!(
-        matches!(&done, Outcome::Done(done) if done.results.len() == 4096),
-        "{done:?}"
-    );
+    assert!(matches!(&done, Outcome::Done(done) if done.results.len() == 4096), "{done:?}");
 }
 
 #[test]
@@ -334,56 +236,28 @@ fn a_transaction_beyond_the_limits_is_invalid_and_changes_nothing() {
         (txn(vec![put(b"", b"v")]), "a key of 0 bytes, 1 to 32000"),
         (txn(vec![put(&long, b"v")]), too_long),
         (txn(vec![get_of(long.clone())]), too_long),
-        (
-            txn(vec![put(b"k", &vec![0; (8 << 20) + 1])]),
-            "a value of 8388609 bytes, at most 8388608",
-        ),
+        (txn(vec![put(b"k", &vec![0; (8 << 20) + 1])]), "a value of 8388609 bytes, at most 8388608"),
         (
             txn((0..3u8).map(|key| put(&[key], &vec![0; 6 << 20])).collect()),
             "18874371 bytes of keys and values, at most 16777216",
         ),
-        (
-            txn((0..4097)
-                .map(|_| get_of(Bytes::from_static(b"k")))
-                .collect()),
-            "4097 operations, at most 4096",
-        ),
-        (
-            txn(vec![
-                put(b"k", b"v"),
-                Op::Delete {
-                    key: Bytes::from_static(b"k"),
-                },
-            ]),
-            "a key is written twice",
-        ),
+        (txn((0..4097).map(|_| get_of(Bytes::from_static(b"k"))).collect()), "4097 operations, at most 4096"),
+        (txn(vec![put(b"k", b"v"), Op::Delete { key: Bytes::from_static(b"k") }]), "a key is written twice"),
         (
             Txn {
-                compare: vec![Compare {
-                    key: long,
-                    target: CompareTarget::Version(0),
-                    op: CompareOp::Equal,
-                }],
+                compare: vec![Compare { key: long, target: CompareTarget::Version(0), op: CompareOp::Equal }],
                 ..Txn::default()
             },
             too_long,
         ),
     ];
-    let invalid = |message: &str| Outcome::Invalid {
-        message: message.to_owned(),
-    };
+    let invalid = |message: &str| Outcome::Invalid { message: message.to_owned() };
     for (txn, message) in bad {
         assert_eq!(writer.write(2, None, txn), invalid(message));
     }
     for (name, message) in [
-        (
-            String::new(),
-            "an idempotency key of 0 bytes, 1 to 255 are allowed",
-        ),
-        (
-            "x".repeat(256),
-            "an idempotency key of 256 bytes, 1 to 255 are allowed",
-        ),
+        (String::new(), "an idempotency key of 0 bytes, 1 to 255 are allowed"),
+        ("x".repeat(256), "an idempotency key of 256 bytes, 1 to 255 are allowed"),
     ] {
         let outcome = writer.write(3, keyed(&name, 1), txn(vec![put(b"k", b"v")]));
         assert_eq!(outcome, invalid(message));
@@ -394,13 +268,8 @@ fn a_transaction_beyond_the_limits_is_invalid_and_changes_nothing() {
     for value in [b"1", b"2"] {
         writer.write(4, None, txn(vec![put(&longest, value)]));
     }
-    let delete = Op::Delete {
-        key: longest.clone().into(),
-    };
-    assert!(matches!(
-        writer.write(5, None, txn(vec![delete])),
-        Outcome::Done(_)
-    ));
+    let delete = Op::Delete { key: longest.clone().into() };
+    assert!(matches!(writer.write(5, None, txn(vec![delete])), Outcome::Done(_)));
     writer.store.flush(GROUP).unwrap();
     writer.store.maintain().unwrap();
     assert_eq!(get(&writer.store, &longest, None), None);
@@ -415,19 +284,9 @@ fn a_read_with_too_long_a_key_or_bound_is_refused() {
         panic!("not done");
     };
     writer.write(2, None, txn(vec![put(&longest, b"w")]));
-    let read = |query| {
-        writer.store.read(&ReadRequest {
-            group: GROUP,
-            epoch: 1,
-            min_index: 0,
-            query,
-        })
-    };
+    let read = |query| writer.store.read(&ReadRequest { group: GROUP, epoch: 1, min_index: 0, query });
     for revision in [None, Some(done.revision)] {
-        let get = |key: &[u8]| Query::Get {
-            key: Bytes::copy_from_slice(key),
-            revision,
-        };
+        let get = |key: &[u8]| Query::Get { key: Bytes::copy_from_slice(key), revision };
         let range = |start: &[u8], end: &[u8]| Query::Range {
             start: Bytes::copy_from_slice(start),
             end: Bytes::copy_from_slice(end),
@@ -445,17 +304,12 @@ fn a_read_with_too_long_a_key_or_bound_is_refused() {
             let long = vec![b'z'; bytes];
             for query in [get(&long), range(b"a", &long), range(&long, b"")] {
                 let result = read(query);
-                assert!(
-                    matches!(result, Err(ReadError::KeyTooLarge { .. })),
-                    "{result:?}"
-                );
+                assert!(matches!(result, Err(ReadError::KeyTooLarge { .. })), "{result:?}");
             }
         }
     }
     let (snapshot, _) = writer.store.open_snapshot(GROUP).unwrap();
-    let result = writer
-        .store
-        .read_snapshot(snapshot, &vec![b'z'; 1 << 16], 10);
+    let result = writer.store.read_snapshot(snapshot, &vec![b'z'; 1 << 16], 10);
     assert!(matches!(result, Err(StoreError::Refused(_))));
 }
 
@@ -484,10 +338,7 @@ fn a_proposed_revision_never_goes_back_and_never_overflows() {
         body: EntryBody::Normal(Stamp::at(revision).on(&encode_command(&Command::Tick))),
     };
     let next = writer.index + 1;
-    writer
-        .store
-        .apply(GROUP, &[at(next, Revision(u64::MAX))], 0)
-        .unwrap();
+    writer.store.apply(GROUP, &[at(next, Revision(u64::MAX))], 0).unwrap();
     let before = writer.store.digest(GROUP);
     let error = writer.store.apply(GROUP, &[at(next + 1, Revision(1))], 0);
     assert!(matches!(error, Err(StoreError::Damaged(_))));
@@ -505,10 +356,7 @@ fn an_entry_that_cannot_be_read_is_damage_and_changes_nothing() {
             body: EntryBody::Normal(Bytes::from_static(b"12345678\xff")),
         },
     ];
-    assert!(matches!(
-        writer.store.apply(GROUP, &entries, 0),
-        Err(StoreError::Damaged(_))
-    ));
+    assert!(matches!(writer.store.apply(GROUP, &entries, 0), Err(StoreError::Damaged(_))));
     assert_eq!(writer.store.digest(GROUP), before);
     assert_eq!(get(&writer.store, b"k", None), None);
 }
@@ -523,9 +371,7 @@ fn entries_that_supersede_much_are_applied_in_parts_and_give_the_same_state() {
         log.push(entry(number, 1, &write(number, 1, None, txn(vec![put]))));
     }
     for number in 41..=80 {
-        let delete = Op::Delete {
-            key: key(number - 40).into(),
-        };
+        let delete = Op::Delete { key: key(number - 40).into() };
         log.push(entry(number, 2, &write(number, 1, None, txn(vec![delete]))));
     }
     let (dir, other_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());

@@ -10,10 +10,7 @@ use std::time::Duration;
 
 fn pair_of(number: u64) -> Txn {
     let value = number.to_be_bytes();
-    Txn {
-        success: vec![put(b"a", &value), put(b"z", &value)],
-        ..Txn::default()
-    }
+    Txn { success: vec![put(b"a", &value), put(b"z", &value)], ..Txn::default() }
 }
 
 fn both(store: &Store) -> (u64, Vec<Bytes>) {
@@ -69,10 +66,7 @@ fn readers_see_whole_batches_while_it_is_flushed_merged_and_copied() {
         });
         let mut index = 1;
         while index < ENTRIES || reads.load(Ordering::Relaxed) < READS {
-            let outcome = outcome(
-                &store,
-                &entry(index, index, &write(index, index, None, pair_of(index))),
-            );
+            let outcome = outcome(&store, &entry(index, index, &write(index, index, None, pair_of(index))));
             assert!(matches!(outcome, Outcome::Done(_)));
             index += 1;
         }
@@ -82,10 +76,7 @@ fn readers_see_whole_batches_while_it_is_flushed_merged_and_copied() {
     assert_eq!(store.unflushed_bytes(), 0);
     let digest = store.digest(GROUP);
     drop(store);
-    assert_eq!(
-        Store::open(options(dir.path())).unwrap().digest(GROUP),
-        digest
-    );
+    assert_eq!(Store::open(options(dir.path())).unwrap().digest(GROUP), digest);
 }
 
 #[test]
@@ -195,11 +186,7 @@ impl Engine for Failing {
 fn a_batch_below_the_visible_number_is_refused() {
     let dir = TempDir::new().unwrap();
     let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
-    let engine = Failing {
-        lsm: Lsm::open(dir.path(), cache).unwrap(),
-        full: Arc::default(),
-        ahead: 1,
-    };
+    let engine = Failing { lsm: Lsm::open(dir.path(), cache).unwrap(), full: Arc::default(), ahead: 1 };
     let tree = Tree::over(Box::new(engine), dir.path()).unwrap();
     drop(tree.write([(b"k".to_vec(), None)]));
 }
@@ -209,11 +196,7 @@ fn a_full_disk_loses_nothing_and_is_not_called_persisted() {
     let dir = TempDir::new().unwrap();
     let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
     let full = Arc::new(AtomicBool::new(false));
-    let engine = Failing {
-        lsm: Lsm::open(dir.path(), cache.clone()).unwrap(),
-        full: full.clone(),
-        ahead: 0,
-    };
+    let engine = Failing { lsm: Lsm::open(dir.path(), cache.clone()).unwrap(), full: full.clone(), ahead: 0 };
     let tree = Tree::over(Box::new(engine), dir.path()).unwrap();
     let options = options(dir.path());
     let replica = |tree| {
@@ -245,10 +228,7 @@ fn a_full_disk_loses_nothing_and_is_not_called_persisted() {
     assert_eq!(first.unflushed(), 0);
     assert_eq!(first.digest(), digest);
     drop(first);
-    assert_eq!(
-        replica(Tree::open(dir.path(), cache).unwrap()).digest(),
-        digest
-    );
+    assert_eq!(replica(Tree::open(dir.path(), cache).unwrap()).digest(), digest);
 }
 
 #[test]
@@ -258,23 +238,13 @@ fn a_deletion_and_what_it_ended_are_collected_together() {
     let mut options = options(dir.path());
     options.first_rules.history_ms = 10;
     let store = Store::open(options).unwrap();
-    store
-        .create_replica(GROUP, ReplicaId(1), KeyRange::whole())
-        .unwrap();
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
     outcome(&store, &entry(0, 1, &open_session()));
     let keys: Vec<[u8; 2]> = (0..3000u16).map(u16::to_be_bytes).collect();
     let puts = keys.iter().map(|key| put(key, b"v")).collect();
-    let deletes = keys
-        .iter()
-        .map(|key| Op::Delete {
-            key: Bytes::copy_from_slice(key),
-        })
-        .collect();
+    let deletes = keys.iter().map(|key| Op::Delete { key: Bytes::copy_from_slice(key) }).collect();
     for (index, success) in [(1, puts), (2, deletes)] {
-        let txn = Txn {
-            success,
-            ..Txn::default()
-        };
+        let txn = Txn { success, ..Txn::default() };
         let outcome = outcome(&store, &entry(index, index, &write(index, 1, None, txn)));
         assert!(matches!(outcome, Outcome::Done(_)));
     }
@@ -292,10 +262,7 @@ fn a_deletion_and_what_it_ended_are_collected_together() {
     let (pin, _) = replica.pin();
     let left = pin.range(Bound::Included(b"g".to_vec()), Bound::Unbounded);
     let (left, _) = replica::chunk(left, usize::MAX).unwrap();
-    assert!(
-        left.iter().all(|(key, _)| !matches!(key[0], b'g' | b'h')),
-        "everything behind the horizon is gone"
-    );
+    assert!(left.iter().all(|(key, _)| !matches!(key[0], b'g' | b'h')), "everything behind the horizon is gone");
 }
 
 #[test]
@@ -304,15 +271,10 @@ fn collecting_alone_leaves_nothing_unflushed() {
     let mut options = options(dir.path());
     options.first_rules.history_ms = 10;
     let store = Store::open(options).unwrap();
-    store
-        .create_replica(GROUP, ReplicaId(1), KeyRange::whole())
-        .unwrap();
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
     outcome(&store, &entry(0, 1, &open_session()));
     for index in 1..20 {
-        outcome(
-            &store,
-            &entry(index, index, &write(index, 1, None, pair_of(index))),
-        );
+        outcome(&store, &entry(index, index, &write(index, 1, None, pair_of(index))));
     }
     outcome(&store, &later(20, 500, 500, &Command::Tick));
     outcome(&store, &later(21, 1000, 500, &Command::Tick));
@@ -330,9 +292,7 @@ fn idle_snapshots_are_closed_and_old_versions_removed() {
     let mut options = options(dir.path());
     options.first_rules.history_ms = 1;
     let store = Store::open(options).unwrap();
-    store
-        .create_replica(GROUP, ReplicaId(1), KeyRange::whole())
-        .unwrap();
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
     outcome(&store, &entry(0, 1, &open_session()));
     let mut index = 0;
     let mut churn = |store: &Store| {
@@ -340,10 +300,7 @@ fn idle_snapshots_are_closed_and_old_versions_removed() {
             for _ in 0..5 {
                 index += 1;
                 let value = vec![u8::try_from(index % 251).unwrap(); 20_000];
-                let txn = Txn {
-                    success: vec![put(b"k", &value)],
-                    ..Txn::default()
-                };
+                let txn = Txn { success: vec![put(b"k", &value)], ..Txn::default() };
                 let command = write(index, index, None, txn);
                 outcome(store, &later(index, index * 10, 10, &command));
             }
@@ -365,9 +322,6 @@ fn idle_snapshots_are_closed_and_old_versions_removed() {
     assert!(store.install_chunk(install, 0, &chunk).is_err());
     let free = churn(&store);
     for left in [meanwhile, free] {
-        assert!(
-            left < 1_500_000,
-            "200 versions of 20 kB were written: {left} bytes are left"
-        );
+        assert!(left < 1_500_000, "200 versions of 20 kB were written: {left} bytes are left");
     }
 }

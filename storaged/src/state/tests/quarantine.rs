@@ -45,9 +45,7 @@ fn tree_files(dir: &Path) -> Vec<PathBuf> {
         path.is_file() && (!name.starts_with('v') || name == format!("v{number}"))
     };
     let files = files.filter(is_used);
-    files
-        .map(|it| it.strip_prefix(dir).unwrap().into())
-        .collect()
+    files.map(|it| it.strip_prefix(dir).unwrap().into()).collect()
 }
 
 /// Changes a byte as an editor does, which writes a new file: the clock of the file system may not have moved yet.
@@ -159,8 +157,7 @@ fn a_file_of_values_that_was_deleted_while_the_store_was_closed_is_found() {
         if is_number_taken {
             let version = mareedb_ipc::wire::encode(&(Revision(1), Revision(1), [7_u8; 32]));
             tree.separate_values();
-            tree.write([(keys::current(b"new"), Some(version.into()))])
-                .publish();
+            tree.write([(keys::current(b"new"), Some(version.into()))]).publish();
             tree.flush().unwrap();
             assert!(file.exists());
         }
@@ -236,23 +233,15 @@ fn a_quarantine_outlasts_a_restart_and_ends_by_an_operator() {
 fn an_older_copy_of_a_tree_is_found_while_the_store_is_open_and_at_its_start() {
     let dir = TempDir::new().unwrap();
     let store = guarded(dir.path());
-    let old = tree_files(dir.path())
-        .into_iter()
-        .map(|file| dir.path().join(file));
-    let old: Vec<_> = old
-        .map(|path| (std::fs::read(&path).unwrap(), path))
-        .collect();
+    let old = tree_files(dir.path()).into_iter().map(|file| dir.path().join(file));
+    let old: Vec<_> = old.map(|path| (std::fs::read(&path).unwrap(), path)).collect();
     store.apply(GROUP, &log(0..400), u64::MAX).unwrap();
     store.flush(GROUP).unwrap();
     for (bytes, path) in old {
         std::fs::write(path, bytes).unwrap();
     }
     store.scrub().unwrap();
-    assert!(
-        damage(&store)
-            .unwrap()
-            .ends_with("current: is an older copy")
-    );
+    assert!(damage(&store).unwrap().ends_with("current: is an older copy"));
     let release = || StandingChange::Order(Order::Release);
     store.change_standing(GROUP, 0, release()).unwrap();
     drop(store);
@@ -262,9 +251,6 @@ fn an_older_copy_of_a_tree_is_found_while_the_store_is_open_and_at_its_start() {
     assert_eq!(damage(&store), None, "the log brings it up to date");
     store.resume(GROUP, purged(ENTRIES)).unwrap();
     assert!(damage(&store).unwrap().contains("tree-0: is an older copy"));
-    assert_eq!(
-        store.persisted(GROUP).unwrap().last_applied,
-        purged(ENTRIES)
-    );
+    assert_eq!(store.persisted(GROUP).unwrap().last_applied, purged(ENTRIES));
     assert!(store.change_standing(GROUP, 0, release()).is_err());
 }

@@ -26,12 +26,7 @@ impl Fixture {
         let store = with_history(dir.path());
         let range = KeyRange::whole();
         store.create_replica(GROUP, ReplicaId(1), range).unwrap();
-        let mut fixture = Fixture {
-            dir,
-            store,
-            log: Vec::new(),
-            now: BTreeMap::new(),
-        };
+        let mut fixture = Fixture { dir, store, log: Vec::new(), now: BTreeMap::new() };
         fixture.apply(&open_session());
         fixture.apply(&Command::Raise { level: 1 });
         fixture
@@ -48,11 +43,7 @@ impl Fixture {
     fn put(&mut self, key: u8, bytes: usize) {
         let index = self.log.len() as u64;
         let value = vec![u8::try_from(index % 256).unwrap(); bytes];
-        let txn = Txn {
-            compare: Vec::new(),
-            success: vec![put(&[key], &value)],
-            failure: Vec::new(),
-        };
+        let txn = Txn { compare: Vec::new(), success: vec![put(&[key], &value)], failure: Vec::new() };
         self.apply(&write(index, index, None, txn));
         self.now.insert(key, value.into());
     }
@@ -79,18 +70,13 @@ impl Fixture {
         self.store = with_history(self.dir.path());
         let persisted = self.store.persisted(GROUP).unwrap().last_applied;
         let from = persisted.map_or(0, |at| usize::try_from(at.index).unwrap() + 1);
-        self.store
-            .apply(GROUP, &self.log[from..], u64::MAX)
-            .unwrap();
+        self.store.apply(GROUP, &self.log[from..], u64::MAX).unwrap();
         assert_eq!(self.store.digest(GROUP), digest);
     }
 
     fn check(&self) {
         let items = read_all(&self.store, None).unwrap().items;
-        let found: Vec<_> = items
-            .iter()
-            .map(|item| (item.key[0], &item.value))
-            .collect();
+        let found: Vec<_> = items.iter().map(|item| (item.key[0], &item.value)).collect();
         let expected: Vec<_> = self.now.iter().map(|(key, value)| (*key, value)).collect();
         assert_eq!(found, expected);
     }
@@ -99,9 +85,7 @@ impl Fixture {
         let number = self.store.replica(GROUP).unwrap().tree_number;
         let dir = tree_dir(self.dir.path(), number).join("values");
         let files = fs::read_dir(dir).unwrap();
-        files
-            .map(|file| file.unwrap().metadata().unwrap().len())
-            .sum()
+        files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
     }
 }
 
@@ -139,10 +123,7 @@ fn forgotten_values_give_their_room_back() {
     of.check();
     let kept: usize = of.now.values().map(Bytes::len).sum();
     let (kept, bytes) = (kept as u64, of.value_bytes());
-    assert!(
-        (kept..3 * kept).contains(&bytes),
-        "{bytes} bytes for {kept}"
-    );
+    assert!((kept..3 * kept).contains(&bytes), "{bytes} bytes for {kept}");
     of.crash();
     of.check();
 }
@@ -171,12 +152,7 @@ impl Fixture {
         let first = self.log.len() as u64;
         let deletions = (0..keys).map(|key| {
             let index = first + u64::from(key);
-            let txn = Txn {
-                success: vec![Op::Delete {
-                    key: Bytes::copy_from_slice(&[key]),
-                }],
-                ..Txn::default()
-            };
+            let txn = Txn { success: vec![Op::Delete { key: Bytes::copy_from_slice(&[key]) }], ..Txn::default() };
             later(index, index + 1, 0, &write(index, index, None, txn))
         });
         let deletions: Vec<_> = deletions.collect();
@@ -209,12 +185,7 @@ fn values_that_wait_for_their_file_count_as_unflushed() {
     let range = KeyRange::whole();
     store.create_replica(GROUP, ReplicaId(1), range).unwrap();
     let (log, now) = (Vec::new(), BTreeMap::new());
-    let mut of = Fixture {
-        dir,
-        store,
-        log,
-        now,
-    };
+    let mut of = Fixture { dir, store, log, now };
     of.apply(&open_session());
     for key in 0..60 {
         of.put(key, MIB);
@@ -249,10 +220,7 @@ fn the_history_of_an_installed_snapshot_gives_its_room_back() {
     let mut of = Fixture::new();
     for _ in 0..50 {
         let index = of.log.len() as u64;
-        let txn = Txn {
-            success: vec![put(b"k", &[1; 100_000])],
-            ..Txn::default()
-        };
+        let txn = Txn { success: vec![put(b"k", &[1; 100_000])], ..Txn::default() };
         // No time passes: all are kept.
         let entry = later(index, index + 1, 0, &write(index, index, None, txn));
         outcome(&of.store, &entry);

@@ -10,11 +10,7 @@ use std::time::{Duration, Instant};
 
 impl Pin {
     /// The current versions from `from` to `to`, in key order. Steps over deleted ones once only.
-    pub(in crate::state) fn current_range(
-        &self,
-        from: Vec<u8>,
-        to: Bound<Vec<u8>>,
-    ) -> CurrentRange<'_> {
+    pub(in crate::state) fn current_range(&self, from: Vec<u8>, to: Bound<Vec<u8>>) -> CurrentRange<'_> {
         let scan = self.tree.gaps.lock().begin(self.number);
         let mut range = CurrentRange {
             pin: self,
@@ -135,10 +131,7 @@ struct Stopwatch {
 
 impl Stopwatch {
     fn start() -> Stopwatch {
-        Stopwatch {
-            lap: now(),
-            used: thread_time(),
-        }
+        Stopwatch { lap: now(), used: thread_time() }
     }
 
     /// At most the time since the last lap, or the start.

@@ -35,19 +35,11 @@ struct Waiting {
 
 impl Waiting {
     fn new(file: u64) -> Waiting {
-        Waiting {
-            file,
-            since: 0,
-            index: Vec::new(),
-            values: Vec::new(),
-            end: HEAD_BYTES,
-        }
+        Waiting { file, since: 0, index: Vec::new(), values: Vec::new(), end: HEAD_BYTES }
     }
 
     fn get(&self, place: &Place) -> Option<Bytes> {
-        let at = self
-            .index
-            .binary_search_by_key(&place.offset, |listed| listed.offset);
+        let at = self.index.binary_search_by_key(&place.offset, |listed| listed.offset);
         at.ok().map(|at| self.values[at].clone())
     }
 }
@@ -126,11 +118,7 @@ impl Files {
                 match entry.file_name().to_str().map(str::parse) {
                     Some(Ok(number)) => {
                         let bytes = entry.metadata()?.len();
-                        let written = Written {
-                            bytes,
-                            since: 0,
-                            values: None,
-                        };
+                        let written = Written { bytes, since: 0, values: None };
                         files.insert(number, written);
                     }
                     // A crash has left it.
@@ -149,21 +137,11 @@ impl Files {
             durable: 0,
             forgotten: BTreeMap::new(),
         };
-        Ok(Files {
-            dir,
-            found,
-            state: Mutex::new(state),
-        })
+        Ok(Files { dir, found, state: Mutex::new(state) })
     }
 
     /// Adds the value of a version that the batch `number` writes.
-    pub(super) fn add(
-        &self,
-        version: Vec<u8>,
-        revision: Revision,
-        value: &Bytes,
-        number: u64,
-    ) -> Place {
+    pub(super) fn add(&self, version: Vec<u8>, revision: Revision, value: &Bytes, number: u64) -> Place {
         let bytes = u32::try_from(value.len()).expect("values are bounded");
         let open = &mut self.state.lock().open;
         if open.values.is_empty() {
@@ -172,18 +150,8 @@ impl Files {
         let offset = open.end;
         open.end += u64::from(bytes);
         open.values.push(value.clone());
-        open.index.push(Listed {
-            version: version.into(),
-            offset,
-            bytes,
-        });
-        Place {
-            revision,
-            file: open.file,
-            offset,
-            bytes,
-            sum: crc32c::crc32c(value),
-        }
+        open.index.push(Listed { version: version.into(), offset, bytes });
+        Place { revision, file: open.file, offset, bytes, sum: crc32c::crc32c(value) }
     }
 
     /// Ends the file of the open memtable, when that is sealed.
@@ -220,15 +188,9 @@ impl Files {
                 return Err(error.into());
             }
             let mut state = self.state.lock();
-            let values = Some(Usage {
-                all: bytes - HEAD_BYTES,
-                forgotten: state.forgotten.remove(&number).unwrap_or(0),
-            });
-            let written = Written {
-                bytes,
-                since: next.since,
-                values,
-            };
+            let values =
+                Some(Usage { all: bytes - HEAD_BYTES, forgotten: state.forgotten.remove(&number).unwrap_or(0) });
+            let written = Written { bytes, since: next.since, values };
             state.files.insert(number, written);
             state.sealed.remove(0);
         }
@@ -240,9 +202,7 @@ impl Files {
         }
         let path = file::path(&self.dir, number);
         let opened = File::open(&path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => {
-                StoreError::Damaged(format!("{}: is missing (SM-13)", path.display()))
-            }
+            io::ErrorKind::NotFound => StoreError::Damaged(format!("{}: is missing (SM-13)", path.display())),
             _ => error.into(),
         });
         let opened = Arc::new(opened?);
@@ -272,16 +232,10 @@ impl Files {
         let damaged = || {
             let path = file::path(&self.dir, place.file);
             let at = place.offset;
-            StoreError::Damaged(format!(
-                "{}: is not what was written at {at}",
-                path.display()
-            ))
+            StoreError::Damaged(format!("{}: is not what was written at {at}", path.display()))
         };
         let mut value = vec![0; place.bytes as usize];
-        match self
-            .handle(place.file)?
-            .read_exact_at(&mut value, place.offset)
-        {
+        match self.handle(place.file)?.read_exact_at(&mut value, place.offset) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(damaged()),
             done => done?,
         }
@@ -340,19 +294,12 @@ impl Files {
     pub(super) fn remove_unused(&self, durable: u64, readers: &[u64]) -> io::Result<()> {
         let removed: Vec<u64> = {
             let mut state = self.state.lock();
-            let State {
-                unused,
-                files,
-                handles,
-                durable: known,
-                ..
-            } = &mut *state;
+            let State { unused, files, handles, durable: known, .. } = &mut *state;
             let durable = durable.max(*known);
             *known = durable;
             // SM-13
-            let gone = unused.extract_if(.., |_, needed| {
-                needed.end <= durable && !readers.iter().any(|at| needed.contains(at))
-            });
+            let gone = unused
+                .extract_if(.., |_, needed| needed.end <= durable && !readers.iter().any(|at| needed.contains(at)));
             gone.map(|(file, _)| {
                 files.remove(&file);
                 handles.remove(&file);

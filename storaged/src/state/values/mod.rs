@@ -65,11 +65,7 @@ impl WithValues {
     /// # Errors
     /// The disk.
     pub(super) fn over(engine: Box<dyn Engine>, dir: &Path) -> Result<WithValues, StoreError> {
-        Ok(WithValues {
-            engine,
-            files: Arc::new(Files::open(dir.join("values"))?),
-            separates: AtomicBool::new(false),
-        })
+        Ok(WithValues { engine, files: Arc::new(Files::open(dir.join("values"))?), separates: AtomicBool::new(false) })
     }
 
     /// The engine below.
@@ -108,10 +104,7 @@ impl WithValues {
             if let Some(place) = place.filter(|place| place.revision == older.revision) {
                 return Some((place, false));
             }
-            return Some((
-                self.files.add(key.to_vec(), older.revision, value, number),
-                true,
-            ));
+            return Some((self.files.add(key.to_vec(), older.revision, value, number), true));
         }
         let ((_created, revision), _) = decode_first::<(Revision, Revision)>(value).ok()?;
         let version = keys::history(&key[1..], revision);
@@ -169,10 +162,7 @@ impl WithValues {
         number: u64,
     ) -> Result<(Missing, Option<Vec<u8>>), StoreError> {
         let (mut missing, mut bytes) = (BTreeMap::new(), 0);
-        for pair in self
-            .engine
-            .range(Bound::Included(from), Bound::Unbounded, number)
-        {
+        for pair in self.engine.range(Bound::Included(from), Bound::Unbounded, number) {
             let (key, value) = pair?;
             if bytes >= bytes_max {
                 return Ok((missing, Some(key)));
@@ -238,9 +228,8 @@ impl WithValues {
         let (mut all, mut used) = (0, 0);
         for listed in self.files.index(file)? {
             let version = listed.version.to_vec();
-            let user_key = keys::parse_history(&version)
-                .ok_or_else(|| StoreError::Damaged("a history key".into()))?
-                .key;
+            let user_key =
+                keys::parse_history(&version).ok_or_else(|| StoreError::Damaged("a history key".into()))?.key;
             let bytes = u64::from(listed.bytes);
             all += bytes;
             for key in [keys::current(&user_key), version] {

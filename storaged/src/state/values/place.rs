@@ -34,12 +34,6 @@ impl Place {
         let place: &[u8; 32] = value.strip_prefix(&MARK)?.try_into().ok()?;
         let long = |at: usize| u64::from_le_bytes(place[at..at + 8].try_into().expect("eight"));
         let short = |at: usize| u32::from_le_bytes(place[at..at + 4].try_into().expect("four"));
-        Some(Place {
-            revision: Revision(long(0)),
-            file: long(8),
-            offset: long(16),
-            bytes: short(24),
-            sum: short(28),
-        })
+        Some(Place { revision: Revision(long(0)), file: long(8), offset: long(16), bytes: short(24), sum: short(28) })
     }
 }

@@ -55,13 +55,7 @@ fn read(values: &WithValues, key: &[u8]) -> Option<Bytes> {
 
 #[test]
 fn a_place_is_never_taken_for_a_version_and_comes_back() {
-    let place = Place {
-        revision: Revision(u64::MAX),
-        file: 2,
-        offset: 3,
-        bytes: 4,
-        sum: 5,
-    };
+    let place = Place { revision: Revision(u64::MAX), file: 2, offset: 3, bytes: 4, sum: 5 };
     let encoded = place.encode();
     assert_eq!(Place::decode(&encoded), Some(place));
     assert!(decode_first::<Revision>(&encoded).is_err());
@@ -164,10 +158,7 @@ fn sm_13_a_file_goes_when_neither_the_disk_nor_a_read_needs_it() {
     let after = number + 1;
     assert!(values.users(1, after).unwrap().0.is_empty());
     values.set_unused(1, after).unwrap();
-    assert_eq!(
-        values.unused_bytes(&[after]),
-        values.files.state.lock().files[&1].bytes
-    );
+    assert_eq!(values.unused_bytes(&[after]), values.files.state.lock().files[&1].bytes);
     for (durable, reader) in [(number, after), (after, number)] {
         values.remove_unused(durable, &[reader]).unwrap();
         assert_eq!(files(), 1, "{durable} {reader}");
@@ -222,9 +213,7 @@ fn places_and_files_have_the_bytes_that_they_always_had() {
     put(&values, b"k", 1, 20);
     flush(&values);
     let place = values.place_of(b"dk", u64::MAX).unwrap().unwrap();
-    let encoded = hex(
-        "ffffffffffffffffffff 0100000000000000 0100000000000000 0c00000000000000 19000000 7d819b9d",
-    );
+    let encoded = hex("ffffffffffffffffffff 0100000000000000 0100000000000000 0c00000000000000 19000000 7d819b9d");
     assert_eq!(place.encode()[..], encoded);
     let version = "01 01 01 01 14 0101010101010101010101010101010101010101";
     let index = "01 0c 686b0001fffffffffffffffe 0c 19";

@@ -39,10 +39,7 @@ fn draining(drain_ms: Millis) -> Trial {
     for role in START_ORDER {
         trial.event(Event::Serving(role));
     }
-    assert_eq!(
-        trial.event(Event::Stop),
-        [Action::HandOver(C), Action::HandOver(G)]
-    );
+    assert_eq!(trial.event(Event::Stop), [Action::HandOver(C), Action::HandOver(G)]);
     trial
 }
 
@@ -81,10 +78,7 @@ fn a_daemon_that_hangs_ends_draining() {
     let mut trial = draining(600_000);
     trial.event(Event::HandedOver(C));
     let killed = trial.event(Event::Silent(S, 1000));
-    assert_eq!(
-        killed,
-        [Action::Kill(S, KillReason::Hung), Action::Terminate(G)]
-    );
+    assert_eq!(killed, [Action::Kill(S, KillReason::Hung), Action::Terminate(G)]);
 }
 
 #[test]
@@ -102,10 +96,7 @@ fn a_second_request_does_not_drain() {
     let mut trial = draining(5000);
     let killed = START_ORDER.map(|role| Action::Kill(role, KillReason::StopLimit));
     let actions = trial.event(Event::Stop);
-    assert!(
-        killed.iter().all(|kill| actions.contains(kill)),
-        "{actions:?}"
-    );
+    assert!(killed.iter().all(|kill| actions.contains(kill)), "{actions:?}");
 }
 
 #[test]

@@ -57,13 +57,8 @@ pub(super) async fn put(target: Target, key: &str, value: &str, random: &mut Ran
 
 async fn send(addr: SocketAddr, start: &[u8], pause: Duration, end: &[u8]) -> io::Result<()> {
     let (security, endpoint) = (mareedb_testbed::tls::security(addr), addr.to_string());
-    let protocol: &[u8] = if start.starts_with(b"PRI") {
-        b"h2"
-    } else {
-        b"http/1.1"
-    };
-    let mut stream =
-        tokio::time::timeout(CONNECT_TIMEOUT, security.open(&endpoint, protocol)).await??;
+    let protocol: &[u8] = if start.starts_with(b"PRI") { b"h2" } else { b"http/1.1" };
+    let mut stream = tokio::time::timeout(CONNECT_TIMEOUT, security.open(&endpoint, protocol)).await??;
     stream.write_all(start).await?;
     tokio::time::sleep(pause).await;
     stream.write_all(end).await?;

@@ -21,11 +21,7 @@ impl Connection {
     }
 
     /// Sends one request once.
-    pub(super) async fn send(
-        &mut self,
-        request: &Request,
-        key: Option<&str>,
-    ) -> Result<Reply, Failure> {
+    pub(super) async fn send(&mut self, request: &Request, key: Option<&str>) -> Result<Reply, Failure> {
         let client = self.client().await?;
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, call(client, request, key)).await;
         let status = match answer {
@@ -38,33 +34,21 @@ impl Connection {
         };
         match ApiError::from_status(&status) {
             Some(error) => Err(Failure::of(error.code)),
-            None if status.code() == tonic::Code::DataLoss => {
-                Err(Failure::Unreadable(status.message().to_owned()))
-            }
+            None if status.code() == tonic::Code::DataLoss => Err(Failure::Unreadable(status.message().to_owned())),
             // This channel would reconnect by itself, and hide whether the next request was sent.
             None => {
                 self.client = None;
-                Err(Failure::Unknown(format!(
-                    "{:?}: {}",
-                    status.code(),
-                    status.message()
-                )))
+                Err(Failure::Unknown(format!("{:?}: {}", status.code(), status.message())))
             }
         }
     }
 
     async fn client(&mut self) -> Result<&mut KvClient<Channel>, Failure> {
         if self.client.is_none() {
-            let unconnected = |why: &dyn std::fmt::Display| {
-                Failure::NoEffect(format!("not connected: {}: {why}", self.addr))
-            };
-            let (security, endpoint) = (
-                mareedb_testbed::tls::security(self.addr),
-                self.addr.to_string(),
-            );
-            let connecting = security.connect(&endpoint, |endpoint| {
-                endpoint.connect_timeout(Duration::from_secs(1))
-            });
+            let unconnected =
+                |why: &dyn std::fmt::Display| Failure::NoEffect(format!("not connected: {}: {why}", self.addr));
+            let (security, endpoint) = (mareedb_testbed::tls::security(self.addr), self.addr.to_string());
+            let connecting = security.connect(&endpoint, |endpoint| endpoint.connect_timeout(Duration::from_secs(1)));
             let channel = tokio::time::timeout(ANSWER_TIMEOUT, connecting)
                 .await
                 .map_err(|error| unconnected(&error))?
@@ -75,11 +59,7 @@ impl Connection {
     }
 }
 
-async fn call(
-    client: &mut KvClient<Channel>,
-    request: &Request,
-    key: Option<&str>,
-) -> Result<Reply, tonic::Status> {
+async fn call(client: &mut KvClient<Channel>, request: &Request, key: Option<&str>) -> Result<Reply, tonic::Status> {
     let idempotency_key = key.unwrap_or_default().to_owned();
     match request.clone() {
         Request::Put(key, value, condition) => {
@@ -122,15 +102,9 @@ async fn call(
                 timeout_ms: TIMEOUT_MS,
             };
             let done = client.delete(request).await?.into_inner();
-            Ok(Reply::Deleted(
-                done.deleted,
-                done.revision.filter(|_| done.deleted),
-            ))
+            Ok(Reply::Deleted(done.deleted, done.revision.filter(|_| done.deleted)))
         }
-        Request::Range {
-            prefix,
-            consistency,
-        } => {
+        Request::Range { prefix, consistency } => {
             let (consistency, max_staleness_ms, revision) = freshness(consistency);
             let request = v1::RangeRequest {
                 prefix: Some(prefix.into()),
@@ -166,11 +140,7 @@ async fn call(
                     _ => None,
                 });
             }
-            Ok(Reply::Done {
-                succeeded: done.succeeded,
-                revision: done.revision,
-                read,
-            })
+            Ok(Reply::Done { succeeded: done.succeeded, revision: done.revision, read })
         }
     }
 }
@@ -192,26 +162,14 @@ fn comparison(compare: Compare) -> v1::Compare {
         Compare::Value(key, value) => (key, Target::Value(value.into())),
         Compare::Revision(key, revision) => (key, Target::ModRevision(revision)),
     };
-    v1::Compare {
-        key: key.into(),
-        op: Operator::Equal.into(),
-        target: Some(target),
-        ..v1::Compare::default()
-    }
+    v1::Compare { key: key.into(), op: Operator::Equal.into(), target: Some(target), ..v1::Compare::default() }
 }
 
 fn operation(step: Step) -> v1::Op {
     use v1::op;
     let op = match step {
-        Step::Put(key, value) => op::Op::Put(op::Put {
-            key: key.into(),
-            value: value.into(),
-            ..op::Put::default()
-        }),
-        Step::Get(key) => op::Op::Get(op::Get {
-            key: key.into(),
-            ..op::Get::default()
-        }),
+        Step::Put(key, value) => op::Op::Put(op::Put { key: key.into(), value: value.into(), ..op::Put::default() }),
+        Step::Get(key) => op::Op::Get(op::Get { key: key.into(), ..op::Get::default() }),
         Step::Delete(key) => op::Op::Delete(op::Delete { key: key.into() }),
     };
     v1::Op { op: Some(op) }
@@ -222,10 +180,5 @@ fn item(item: v1::Item) -> Result<Item, tonic::Status> {
         String::from_utf8(bytes.into())
             .map_err(|error| tonic::Status::data_loss(format!("not what was written: {error}")))
     };
-    Ok(Item {
-        key: text(item.key)?,
-        value: text(item.value)?,
-        revision: item.mod_revision,
-        version: item.version,
-    })
+    Ok(Item { key: text(item.key)?, value: text(item.value)?, revision: item.mod_revision, version: item.version })
 }

@@ -12,21 +12,12 @@ use serde::de::DeserializeOwned;
 use std::io::ErrorKind;
 
 /// Sends one request once.
-pub(super) async fn send(
-    client: &mut Client,
-    request: &Request,
-    key: Option<&str>,
-) -> Result<Reply, Failure> {
+pub(super) async fn send(client: &mut Client, request: &Request, key: Option<&str>) -> Result<Reply, Failure> {
     let mut headers: Vec<(&str, String)> = Vec::new();
     if let Some(key) = key {
         headers.push((IDEMPOTENCY_HEADER, key.to_owned()));
     }
-    let path = |name: &str| {
-        format!(
-            "/v1/kv/{}?timeout_ms={TIMEOUT_MS}",
-            encode_key(name.as_bytes())
-        )
-    };
+    let path = |name: &str| format!("/v1/kv/{}?timeout_ms={TIMEOUT_MS}", encode_key(name.as_bytes()));
     let (method, path, body) = match request {
         Request::Put(name, value, condition) => {
             match condition {
@@ -34,21 +25,14 @@ pub(super) async fn send(
                 Condition::Absent => headers.push(("if-none-match", "*".to_owned())),
                 Condition::Revision(revision) => headers.push(("if-match", revision.to_string())),
             }
-            (
-                Method::PUT,
-                path(name),
-                Bytes::copy_from_slice(value.as_bytes()),
-            )
+            (Method::PUT, path(name), Bytes::copy_from_slice(value.as_bytes()))
         }
         Request::Get { key, consistency } => {
             let path = path(key) + &freshness(*consistency);
             (Method::GET, path, Bytes::new())
         }
         Request::Delete(name) => (Method::DELETE, path(name), Bytes::new()),
-        Request::Range {
-            prefix,
-            consistency,
-        } => {
+        Request::Range { prefix, consistency } => {
             return range(client, prefix, *consistency).await;
         }
         Request::Txn(compare, steps) => {
@@ -62,14 +46,8 @@ pub(super) async fn send(
             (Method::POST, path, body.into())
         }
     };
-    let headers: Vec<(&str, &str)> = headers
-        .iter()
-        .map(|(name, value)| (*name, value.as_str()))
-        .collect();
-    let response = client
-        .request(method, &path, &headers, body, ANSWER_TIMEOUT)
-        .await
-        .map_err(no_response)?;
+    let headers: Vec<(&str, &str)> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let response = client.request(method, &path, &headers, body, ANSWER_TIMEOUT).await.map_err(no_response)?;
     if response.status == 404 && matches!(request, Request::Get { .. }) {
         return Ok(Reply::Items(Vec::new()));
     }
@@ -91,21 +69,13 @@ pub(super) async fn send(
                 rest::OpResult::Get { item } => item.map(to_item),
                 _ => None,
             });
-            Ok(Reply::Done {
-                succeeded: done.succeeded,
-                revision: done.revision.0,
-                read: read.collect(),
-            })
+            Ok(Reply::Done { succeeded: done.succeeded, revision: done.revision.0, read: read.collect() })
         }
     }
 }
 
 /// Reads all pages of a range; the token makes the later ones show the same revision as the first.
-async fn range(
-    client: &mut Client,
-    prefix: &str,
-    consistency: Consistency,
-) -> Result<Reply, Failure> {
+async fn range(client: &mut Client, prefix: &str, consistency: Consistency) -> Result<Reply, Failure> {
     let mut items = Vec::new();
     let mut token = String::new();
     loop {
@@ -114,10 +84,8 @@ async fn range(
             encode_key(prefix.as_bytes()),
             freshness(consistency),
         );
-        let response = client
-            .request(Method::GET, &path, &[], Bytes::new(), ANSWER_TIMEOUT)
-            .await
-            .map_err(no_response)?;
+        let response =
+            client.request(Method::GET, &path, &[], Bytes::new(), ANSWER_TIMEOUT).await.map_err(no_response)?;
         check_status(&response)?;
         let page: rest::RangeAnswer = parse(&response)?;
         items.extend(page.items.into_iter().map(to_item));
@@ -140,22 +108,10 @@ fn freshness(consistency: Consistency) -> String {
 
 fn comparison(compare: &Compare) -> rest::Compare {
     let (key, target, value) = match compare {
-        Compare::Value(key, value) => {
-            (key, rest::CompareTarget::Value, Scalar::Text(value.clone()))
-        }
-        Compare::Revision(key, revision) => (
-            key,
-            rest::CompareTarget::ModRevision,
-            Scalar::Text(revision.to_string()),
-        ),
+        Compare::Value(key, value) => (key, rest::CompareTarget::Value, Scalar::Text(value.clone())),
+        Compare::Revision(key, revision) => (key, rest::CompareTarget::ModRevision, Scalar::Text(revision.to_string())),
     };
-    rest::Compare {
-        key: key.clone(),
-        target,
-        op: rest::CompareOp::Equal,
-        value,
-        or_absent: false,
-    }
+    rest::Compare { key: key.clone(), target, op: rest::CompareOp::Equal, value, or_absent: false }
 }
 
 fn operation(step: &Step) -> rest::Op {
@@ -167,21 +123,13 @@ fn operation(step: &Step) -> rest::Op {
             lease: None,
             on_expiry: None,
         }),
-        Step::Get(key) => rest::Op::Get(rest::GetOp {
-            key: key.clone(),
-            ..rest::GetOp::default()
-        }),
+        Step::Get(key) => rest::Op::Get(rest::GetOp { key: key.clone(), ..rest::GetOp::default() }),
         Step::Delete(key) => rest::Op::Delete(rest::KeyOp { key: key.clone() }),
     }
 }
 
 fn to_item(item: rest::Item) -> Item {
-    Item {
-        key: item.key,
-        value: item.value,
-        revision: item.mod_revision.0,
-        version: item.version,
-    }
+    Item { key: item.key, value: item.value, revision: item.mod_revision.0, version: item.version }
 }
 
 /// The item in a response to `GET /v1/kv/{key}`, which does not have the version.
@@ -201,9 +149,7 @@ fn value_item(key: &str, response: &Response) -> Result<Item, Failure> {
 
 fn no_response(error: RequestError) -> Failure {
     match error {
-        RequestError::Connect(error) if error.kind() == ErrorKind::ConnectionRefused => {
-            Failure::Refused
-        }
+        RequestError::Connect(error) if error.kind() == ErrorKind::ConnectionRefused => Failure::Refused,
         RequestError::Connect(error) => Failure::NoEffect(format!("not connected: {error}")),
         other => Failure::Unknown(other.to_string()),
     }
@@ -213,9 +159,8 @@ fn check_status(response: &Response) -> Result<(), Failure> {
     if response.status == 200 {
         return Ok(());
     }
-    let code: Option<ErrorCode> = serde_json::from_slice::<rest::ErrorBody>(&response.body)
-        .ok()
-        .and_then(|body| body.code.parse().ok());
+    let code: Option<ErrorCode> =
+        serde_json::from_slice::<rest::ErrorBody>(&response.body).ok().and_then(|body| body.code.parse().ok());
     Err(match code {
         Some(code) => Failure::of(code),
         None => Failure::Unknown(format!("status {}", response.status)),

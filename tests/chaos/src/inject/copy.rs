@@ -35,12 +35,8 @@ impl ActiveFault<'_> {
         block_in_place(|| first_pass(&data.join("log"), &copy.join("log")));
         self.wait_for_end().await;
         self.stop_and_hold_down(Signal::SIGKILL).await;
-        let missing = *self
-            .random
-            .pick(&[Missing::Nothing, Missing::EndOfLog, Missing::State]);
-        let done = match block_in_place(|| {
-            copy_dir(&data, &copy).and_then(|()| remove_part(&copy, missing))
-        }) {
+        let missing = *self.random.pick(&[Missing::Nothing, Missing::EndOfLog, Missing::State]);
+        let done = match block_in_place(|| copy_dir(&data, &copy).and_then(|()| remove_part(&copy, missing))) {
             Ok(Missing::Nothing) => {
                 let moved = block_in_place(|| empty(&data) && move_all(&copy, &data, &files));
                 moved.then_some(()).ok_or("it cannot be moved".to_owned())
@@ -144,9 +140,5 @@ async fn check_refused(mut node: Node, missing: Missing) -> Result<(), String> {
     if complete || log.contains(&format!("exit code {code}")) {
         return Ok(());
     }
-    Err(format!(
-        "{} that lacks {missing:?} is not refused with {code}: {}",
-        node.name,
-        node.log_tail()
-    ))
+    Err(format!("{} that lacks {missing:?} is not refused with {code}: {}", node.name, node.log_tail()))
 }

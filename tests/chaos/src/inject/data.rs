@@ -19,8 +19,7 @@ impl ActiveFault<'_> {
         let aside: PathBuf = data.with_extension("aside");
         self.stop_and_hold_down(Signal::SIGKILL).await;
         // Blocking, since another fault may have frozen the file system.
-        if !block_in_place(|| fs::create_dir_all(&aside).is_ok() && move_all(&data, &aside, &files))
-        {
+        if !block_in_place(|| fs::create_dir_all(&aside).is_ok() && move_all(&data, &aside, &files)) {
             cluster.report_violation("RUNNER", format!("{} cannot be emptied", data.display()));
         }
         cluster.release(at);
@@ -32,20 +31,14 @@ impl ActiveFault<'_> {
             refused = status.is_some_and(|status| status["state"] == "refused");
         }
         if !refused {
-            let why = format!(
-                "node{} came back without its data and was not refused",
-                at + 1
-            );
+            let why = format!("node{} came back without its data and was not refused", at + 1);
             cluster.report_violation("FORM-1", why);
         }
         self.wait_for_end().await;
         self.stop_and_hold_down(Signal::SIGKILL).await;
         // First delete the files that it has created meanwhile.
         if !block_in_place(|| empty(&data) && move_all(&aside, &data, &files)) {
-            cluster.report_violation(
-                "RUNNER",
-                format!("{} cannot be brought back", data.display()),
-            );
+            cluster.report_violation("RUNNER", format!("{} cannot be brought back", data.display()));
         }
         cluster.release(at);
         self.await_serving(&[at]).await;
@@ -55,32 +48,24 @@ impl ActiveFault<'_> {
 
 /// Deletes everything in a directory. Returns whether that succeeded.
 pub(super) fn empty(dir: &Path) -> bool {
-    fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .all(|entry| {
-            let path = entry.path();
-            fs::remove_dir_all(&path).is_ok() || fs::remove_file(&path).is_ok()
-        })
+    fs::read_dir(dir).into_iter().flatten().flatten().all(|entry| {
+        let path = entry.path();
+        fs::remove_dir_all(&path).is_ok() || fs::remove_file(&path).is_ok()
+    })
 }
 
 /// Moves everything in a directory but `lost+found`. Returns whether that succeeded.
 pub(super) fn move_all(from: &Path, to: &Path, _: &FilesGuard<'_>) -> bool {
-    fs::read_dir(from)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .all(|entry| {
-            let (path, target) = (entry.path(), to.join(entry.file_name()));
-            if entry.file_name() == "lost+found" || fs::rename(&path, &target).is_ok() {
-                return true;
-            }
-            let copied = if path.is_dir() {
-                crate::cluster::copy_dir(&path, &target).and_then(|()| fs::remove_dir_all(&path))
-            } else {
-                fs::copy(&path, &target).and_then(|_| fs::remove_file(&path))
-            };
-            copied.is_ok()
-        })
+    fs::read_dir(from).into_iter().flatten().flatten().all(|entry| {
+        let (path, target) = (entry.path(), to.join(entry.file_name()));
+        if entry.file_name() == "lost+found" || fs::rename(&path, &target).is_ok() {
+            return true;
+        }
+        let copied = if path.is_dir() {
+            crate::cluster::copy_dir(&path, &target).and_then(|()| fs::remove_dir_all(&path))
+        } else {
+            fs::copy(&path, &target).and_then(|_| fs::remove_file(&path))
+        };
+        copied.is_ok()
+    })
 }

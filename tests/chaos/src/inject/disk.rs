@@ -32,14 +32,9 @@ impl ActiveFault<'_> {
     pub(super) async fn fill_disk(&mut self) -> Option<u64> {
         let disk = self.cluster.disk(self.node)?;
         let files = self.cluster.try_lock_files(self.node)?;
-        let left = if self.random.percent(60) {
-            0
-        } else {
-            self.random.within((4096, 2 << 20))
-        };
+        let left = if self.random.percent(60) { 0 } else { self.random.within((4096, 2 << 20)) };
         if let Err(error) = tokio::task::block_in_place(|| disk.fill(left, &files)) {
-            self.cluster
-                .report_violation("RUNNER", format!("cannot fill a disk: {error}"));
+            self.cluster.report_violation("RUNNER", format!("cannot fill a disk: {error}"));
         }
         self.wait_for_end().await;
         // Blocking, since another fault may have frozen the file system.

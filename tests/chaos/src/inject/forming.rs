@@ -38,8 +38,7 @@ impl ActiveFault<'_> {
         let mut forming = match forming {
             Ok(forming) => forming,
             Err(why) => {
-                cluster
-                    .report_violation("RUNNER", format!("no cluster in {}: {why}", dir.display()));
+                cluster.report_violation("RUNNER", format!("no cluster in {}: {why}", dir.display()));
                 return None;
             }
         };
@@ -65,10 +64,7 @@ fn remove(dir: &Path) {
 
 fn others(forming: &Cluster, lost: usize) -> Vec<&Node> {
     let nodes = forming.nodes.iter().enumerate();
-    nodes
-        .filter(|(at, _)| *at != lost)
-        .map(|(_, node)| node)
-        .collect()
+    nodes.filter(|(at, _)| *at != lost).map(|(_, node)| node).collect()
 }
 
 /// Checks that a formed cluster serves without the member, and that all are one cluster when it runs again.
@@ -142,7 +138,6 @@ async fn check_serving(nodes: &[&Node], lost: &str) -> Result<(), Finding> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let why =
-        format!("{lost} was lost while its cluster formed, and the others do not serve: {last}");
+    let why = format!("{lost} was lost while its cluster formed, and the others do not serve: {last}");
     Err(Finding::new("FORM-3", why))
 }

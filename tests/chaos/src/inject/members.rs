@@ -26,8 +26,7 @@ fn member<'a>(status: &'a Value, name: &str) -> Option<&'a Value> {
 }
 
 fn has_joined(status: &Value, node: &Node) -> bool {
-    member(status, &node.name)
-        .is_some_and(|member| member["status"] == "ok" && member["addr"] == node.peer_addr())
+    member(status, &node.name).is_some_and(|member| member["status"] == "ok" && member["addr"] == node.peer_addr())
 }
 
 /// Asks the members in turn until one shows what is wanted: its answer, and its status after that.
@@ -41,9 +40,7 @@ async fn change(
     let mut last = String::new();
     for at in (0..cluster.count()).cycle() {
         let mut client = cluster.node(at).client();
-        let answer = client
-            .request(method.clone(), path, &[], Bytes::new(), REQUEST_LIMIT)
-            .await;
+        let answer = client.request(method.clone(), path, &[], Bytes::new(), REQUEST_LIMIT).await;
         last = match answer {
             Ok(response) => String::from_utf8_lossy(&response.body).into_owned(),
             Err(error) => error.to_string(),
@@ -96,13 +93,8 @@ impl ActiveFault<'_> {
     async fn come(&self, spare: &mut Spare) -> Result<(), Finding> {
         let node = &mut spare.node;
         node.start().map_err(Finding::runner)?;
-        let path = format!(
-            "/v1/cluster/nodes?addr={}&timeout_ms=2000",
-            node.peer_addr()
-        );
-        let joins = change(self.cluster, Method::POST, &path, |_, status| {
-            has_joined(status, node)
-        });
+        let path = format!("/v1/cluster/nodes?addr={}&timeout_ms=2000", node.peer_addr());
+        let joins = change(self.cluster, Method::POST, &path, |_, status| has_joined(status, node));
         let killed = async {
             self.wait_for_end().await;
             node.signal_daemon("consensusd", Signal::SIGKILL);
@@ -116,11 +108,8 @@ impl ActiveFault<'_> {
         let node = &mut spare.node;
         node.signal(Signal::SIGTERM);
         block_in_place(|| node.await_exit(STOP_LIMIT)).map_err(Finding::runner)?;
-        node.move_to(&spare.placements[1])
-            .map_err(Finding::runner)?;
-        let members: Vec<_> = (0..cluster.count())
-            .map(|at| cluster.node(at).advertised)
-            .collect();
+        node.move_to(&spare.placements[1]).map_err(Finding::runner)?;
+        let members: Vec<_> = (0..cluster.count()).map(|at| cluster.node(at).advertised).collect();
         let known = [&members[..], &[node.advertised]].concat();
         let set_peers = |at: usize, peers: &[_]| {
             let node = cluster.node(at);
@@ -128,19 +117,11 @@ impl ActiveFault<'_> {
         };
         for at in 0..cluster.count() {
             set_peers(at, &known)?;
-            let restart = ActiveFault {
-                cluster,
-                node: at,
-                duration: Duration::ZERO,
-                random: self.random.clone(),
-            };
+            let restart = ActiveFault { cluster, node: at, duration: Duration::ZERO, random: self.random.clone() };
             restart.restart().await;
         }
         node.start().map_err(Finding::runner)?;
-        change(cluster, Method::GET, "/v1/cluster/jobs", |_, status| {
-            has_joined(status, node)
-        })
-        .await?;
+        change(cluster, Method::GET, "/v1/cluster/jobs", |_, status| has_joined(status, node)).await?;
         // It leaves next.
         (0..cluster.count()).try_for_each(|at| set_peers(at, &members))
     }
@@ -178,10 +159,7 @@ impl ActiveFault<'_> {
 async fn leave(cluster: &TestCluster, node: &Node) -> Result<(), Finding> {
     let path = format!("/v1/cluster/nodes/{}?timeout_ms=2000", node.name);
     // The leader says so: another member may not even know yet that it has joined.
-    change(cluster, Method::DELETE, &path, |answer, _| {
-        answer.contains("NOT_FOUND")
-    })
-    .await?;
+    change(cluster, Method::DELETE, &path, |answer, _| answer.contains("NOT_FOUND")).await?;
     let end = Instant::now() + CHANGE_LIMIT;
     loop {
         let status = node.get_json("/v1/cluster").await.unwrap_or_default();

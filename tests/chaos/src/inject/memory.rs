@@ -6,10 +6,7 @@ use mareedb_testbed::control_group::{ControlGroup, Limits};
 
 /// A group with so much memory; `None`: this process cannot create one.
 fn group(bytes: u64) -> Option<ControlGroup> {
-    let limits = Limits {
-        memory_bytes: Some(bytes),
-        ..Limits::default()
-    };
+    let limits = Limits { memory_bytes: Some(bytes), ..Limits::default() };
     ControlGroup::new(&limits).ok()
 }
 

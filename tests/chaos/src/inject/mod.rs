@@ -67,11 +67,7 @@ pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
 }
 
 /// Injects a fault when it is due. `None`: it did not take place, for example because its daemon did not run.
-pub async fn inject(
-    cluster: Arc<TestCluster>,
-    injection: Injection,
-    began: Instant,
-) -> Option<InjectedFault> {
+pub async fn inject(cluster: Arc<TestCluster>, injection: Injection, began: Instant) -> Option<InjectedFault> {
     tokio::time::sleep_until((began + Duration::from_millis(injection.at_ms)).into()).await;
     let now_ms = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     let node = resolve(&cluster, injection.place);
@@ -96,9 +92,8 @@ pub async fn inject(
             fault.kill_nodes(&all).await
         }
         Action::KillMajority => {
-            let some: Vec<usize> = (0..=cluster.count() / 2)
-                .map(|step| (fault.node + step) % cluster.count())
-                .collect();
+            let some: Vec<usize> =
+                (0..=cluster.count() / 2).map(|step| (fault.node + step) % cluster.count()).collect();
             // Without a quorum no node can serve.
             fault.kill_nodes(&some).await.map(|_| u64::MAX)
         }
@@ -129,11 +124,5 @@ pub async fn inject(
             None => None,
         },
     }?;
-    Some(InjectedFault {
-        kind: injection.fault.name,
-        node,
-        victims,
-        began_ms,
-        ended_ms: now_ms(),
-    })
+    Some(InjectedFault { kind: injection.fault.name, node, victims, began_ms, ended_ms: now_ms() })
 }

@@ -32,13 +32,7 @@ impl ActiveFault<'_> {
                 let links: Vec<(usize, usize)> = deaf.iter().map(|other| (at, *other)).collect();
                 let bits = deaf.iter().fold(0, |bits, at| bits | Self::node_bit(*at));
                 let victims = Self::node_bit(at) | if deaf.len() == 1 { bits } else { 0 };
-                self.change_links(
-                    switch,
-                    &links,
-                    |link| link.cut = true,
-                    |link| link.cut = false,
-                )
-                .await;
+                self.change_links(switch, &links, |link| link.cut = true, |link| link.cut = false).await;
                 Some(victims)
             }
             Action::Bridge => {
@@ -51,13 +45,7 @@ impl ActiveFault<'_> {
                         links.push((side(other), side(one)));
                     }
                 }
-                self.change_links(
-                    switch,
-                    &links,
-                    |link| link.cut = true,
-                    |link| link.cut = false,
-                )
-                .await;
+                self.change_links(switch, &links, |link| link.cut = true, |link| link.cut = false).await;
                 Some(((1 << count) - 1) & !Self::node_bit(at))
             }
             Action::Flap => {
@@ -89,26 +77,13 @@ impl ActiveFault<'_> {
             }
             Action::Slow => {
                 let rate = self.random.within((20_000, 300_000));
-                self.change_node(
-                    switch,
-                    |link| link.bytes_per_s = rate,
-                    |link| link.bytes_per_s = 0,
-                )
-                .await
+                self.change_node(switch, |link| link.bytes_per_s = rate, |link| link.bytes_per_s = 0).await
             }
             Action::Loss => {
                 let lost = u32::try_from(self.random.within((10, 400))).expect("below 1000");
-                self.change_node(
-                    switch,
-                    |link| link.loss_permille = lost,
-                    |link| link.loss_permille = 0,
-                )
-                .await
+                self.change_node(switch, |link| link.loss_permille = lost, |link| link.loss_permille = 0).await
             }
-            Action::Reset => {
-                self.change_node(switch, |link| link.reset = true, |link| link.reset = false)
-                    .await
-            }
+            Action::Reset => self.change_node(switch, |link| link.reset = true, |link| link.reset = false).await,
             Action::Refuse => {
                 // Open connections are reset, so that new ones are tried.
                 let begin = |link: &mut Link| {
@@ -125,10 +100,8 @@ impl ActiveFault<'_> {
                 let leader = self.cluster.leader();
                 let others = (0..count).filter(|other| *other != leader);
                 let links: Vec<(usize, usize)> = others.map(|other| (other, leader)).collect();
-                let (begin, end) = (
-                    |link: &mut Link| link.drop_initiated = true,
-                    |link: &mut Link| link.drop_initiated = false,
-                );
+                let (begin, end) =
+                    (|link: &mut Link| link.drop_initiated = true, |link: &mut Link| link.drop_initiated = false);
                 self.change_links(switch, &links, begin, end).await;
                 Some(Self::node_bit(leader))
             }
@@ -160,23 +133,12 @@ impl ActiveFault<'_> {
     /// Cuts some nodes off from the others.
     async fn cut_off(&self, switch: &Switch, inside: &[usize]) -> Option<u64> {
         let links = links_between(inside, self.cluster.count());
-        self.change_links(
-            switch,
-            &links,
-            |link| link.cut = true,
-            |link| link.cut = false,
-        )
-        .await;
+        self.change_links(switch, &links, |link| link.cut = true, |link| link.cut = false).await;
         Some(inside.iter().fold(0, |bits, at| bits | Self::node_bit(*at)))
     }
 
     /// Changes all links of the fault's node, in both directions, until it ends.
-    async fn change_node(
-        &self,
-        switch: &Switch,
-        begin: impl Fn(&mut Link),
-        end: impl Fn(&mut Link),
-    ) -> Option<u64> {
+    async fn change_node(&self, switch: &Switch, begin: impl Fn(&mut Link), end: impl Fn(&mut Link)) -> Option<u64> {
         let links = links_between(&[self.node], self.cluster.count());
         self.change_links(switch, &links, begin, end).await;
         Some(Self::node_bit(self.node))

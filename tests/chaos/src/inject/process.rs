@@ -42,10 +42,7 @@ impl ActiveFault<'_> {
     pub(super) async fn kill_daemons(&self) -> Option<u64> {
         let mut killed = Vec::new();
         for daemon in DAEMONS {
-            killed.extend(
-                self.signal_daemon(daemon, Signal::SIGKILL)
-                    .map(|pid| (daemon, pid)),
-            );
+            killed.extend(self.signal_daemon(daemon, Signal::SIGKILL).map(|pid| (daemon, pid)));
         }
         for (daemon, pid) in &killed {
             self.await_restart(daemon, *pid, RESTART_LIMIT).await;
@@ -66,8 +63,7 @@ impl ActiveFault<'_> {
         for _ in 0..LOOP_KILLS {
             if let Some(pid) = self.signal_daemon(daemon, Signal::SIGKILL) {
                 killed = Some(pid);
-                self.await_restart(daemon, pid, end.saturating_duration_since(Instant::now()))
-                    .await;
+                self.await_restart(daemon, pid, end.saturating_duration_since(Instant::now())).await;
             } else {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }

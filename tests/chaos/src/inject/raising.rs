@@ -32,12 +32,8 @@ impl ActiveFault<'_> {
         let addresses = Addresses::claim(MEMBERS);
         // The directory of an earlier fault of this kind.
         let _ = std::fs::remove_dir_all(&dir);
-        let options = Options {
-            server: released()?,
-            dir: dir.clone(),
-            hosts: addresses.hosts.clone(),
-            config: String::new(),
-        };
+        let options =
+            Options { server: released()?, dir: dir.clone(), hosts: addresses.hosts.clone(), config: String::new() };
         let dies = usize::try_from(self.random.below(MEMBERS.into())).ok()?;
         match self.upgrade(&options, &cluster.server, dies).await {
             // The next fault of this kind tries again.

@@ -38,8 +38,7 @@ impl ActiveFault<'_> {
         self.wait_for_end().await;
         withdraw(&data, "faults");
         // There always are writes, but not always new segments: old ones are recycled.
-        let took_place =
-            what == LogFault::SlowWrites || block_in_place(|| data.join(ACTED).exists());
+        let took_place = what == LogFault::SlowWrites || block_in_place(|| data.join(ACTED).exists());
         took_place.then_some(Self::node_bit(self.node))
     }
 
@@ -91,11 +90,7 @@ impl ActiveFault<'_> {
             6..=8 => self.random.within((1_000, 60_000)),
             _ => self.random.within((60_000, 24 * 3_600_000)),
         };
-        let off_by_ms = if self.random.percent(50) {
-            far.cast_signed()
-        } else {
-            -far.cast_signed()
-        };
+        let off_by_ms = if self.random.percent(50) { far.cast_signed() } else { -far.cast_signed() };
         if !request(&data, "clock", &off_by_ms.to_string()) {
             return None;
         }

@@ -28,16 +28,13 @@ fn rings(supervisor: u32) -> Vec<File> {
     };
     let mut paths: Vec<_> = listed.flatten().map(|entry| entry.path()).collect();
     paths.sort_by_key(|path| {
-        let name = path
-            .file_name()
-            .and_then(|name| name.to_str()?.parse().ok());
+        let name = path.file_name().and_then(|name| name.to_str()?.parse().ok());
         name.unwrap_or(u32::MAX)
     });
     paths
         .into_iter()
         .filter(|path| {
-            std::fs::read_link(path)
-                .is_ok_and(|target| target.to_string_lossy().contains("memfd:mareedb-ring"))
+            std::fs::read_link(path).is_ok_and(|target| target.to_string_lossy().contains("memfd:mareedb-ring"))
         })
         .filter_map(|path| File::options().read(true).write(true).open(path).ok())
         .filter(|ring| {
@@ -88,10 +85,7 @@ impl ActiveFault<'_> {
     pub(super) async fn fill_ring(&mut self) -> Option<u64> {
         let (addr, stopped) = {
             let node = self.cluster.node(self.node);
-            (
-                node.rest(),
-                node.signal_daemon("storaged", Signal::SIGSTOP)?,
-            )
+            (node.rest(), node.signal_daemon("storaged", Signal::SIGSTOP)?)
         };
         let writes: Vec<_> = (0..BURST)
             .map(|number| {

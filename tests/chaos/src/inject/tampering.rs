@@ -58,8 +58,7 @@ fn rebuilds(status: &Value, name: &str) -> Vec<Value> {
 /// Whether no copy differs or is in quarantine, and each is a witness that has computed a seal.
 fn is_whole(status: &Value) -> bool {
     let mut copies = all(&status["groups"]).flat_map(|chain| all(&chain["nodes"]));
-    let is_witness =
-        |copy: &Value| copy["is_unconfirmed"] != true && json_u64(&copy["seal_size"]) > Some(0);
+    let is_witness = |copy: &Value| copy["is_unconfirmed"] != true && json_u64(&copy["seal_size"]) > Some(0);
     status["state"] == "on" && copies.all(is_witness)
 }
 
@@ -85,12 +84,7 @@ fn edit_one(files: &[PathBuf], random: &mut Random) -> Option<PathBuf> {
     Some(path.clone())
 }
 
-async fn call(
-    cluster: &TestCluster,
-    at: usize,
-    method: Method,
-    path: &str,
-) -> Option<(u16, Bytes)> {
+async fn call(cluster: &TestCluster, at: usize, method: Method, path: &str) -> Option<(u16, Bytes)> {
     let mut client = cluster.node(at).client();
     let response = client.request(method, path, &[], Bytes::new(), REQUEST_LIMIT);
     let response = response.await.ok()?;
@@ -148,11 +142,8 @@ impl ActiveFault<'_> {
         let _operator = cluster.operator.try_lock().ok()?;
         let before = self.whole_status().await?;
         let data = cluster.node(self.node).data.clone();
-        let (word, tampering) = if self.random.percent(50) {
-            ("leaf", Tampering::Leaf)
-        } else {
-            ("pair", Tampering::Pair)
-        };
+        let (word, tampering) =
+            if self.random.percent(50) { ("leaf", Tampering::Leaf) } else { ("pair", Tampering::Pair) };
         cluster.has_odd_outcome.store(true, Ordering::Relaxed);
         request(&data, ODD_REQUEST, word);
         let end = Instant::now() + TAKE_LIMIT;

@@ -57,20 +57,14 @@ impl Worker {
         // Before the request, so that it is read at the end even if the outcome is unknown.
         self.workload.add_object(Object::Bank(generation));
         let bank = self.bank_name(generation);
-        let accounts: BTreeMap<String, i64> = (0..ACCOUNTS)
-            .map(|number| (account(number), FIRST_BALANCE))
-            .collect();
-        let steps = accounts
-            .iter()
-            .map(|(name, money)| Step::Put(format!("{bank}/{name}"), money.to_string()));
+        let accounts: BTreeMap<String, i64> = (0..ACCOUNTS).map(|number| (account(number), FIRST_BALANCE)).collect();
+        let steps = accounts.iter().map(|(name, money)| Step::Put(format!("{bank}/{name}"), money.to_string()));
         let request = Request::Txn(Vec::new(), steps.collect());
         let call = Call::BankOpen { bank, accounts };
         self.record(call, &request, true, |worker, reply| match reply {
             Reply::Done { revision, .. } => {
                 lock(&worker.workload.banks).insert(generation, State::Open);
-                Some(Answer::Written {
-                    revision: Some(revision),
-                })
+                Some(Answer::Written { revision: Some(revision) })
             }
             _ => None,
         })
@@ -79,10 +73,7 @@ impl Worker {
 
     pub(super) async fn read_bank(&mut self, generation: u64, consistency: Consistency) -> bool {
         let bank = self.bank_name(generation);
-        let request = Request::Range {
-            prefix: format!("{bank}/"),
-            consistency,
-        };
+        let request = Request::Range { prefix: format!("{bank}/"), consistency };
         let call = Call::BankRead { bank, consistency };
         self.record(call, &request, false, |_, reply| match reply {
             Reply::Items(items) => {
@@ -90,9 +81,7 @@ impl Worker {
                     let name = item.key.rsplit_once('/')?.1.to_owned();
                     Some((name, item.value.parse().ok()?))
                 });
-                Some(Answer::Accounts {
-                    balances: balances.collect::<Option<_>>()?,
-                })
+                Some(Answer::Accounts { balances: balances.collect::<Option<_>>()? })
             }
             _ => None,
         })
@@ -105,12 +94,7 @@ impl Worker {
         let to = (from + 1 + self.random.below(ACCOUNTS - 1)) % ACCOUNTS;
         let (from, to) = (account(from), account(to));
         let amount = 1 + self.random.below(30).cast_signed();
-        let pending = self.start(Call::Transfer {
-            bank: bank.clone(),
-            from: from.clone(),
-            to: to.clone(),
-            amount,
-        });
+        let pending = self.start(Call::Transfer { bank: bank.clone(), from: from.clone(), to: to.clone(), amount });
         let keys = [from, to].map(|name| format!("{bank}/{name}"));
         let done = self.move_money(&keys, amount).await;
         self.finish(pending, done)
@@ -133,27 +117,15 @@ impl Worker {
             if has < amount {
                 return Err(Failure::NoEffect("NO_MONEY".to_owned()));
             }
-            let compare = [payer, payee]
-                .map(|item| Compare::Revision(item.key.clone(), item.revision))
-                .to_vec();
+            let compare = [payer, payee].map(|item| Compare::Revision(item.key.clone(), item.revision)).to_vec();
             let steps = vec![
                 Step::Put(payer.key.clone(), (has - amount).to_string()),
                 Step::Put(payee.key.clone(), (gets + amount).to_string()),
             ];
             let keyed = self.draw_keyed();
-            match self
-                .client
-                .send(&Request::Txn(compare, steps), keyed)
-                .await?
-            {
-                Reply::Done {
-                    succeeded: true,
-                    revision,
-                    ..
-                } => {
-                    return Ok(Answer::Written {
-                        revision: Some(revision),
-                    });
+            match self.client.send(&Request::Txn(compare, steps), keyed).await? {
+                Reply::Done { succeeded: true, revision, .. } => {
+                    return Ok(Answer::Written { revision: Some(revision) });
                 }
                 Reply::Done { .. } => {}
                 _ => return Err(unreadable()),

@@ -11,38 +11,24 @@ impl Worker {
         if self.random.percent(30) {
             return self.read_counter(&counter).await;
         }
-        let call = Call::Increment {
-            counter: counter.clone(),
-            amount: 1,
-        };
+        let call = Call::Increment { counter: counter.clone(), amount: 1 };
         let value = self.unique().to_string();
         let request = Request::Put(counter, value, Condition::None);
         // Mostly with a key, since this is to find retries that are applied twice.
         let keyed = self.random.percent(80);
         self.record(call, &request, keyed, |_, reply| match reply {
-            Reply::Written(revision) => Some(Answer::Incremented {
-                value: None,
-                revision: Some(revision),
-            }),
+            Reply::Written(revision) => Some(Answer::Incremented { value: None, revision: Some(revision) }),
             _ => None,
         })
         .await
     }
 
     pub(super) async fn read_counter(&mut self, counter: &str) -> bool {
-        let call = Call::CounterRead {
-            counter: counter.to_owned(),
-            consistency: Consistency::Linearizable,
-        };
+        let call = Call::CounterRead { counter: counter.to_owned(), consistency: Consistency::Linearizable };
         // As a range, which has the version in both APIs; the name is no prefix of another one.
-        let request = Request::Range {
-            prefix: counter.to_owned(),
-            consistency: Consistency::Linearizable,
-        };
+        let request = Request::Range { prefix: counter.to_owned(), consistency: Consistency::Linearizable };
         self.record(call, &request, false, |_, reply| match reply {
-            Reply::Items(items) => Some(Answer::Count {
-                value: items.first().map_or(0, |item| item.version),
-            }),
+            Reply::Items(items) => Some(Answer::Count { value: items.first().map_or(0, |item| item.version) }),
             _ => None,
         })
         .await

@@ -28,8 +28,7 @@ impl Worker {
         for _ in 0..=self.random.below(3) {
             let key = self.name("l", LISTS);
             // A transaction of the database can write each key only once.
-            let appended =
-                |step: &Micro| matches!(step, Micro::Append { key: of, .. } if *of == key);
+            let appended = |step: &Micro| matches!(step, Micro::Append { key: of, .. } if *of == key);
             if self.random.percent(55) && !steps.iter().any(appended) {
                 self.workload.add_object(Object::List(key.clone()));
                 let element = self.unique();
@@ -42,21 +41,14 @@ impl Worker {
     }
 
     pub(super) async fn read_list(&mut self, list: &str) -> bool {
-        self.transact(vec![Micro::Read {
-            key: list.to_owned(),
-        }])
-        .await
+        self.transact(vec![Micro::Read { key: list.to_owned() }]).await
     }
 
     async fn transact(&mut self, steps: Vec<Micro>) -> bool {
         let call = Call::Lists(steps.clone());
         let reads_only = call.is_read();
         let pending = self.start(call);
-        let done = if reads_only {
-            self.read_only(&steps).await
-        } else {
-            self.append(&steps).await
-        };
+        let done = if reads_only { self.read_only(&steps).await } else { self.append(&steps).await };
         self.finish(pending, done)
     }
 
@@ -76,11 +68,7 @@ impl Worker {
             let keyed = self.draw_keyed();
             let request = Request::Txn(compare, operations);
             match self.client.send(&request, keyed).await? {
-                Reply::Done {
-                    succeeded: true,
-                    revision,
-                    read,
-                } => return answer(steps, &read, revision),
+                Reply::Done { succeeded: true, revision, read } => return answer(steps, &read, revision),
                 Reply::Done { .. } => {}
                 _ => return Err(unreadable()),
             }
@@ -113,9 +101,7 @@ impl Worker {
 
 /// The transaction that does the steps if no list has changed since `known` was read.
 fn plan(steps: &[Micro], known: &Known) -> (Vec<Compare>, Vec<Step>) {
-    let compare = known
-        .iter()
-        .map(|(key, (_, revision))| Compare::Revision(key.clone(), *revision));
+    let compare = known.iter().map(|(key, (_, revision))| Compare::Revision(key.clone(), *revision));
     let operations = steps.iter().map(|step| match step {
         Micro::Append { key, element } => {
             let mut list = known.get(key).map_or(Vec::new(), |(list, _)| list.clone());
@@ -127,11 +113,7 @@ fn plan(steps: &[Micro], known: &Known) -> (Vec<Compare>, Vec<Step>) {
     (compare.collect(), operations.collect())
 }
 
-fn answer(
-    steps: &[Micro],
-    read: &[Option<crate::client::Item>],
-    revision: u64,
-) -> Result<Answer, Failure> {
+fn answer(steps: &[Micro], read: &[Option<crate::client::Item>], revision: u64) -> Result<Answer, Failure> {
     let mut results = Vec::new();
     for (step, read) in steps.iter().zip(read) {
         results.push(match (step, read) {
@@ -143,10 +125,7 @@ fn answer(
     if results.len() != steps.len() {
         return Err(unreadable());
     }
-    Ok(Answer::Lists {
-        results,
-        revision: Some(revision),
-    })
+    Ok(Answer::Lists { results, revision: Some(revision) })
 }
 
 fn key_of(step: &Micro) -> &str {
@@ -167,15 +146,9 @@ mod tests {
 
     #[test]
     fn a_plan_compares_the_revisions_of_all_lists() {
-        let append = Micro::Append {
-            key: "a".into(),
-            element: 7,
-        };
+        let append = Micro::Append { key: "a".into(), element: 7 };
         let read = Micro::Read { key: "b".into() };
-        let known = Known::from([
-            ("a".to_owned(), (vec![5], 11)),
-            ("b".to_owned(), (Vec::new(), 0)),
-        ]);
+        let known = Known::from([("a".to_owned(), (vec![5], 11)), ("b".to_owned(), (Vec::new(), 0))]);
         let (compare, operations) = plan(&[append, read], &known);
         assert_eq!(compare.len(), 2);
         assert!(matches!(&operations[0], Step::Put(key, value) if key == "a" && value == "5,7"));

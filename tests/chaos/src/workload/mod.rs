@@ -116,12 +116,7 @@ impl Workload {
         let mut lost = lock(&self.lost);
         let since = lost.as_ref().map_or(self.began, |lost| lost.at);
         if self.planted == PlantedFault::LostWrite && since.elapsed() > Duration::from_secs(1) {
-            *lost = Some(Lost {
-                key: key.to_owned(),
-                value: value.to_owned(),
-                at: Instant::now(),
-                was_hidden: false,
-            });
+            *lost = Some(Lost { key: key.to_owned(), value: value.to_owned(), at: Instant::now(), was_hidden: false });
             return true;
         }
         false
@@ -176,12 +171,7 @@ pub async fn run_client(workload: Arc<Workload>, client: Client, random: Random,
 }
 
 /// Reads all objects of the round; returns those that could not be read within `limit`.
-pub async fn read_all(
-    workload: Arc<Workload>,
-    client: Client,
-    random: Random,
-    limit: Duration,
-) -> Vec<String> {
+pub async fn read_all(workload: Arc<Workload>, client: Client, random: Random, limit: Duration) -> Vec<String> {
     let objects = std::mem::take(&mut *lock(&workload.objects));
     let mut worker = Worker::new(workload, client, random);
     let began = Instant::now();
@@ -199,15 +189,7 @@ pub async fn read_all(
 
 impl Worker {
     fn new(workload: Arc<Workload>, client: Client, random: Random) -> Worker {
-        Worker {
-            workload,
-            client,
-            random,
-            generation: 0,
-            reads_recent: false,
-            seen: BTreeMap::new(),
-            written: 0,
-        }
+        Worker { workload, client, random, generation: 0, reads_recent: false, seen: BTreeMap::new(), written: 0 }
     }
 
     /// Reads an object of any generation; `false`: there was no answer.
@@ -217,9 +199,7 @@ impl Worker {
             Object::Set(set) => self.read_set(set, Consistency::Linearizable).await,
             Object::Counter(counter) => self.read_counter(counter).await,
             Object::List(list) => self.read_list(list).await,
-            Object::Bank(generation) => {
-                self.read_bank(*generation, Consistency::Linearizable).await
-            }
+            Object::Bank(generation) => self.read_bank(*generation, Consistency::Linearizable).await,
         }
     }
 
@@ -247,9 +227,7 @@ impl Worker {
 
     /// A random name of this generation; with the usual clients there are `of`. All have the same length: none is a prefix of another.
     fn name(&mut self, family: &str, of: u64) -> String {
-        let number = self
-            .random
-            .below(of * self.workload.clients.max(USUAL_CLIENTS) / USUAL_CLIENTS);
+        let number = self.random.below(of * self.workload.clients.max(USUAL_CLIENTS) / USUAL_CLIENTS);
         let Workload { label, .. } = &*self.workload;
         format!("{label}/{}/{family}{number:04}", self.generation)
     }
@@ -304,9 +282,7 @@ impl Worker {
 
     fn start(&self, call: Call) -> Pending {
         let node = &self.workload.names[self.client.home()];
-        self.workload
-            .recorder
-            .start(self.client.number, node.as_str(), call)
+        self.workload.recorder.start(self.client.number, node.as_str(), call)
     }
 }
 

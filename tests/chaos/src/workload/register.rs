@@ -28,14 +28,8 @@ impl Worker {
     }
 
     pub(super) async fn get(&mut self, key: &str, consistency: Consistency) -> bool {
-        let call = Call::Get {
-            key: key.to_owned(),
-            consistency,
-        };
-        let request = Request::Get {
-            key: key.to_owned(),
-            consistency,
-        };
+        let call = Call::Get { key: key.to_owned(), consistency };
+        let request = Request::Get { key: key.to_owned(), consistency };
         let name = key.to_owned();
         self.record(call, &request, false, move |worker, reply| {
             let Reply::Items(items) = reply else {
@@ -46,13 +40,8 @@ impl Worker {
                 worker.remember(&name, item.as_ref());
             }
             let revision = item.as_ref().map(|item| item.revision);
-            let value = worker
-                .workload
-                .hide_lost(&name, item.map(|item| item.value));
-            Some(Answer::Value {
-                revision: revision.filter(|_| value.is_some()),
-                value,
-            })
+            let value = worker.workload.hide_lost(&name, item.map(|item| item.value));
+            Some(Answer::Value { revision: revision.filter(|_| value.is_some()), value })
         })
         .await
     }
@@ -71,10 +60,7 @@ impl Worker {
 
     async fn put(&mut self, key: &str) -> bool {
         let value = self.unique().to_string();
-        let call = Call::Put {
-            key: key.to_owned(),
-            value: value.clone(),
-        };
+        let call = Call::Put { key: key.to_owned(), value: value.clone() };
         let request = Request::Put(key.to_owned(), value.clone(), Condition::None);
         let keyed = self.draw_keyed();
         let (name, mut planted) = (key.to_owned(), false);
@@ -85,9 +71,7 @@ impl Worker {
                 };
                 planted = worker.workload.plant_loss(&name, &value);
                 worker.seen.insert(name, (value, revision));
-                Some(Answer::Written {
-                    revision: Some(revision),
-                })
+                Some(Answer::Written { revision: Some(revision) })
             })
             .await;
         if planted {
@@ -100,30 +84,20 @@ impl Worker {
     /// An upload that ends early, which must have no effect.
     async fn put_and_cut(&mut self, key: &str) -> bool {
         let value = self.unique().to_string();
-        let pending = self.start(Call::Put {
-            key: key.to_owned(),
-            value: value.clone(),
-        });
+        let pending = self.start(Call::Put { key: key.to_owned(), value: value.clone() });
         self.client.put_and_cut(key, &value).await;
         let cut = Failure::NoEffect("the upload was cut off".to_owned());
         self.finish(pending, Err(cut))
     }
 
     async fn delete(&mut self, key: &str) -> bool {
-        let call = Call::Delete {
-            key: key.to_owned(),
-        };
+        let call = Call::Delete { key: key.to_owned() };
         let keyed = self.draw_keyed();
         let name = key.to_owned();
-        self.record(
-            call,
-            &Request::Delete(name),
-            keyed,
-            |_, reply| match reply {
-                Reply::Deleted(deleted, revision) => Some(Answer::Deleted { deleted, revision }),
-                _ => None,
-            },
-        )
+        self.record(call, &Request::Delete(name), keyed, |_, reply| match reply {
+            Reply::Deleted(deleted, revision) => Some(Answer::Deleted { deleted, revision }),
+            _ => None,
+        })
         .await
     }
 
@@ -151,22 +125,12 @@ impl Worker {
             }
             None => (None, Request::Put(name, new.clone(), Condition::Absent)),
         };
-        let pending = self.start(Call::CompareAndSwap {
-            key: key.to_owned(),
-            expected,
-            new: new.clone(),
-        });
+        let pending = self.start(Call::CompareAndSwap { key: key.to_owned(), expected, new: new.clone() });
         let swapped = match self.client.send(&request, keyed).await {
             Ok(Reply::Written(revision)) => Ok((true, Some(revision))),
-            Ok(Reply::Done {
-                succeeded,
-                revision,
-                ..
-            }) => Ok((succeeded, succeeded.then_some(revision))),
+            Ok(Reply::Done { succeeded, revision, .. }) => Ok((succeeded, succeeded.then_some(revision))),
             Ok(_) => Err(unreadable()),
-            Err(Failure::NoEffect(code)) if code == ErrorCode::PreconditionFailed.as_str() => {
-                Ok((false, None))
-            }
+            Err(Failure::NoEffect(code)) if code == ErrorCode::PreconditionFailed.as_str() => Ok((false, None)),
             Err(failure) => Err(failure),
         };
         if let Ok((_, revision)) = swapped {
@@ -176,10 +140,7 @@ impl Worker {
                 None => self.seen.remove(key),
             };
         }
-        let done = swapped.map(|(succeeded, revision)| Answer::Swapped {
-            succeeded,
-            revision,
-        });
+        let done = swapped.map(|(succeeded, revision)| Answer::Swapped { succeeded, revision });
         self.finish(pending, done)
     }
 }

@@ -25,37 +25,24 @@ impl Worker {
 
     async fn add(&mut self, set: &str) -> bool {
         let element = self.unique();
-        let call = Call::SetAdd {
-            set: set.to_owned(),
-            element,
-        };
+        let call = Call::SetAdd { set: set.to_owned(), element };
         let key = format!("{}{element}", prefix(set));
         let request = Request::Put(key, element.to_string(), Condition::None);
         let keyed = self.draw_keyed();
         self.record(call, &request, keyed, |_, reply| match reply {
-            Reply::Written(revision) => Some(Answer::Written {
-                revision: Some(revision),
-            }),
+            Reply::Written(revision) => Some(Answer::Written { revision: Some(revision) }),
             _ => None,
         })
         .await
     }
 
     pub(super) async fn read_set(&mut self, set: &str, consistency: Consistency) -> bool {
-        let call = Call::SetRead {
-            set: set.to_owned(),
-            consistency,
-        };
-        let request = Request::Range {
-            prefix: prefix(set),
-            consistency,
-        };
+        let call = Call::SetRead { set: set.to_owned(), consistency };
+        let request = Request::Range { prefix: prefix(set), consistency };
         self.record(call, &request, false, |_, reply| match reply {
             Reply::Items(items) => {
                 let elements = items.iter().map(|item| item.value.parse().ok());
-                Some(Answer::Set {
-                    elements: elements.collect::<Option<_>>()?,
-                })
+                Some(Answer::Set { elements: elements.collect::<Option<_>>()? })
             }
             _ => None,
         })

@@ -66,20 +66,13 @@ fn refused(dir: &Path) -> (ExitCode, String) {
 
 impl Scene {
     fn apply(&mut self, request: u64, upto: u64) {
-        let body = StorageRequest::Apply {
-            group: GROUP,
-            results_from: u64::MAX,
-            upto: at(upto),
-        };
+        let body = StorageRequest::Apply { group: GROUP, results_from: u64::MAX, upto: at(upto) };
         self.ask(request, body);
         self.run(&Thread::ALL);
     }
 
     fn append(&mut self, indexes: std::ops::RangeInclusive<u64>) {
-        self.send(&ToStorage::Append {
-            group: GROUP,
-            entries: entries(indexes),
-        });
+        self.send(&ToStorage::Append { group: GROUP, entries: entries(indexes) });
         self.run(&Thread::ALL);
     }
 
@@ -140,11 +133,7 @@ fn a_snapshot_that_the_log_does_not_have_is_not_taken_for_a_missing_end() {
 fn a_snapshot_is_recorded_as_logged_before_the_answer_or_by_the_next_start() {
     let mut scene = Scene::with_log(entries(0..=5));
     let (install, meta) = receive(scene.shard.store(), 50);
-    let finish = StorageRequest::FinishInstall {
-        group: GROUP,
-        install,
-        meta,
-    };
+    let finish = StorageRequest::FinishInstall { group: GROUP, install, meta };
     scene.ask(1, finish);
     scene.run(&[Thread::Apply, Thread::Files]);
     assert_eq!(scene.last(), Some(at(50)));
@@ -167,10 +156,7 @@ fn a_state_that_lacks_what_the_log_has_purged_is_damage() {
     let whole = copy(scene.dir.path());
     scene.apply(2, 9);
     scene.shard.store().flush(GROUP).unwrap();
-    scene.send(&ToStorage::Purge {
-        group: GROUP,
-        upto: at(7),
-    });
+    scene.send(&ToStorage::Purge { group: GROUP, upto: at(7) });
     scene.run(&Thread::ALL);
     for with in [None, Some(older.path().join("state"))] {
         let image = copy(scene.dir.path());
@@ -258,11 +244,7 @@ impl RandomRun {
                 self.last += 1 + self.dice.random(9);
                 let (install, meta) = receive(&store, self.last);
                 let group = GROUP;
-                let finish = StorageRequest::FinishInstall {
-                    group,
-                    install,
-                    meta,
-                };
+                let finish = StorageRequest::FinishInstall { group, install, meta };
                 self.scene.ask(self.requests, finish);
                 self.scene.run(&Thread::ALL);
             }
@@ -338,10 +320,7 @@ fn copies_of_what_a_crash_leaves_are_whole_or_refused() {
         run(seed, &mut tally);
     }
     let Tally { refused, started } = tally;
-    assert!(
-        !all || (refused > 20 && started > 4),
-        "{refused}, {started}"
-    );
+    assert!(!all || (refused > 20 && started > 4), "{refused}, {started}");
 }
 
 /// LOG-10: as version 0.1 did.

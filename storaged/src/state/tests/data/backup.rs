@@ -18,10 +18,7 @@ fn begin(rig: &Rig) -> BackupMoment {
 fn pages(rig: &Rig, moment: BackupMoment, cursor: Bytes) -> Result<Vec<Page>, InquiryError> {
     let (mut pages, mut next) = (Vec::new(), Some(cursor));
     while let Some(cursor) = next {
-        let question = Question::Backup {
-            moment,
-            cursor: cursor.clone(),
-        };
+        let question = Question::Backup { moment, cursor: cursor.clone() };
         let Answer::Backup(records, after) = rig.ask(question, 400)? else {
             panic!("another answer");
         };
@@ -32,13 +29,7 @@ fn pages(rig: &Rig, moment: BackupMoment, cursor: Bytes) -> Result<Vec<Page>, In
 }
 
 fn step(first: usize, records: &[Record], is_last: bool) -> RestoreStep {
-    RestoreStep {
-        backup: 1,
-        above_unix_ms: 0,
-        first: first as u64,
-        records: records.to_vec(),
-        is_last,
-    }
+    RestoreStep { backup: 1, above_unix_ms: 0, first: first as u64, records: records.to_vec(), is_last }
 }
 
 fn apply(rig: &mut Rig, step: RestoreStep) -> Outcome {
@@ -61,10 +52,7 @@ fn take_over(rig: &mut Rig, old: Model) {
     (model.revision, model.clock_ms) = (revision, 0);
     model.moments.last_mut().unwrap().0 = revision;
     model.forget_the_past();
-    let expiries = model
-        .now
-        .values_mut()
-        .filter_map(|item| item.expiry.as_mut());
+    let expiries = model.now.values_mut().filter_map(|item| item.expiry.as_mut());
     for expiry in expiries.filter(|expiry| expiry.lease == 0) {
         (expiry.due_ms, expiry.unix_ms) = end(expiry.due_ms);
     }
@@ -81,12 +69,7 @@ fn a_backup_comes_back_as_it_was_and_goes_on_from_there() {
         // Its clock is an hour ahead of the new one's.
         old.unix_ms += 3_600_000;
         wander(&mut old, dice, 2);
-        let named = || {
-            Some(IdempotencyKey {
-                key: "once".into(),
-                fingerprint: 5,
-            })
-        };
+        let named = || Some(IdempotencyKey { key: "once".into(), fingerprint: 5 });
         let first_outcome = old.run_unmodelled(0, named(), Op::Get { key: "a/1".into() });
         let (moment, then) = (begin(&old), old.model.clone());
         for _ in 0..4 {
@@ -98,15 +81,9 @@ fn a_backup_comes_back_as_it_was_and_goes_on_from_there() {
         old.move_by_snapshot();
         for (at, (cursor, _)) in all.iter().enumerate() {
             let rest = cursor.starts_with(b"d").then(|| all[at..].to_vec());
-            assert_eq!(
-                pages(&old, moment, cursor.clone()),
-                rest.ok_or(InquiryError::PinLost)
-            );
+            assert_eq!(pages(&old, moment, cursor.clone()), rest.ok_or(InquiryError::PinLost));
         }
-        assert!(
-            all.last().unwrap().0.starts_with(b"d"),
-            "seed {seed} has too few keys"
-        );
+        assert!(all.last().unwrap().0.starts_with(b"d"), "seed {seed} has too few keys");
 
         let mut new = Rig::new();
         let records: Vec<Record> = all.into_iter().flat_map(|(_, records)| records).collect();
@@ -115,15 +92,9 @@ fn a_backup_comes_back_as_it_was_and_goes_on_from_there() {
             // Steps overlap, and come again. No TTL runs meanwhile.
             let first = done.saturating_sub(dice.below(3) as usize);
             let end = records.len().min(first + dice.below(5) as usize);
-            let step = RestoreStep {
-                above_unix_ms: old.unix_ms,
-                ..step(first, &records[first..end], end == records.len())
-            };
-            let outcome = new.run_unmodelled(
-                if done > 0 { 700 } else { 0 },
-                None,
-                Op::Restore(Box::new(step)),
-            );
+            let step =
+                RestoreStep { above_unix_ms: old.unix_ms, ..step(first, &records[first..end], end == records.len()) };
+            let outcome = new.run_unmodelled(if done > 0 { 700 } else { 0 }, None, Op::Restore(Box::new(step)));
             done = done.max(end);
             assert!(has(&outcome, done, done == records.len()), "{outcome:?}");
             new.disturb(dice);
@@ -132,18 +103,10 @@ fn a_backup_comes_back_as_it_was_and_goes_on_from_there() {
         let oldest = new.model.revision;
         for prefix in ["", "r/"] {
             let question = changes::question(old.model.revision, vec![steps::whole(prefix)], None);
-            assert_eq!(
-                changes::page(&new, &question, 1 << 20),
-                Err(ReadError::Compacted { oldest }),
-                "WATCH-5"
-            );
+            assert_eq!(changes::page(&new, &question, 1 << 20), Err(ReadError::Compacted { oldest }), "WATCH-5");
         }
         reads::check(&new, dice);
-        assert_eq!(
-            new.run_unmodelled(0, named(), put(b"a/1", b"again")),
-            first_outcome,
-            "ONCE-1"
-        );
+        assert_eq!(new.run_unmodelled(0, named(), put(b"a/1", b"again")), first_outcome, "ONCE-1");
         assert!(has(&apply(&mut new, step(0, &records, true)), done, true));
         wander(&mut new, dice, 2);
         new.check_digest();
@@ -152,27 +115,15 @@ fn a_backup_comes_back_as_it_was_and_goes_on_from_there() {
 
 #[test]
 fn the_test_of_restores_finds_what_is_planted() {
-    finds(
-        Failpoint::RestoreKeepsClock,
-        a_backup_comes_back_as_it_was_and_goes_on_from_there,
-    );
+    finds(Failpoint::RestoreKeepsClock, a_backup_comes_back_as_it_was_and_goes_on_from_there);
 }
 
 #[test]
 fn one_backup_too_many_ends_the_one_that_is_idle() {
     let rig = Rig::new();
-    let moments: Vec<_> = (0..=crate::state::backup::PINS_MAX)
-        .map(|_| begin(&rig))
-        .collect();
-    assert_eq!(
-        pages(&rig, moments[0], Bytes::new()),
-        Err(InquiryError::PinLost)
-    );
-    assert!(
-        moments[1..]
-            .iter()
-            .all(|moment| pages(&rig, *moment, Bytes::new()).is_ok())
-    );
+    let moments: Vec<_> = (0..=crate::state::backup::PINS_MAX).map(|_| begin(&rig)).collect();
+    assert_eq!(pages(&rig, moments[0], Bytes::new()), Err(InquiryError::PinLost));
+    assert!(moments[1..].iter().all(|moment| pages(&rig, *moment, Bytes::new()).is_ok()));
 }
 
 fn item(key: &'static str) -> Item {
@@ -195,10 +146,7 @@ fn a_group_that_had_keys_or_has_a_lease_takes_no_restore() {
         for op in ops {
             rig.run(0, op);
         }
-        assert_eq!(
-            apply(&mut rig, step(0, &[Record::Item(item("k"))], true)),
-            Outcome::NotEmpty
-        );
+        assert_eq!(apply(&mut rig, step(0, &[Record::Item(item("k"))], true)), Outcome::NotEmpty);
         assert_eq!(read_all(&rig.store, None).unwrap().items, []);
     }
 }
@@ -206,25 +154,12 @@ fn a_group_that_had_keys_or_has_a_lease_takes_no_restore() {
 #[test]
 fn during_a_restore_nothing_else_is_served() {
     let mut rig = Rig::new();
-    assert!(has(
-        &apply(&mut rig, step(0, &[Record::Item(item("k"))], false)),
-        1,
-        false
-    ));
-    assert_eq!(
-        rig.run_unmodelled(0, None, put(b"other", b"v")),
-        Outcome::Restoring
-    );
-    let other = || RestoreStep {
-        backup: 2,
-        ..step(0, &[Record::Item(item("other"))], true)
-    };
+    assert!(has(&apply(&mut rig, step(0, &[Record::Item(item("k"))], false)), 1, false));
+    assert_eq!(rig.run_unmodelled(0, None, put(b"other", b"v")), Outcome::Restoring);
+    let other = || RestoreStep { backup: 2, ..step(0, &[Record::Item(item("other"))], true) };
     assert_eq!(apply(&mut rig, other()), Outcome::Restoring);
     assert_eq!(read_all(&rig.store, None), Err(ReadError::Restoring));
-    assert_eq!(
-        rig.ask(Question::BeginBackup, 1 << 20),
-        Err(ReadError::Restoring.into())
-    );
+    assert_eq!(rig.ask(Question::BeginBackup, 1 << 20), Err(ReadError::Restoring.into()));
     rig.run_unmodelled(0, None, Op::AbandonRestore);
     assert_eq!(apply(&mut rig, other()), Outcome::NotEmpty);
     assert_eq!(read_all(&rig.store, None).unwrap().items, [item("k")]);
@@ -232,59 +167,20 @@ fn during_a_restore_nothing_else_is_served() {
 
 #[test]
 fn a_step_with_a_record_that_no_backup_has_changes_nothing() {
-    let lease = |id, ttl_ms, left_ms| Record::Lease {
-        id,
-        ttl_ms,
-        left_ms,
-        by: String::new(),
-    };
-    let retention = |prefix: &'static str, history_ms| Record::Retention {
-        prefix: prefix.into(),
-        history_ms,
-    };
-    let ending = |expiry| Item {
-        expiry: Some(Box::new(expiry)),
-        ..item("x")
-    };
-    let good = [
-        retention("r/", 1_000),
-        lease(1, 100, 100),
-        Record::Item(item("k")),
-    ];
+    let lease = |id, ttl_ms, left_ms| Record::Lease { id, ttl_ms, left_ms, by: String::new() };
+    let retention = |prefix: &'static str, history_ms| Record::Retention { prefix: prefix.into(), history_ms };
+    let ending = |expiry| Item { expiry: Some(Box::new(expiry)), ..item("x") };
+    let good = [retention("r/", 1_000), lease(1, 100, 100), Record::Item(item("k"))];
     let items = [
         item("k"),
         item(""),
-        Item {
-            version: 0,
-            ..item("x")
-        },
-        Item {
-            version: u64::MAX - 1,
-            ..item("x")
-        },
-        Item {
-            create_revision: Revision(3),
-            ..item("x")
-        },
-        Item {
-            mod_revision: Revision(u64::MAX),
-            ..item("x")
-        },
-        ending(Expiry {
-            lease: 2,
-            ..Expiry::default()
-        }),
-        ending(Expiry {
-            due_ms: u64::MAX,
-            ..Expiry::default()
-        }),
-        ending(Expiry {
-            on_expiry: Some(OnExpiry {
-                key: Bytes::new(),
-                value: None,
-            }),
-            ..Expiry::default()
-        }),
+        Item { version: 0, ..item("x") },
+        Item { version: u64::MAX - 1, ..item("x") },
+        Item { create_revision: Revision(3), ..item("x") },
+        Item { mod_revision: Revision(u64::MAX), ..item("x") },
+        ending(Expiry { lease: 2, ..Expiry::default() }),
+        ending(Expiry { due_ms: u64::MAX, ..Expiry::default() }),
+        ending(Expiry { on_expiry: Some(OnExpiry { key: Bytes::new(), value: None }), ..Expiry::default() }),
     ];
     let others = [
         lease(1, 100, 100),
@@ -293,25 +189,15 @@ fn a_step_with_a_record_that_no_backup_has_changes_nothing() {
         lease(2, 0, 0),
         retention("r/1", 1_000),
         retention("q/", 0),
-        Record::IdempotencyKey {
-            key: "i".into(),
-            fingerprint: 0,
-            outcome: "no outcome".into(),
-        },
+        Record::IdempotencyKey { key: "i".into(), fingerprint: 0, outcome: "no outcome".into() },
     ];
     let records = items.map(Record::Item).into_iter().chain(others);
     let steps = records.map(|bad| step(0, &[&good[..], &[bad]].concat(), true));
-    let ahead = RestoreStep {
-        above_unix_ms: u64::MAX,
-        ..step(0, &good, true)
-    };
+    let ahead = RestoreStep { above_unix_ms: u64::MAX, ..step(0, &good, true) };
     let mut rig = Rig::new();
     for step in steps.chain([step(1, &good, true), ahead]) {
         let outcome = apply(&mut rig, step.clone());
-        assert!(
-            matches!(outcome, Outcome::Invalid { .. }),
-            "{step:?}: {outcome:?}"
-        );
+        assert!(matches!(outcome, Outcome::Invalid { .. }), "{step:?}: {outcome:?}");
         expiry::check(&rig);
         assert_eq!(rig.status().retained, []);
         assert_eq!(read_all(&rig.store, None).unwrap().items, []);

@@ -3,11 +3,7 @@
 use super::*;
 use mareedb_ipc::wire::inquiry::{ChangesPage, ChangesQuestion, Detail, Only, Position};
 
-pub(super) fn question(
-    after: Revision,
-    ranges: Vec<(Bytes, Bytes)>,
-    only: Option<Only>,
-) -> ChangesQuestion {
+pub(super) fn question(after: Revision, ranges: Vec<(Bytes, Bytes)>, only: Option<Only>) -> ChangesQuestion {
     ChangesQuestion {
         after: Position::after(after),
         until: Revision(u64::MAX),
@@ -17,11 +13,7 @@ pub(super) fn question(
     }
 }
 
-pub(super) fn page(
-    rig: &Rig,
-    question: &ChangesQuestion,
-    message_bytes: usize,
-) -> Result<ChangesPage, ReadError> {
+pub(super) fn page(rig: &Rig, question: &ChangesQuestion, message_bytes: usize) -> Result<ChangesPage, ReadError> {
     match rig.ask(Question::Changes(question.clone()), message_bytes) {
         Ok(Answer::Changes(page)) => Ok(page),
         Err(InquiryError::Read(error)) => Err(error),
@@ -32,20 +24,11 @@ pub(super) fn page(
 /// As much of a change as was asked for.
 fn told(change: &Change, detail: Detail) -> Change {
     let Detail::Items { values, previous } = detail else {
-        return Change {
-            item: None,
-            previous: None,
-            ..change.clone()
-        };
+        return Change { item: None, previous: None, ..change.clone() };
     };
     let mut change = change.clone();
     change.previous.take_if(|_| !previous);
-    for item in change
-        .item
-        .iter_mut()
-        .chain(&mut change.previous)
-        .filter(|_| !values)
-    {
+    for item in change.item.iter_mut().chain(&mut change.previous).filter(|_| !values) {
         item.value.clear();
     }
     change
@@ -54,29 +37,16 @@ fn told(change: &Change, detail: Detail) -> Change {
 /// Reads the changes of some keys with this prefix after a revision, page by page.
 fn follow(rig: &Rig, dice: &mut Dice, prefix: &'static str, after: Revision) {
     let ranges: Vec<_> = (0..=dice.below(2)).map(|_| dice.range(prefix)).collect();
-    let only = dice.pick(&[
-        None,
-        None,
-        None,
-        Some(Only::Puts),
-        Some(Only::Deletions),
-        Some(Only::Expired),
-    ]);
+    let only = dice.pick(&[None, None, None, Some(Only::Puts), Some(Only::Deletions), Some(Only::Expired)]);
     let mut question = question(after, ranges.clone(), only);
     if !dice.one_in(5) {
-        question.detail = Detail::Items {
-            values: !dice.one_in(4),
-            previous: !dice.one_in(4),
-        };
+        question.detail = Detail::Items { values: !dice.one_in(4), previous: !dice.one_in(4) };
     }
     if dice.one_in(4) {
         question.until = dice.pick(&rig.model.moments).0.max(after);
     }
     question.enough_bytes = dice.pick(&[0, 300, u32::MAX]);
-    let (message_bytes, end) = (
-        dice.pick(&[2, 600, 1_500, 1 << 20]),
-        question.until.min(rig.model.revision),
-    );
+    let (message_bytes, end) = (dice.pick(&[2, 600, 1_500, 1 << 20]), question.until.min(rig.model.revision));
     // A filter without keys does not say which prefix is meant.
     if !prefix.is_empty() && question.filter.ranges().is_empty() {
         return;
@@ -87,27 +57,18 @@ fn follow(rig: &Rig, dice: &mut Dice, prefix: &'static str, after: Revision) {
             Only::Deletions => change.item.is_none(),
             Only::Expired => change.kind.is_expiry,
         });
-        is_kind
-            && change.revision > after
-            && ranges
-                .iter()
-                .any(|(start, end)| is_within(&change.key, start, end))
+        is_kind && change.revision > after && ranges.iter().any(|(start, end)| is_within(&change.key, start, end))
     };
     let mut left = rig.model.changes.iter().filter(is_wanted).peekable();
     loop {
         let page = page(rig, &question, message_bytes).unwrap();
-        let covered =
-            std::iter::from_fn(|| left.next_if(|it| !page.upto.is_before(it.revision, &it.key)));
+        let covered = std::iter::from_fn(|| left.next_if(|it| !page.upto.is_before(it.revision, &it.key)));
         let mut expected: Vec<Change> = covered.map(|it| told(it, question.detail)).collect();
         if page.lacks_previous {
             assert!(expected.len() == 1 && expected[0].bytes() > message_bytes / 2);
             assert!(expected[0].previous.take().is_some());
         }
-        assert_eq!(
-            page.changes, expected,
-            "WATCH-2, WATCH-3: all up to {:?} of {question:?}",
-            page.upto
-        );
+        assert_eq!(page.changes, expected, "WATCH-2, WATCH-3: all up to {:?} of {question:?}", page.upto);
         let bytes: usize = page.changes.iter().map(Change::bytes).sum();
         assert!(page.changes.len() == 1 || bytes <= message_bytes / 2);
         if page.upto.key.is_some() {
@@ -128,45 +89,31 @@ fn follow(rig: &Rig, dice: &mut Dice, prefix: &'static str, after: Revision) {
 /// Follows the changes from each revision that can be read, of all keys and under each retained prefix.
 pub(super) fn check(rig: &Rig, dice: &mut Dice) {
     let model = &rig.model;
-    let retained = steps::PREFIXES
-        .into_iter()
-        .filter(|it| model.retained.contains_key(it.as_bytes()));
+    let retained = steps::PREFIXES.into_iter().filter(|it| model.retained.contains_key(it.as_bytes()));
     for prefix in retained.chain([""]) {
         let oldest = rig.oldest(prefix.as_bytes()).max(model.since);
         for (revision, _) in model.moments.iter().filter(|(at, _)| *at >= oldest) {
             follow(rig, dice, prefix, *revision);
         }
         let late = question(Revision(oldest.0 - 1), vec![steps::whole(prefix)], None);
-        assert_eq!(
-            page(rig, &late, 1 << 20),
-            Err(ReadError::Compacted { oldest }),
-            "WATCH-1"
-        );
+        assert_eq!(page(rig, &late, 1 << 20), Err(ReadError::Compacted { oldest }), "WATCH-1");
     }
     let ahead = question(Revision(model.revision.0 + 5), vec![steps::whole("")], None);
     let page = page(rig, &ahead, 1 << 20).unwrap();
-    assert_eq!(
-        (page.upto, page.changes),
-        (ahead.after, Vec::new()),
-        "WATCH-4"
-    );
+    assert_eq!((page.upto, page.changes), (ahead.after, Vec::new()), "WATCH-4");
 }
 
 /// Pairs that only the history of retained prefixes has.
 fn retained_pairs(rig: &Rig) -> usize {
     use std::ops::Bound::{Excluded, Included};
     let (pin, _) = rig.store.replica(GROUP).unwrap().pin();
-    pin.range(Included(b"a".to_vec()), Excluded(b"c".to_vec()))
-        .count()
+    pin.range(Included(b"a".to_vec()), Excluded(b"c".to_vec())).count()
 }
 
 #[test]
 fn the_history_of_a_prefix_goes_when_its_time_is_over_or_it_is_retained_no_more() {
     let mut rig = Rig::new();
-    let retain = |history_ms| Op::Retain {
-        prefix: "r/".into(),
-        history_ms,
-    };
+    let retain = |history_ms| Op::Retain { prefix: "r/".into(), history_ms };
     rig.run(0, retain(6_000));
     for (elapsed_ms, last) in [(7_000, Op::EndDue), (0, retain(0))] {
         for _ in 0..3 {

@@ -10,19 +10,13 @@ const LIFE_MS: u32 = 1_500;
 /// Compares the leases, and what the store says is due.
 pub(super) fn check(rig: &Rig) {
     let (model, status) = (&rig.model, rig.status());
-    assert_eq!(
-        (status.revision, status.clock_ms),
-        (model.revision, model.clock_ms)
-    );
+    assert_eq!((status.revision, status.clock_ms), (model.revision, model.clock_ms));
     let due_ms = model.due().first().map(|(at_ms, ..)| *at_ms);
     assert!(
         status.due_ms <= due_ms && status.due_ms.is_some() == due_ms.is_some(),
         "nobody would look at {due_ms:?}: {status:?}"
     );
-    let living = model
-        .leases
-        .iter()
-        .filter(|(_, lease)| lease.ended.is_none());
+    let living = model.leases.iter().filter(|(_, lease)| lease.ended.is_none());
     let living = living.map(|(id, lease)| LeaseStatus {
         id: *id,
         ttl_ms: lease.ttl_ms,
@@ -37,20 +31,12 @@ pub(super) fn check(rig: &Rig) {
     );
     for lease in model.leases.keys().copied() {
         let keys = Answer::LeaseKeys(model.keys_of(lease), false);
-        assert_eq!(
-            rig.ask(Question::LeaseKeys { lease, limit }, 1 << 20),
-            Ok(keys)
-        );
+        assert_eq!(rig.ask(Question::LeaseKeys { lease, limit }, 1 << 20), Ok(keys));
     }
 }
 
 pub(super) fn expiring(key: impl Into<Bytes>, life: Life) -> Op {
-    Op::PutExpiring {
-        key: key.into(),
-        value: "v".into(),
-        life,
-        on_expiry: None,
-    }
+    Op::PutExpiring { key: key.into(), value: "v".into(), life, on_expiry: None }
 }
 
 fn grant(rig: &mut Rig) -> u64 {
@@ -60,10 +46,7 @@ fn grant(rig: &mut Rig) -> u64 {
 
 /// Lets time pass, ends what is due, and tells whether a key is there.
 fn outlives(rig: &mut Rig, elapsed_ms: u32, key: &str) -> bool {
-    assert_eq!(
-        rig.run(elapsed_ms, Op::EndDue),
-        OpResult::End { more: false }
-    );
+    assert_eq!(rig.run(elapsed_ms, Op::EndDue), OpResult::End { more: false });
     get(&rig.store, key.as_bytes(), None).is_some()
 }
 
@@ -72,15 +55,8 @@ fn a_renewal_that_is_logged_before_the_end_counts_however_late_it_is() {
     let mut rig = Rig::new();
     let lease = grant(&mut rig);
     rig.run(0, expiring("k", Life::Lease(lease)));
-    let renew = || Op::Renew {
-        leases: vec![lease],
-    };
-    assert_eq!(
-        rig.run(2 * LIFE_MS, renew()),
-        OpResult::Renew {
-            ttls_ms: vec![1_000]
-        }
-    );
+    let renew = || Op::Renew { leases: vec![lease] };
+    assert_eq!(rig.run(2 * LIFE_MS, renew()), OpResult::Renew { ttls_ms: vec![1_000] });
     assert!(outlives(&mut rig, LIFE_MS - 1, "k"), "LEASE-1");
     assert!(!outlives(&mut rig, 1, "k"));
     assert_eq!(rig.run(0, renew()), OpResult::Renew { ttls_ms: vec![0] });
@@ -107,32 +83,13 @@ fn a_lease_with_more_keys_than_an_entry_ends_is_over_at_once() {
         let mut rig = Rig::new();
         let lease = grant(&mut rig);
         let leased = |number: usize| expiring(format!("a/{number:04}"), Life::Lease(lease));
-        rig.propose(
-            0,
-            Txn {
-                success: (0..KEYS_AT_ONCE).map(leased).collect(),
-                ..Txn::default()
-            },
-        );
+        rig.propose(0, Txn { success: (0..KEYS_AT_ONCE).map(leased).collect(), ..Txn::default() });
         rig.propose(0, expiring("last", Life::Lease(lease)));
-        let first = if is_revoked {
-            rig.run(0, Op::Revoke { lease })
-        } else {
-            rig.run(LIFE_MS, Op::EndDue)
-        };
+        let first = if is_revoked { rig.run(0, Op::Revoke { lease }) } else { rig.run(LIFE_MS, Op::EndDue) };
         assert_eq!(first, OpResult::End { more: true });
-        let renewed = rig.run(
-            0,
-            Op::Renew {
-                leases: vec![lease],
-            },
-        );
+        let renewed = rig.run(0, Op::Renew { leases: vec![lease] });
         assert_eq!(renewed, OpResult::Renew { ttls_ms: vec![0] }, "LEASE-3");
-        assert_eq!(
-            rig.propose(0, leased(0)),
-            Outcome::LeaseUnknown { lease },
-            "LEASE-3"
-        );
+        assert_eq!(rig.propose(0, leased(0)), Outcome::LeaseUnknown { lease }, "LEASE-3");
         rig.settle();
         check(&rig);
         let before = rig.model.revision;
@@ -141,13 +98,7 @@ fn a_lease_with_more_keys_than_an_entry_ends_is_over_at_once() {
         let question = changes::question(before, vec![steps::whole("")], None);
         let page = changes::page(&rig, &question, 1 << 20).unwrap();
         let kinds: Vec<_> = page.changes.iter().map(|it| it.kind).collect();
-        assert_eq!(
-            kinds,
-            [ChangeKind {
-                is_deletion: true,
-                is_expiry: !is_revoked
-            }]
-        );
+        assert_eq!(kinds, [ChangeKind { is_deletion: true, is_expiry: !is_revoked }]);
     }
 }
 
@@ -156,20 +107,8 @@ fn a_key_that_is_taken_comes_back_when_its_time_is_over() {
     let mut rig = Rig::new();
     rig.run(0, put(b"q/1", b"job"));
     let (start, end) = steps::whole("q/");
-    let to = Some(Move {
-        prefix: "a/".into(),
-        life: Some(Life::Ttl(1_000)),
-        puts_back: true,
-    });
-    rig.run(
-        0,
-        Op::Take(Box::new(Take {
-            start,
-            end,
-            order: Order::Oldest,
-            to,
-        })),
-    );
+    let to = Some(Move { prefix: "a/".into(), life: Some(Life::Ttl(1_000)), puts_back: true });
+    rig.run(0, Op::Take(Box::new(Take { start, end, order: Order::Oldest, to })));
     assert!(outlives(&mut rig, LIFE_MS - 1, "a/1") && !outlives(&mut rig, 0, "q/1"));
     assert!(!outlives(&mut rig, 1, "a/1"));
     assert_eq!(get(&rig.store, b"q/1", None), Some(("job".into(), 1)));
@@ -179,19 +118,8 @@ fn a_key_that_is_taken_comes_back_when_its_time_is_over() {
 fn keys_whose_ends_write_the_same_key_hold_up_no_others() {
     let mut rig = Rig::new();
     for key in ["a", "b"] {
-        let on_expiry = Some(Box::new(OnExpiry {
-            key: "last".into(),
-            value: None,
-        }));
-        rig.run(
-            0,
-            Op::PutExpiring {
-                key: key.into(),
-                value: key.into(),
-                life: Life::Ttl(1_000),
-                on_expiry,
-            },
-        );
+        let on_expiry = Some(Box::new(OnExpiry { key: "last".into(), value: None }));
+        rig.run(0, Op::PutExpiring { key: key.into(), value: key.into(), life: Life::Ttl(1_000), on_expiry });
     }
     rig.run(0, expiring("c", Life::Ttl(1_000)));
     assert!(!outlives(&mut rig, LIFE_MS, "c") && !outlives(&mut rig, 0, "b"));
@@ -203,33 +131,15 @@ fn keys_whose_ends_write_the_same_key_hold_up_no_others() {
 fn a_transaction_that_is_refused_leaves_a_ttl_as_it_was() {
     let mut rig = Rig::new();
     rig.run(0, expiring("k", Life::Ttl(1_000)));
-    let success = vec![
-        expiring("k", Life::Ttl(9_000)),
-        expiring("other", Life::Lease(1)),
-    ];
-    let refused = rig.propose(
-        0,
-        Txn {
-            success,
-            ..Txn::default()
-        },
-    );
+    let success = vec![expiring("k", Life::Ttl(9_000)), expiring("other", Life::Lease(1))];
+    let refused = rig.propose(0, Txn { success, ..Txn::default() });
     assert_eq!(refused, Outcome::LeaseUnknown { lease: 1 });
     assert!(!outlives(&mut rig, LIFE_MS, "k"));
 }
 
 #[test]
 fn the_tests_of_leases_find_what_is_planted() {
-    finds(
-        Failpoint::RenewalsIgnored,
-        a_renewal_that_is_logged_before_the_end_counts_however_late_it_is,
-    );
-    finds(
-        Failpoint::LeasesBeginAnew,
-        new_leaders_neither_hasten_an_end_nor_begin_it_anew,
-    );
-    finds(
-        Failpoint::EndingRenewed,
-        a_lease_with_more_keys_than_an_entry_ends_is_over_at_once,
-    );
+    finds(Failpoint::RenewalsIgnored, a_renewal_that_is_logged_before_the_end_counts_however_late_it_is);
+    finds(Failpoint::LeasesBeginAnew, new_leaders_neither_hasten_an_end_nor_begin_it_anew);
+    finds(Failpoint::EndingRenewed, a_lease_with_more_keys_than_an_entry_ends_is_over_at_once);
 }

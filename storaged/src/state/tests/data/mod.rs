@@ -69,12 +69,9 @@ fn a_sealed_snapshot_has_all_but_the_past() {
 
 #[test]
 fn the_checks_of_changes_find_what_is_planted() {
-    for failpoint in [
-        Failpoint::ChangesUnchecked,
-        Failpoint::ChangesEarly,
-        Failpoint::ProgressByClock,
-        Failpoint::CursorGoesBack,
-    ] {
+    for failpoint in
+        [Failpoint::ChangesUnchecked, Failpoint::ChangesEarly, Failpoint::ProgressByClock, Failpoint::CursorGoesBack]
+    {
         finds(failpoint, all_that_is_answered_is_what_the_model_has);
     }
 }

@@ -51,9 +51,7 @@ pub(super) fn is_within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
 }
 
 fn twice() -> Outcome {
-    Outcome::Invalid {
-        message: WRITTEN_TWICE.into(),
-    }
+    Outcome::Invalid { message: WRITTEN_TWICE.into() }
 }
 
 impl Model {
@@ -63,8 +61,7 @@ impl Model {
         self.unix_ms = unix_ms;
         self.clock_ms += u64::from(elapsed_ms).min(STEP_MS_MAX);
         let logged_ms = self.moments.last().map_or(0, |(_, ms)| *ms);
-        self.moments
-            .push((self.revision, logged_ms + u64::from(elapsed_ms)));
+        self.moments.push((self.revision, logged_ms + u64::from(elapsed_ms)));
     }
 
     pub(super) fn forget_the_past(&mut self) {
@@ -83,12 +80,7 @@ impl Model {
 
     pub(super) fn at(&self, revision: Revision) -> Items {
         let mut items = self.now.clone();
-        for change in self
-            .changes
-            .iter()
-            .rev()
-            .take_while(|it| it.revision > revision)
-        {
+        for change in self.changes.iter().rev().take_while(|it| it.revision > revision) {
             match &change.previous {
                 Some(item) => items.insert(change.key.clone(), item.clone()),
                 None => items.remove(&change.key),
@@ -108,16 +100,8 @@ impl Model {
         item
     }
 
-    pub(super) fn sorted(
-        &self,
-        items: &Items,
-        start: &[u8],
-        end: &[u8],
-        order: Order,
-    ) -> Vec<Item> {
-        let within = items
-            .values()
-            .filter(|item| is_within(&item.key, start, end));
+    pub(super) fn sorted(&self, items: &Items, start: &[u8], end: &[u8], order: Order) -> Vec<Item> {
+        let within = items.values().filter(|item| is_within(&item.key, start, end));
         let mut found: Vec<Item> = within.map(|item| self.shown(item)).collect();
         match order {
             Order::Key => {}
@@ -130,11 +114,7 @@ impl Model {
 
     pub(super) fn keys_of(&self, lease: u64) -> Vec<Bytes> {
         let has_it = |item: &&Item| item.expiry.as_ref().is_some_and(|it| it.lease == lease);
-        self.now
-            .values()
-            .filter(has_it)
-            .map(|item| item.key.clone())
-            .collect()
+        self.now.values().filter(has_it).map(|item| item.key.clone()).collect()
     }
 
     /// All that can end, in its order: the time, and 0 with a key or a lease.
@@ -143,10 +123,7 @@ impl Model {
             let expiry = item.expiry.as_ref().filter(|expiry| expiry.lease == 0)?;
             Some((expiry.due_ms, 0, item.key.clone()))
         });
-        let leases = self
-            .leases
-            .iter()
-            .map(|(id, lease)| (lease.look_ms, *id, Bytes::new()));
+        let leases = self.leases.iter().map(|(id, lease)| (lease.look_ms, *id, Bytes::new()));
         let mut all: Vec<_> = keys.chain(leases).collect();
         all.sort();
         all
@@ -154,25 +131,15 @@ impl Model {
 
     pub(super) fn transact(&mut self, txn: &Txn) -> Outcome {
         let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
-        let ops = if succeeded {
-            &txn.success
-        } else {
-            &txn.failure
-        };
+        let ops = if succeeded { &txn.success } else { &txn.failure };
         let before = self.now.clone();
-        let results = (0..ops.len())
-            .map(|at| self.run(&ops[at], &ops[at + 1..]))
-            .collect();
+        let results = (0..ops.len()).map(|at| self.run(&ops[at], &ops[at + 1..])).collect();
         let written = std::mem::take(&mut self.written);
         self.put_by_ends.clear();
         match results {
             Ok(results) => {
                 self.changes.extend(written.into_values());
-                Outcome::Done(TxnResult {
-                    succeeded,
-                    revision: self.revision,
-                    results,
-                })
+                Outcome::Done(TxnResult { succeeded, revision: self.revision, results })
             }
             Err(refused) => {
                 self.now = before;
@@ -186,9 +153,7 @@ impl Model {
         let ordering = match &compare.target {
             CompareTarget::Value(value) => item.map(|it| it.value.cmp(value)),
             CompareTarget::Version(it) => Some(item.map_or(0, |it| it.version).cmp(it)),
-            CompareTarget::CreateRevision(it) => {
-                Some(item.map_or(0, |it| it.create_revision.0).cmp(it))
-            }
+            CompareTarget::CreateRevision(it) => Some(item.map_or(0, |it| it.create_revision.0).cmp(it)),
             CompareTarget::ModRevision(it) => Some(item.map_or(0, |it| it.mod_revision.0).cmp(it)),
         };
         let is = |test: fn(std::cmp::Ordering) -> bool| ordering.is_some_and(test);
@@ -205,12 +170,7 @@ impl Model {
     }
 
     /// Writes or deletes a key. Returns whether it was there.
-    fn set(
-        &mut self,
-        key: &Bytes,
-        new: Option<(Bytes, Option<Expiry>)>,
-        is_expiry: bool,
-    ) -> Result<bool, Outcome> {
+    fn set(&mut self, key: &Bytes, new: Option<(Bytes, Option<Expiry>)>, is_expiry: bool) -> Result<bool, Outcome> {
         if self.written.contains_key(key) {
             return Err(twice());
         }
@@ -218,30 +178,18 @@ impl Model {
         let item = new.map(|(value, expiry)| Item {
             key: key.clone(),
             value,
-            create_revision: previous
-                .as_ref()
-                .map_or(self.revision, |it| it.create_revision),
+            create_revision: previous.as_ref().map_or(self.revision, |it| it.create_revision),
             mod_revision: self.revision,
             version: previous.as_ref().map_or(0, |it| it.version) + 1,
             expiry: expiry.map(Box::new),
             by: self.by.clone(),
         });
-        self.now
-            .extend(item.clone().map(|item| (key.clone(), item)));
+        self.now.extend(item.clone().map(|item| (key.clone(), item)));
         let was_there = previous.is_some();
         if was_there || item.is_some() {
-            let kind = ChangeKind {
-                is_deletion: item.is_none(),
-                is_expiry,
-            };
-            let change = Change {
-                revision: self.revision,
-                key: key.clone(),
-                kind,
-                item,
-                previous,
-                by: self.by.clone(),
-            };
+            let kind = ChangeKind { is_deletion: item.is_none(), is_expiry };
+            let change =
+                Change { revision: self.revision, key: key.clone(), kind, item, previous, by: self.by.clone() };
             self.written.insert(key.clone(), change);
         }
         Ok(was_there)
@@ -257,19 +205,11 @@ impl Model {
             Life::Ttl(ms) => (0, self.clock_ms + ms + GRACE_MS, self.unix_ms + ms),
             Life::Lease(lease) => self.living(lease).map(|_| (lease, 0, 0))?,
         };
-        Ok(Expiry {
-            lease,
-            due_ms,
-            unix_ms,
-            on_expiry,
-        })
+        Ok(Expiry { lease, due_ms, unix_ms, on_expiry })
     }
 
     fn run(&mut self, op: &Op, later: &[Op]) -> Result<OpResult, Outcome> {
-        if op
-            .written_key()
-            .is_some_and(|key| self.written.contains_key(key))
-        {
+        if op.written_key().is_some_and(|key| self.written.contains_key(key)) {
             return Err(twice());
         }
         let (due_ms, unix_ms) = (self.clock_ms + GRACE_MS, self.unix_ms);
@@ -278,83 +218,47 @@ impl Model {
                 self.set(key, Some((value.clone(), None)), false)?;
                 OpResult::Put
             }
-            Op::PutExpiring {
-                key,
-                value,
-                life,
-                on_expiry,
-            } => {
+            Op::PutExpiring { key, value, life, on_expiry } => {
                 let expiry = self.expiry(*life, on_expiry.as_deref().cloned())?;
                 self.set(key, Some((value.clone(), Some(expiry))), false)?;
                 OpResult::Put
             }
-            Op::Delete { key } => OpResult::Delete {
-                deleted: self.set(key, None, false)?,
-            },
-            Op::Get { key } => OpResult::Get {
-                item: self.now.get(key).map(|item| self.shown(item)),
-            },
+            Op::Delete { key } => OpResult::Delete { deleted: self.set(key, None, false)? },
+            Op::Get { key } => OpResult::Get { item: self.now.get(key).map(|item| self.shown(item)) },
             Op::Range { start, end, limit } => self.first(start, end, *limit, Order::Key),
-            Op::Sorted {
-                start,
-                end,
-                limit,
-                order,
-            } => self.first(start, end, *limit, *order),
-            Op::Count { start, end } => OpResult::Count {
-                count: self.sorted(&self.now, start, end, Order::Key).len() as u64,
-            },
-            Op::DeleteRange {
-                start,
-                end,
-                in_parts,
-            } => self.delete_range(start, end, *in_parts, later)?,
+            Op::Sorted { start, end, limit, order } => self.first(start, end, *limit, *order),
+            Op::Count { start, end } => {
+                OpResult::Count { count: self.sorted(&self.now, start, end, Order::Key).len() as u64 }
+            }
+            Op::DeleteRange { start, end, in_parts } => self.delete_range(start, end, *in_parts, later)?,
             Op::Take(take) => self.take(take)?,
             Op::Grant { ttl_ms } => {
                 let (due_ms, unix_ms) = (due_ms + ttl_ms, unix_ms + ttl_ms);
-                let lease = Lease {
-                    ttl_ms: *ttl_ms,
-                    due_ms,
-                    unix_ms,
-                    look_ms: due_ms,
-                    ended: None,
-                    by: self.by.clone(),
-                };
+                let lease =
+                    Lease { ttl_ms: *ttl_ms, due_ms, unix_ms, look_ms: due_ms, ended: None, by: self.by.clone() };
                 self.leases.insert(self.revision.0, lease);
                 OpResult::Done
             }
             Op::Renew { leases } => {
                 let renew = |id: &u64| {
                     self.living(*id).map_or(0, |lease| {
-                        (lease.due_ms, lease.unix_ms) =
-                            (due_ms + lease.ttl_ms, unix_ms + lease.ttl_ms);
+                        (lease.due_ms, lease.unix_ms) = (due_ms + lease.ttl_ms, unix_ms + lease.ttl_ms);
                         lease.ttl_ms
                     })
                 };
-                OpResult::Renew {
-                    ttls_ms: leases.iter().map(renew).collect(),
-                }
+                OpResult::Renew { ttls_ms: leases.iter().map(renew).collect() }
             }
             Op::Revoke { lease } => {
                 self.living(*lease)?.ended = Some(false);
-                OpResult::End {
-                    more: !self.end_lease(*lease),
-                }
+                OpResult::End { more: !self.end_lease(*lease) }
             }
-            Op::EndDue => OpResult::End {
-                more: !self.end_due(),
-            },
-            Op::Retain {
-                prefix,
-                history_ms: 0,
-            } => {
+            Op::EndDue => OpResult::End { more: !self.end_due() },
+            Op::Retain { prefix, history_ms: 0 } => {
                 self.retained.remove(prefix);
                 OpResult::Done
             }
             Op::Retain { prefix, history_ms } => {
-                self.retained
-                    .entry(prefix.clone())
-                    .or_insert((*history_ms, self.revision));
+                self.retained.entry(prefix.clone()).or_insert((*history_ms, self.revision));
                 OpResult::Done
             }
             Op::Restore(_) | Op::AbandonRestore => unreachable!("a model is copied, not restored"),
@@ -368,13 +272,7 @@ impl Model {
         OpResult::Range { items, more }
     }
 
-    fn delete_range(
-        &mut self,
-        start: &[u8],
-        end: &[u8],
-        in_parts: bool,
-        later: &[Op],
-    ) -> Result<OpResult, Outcome> {
+    fn delete_range(&mut self, start: &[u8], end: &[u8], in_parts: bool, later: &[Op]) -> Result<OpResult, Outcome> {
         let (mut deleted, mut next) = (0, None);
         for Item { key, .. } in self.sorted(&self.now, start, end, Order::Key) {
             if in_parts && self.written.len() == KEYS_AT_ONCE {
@@ -391,20 +289,14 @@ impl Model {
     fn take(&mut self, take: &Take) -> Result<OpResult, Outcome> {
         let life = take.to.as_ref().and_then(|to| to.life);
         let mut expiry = life.map(|life| self.expiry(life, None)).transpose()?;
-        let item = self
-            .sorted(&self.now, &take.start, &take.end, take.order)
-            .into_iter()
-            .next();
+        let item = self.sorted(&self.now, &take.start, &take.end, take.order).into_iter().next();
         let mut moved_to = None;
         if let Some(item) = &item {
             self.set(&item.key, None, false)?;
             if let Some(to) = &take.to {
                 let target = Bytes::from([&to.prefix[..], &item.key[take.start.len()..]].concat());
                 if let Some(expiry) = expiry.as_mut().filter(|_| to.puts_back) {
-                    expiry.on_expiry = Some(OnExpiry {
-                        key: item.key.clone(),
-                        value: None,
-                    });
+                    expiry.on_expiry = Some(OnExpiry { key: item.key.clone(), value: None });
                 }
                 self.set(&target, Some((item.value.clone(), expiry)), false)?;
                 moved_to = Some(target);
@@ -419,26 +311,13 @@ impl Model {
             return true;
         }
         let Item { value, expiry, .. } = self.now[key].clone();
-        let then = expiry
-            .unwrap()
-            .on_expiry
-            .filter(|put| !self.put_by_ends.contains(&put.key));
-        if self.written.len() >= KEYS_AT_ONCE
-            || then
-                .as_ref()
-                .is_some_and(|put| self.written.contains_key(&put.key))
-        {
+        let then = expiry.unwrap().on_expiry.filter(|put| !self.put_by_ends.contains(&put.key));
+        if self.written.len() >= KEYS_AT_ONCE || then.as_ref().is_some_and(|put| self.written.contains_key(&put.key)) {
             return false;
         }
         if let Some(put) = then {
-            self.put_by_ends
-                .extend((put.key != key).then(|| put.key.clone()));
-            self.set(
-                &put.key,
-                Some((put.value.unwrap_or(value), None)),
-                is_expiry,
-            )
-            .unwrap();
+            self.put_by_ends.extend((put.key != key).then(|| put.key.clone()));
+            self.set(&put.key, Some((put.value.unwrap_or(value), None)), is_expiry).unwrap();
         }
         if !self.written.contains_key(key) {
             self.set(key, None, is_expiry).unwrap();
@@ -451,10 +330,7 @@ impl Model {
         let lease = self.leases.get_mut(&id).unwrap();
         lease.look_ms = lease.look_ms.min(self.clock_ms);
         let is_expiry = *lease.ended.get_or_insert(true);
-        let is_gone = self
-            .keys_of(id)
-            .iter()
-            .all(|key| self.end_key(key, is_expiry));
+        let is_gone = self.keys_of(id).iter().all(|key| self.end_key(key, is_expiry));
         if is_gone {
             self.leases.remove(&id);
         }
@@ -464,10 +340,7 @@ impl Model {
     /// `false`: more is due.
     fn end_due(&mut self) -> bool {
         let now_ms = self.clock_ms;
-        let mut due = self
-            .due()
-            .into_iter()
-            .take_while(|(at_ms, ..)| *at_ms <= now_ms);
+        let mut due = self.due().into_iter().take_while(|(at_ms, ..)| *at_ms <= now_ms);
         due.all(|(_, id, key)| match self.living(id) {
             _ if id == 0 => self.end_key(&key, true),
             Ok(lease) if lease.due_ms > now_ms => {

@@ -17,22 +17,12 @@ pub(super) struct Rig {
 }
 
 fn rules() -> Rules {
-    Rules {
-        history_ms: HISTORY_MS,
-        idempotency_ttl_ms: 1 << 40,
-        ..options(Path::new("")).first_rules
-    }
+    Rules { history_ms: HISTORY_MS, idempotency_ttl_ms: 1 << 40, ..options(Path::new("")).first_rules }
 }
 
 fn open(dir: &Path) -> Store {
-    let store = Store::open(StoreOptions {
-        first_rules: rules(),
-        ..options(dir)
-    })
-    .unwrap();
-    store
-        .create_replica(GROUP, ReplicaId(1), KeyRange::whole())
-        .unwrap();
+    let store = Store::open(StoreOptions { first_rules: rules(), ..options(dir) }).unwrap();
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
     store
 }
 
@@ -57,12 +47,7 @@ impl Rig {
 
     fn append(&mut self, elapsed_ms: u32, command: &Command) {
         self.model.pass(self.unix_ms, elapsed_ms);
-        self.log.push(later(
-            self.log.len() as u64,
-            self.unix_ms,
-            elapsed_ms,
-            command,
-        ));
+        self.log.push(later(self.log.len() as u64, self.unix_ms, elapsed_ms, command));
     }
 
     fn append_write(&mut self, elapsed_ms: u32, idempotency: Option<IdempotencyKey>, txn: Txn) {
@@ -78,11 +63,7 @@ impl Rig {
     /// Logs the first entry of a leader, after a time without one.
     pub(super) fn lead(&mut self) {
         self.unix_ms += 3_000;
-        let lead = Command::Lead {
-            node: NodeId(1),
-            cause: Cause::NoLeader,
-            rules: rules(),
-        };
+        let lead = Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: rules() };
         self.log(0, &lead, Outcome::Led);
     }
 
@@ -93,23 +74,9 @@ impl Rig {
         let number = self.log.len();
         self.model.by = ["", "anna", "bob"][number % 3].into();
         match write(number as u64, number as u64, None, txn.clone()) {
-            Command::Write {
-                origin,
-                epoch,
-                idempotency,
-                txn,
-            } if !self.model.by.is_empty() => {
+            Command::Write { origin, epoch, idempotency, txn } if !self.model.by.is_empty() => {
                 let by = self.model.by.clone();
-                self.append(
-                    elapsed_ms,
-                    &Command::WriteBy {
-                        origin,
-                        epoch,
-                        idempotency,
-                        txn,
-                        by,
-                    },
-                );
+                self.append(elapsed_ms, &Command::WriteBy { origin, epoch, idempotency, txn, by });
             }
             command => self.append(elapsed_ms, &command),
         }
@@ -129,12 +96,7 @@ impl Rig {
     }
 
     /// Applies a write of which the model learns only the time.
-    pub(super) fn run_unmodelled(
-        &mut self,
-        elapsed_ms: u32,
-        idempotency: Option<IdempotencyKey>,
-        op: Op,
-    ) -> Outcome {
+    pub(super) fn run_unmodelled(&mut self, elapsed_ms: u32, idempotency: Option<IdempotencyKey>, op: Op) -> Outcome {
         self.settle();
         self.append_write(elapsed_ms, idempotency, op.into());
         let outcome = outcome(&self.store, self.log.last().unwrap());
@@ -147,17 +109,10 @@ impl Rig {
         let applied = self.store.applied(GROUP).unwrap().last_applied;
         let next = applied.map_or(0, |at| at.index + 1);
         let at = |index: u64| usize::try_from(index).unwrap();
-        let outcomes = self
-            .store
-            .apply(GROUP, &self.log[at(next)..], next)
-            .unwrap();
+        let outcomes = self.store.apply(GROUP, &self.log[at(next)..], next).unwrap();
         assert_eq!(outcomes.len(), self.log.len() - at(next));
         for (index, outcome) in outcomes {
-            assert_eq!(
-                decode::<Outcome>(&outcome).unwrap(),
-                self.outcomes[at(index)],
-                "entry {index}"
-            );
+            assert_eq!(decode::<Outcome>(&outcome).unwrap(), self.outcomes[at(index)], "entry {index}");
         }
     }
 
@@ -214,16 +169,8 @@ impl Rig {
         assert_eq!(other.digest(GROUP), self.store.digest(GROUP), "DET-1");
     }
 
-    pub(super) fn ask(
-        &self,
-        question: Question,
-        message_bytes: usize,
-    ) -> Result<Answer, InquiryError> {
-        let inquiry = Inquiry {
-            group: GROUP,
-            min_index: 0,
-            question,
-        };
+    pub(super) fn ask(&self, question: Question, message_bytes: usize) -> Result<Answer, InquiryError> {
+        let inquiry = Inquiry { group: GROUP, min_index: 0, question };
         self.store.inquire(&inquiry, message_bytes)
     }
 
@@ -237,19 +184,10 @@ impl Rig {
     /// The oldest revision at which all keys with this prefix can be read. Their history is no shorter than it was promised to be.
     pub(super) fn oldest(&self, prefix: &[u8]) -> Revision {
         let (status, model) = (self.status(), &self.model);
-        let retained = status
-            .retained
-            .iter()
-            .find(|(own, ..)| prefix.starts_with(own));
+        let retained = status.retained.iter().find(|(own, ..)| prefix.starts_with(own));
         let oldest = retained.map_or(status.oldest, |(.., oldest)| *oldest);
-        let promises = model
-            .retained
-            .iter()
-            .filter(|(own, _)| prefix.starts_with(own));
-        for (ms, since) in promises
-            .map(|(_, it)| it)
-            .chain([&(HISTORY_MS, model.since)])
-        {
+        let promises = model.retained.iter().filter(|(own, _)| prefix.starts_with(own));
+        for (ms, since) in promises.map(|(_, it)| it).chain([&(HISTORY_MS, model.since)]) {
             assert!(oldest <= model.revision_before(*ms).max(*since), "SM-6");
         }
         oldest

@@ -4,12 +4,7 @@ use super::*;
 
 /// All but the first one may get a longer history.
 pub(super) const PREFIXES: [&str; 3] = ["a/", "q/", "r/"];
-pub(super) const ORDERS: [Order; 4] = [
-    Order::Key,
-    Order::KeyDescending,
-    Order::Newest,
-    Order::Oldest,
-];
+pub(super) const ORDERS: [Order; 4] = [Order::Key, Order::KeyDescending, Order::Newest, Order::Oldest];
 const RETAINED_MS: u64 = 6_000;
 
 /// SplitMix64.
@@ -33,30 +28,15 @@ impl Dice {
 
     /// Some are the beginning of others, and some have a zero byte.
     pub(super) fn key(&mut self, prefix: &str) -> Bytes {
-        let prefix = if prefix.is_empty() {
-            self.pick(&PREFIXES)
-        } else {
-            prefix
-        };
+        let prefix = if prefix.is_empty() { self.pick(&PREFIXES) } else { prefix };
         [prefix, self.pick(&["", "\0", "1", "2"])].concat().into()
     }
 
     /// A range of keys with this prefix, which may be empty.
     pub(super) fn range(&mut self, prefix: &'static str) -> (Bytes, Bytes) {
         let (start, end) = whole(prefix);
-        let start = if self.one_in(3) {
-            self.key(prefix)
-        } else {
-            start
-        };
-        (
-            start,
-            if self.one_in(3) {
-                self.key(prefix)
-            } else {
-                end
-            },
-        )
+        let start = if self.one_in(3) { self.key(prefix) } else { start };
+        (start, if self.one_in(3) { self.key(prefix) } else { end })
     }
 
     /// Large ones rest in files of their own.
@@ -71,19 +51,11 @@ impl Dice {
     /// Mostly one that there is.
     fn lease(&mut self, model: &Model) -> u64 {
         let all: Vec<u64> = model.leases.keys().copied().collect();
-        if all.is_empty() || self.one_in(10) {
-            1
-        } else {
-            self.pick(&all)
-        }
+        if all.is_empty() || self.one_in(10) { 1 } else { self.pick(&all) }
     }
 
     fn life(&mut self, model: &Model) -> Life {
-        if self.one_in(2) {
-            Life::Ttl(self.ttl_ms())
-        } else {
-            Life::Lease(self.lease(model))
-        }
+        if self.one_in(2) { Life::Ttl(self.ttl_ms()) } else { Life::Lease(self.lease(model)) }
     }
 
     fn op(&mut self, model: &Model) -> Op {
@@ -94,47 +66,21 @@ impl Dice {
         match self.below(24) {
             0..=5 => Op::Put { key, value },
             6..=13 => {
-                let then = OnExpiry {
-                    key: self.key(""),
-                    value: self.one_in(2).then(|| self.value()),
-                };
+                let then = OnExpiry { key: self.key(""), value: self.one_in(2).then(|| self.value()) };
                 let on_expiry = self.one_in(2).then(|| Box::new(then));
-                Op::PutExpiring {
-                    key,
-                    value,
-                    life: self.life(model),
-                    on_expiry,
-                }
+                Op::PutExpiring { key, value, life: self.life(model), on_expiry }
             }
             14 | 15 => Op::Delete { key },
             16 => Op::Get { key },
             17 => Op::Range { start, end, limit },
-            18 | 19 => Op::Sorted {
-                start,
-                end,
-                limit,
-                order,
-            },
+            18 | 19 => Op::Sorted { start, end, limit, order },
             20 => Op::Count { start, end },
-            21 => Op::DeleteRange {
-                start,
-                end,
-                in_parts: self.one_in(2),
-            },
+            21 => Op::DeleteRange { start, end, in_parts: self.one_in(2) },
             _ => {
                 let life = (!self.one_in(4)).then(|| self.life(model));
-                let to = Move {
-                    prefix: self.pick(&PREFIXES).into(),
-                    life,
-                    puts_back: !self.one_in(3),
-                };
+                let to = Move { prefix: self.pick(&PREFIXES).into(), life, puts_back: !self.one_in(3) };
                 let (start, end) = whole(prefix);
-                Op::Take(Box::new(Take {
-                    start,
-                    end,
-                    order,
-                    to: (!self.one_in(4)).then_some(to),
-                }))
+                Op::Take(Box::new(Take { start, end, order, to: (!self.one_in(4)).then_some(to) }))
             }
         }
     }
@@ -180,18 +126,9 @@ pub(super) fn next(rig: &mut Rig, dice: &mut Dice) {
     let model = &rig.model;
     let txn = match dice.below(40) {
         0 => return rig.lead(),
-        1..=3 => Op::Grant {
-            ttl_ms: dice.ttl_ms(),
-        }
-        .into(),
-        4..=7 => Op::Renew {
-            leases: vec![dice.lease(model), dice.lease(model)],
-        }
-        .into(),
-        8 => Op::Revoke {
-            lease: dice.lease(model),
-        }
-        .into(),
+        1..=3 => Op::Grant { ttl_ms: dice.ttl_ms() }.into(),
+        4..=7 => Op::Renew { leases: vec![dice.lease(model), dice.lease(model)] }.into(),
+        8 => Op::Revoke { lease: dice.lease(model) }.into(),
         9..=15 => Op::EndDue.into(),
         16 | 17 => Op::Retain {
             prefix: dice.pick(&PREFIXES[1..]).into(),
@@ -205,10 +142,6 @@ pub(super) fn next(rig: &mut Rig, dice: &mut Dice) {
         },
     };
     // Multiples of the same time as TTLs, so that entries come at the very end of one.
-    let elapsed_ms = if dice.one_in(150) {
-        20_000
-    } else {
-        100 * dice.below(3)
-    };
+    let elapsed_ms = if dice.one_in(150) { 20_000 } else { 100 * dice.below(3) };
     rig.propose(elapsed_ms, txn);
 }

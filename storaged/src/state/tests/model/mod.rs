@@ -26,17 +26,12 @@ fn declared(number: u8) -> Rules {
 }
 
 fn rules(dir: &Path) -> StoreOptions {
-    StoreOptions {
-        first_rules: declared(0),
-        ..options(dir)
-    }
+    StoreOptions { first_rules: declared(0), ..options(dir) }
 }
 
 fn fresh(dir: &Path) -> Store {
     let store = Store::open(rules(dir)).unwrap();
-    store
-        .create_replica(GROUP, ReplicaId(1), KeyRange::whole())
-        .unwrap();
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
     store
 }
 
@@ -47,33 +42,17 @@ fn command(action: &Do, model: &mut Model) -> Option<Command> {
         Do::Raise(level) => Command::Raise { level: *level },
         Do::Lead { rules, restored } => {
             model.term += u64::from(!restored);
-            Command::Lead {
-                node: NodeId(u64::from(*rules)),
-                cause: Cause::Silence(NodeId(1)),
-                rules: declared(*rules),
-            }
+            Command::Lead { node: NodeId(u64::from(*rules)), cause: Cause::Silence(NodeId(1)), rules: declared(*rules) }
         }
-        Do::Open(session) => Command::OpenSession {
-            session: RandomId(*session),
-            node: NodeId(1),
-        },
-        Do::Write {
-            session,
-            back,
-            window,
-            idempotent,
-            wrong_epoch,
-            txn,
-        } => {
+        Do::Open(session) => Command::OpenSession { session: RandomId(*session), node: NodeId(1) },
+        Do::Write { session, back, window, idempotent, wrong_epoch, txn } => {
             let next = model.next.entry(*session).or_insert(0);
             if *back == 0 {
                 *next += 1;
             }
             let sequence = next.saturating_sub(*back);
-            let idempotency = idempotent.map(|(number, other)| IdempotencyKey {
-                key: format!("key-{number}"),
-                fingerprint: u128::from(other),
-            });
+            let idempotency = idempotent
+                .map(|(number, other)| IdempotencyKey { key: format!("key-{number}"), fingerprint: u128::from(other) });
             Command::Write {
                 origin: SessionRef {
                     session: RandomId(*session),
@@ -119,28 +98,14 @@ fn check_past(
     oldest: Revision,
 ) -> Result<(), TestCaseError> {
     for (revision, state) in past {
-        let expected = if *revision < oldest {
-            Err(ReadError::Compacted { oldest })
-        } else {
-            Ok(items(state))
-        };
-        prop_assert_eq!(
-            &all_items(store, Some(*revision)),
-            &expected,
-            "SM-6: {}",
-            revision
-        );
+        let expected = if *revision < oldest { Err(ReadError::Compacted { oldest }) } else { Ok(items(state)) };
+        prop_assert_eq!(&all_items(store, Some(*revision)), &expected, "SM-6: {}", revision);
     }
     Ok(())
 }
 
 /// A snapshot that is held open: its id, its description, the past that it shows, and the oldest revision of that.
-type Held = (
-    RandomId,
-    SnapshotMeta,
-    Vec<(Revision, BTreeMap<Bytes, Version>)>,
-    Revision,
-);
+type Held = (RandomId, SnapshotMeta, Vec<(Revision, BTreeMap<Bytes, Version>)>, Revision);
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]

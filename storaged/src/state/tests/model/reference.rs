@@ -69,8 +69,7 @@ impl Model {
 
     fn expire_sessions(&mut self) {
         let ms = self.logged_ms;
-        self.sessions
-            .retain(|_, session| ms - session.used <= self.rules.session_ttl_ms);
+        self.sessions.retain(|_, session| ms - session.used <= self.rules.session_ttl_ms);
     }
 
     pub(super) fn apply(&mut self, stamp: Stamp, command: &Command) -> Outcome {
@@ -114,10 +113,7 @@ impl Model {
         match command {
             Command::OpenSession { session, .. } => {
                 self.expire_sessions();
-                self.sessions.entry(session.0).or_insert(Session {
-                    used: ms,
-                    ..Session::default()
-                });
+                self.sessions.entry(session.0).or_insert(Session { used: ms, ..Session::default() });
                 Outcome::SessionOpen
             }
             Command::Tick => {
@@ -135,22 +131,13 @@ impl Model {
             Command::Lead { node, cause, rules } => {
                 let newest = self.elections.last().map(|(_, election)| election.term);
                 if newest.is_none_or(|newest| newest < self.term) {
-                    let election = Election {
-                        term: self.term,
-                        node: *node,
-                        cause: *cause,
-                    };
+                    let election = Election { term: self.term, node: *node, cause: *cause };
                     self.elections.push((Revision(self.clock), election));
                 }
                 self.rules = rules.clone();
                 Outcome::Led
             }
-            Command::Write {
-                origin,
-                epoch,
-                idempotency,
-                txn,
-            } => {
+            Command::Write { origin, epoch, idempotency, txn } => {
                 let Some(session) = self.sessions.get_mut(&origin.session.0) else {
                     return Outcome::SessionUnknown;
                 };
@@ -181,14 +168,8 @@ impl Model {
         };
         let ttl_ms = self.rules.idempotency_ttl_ms;
         let known = self.keys.get(&key.key);
-        if let Some((_, fingerprint, first)) =
-            known.filter(|(at, ..)| self.logged_ms - at <= ttl_ms)
-        {
-            return if *fingerprint == key.fingerprint {
-                first.clone()
-            } else {
-                Outcome::IdempotencyKeyReused
-            };
+        if let Some((_, fingerprint, first)) = known.filter(|(at, ..)| self.logged_ms - at <= ttl_ms) {
+            return if *fingerprint == key.fingerprint { first.clone() } else { Outcome::IdempotencyKeyReused };
         }
         if known.is_none() && self.keys.len() as u64 >= self.rules.idempotency_keys_max {
             return Outcome::IdempotencyKeysExhausted;
@@ -203,9 +184,7 @@ impl Model {
     }
 
     fn bytes(of: &BTreeMap<Bytes, Version>) -> usize {
-        of.iter()
-            .map(|(key, current)| key.len() + current.value.len())
-            .sum()
+        of.iter().map(|(key, current)| key.len() + current.value.len()).sum()
     }
 
     fn transact(&mut self, epoch: u64, txn: &Txn) -> Outcome {
@@ -218,9 +197,7 @@ impl Model {
                 if let Op::Put { key, .. } | Op::Delete { key } = op
                     && !written.insert(key)
                 {
-                    return Outcome::Invalid {
-                        message: "a key is written twice".into(),
-                    };
+                    return Outcome::Invalid { message: "a key is written twice".into() };
                 }
             }
         }
@@ -236,15 +213,9 @@ impl Model {
                         other => unreachable!("{other:?} is tested in `data`"),
                     });
                 }
-                CompareTarget::Version(wanted) => {
-                    (current.map_or(0, |current| current.version), *wanted)
-                }
-                CompareTarget::CreateRevision(wanted) => {
-                    (current.map_or(0, |current| current.create.0), *wanted)
-                }
-                CompareTarget::ModRevision(wanted) => {
-                    (current.map_or(0, |current| current.modified.0), *wanted)
-                }
+                CompareTarget::Version(wanted) => (current.map_or(0, |current| current.version), *wanted),
+                CompareTarget::CreateRevision(wanted) => (current.map_or(0, |current| current.create.0), *wanted),
+                CompareTarget::ModRevision(wanted) => (current.map_or(0, |current| current.modified.0), *wanted),
             };
             match compare.op {
                 CompareOp::Equal => left == right,
@@ -254,11 +225,7 @@ impl Model {
                 other => unreachable!("{other:?} is tested in `data`"),
             }
         });
-        let ops = if succeeded {
-            &txn.success
-        } else {
-            &txn.failure
-        };
+        let ops = if succeeded { &txn.success } else { &txn.failure };
         let revision = Revision(self.clock);
         let mut next = self.now.clone();
         let mut results = Vec::new();
@@ -275,12 +242,8 @@ impl Model {
                     next.insert(key.clone(), new);
                     OpResult::Put
                 }
-                Op::Delete { key } => OpResult::Delete {
-                    deleted: next.remove(key).is_some(),
-                },
-                Op::Get { key } => OpResult::Get {
-                    item: next.get(key).map(|current| item(key, current)),
-                },
+                Op::Delete { key } => OpResult::Delete { deleted: next.remove(key).is_some() },
+                Op::Get { key } => OpResult::Get { item: next.get(key).map(|current| item(key, current)) },
                 Op::Range { start, end, limit } => {
                     let found: Vec<Item> = next
                         .iter()
@@ -300,10 +263,6 @@ impl Model {
             return Outcome::QuotaExceeded;
         }
         self.now = next;
-        Outcome::Done(TxnResult {
-            succeeded,
-            revision,
-            results,
-        })
+        Outcome::Done(TxnResult { succeeded, revision, results })
     }
 }

@@ -63,18 +63,13 @@ fn an_op() -> impl Strategy<Value = Op> {
 
 fn a_compare() -> impl Strategy<Value = Compare> {
     let target = prop_oneof![
-        prop::collection::vec(any::<u8>(), 0..2)
-            .prop_map(|value| CompareTarget::Value(value.into())),
+        prop::collection::vec(any::<u8>(), 0..2).prop_map(|value| CompareTarget::Value(value.into())),
         (0u64..3).prop_map(CompareTarget::Version),
         Just(CompareTarget::CreateRevision(0)),
         Just(CompareTarget::ModRevision(0)),
     ];
-    let op = prop_oneof![
-        Just(CompareOp::Equal),
-        Just(CompareOp::NotEqual),
-        Just(CompareOp::Less),
-        Just(CompareOp::Greater)
-    ];
+    let op =
+        prop_oneof![Just(CompareOp::Equal), Just(CompareOp::NotEqual), Just(CompareOp::Less), Just(CompareOp::Greater)];
     (small_key(), target, op).prop_map(|(key, target, op)| Compare { key, target, op })
 }
 
@@ -84,11 +79,7 @@ fn a_txn() -> impl Strategy<Value = Txn> {
         prop::collection::vec(an_op(), 0..5),
         prop::collection::vec(an_op(), 0..3),
     )
-        .prop_map(|(compare, success, failure)| Txn {
-            compare,
-            success,
-            failure,
-        })
+        .prop_map(|(compare, success, failure)| Txn { compare, success, failure })
 }
 
 /// An entry, the logged time before it, a jump of the wall clock, and an event after it.
@@ -123,8 +114,7 @@ pub(super) fn a_step() -> impl Strategy<Value = (Do, u32, i64, Event)> {
         1 => Just(Event::Unpin),
     ];
     let ttl = u32::try_from(TTL_MS).unwrap();
-    let advance =
-        prop_oneof![4 => Just(0u32), 4 => 1u32..30, 1 => Just(ttl / 2), 1 => Just(ttl + 1)];
+    let advance = prop_oneof![4 => Just(0u32), 4 => 1u32..30, 1 => Just(ttl / 2), 1 => Just(ttl + 1)];
     let jump = prop_oneof![16 => Just(0i64), 1 => 1i64..100_000, 1 => -100_000i64..0];
     (action, advance, jump, event)
 }

@@ -6,7 +6,8 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use std::path::PathBuf;
 
 /// Files whose messages are JSON documents of the REST API as they are.
-const DOCUMENTS: [&str; 6] = [
+const DOCUMENTS: [&str; 7] = [
+    "mareedb/v1/partition.proto",
     "mareedb/v1/auth.proto",
     "mareedb/v1/security.proto",
     "mareedb/v1/bft.proto",
@@ -32,8 +33,21 @@ fn json_form(field: &FieldDescriptorProto) -> Option<&'static str> {
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let names =
-        ["kv", "cluster", "node", "reason", "console", "vitals", "trust", "bft", "lease", "backup", "auth", "security"];
+    let names = [
+        "kv",
+        "cluster",
+        "node",
+        "reason",
+        "console",
+        "vitals",
+        "trust",
+        "bft",
+        "lease",
+        "backup",
+        "auth",
+        "security",
+        "partition",
+    ];
     let files = names.map(|name| format!("mareedb/v1/{name}.proto"));
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(files, ["proto"])?;

@@ -18,10 +18,10 @@ use serde_json::{Value, json};
 use std::fs;
 use std::process::{Command, Output};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
 use support::{
     Bed, PATIENCE, bed, bed_at, bed_of, block_on, cli, cli_path, healthy, put_file, says, server_with_faults, settle,
 };
+use support::{run, shown, until};
 
 /// As the guide has it.
 const GUIDES_FILE: &str = "[cluster]\nenabled = true\nbft_mode = true\npeers = [\n\"192.168.1.11:7001\", \"192.168.1.12:7001\",\n\
@@ -36,48 +36,15 @@ fn alone() -> MutexGuard<'static, ()> {
     MACHINE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Polled, as an operator would.
-async fn until<T>(nodes: &[Node], mut look: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        match look().await {
-            Ok(found) => return found,
-            Err(why) => assert!(
-                Instant::now() < end,
-                "{why}\n{}",
-                nodes.iter().map(Node::log_tail).collect::<Vec<_>>().join("\n")
-            ),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// The document at a path of the first of these nodes, once it is as wanted.
-async fn shown(nodes: &[Node], path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
-    until(nodes, async || {
-        let document = nodes[0].get_json(path).await?;
-        if is_wanted(&document) { Ok(document) } else { Err(format!("{path}: {document}")) }
-    })
-    .await
-}
-
 /// Waits until so many more blocks are decided.
 async fn await_blocks(nodes: &[Node], blocks: u64) {
     let height = |status: &Value| json_u64(&status["height"]).expect("a height");
-    let first = height(&shown(nodes, "/v1/bft", |_| true).await);
-    shown(nodes, "/v1/bft", |status| height(status) >= first + blocks).await;
+    let first = height(&shown(&nodes[0], "/v1/bft", |_| true).await);
+    shown(&nodes[0], "/v1/bft", |status| height(status) >= first + blocks).await;
 }
 
 fn text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
-}
-
-/// What a command prints, which has to end with this code.
-#[track_caller]
-fn run(node: &Node, arguments: &[&str], code: i32) -> String {
-    let output = cli(&node.grpc(), arguments);
-    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", text(&output));
-    text(&output)
 }
 
 fn load_on(nodes: &[Node]) -> Load {
@@ -126,8 +93,8 @@ fn the_guides_files_form_a_cluster_that_halts_without_three_and_goes_on_with_one
         let file = format!("[server]\ndata_dir = \"{}\"\n{GUIDES_FILE}", node.data.display());
         fs::write(&node.config, file).expect("a configuration");
     }
-    let status = async |nodes: &[Node], at: usize, wanted: &str| {
-        until(nodes, async || {
+    let status = async |at: usize, wanted: &str| {
+        until(async || {
             let output = on_host(&hosts[at], &["cluster", "status"]);
             if text(&output).contains(wanted) { Ok(output) } else { Err(text(&output)) }
         })
@@ -138,10 +105,10 @@ fn the_guides_files_form_a_cluster_that_halts_without_three_and_goes_on_with_one
         for node in &mut nodes[..6] {
             node.start().expect("it starts");
         }
-        status(nodes, 0, "6 nodes are there, and cluster.bft_mode").await;
+        status(0, "6 nodes are there, and cluster.bft_mode").await;
         nodes[6].start().expect("it starts");
         for at in 0..7 {
-            let output = status(nodes, at, GUIDES_SCREEN).await;
+            let output = status(at, GUIDES_SCREEN).await;
             assert!(output.status.success() && text(&output).starts_with(GUIDES_SCREEN), "{output:?}");
         }
         assert!(on_host(&hosts[6], &["put", "kept", "1"]).status.success());
@@ -149,7 +116,7 @@ fn the_guides_files_form_a_cluster_that_halts_without_three_and_goes_on_with_one
         for node in &mut nodes[4..] {
             node.kill9().expect("it dies");
         }
-        let halted = status(nodes, 0, "4 of 7 validators vote, 5 are needed; missing: host15, host16, host17").await;
+        let halted = status(0, "4 of 7 validators vote, 5 are needed; missing: host15, host16, host17").await;
         assert!(!halted.status.success() && !text(&halted).contains("guaranteed"), "{halted:?}");
         for arguments in [&["--timeout", "1s", "put", "kept", "2"][..], &["--timeout", "1s", "get", "kept"]] {
             let refused = on_host(&hosts[0], arguments);
@@ -157,7 +124,7 @@ fn the_guides_files_form_a_cluster_that_halts_without_three_and_goes_on_with_one
         }
 
         nodes[6].start().expect("it starts");
-        status(nodes, 0, "Cluster: DEGRADED (BFT mode active)").await;
+        status(0, "Cluster: DEGRADED (BFT mode active)").await;
         assert_eq!(text(&on_host(&hosts[6], &["get", "kept"])).trim_end(), "1");
         assert!(on_host(&hosts[0], &["put", "kept", "3"]).status.success());
     });
@@ -188,7 +155,7 @@ fn two_liars_of_each_kind_fork_nothing_invent_nothing_and_stop_no_write() {
                 put_file(liar, FILE, lie);
             }
             let load = load_on(honest);
-            until(nodes, async || {
+            until(async || {
                 // Some lie only to who asks for a read.
                 let _ = honest[0].client().get("/v1/kv/any").await;
                 let has_lied =
@@ -198,7 +165,7 @@ fn two_liars_of_each_kind_fork_nothing_invent_nothing_and_stop_no_write() {
             .await;
             await_blocks(nodes, 21).await;
             let status =
-                shown(nodes, "/v1/bft", |status| (QUORUM..7).all(|at| is_noticed(lie, &status["validators"][at])))
+                shown(&nodes[0], "/v1/bft", |status| (QUORUM..7).all(|at| is_noticed(lie, &status["validators"][at])))
                     .await;
             for at in 0..QUORUM {
                 let validator = &status["validators"][at];
@@ -217,7 +184,7 @@ fn two_liars_of_each_kind_fork_nothing_invent_nothing_and_stop_no_write() {
                 let verdict = check(&plan, &summary, node.rest()).await.expect("it reads");
                 assert_eq!((verdict.found, verdict.twice), (summary.acknowledged, Vec::new()));
                 assert_eq!(node.client().get(&format!("/v1/kv/{INVENTED}")).await.expect("an answer").status, 404);
-                assert_eq!(shown(&nodes[at..], &root_there, |_| true).await["from_root"], chain["root"], "a fork");
+                assert_eq!(shown(&nodes[at], &root_there, |_| true).await["from_root"], chain["root"], "a fork");
             }
         });
     }
@@ -238,13 +205,13 @@ fn killed_daemons_a_late_clock_and_a_copy_that_differs_cost_no_write() {
             node.await_restart(daemon, killed, PATIENCE).await.expect("it is restarted");
         }
         put_file(&nodes[6], "clock", "-30000");
-        shown(nodes, "/v1/cluster", |status| {
+        shown(&nodes[0], "/v1/cluster", |status| {
             says(status, "VALIDATOR_ABSTAINS", "node7 does not vote: its clock is behind")
         })
         .await;
         fs::remove_file(nodes[6].data.join("clock")).expect("it is there");
         put_file(&nodes[6], "odd-outcome", "leaf");
-        shown(nodes, "/v1/tamperlock", |status| !status["groups"][0]["nodes"][6]["last_rebuild"].is_null()).await;
+        shown(&nodes[0], "/v1/tamperlock", |status| !status["groups"][0]["nodes"][6]["last_rebuild"].is_null()).await;
         settle(&bed, load).await;
 
         assert_eq!(nodes[0].client().put("last", b"1").await.expect("an answer").status, 200);
@@ -276,11 +243,12 @@ fn a_second_node_on_a_copy_of_a_validators_directory_does_not_vote() {
         clone.start().expect("it starts");
         let bed = healthy(bed).await;
         let load = load_on(&bed.cluster.nodes);
-        shown(std::slice::from_ref(&clone), "/v1/bft", |status| status["validators"][6]["state"] == "abstains").await;
+        shown(&clone, "/v1/bft", |status| status["validators"][6]["state"] == "abstains").await;
         await_blocks(&bed.cluster.nodes, 21).await;
         let refused = text(&cli(&clone.grpc(), &["--timeout", "1s", "put", "cloned", "1"]));
         assert!(refused.contains("NO_QUORUM") || refused.contains("NOT_READY"), "{refused}");
-        let status = shown(&bed.cluster.nodes, "/v1/bft", |status| status["validators"][6]["state"] == "voting").await;
+        let status =
+            shown(&bed.cluster.nodes[0], "/v1/bft", |status| status["validators"][6]["state"] == "voting").await;
         assert!(status["validators"][6]["evidence"].is_null(), "{status}");
         settle(&bed, load).await;
     });
@@ -300,11 +268,21 @@ fn a_guard_takes_signed_writes_only_and_reads_are_attested() {
         for node in &nodes[..QUORUM - 1] {
             assert!(run(node, &guard, 0).contains("run the same command on the others"));
         }
-        let status = shown(nodes, "/v1/bft", |status| status["pending"][0]["approved_by"][3] == "node4").await;
+        let status = shown(&nodes[0], "/v1/bft", |status| status["pending"][0]["approved_by"][3] == "node4").await;
         assert_eq!((&status["quorum"], &status["tolerance"], &status["guards"]), (&json!(5), &json!(2), &json!([])));
         run(&nodes[6], &["put", "bank/a", "free"], 0);
+        // Writes that the guard overtakes are refused, and nobody is blamed for them.
+        let write_until_refused = |node: &Node| {
+            let mut client = node.client();
+            tokio::spawn(
+                async move { while client.put("bank/free", b"1").await.is_ok_and(|it| it.status.is_success()) {} },
+            )
+        };
+        let writers: Vec<_> = nodes.iter().map(write_until_refused).collect();
         run(&nodes[4], &guard, 0);
-        shown(&nodes[6..], "/v1/bft", |status| !status["guards"][0].is_null()).await;
+        futures::future::try_join_all(writers).await.unwrap();
+        let status = shown(&nodes[6], "/v1/bft", |status| !status["guards"][0].is_null()).await;
+        assert!(status["validators"].as_array().unwrap().iter().all(|it| it["faults"] == 0), "{status}");
 
         let description = Description::of(&nodes[6]).await;
         let refused: Response = nodes[6].client().put("bank/a", b"stolen").await.expect("an answer");
@@ -353,7 +331,7 @@ fn a_guard_takes_signed_writes_only_and_reads_are_attested() {
             path["steps"][1]["title"] == "Decided and applied"
                 && path["nodes"][1]["steps"].as_array().is_some_and(|steps| steps.iter().all(has_time))
         };
-        shown(&nodes[1..], "/v1/cluster/overview", has_all_steps).await;
+        shown(&nodes[1], "/v1/cluster/overview", has_all_steps).await;
         let screen = text(&cli(&nodes[0].grpc(), &["cluster", "bft"]));
         assert!(
             screen.starts_with("BFT mode. On: 5 of 7 validators decide each block, and 2 may lie.")
@@ -381,7 +359,7 @@ fn a_node_joins_by_a_snapshot_beside_a_forger_and_another_one_leaves() {
             fs::write(&new.config, file.replace("bft_mode = true", &format!("bft_mode = {mode}")))
                 .expect("a configuration");
             new.start().expect("it starts");
-            shown(std::slice::from_ref(&new), "/v1/cluster", |status| {
+            shown(&new, "/v1/cluster", |status| {
                 let reason = &status["reasons"][0];
                 reason["code"] == code && reason["message"].as_str().is_some_and(|text| text.contains(wanted))
             })
@@ -406,7 +384,7 @@ fn a_node_joins_by_a_snapshot_beside_a_forger_and_another_one_leaves() {
         for node in &nodes[1..=QUORUM] {
             run(node, &["cluster", "add-node", &nodes[7].peer_addr()], 0);
         }
-        let status = shown(&nodes[1..], "/v1/bft", |status| status["validators"][7]["state"] == "voting").await;
+        let status = shown(&nodes[1], "/v1/bft", |status| status["validators"][7]["state"] == "voting").await;
         assert_eq!(status["quorum"], 6);
         for node in &nodes[1..] {
             run(node, &["get", "load-000-00000000", "--verify", "--trust", &trust], 0);
@@ -414,13 +392,11 @@ fn a_node_joins_by_a_snapshot_beside_a_forger_and_another_one_leaves() {
         for node in &nodes[1..=QUORUM + 1] {
             run(node, &["cluster", "remove-node", "node1"], 0);
         }
-        shown(&nodes[1..], "/v1/bft", |status| validators(status) == 7).await;
+        shown(&nodes[1], "/v1/bft", |status| validators(status) == 7).await;
         let mut removed = bed.cluster.nodes.remove(0);
         fs::remove_file(removed.data.join(FILE)).expect("it is there");
-        until(&bed.cluster.nodes, async || {
-            removed.log_tail().contains("was removed").then_some(()).ok_or_else(|| removed.log_tail())
-        })
-        .await;
+        until(async || removed.log_tail().contains("was removed").then_some(()).ok_or_else(|| removed.log_tail()))
+            .await;
         removed.kill9().expect("it dies");
         settle(&bed, load).await;
         healthy(bed).await;

@@ -153,159 +153,136 @@ async fn three_and_one_that_waits() -> Bed {
     bed
 }
 
-#[test]
-fn changes_of_the_members_that_cannot_be_are_refused_before_anything_changes() {
-    block_on(async {
-        let (mut bed, other) = futures::join!(three_and_one_that_waits(), one_node());
-        let leader = bed.cluster.leader().await.expect("a leader");
-        let [asked, member] = [1, 2].map(|more| (leader + more) % 3);
-        let (node, alone) = (&bed.cluster.nodes[asked], &other.cluster.nodes[0]);
-        let description = Description::of(node).await;
-        futures::join!(settle(node, &description), settle(alone, &description));
-        let before = futures::join!(members(node), members(alone));
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_of_the_members_that_cannot_be_are_refused_before_anything_changes() {
+    let (mut bed, other) = futures::join!(three_and_one_that_waits(), one_node());
+    let leader = bed.cluster.leader().await.expect("a leader");
+    let [asked, member] = [1, 2].map(|more| (leader + more) % 3);
+    let (node, alone) = (&bed.cluster.nodes[asked], &other.cluster.nodes[0]);
+    let description = Description::of(node).await;
+    futures::join!(settle(node, &description), settle(alone, &description));
+    let before = futures::join!(members(node), members(alone));
 
-        let silent = Ask::Add(AddNodeRequest {
-            // Its host is this test's own, and nobody listens there.
-            addr: format!("{}:1", node.host),
-            timeout_ms: 1_500,
-            ..AddNodeRequest::default()
-        });
-        let replaces_nobody = Ask::Add(AddNodeRequest {
-            addr: bed.cluster.nodes[3].grpc(),
-            replace: "node9".into(),
-            ..AddNodeRequest::default()
-        });
-        let nothing_under_way = |name: &str| {
-            let name = name.into();
-            Ask::Cancel(CancelJobRequest { name, timeout_ms: 0 })
-        };
-        let undrain =
-            Ask::Drain(DrainNodeRequest { name: "node9".into(), undrain: true, ..DrainNodeRequest::default() });
-        let precondition = "PRECONDITION_FAILED";
-        let no_member = "no member is called 'node9'";
-        let refusals: [Refusal; 10] = [
-            (add(bed.cluster.nodes[member].grpc()), 412, precondition, "is a member already", "nothing to do"),
-            (silent, 412, precondition, "cannot reach a node at", "Start"),
-            // It belongs to another cluster.
-            (add(alone.grpc()), 412, precondition, "belongs to another one", "."),
-            (replaces_nobody, 404, "NOT_FOUND", no_member, "cluster status"),
-            (remove("node9", false), 404, "NOT_FOUND", no_member, "cluster status"),
-            (remove("node1", true), 412, precondition, "is online", "without --force"),
-            (drain("node9", false), 404, "NOT_FOUND", no_member, "cluster status"),
-            (undrain, 404, "NOT_FOUND", no_member, "cluster status"),
-            (nothing_under_way("node9"), 412, precondition, "nothing is under way with 'node9'", "cluster jobs"),
-            (nothing_under_way("node1"), 412, precondition, "nothing is under way with 'node1'", "cluster jobs"),
-        ];
-        for refusal in refusals {
-            assert_refused(node, &description, refusal).await;
-        }
-        for addr in [
-            "",
-            "127.0.0.1",
-            "127.0.0.1:",
-            "127.0.0.1:0",
-            "127.0.0.1:65536",
-            ":7001",
-            "http://127.0.0.1:7001",
-            "::1:7001",
-        ] {
-            let refusal = (add(addr), 400, "BAD_REQUEST", "HOST:PORT", "Correct");
-            assert_refused(node, &description, refusal).await;
-        }
-        let last = remove("node1", false);
-        let refusal = (last, 412, precondition, "the last member", "stop the node");
-        assert_refused(alone, &description, refusal).await;
-        for dry_run in [true, false] {
-            let last = drain("node1", dry_run);
-            let refusal = (last, 412, precondition, "without node1", "Start the members");
-            assert_refused(alone, &description, refusal).await;
-        }
-        assert_eq!(futures::join!(members(node), members(alone)), before);
-
-        // Of three with one dead, neither of the others can be spared.
-        for ends in [3, member] {
-            bed.cluster.nodes[ends].kill9().expect("it dies");
-        }
-        let dead = bed.cluster.nodes[member].name.clone();
-        let is_seen = |status: &Value| support::says(status, "MEMBER_DOWN", &dead) && !status["leader"].is_null();
-        let seen = bed.cluster.await_status(PATIENCE, is_seen).await;
-        seen.unwrap_or_else(|why| panic!("{why}"));
-        let node = &bed.cluster.nodes[asked];
-        for needed in [&node.name, &bed.cluster.nodes[leader].name] {
-            let refusal = (remove(needed, false), 503, "NO_QUORUM", "there would be no quorum", "Start them first");
-            assert_refused(node, &description, refusal).await;
-            let refusal = (
-                drain(needed, false),
-                412,
-                precondition,
-                "too few members could acknowledge writes",
-                "Start the members",
-            );
-            assert_refused(node, &description, refusal).await;
-        }
-        let refusal = (remove(&dead, false), 412, precondition, "does not answer", "--force");
-        assert_refused(node, &description, refusal).await;
-        assert_eq!(members(node).await, before.0);
+    let silent = Ask::Add(AddNodeRequest {
+        // Its host is this test's own, and nobody listens there.
+        addr: format!("{}:1", node.host),
+        timeout_ms: 1_500,
+        ..AddNodeRequest::default()
     });
+    let replaces_nobody = Ask::Add(AddNodeRequest {
+        addr: bed.cluster.nodes[3].grpc(),
+        replace: "node9".into(),
+        ..AddNodeRequest::default()
+    });
+    let nothing_under_way = |name: &str| {
+        let name = name.into();
+        Ask::Cancel(CancelJobRequest { name, timeout_ms: 0 })
+    };
+    let undrain = Ask::Drain(DrainNodeRequest { name: "node9".into(), undrain: true, ..DrainNodeRequest::default() });
+    let precondition = "PRECONDITION_FAILED";
+    let no_member = "no member is called 'node9'";
+    let refusals: [Refusal; 10] = [
+        (add(bed.cluster.nodes[member].grpc()), 412, precondition, "is a member already", "nothing to do"),
+        (silent, 412, precondition, "cannot reach a node at", "Start"),
+        // It belongs to another cluster.
+        (add(alone.grpc()), 412, precondition, "belongs to another one", "."),
+        (replaces_nobody, 404, "NOT_FOUND", no_member, "cluster status"),
+        (remove("node9", false), 404, "NOT_FOUND", no_member, "cluster status"),
+        (remove("node1", true), 412, precondition, "is online", "without --force"),
+        (drain("node9", false), 404, "NOT_FOUND", no_member, "cluster status"),
+        (undrain, 404, "NOT_FOUND", no_member, "cluster status"),
+        (nothing_under_way("node9"), 412, precondition, "nothing is under way with 'node9'", "cluster jobs"),
+        (nothing_under_way("node1"), 412, precondition, "nothing is under way with 'node1'", "cluster jobs"),
+    ];
+    for refusal in refusals {
+        assert_refused(node, &description, refusal).await;
+    }
+    for addr in
+        ["", "127.0.0.1", "127.0.0.1:", "127.0.0.1:0", "127.0.0.1:65536", ":7001", "http://127.0.0.1:7001", "::1:7001"]
+    {
+        let refusal = (add(addr), 400, "BAD_REQUEST", "HOST:PORT", "Correct");
+        assert_refused(node, &description, refusal).await;
+    }
+    let last = remove("node1", false);
+    let refusal = (last, 412, precondition, "the last member", "stop the node");
+    assert_refused(alone, &description, refusal).await;
+    for dry_run in [true, false] {
+        let last = drain("node1", dry_run);
+        let refusal = (last, 412, precondition, "without node1", "Start the members");
+        assert_refused(alone, &description, refusal).await;
+    }
+    assert_eq!(futures::join!(members(node), members(alone)), before);
+
+    // Of three with one dead, neither of the others can be spared.
+    for ends in [3, member] {
+        bed.cluster.nodes[ends].kill9().expect("it dies");
+    }
+    let dead = bed.cluster.nodes[member].name.clone();
+    let is_seen = |status: &Value| support::says(status, "MEMBER_DOWN", &dead) && !status["leader"].is_null();
+    let seen = bed.cluster.await_status(PATIENCE, is_seen).await;
+    seen.unwrap_or_else(|why| panic!("{why}"));
+    let node = &bed.cluster.nodes[asked];
+    for needed in [&node.name, &bed.cluster.nodes[leader].name] {
+        let refusal = (remove(needed, false), 503, "NO_QUORUM", "there would be no quorum", "Start them first");
+        assert_refused(node, &description, refusal).await;
+        let refusal =
+            (drain(needed, false), 412, precondition, "too few members could acknowledge writes", "Start the members");
+        assert_refused(node, &description, refusal).await;
+    }
+    let refusal = (remove(&dead, false), 412, precondition, "does not answer", "--force");
+    assert_refused(node, &description, refusal).await;
+    assert_eq!(members(node).await, before.0);
 }
 
-#[test]
-fn malformed_requests_for_changes_of_the_members_are_refused_before_anything_changes() {
-    block_on(async {
-        let bed = one_node().await;
-        let node = &bed.cluster.nodes[0];
-        let description = Description::of(node).await;
-        settle(node, &description).await;
-        let before = members(node).await;
-        let nodes = "/v1/cluster/nodes";
-        let one = "/v1/cluster/nodes/{name}";
-        let drain = "/v1/cluster/nodes/{name}/drain";
-        let jobs = "/v1/cluster/jobs";
-        let finalize = "/v1/cluster/finalize";
-        for (method, template, path, body, reason) in [
-            // What stands in a body would be ignored: the node would be drained.
-            (Method::POST, drain, "/v1/cluster/nodes/node1/drain", r#"{"dry_run": true}"#, "takes no body"),
-            (Method::POST, nodes, "/v1/cluster/nodes?addr=127.0.0.1:1", "{", "takes no body"),
-            (Method::POST, finalize, finalize, "{}", "takes no body"),
-            (
-                Method::POST,
-                nodes,
-                "/v1/cluster/nodes?addr=127.0.0.1:1&colour=red",
-                "",
-                "parameter colour is not known here",
-            ),
-            (
-                Method::POST,
-                nodes,
-                "/v1/cluster/nodes?addr=127.0.0.1:1&reads_only=perhaps",
-                "",
-                "reads_only is 'perhaps'",
-            ),
-            (Method::DELETE, one, "/v1/cluster/nodes/node1?force=perhaps", "", "force is 'perhaps'"),
-            (Method::DELETE, one, "/v1/cluster/nodes/node1?forced=true", "", "parameter forced is not known here"),
-            (Method::DELETE, one, "/v1/cluster/nodes/%ff", "", "no UTF-8"),
-            (Method::POST, drain, "/v1/cluster/nodes/node1/drain?dry=true", "", "parameter dry is not known here"),
-            (Method::GET, jobs, "/v1/cluster/jobs?timeout_ms=0", "", "timeout_ms is 0"),
-        ] {
-            let response = call(node, method.clone(), path, &[], body.as_bytes()).await;
-            assert_error(&response, 400, "BAD_REQUEST");
-            description.check(&method, template, &response);
-            let body = response.json();
-            let message = body["message"].as_str().expect("a text");
-            assert!(message.contains(reason), "{path}: {body}");
-        }
-        for (method, path, allowed) in [
-            (Method::GET, nodes, "POST,OPTIONS"),
-            (Method::PUT, "/v1/cluster/nodes/node1", "DELETE,OPTIONS"),
-            (Method::GET, "/v1/cluster/nodes/node1/drain", "POST,OPTIONS"),
-            (Method::POST, jobs, "GET,HEAD,OPTIONS"),
-            (Method::GET, "/v1/cluster/jobs/node1", "DELETE,OPTIONS"),
-            (Method::GET, finalize, "POST,OPTIONS"),
-        ] {
-            let response = call(node, method, path, &[], b"").await;
-            assert_error(&response, 405, "BAD_REQUEST");
-            assert_eq!(response.headers["allow"], allowed, "{path}");
-        }
-        assert_eq!(members(node).await, before);
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn malformed_requests_for_changes_of_the_members_are_refused_before_anything_changes() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let description = Description::of(node).await;
+    settle(node, &description).await;
+    let before = members(node).await;
+    let nodes = "/v1/cluster/nodes";
+    let one = "/v1/cluster/nodes/{name}";
+    let drain = "/v1/cluster/nodes/{name}/drain";
+    let jobs = "/v1/cluster/jobs";
+    let finalize = "/v1/cluster/finalize";
+    for (method, template, path, body, reason) in [
+        // What stands in a body would be ignored: the node would be drained.
+        (Method::POST, drain, "/v1/cluster/nodes/node1/drain", r#"{"dry_run": true}"#, "takes no body"),
+        (Method::POST, nodes, "/v1/cluster/nodes?addr=127.0.0.1:1", "{", "takes no body"),
+        (Method::POST, finalize, finalize, "{}", "takes no body"),
+        (
+            Method::POST,
+            nodes,
+            "/v1/cluster/nodes?addr=127.0.0.1:1&colour=red",
+            "",
+            "parameter colour is not known here",
+        ),
+        (Method::POST, nodes, "/v1/cluster/nodes?addr=127.0.0.1:1&reads_only=perhaps", "", "reads_only is 'perhaps'"),
+        (Method::DELETE, one, "/v1/cluster/nodes/node1?force=perhaps", "", "force is 'perhaps'"),
+        (Method::DELETE, one, "/v1/cluster/nodes/node1?forced=true", "", "parameter forced is not known here"),
+        (Method::DELETE, one, "/v1/cluster/nodes/%ff", "", "no UTF-8"),
+        (Method::POST, drain, "/v1/cluster/nodes/node1/drain?dry=true", "", "parameter dry is not known here"),
+        (Method::GET, jobs, "/v1/cluster/jobs?timeout_ms=0", "", "timeout_ms is 0"),
+    ] {
+        let response = call(node, method.clone(), path, &[], body.as_bytes()).await;
+        assert_error(&response, 400, "BAD_REQUEST");
+        description.check(&method, template, &response);
+        let body = response.json();
+        let message = body["message"].as_str().expect("a text");
+        assert!(message.contains(reason), "{path}: {body}");
+    }
+    for (method, path, allowed) in [
+        (Method::GET, nodes, "POST,OPTIONS"),
+        (Method::PUT, "/v1/cluster/nodes/node1", "DELETE,OPTIONS"),
+        (Method::GET, "/v1/cluster/nodes/node1/drain", "POST,OPTIONS"),
+        (Method::POST, jobs, "GET,HEAD,OPTIONS"),
+        (Method::GET, "/v1/cluster/jobs/node1", "DELETE,OPTIONS"),
+        (Method::GET, finalize, "POST,OPTIONS"),
+    ] {
+        let response = call(node, method, path, &[], b"").await;
+        assert_error(&response, 405, "BAD_REQUEST");
+        assert_eq!(response.headers["allow"], allowed, "{path}");
+    }
+    assert_eq!(members(node).await, before);
 }

@@ -8,6 +8,7 @@ use mareedb_testbed::net::{Network, Segment};
 use serde_json::Value;
 use std::fs;
 use std::time::{Duration, Instant};
+use support::await_healthy;
 use support::{Bed, PATIENCE, await_one_leader, bed_at, block_on, cli};
 
 /// As the guide has it.
@@ -34,27 +35,12 @@ fn set_file(node: &Node, text: &str) {
     fs::write(&node.config, text).expect("a configuration");
 }
 
-async fn await_healthy(bed: &Bed) {
-    let healthy = bed.cluster.await_healthy(PATIENCE).await;
-    healthy.unwrap_or_else(|why| panic!("{why}"));
-}
-
 /// The message of a reason or notice in a node's status, once it is there.
 async fn says(node: &Node, kind: &str, code: &str) -> String {
-    let end = Instant::now() + PATIENCE;
-    let mut last = Value::Null;
-    while Instant::now() < end {
-        if let Ok(status) = node.get_json("/v1/cluster").await {
-            let all = status[kind].as_array();
-            let found = all.into_iter().flatten().find(|one| one["code"] == code);
-            if let Some(found) = found {
-                return found["message"].as_str().expect("a message").to_owned();
-            }
-            last = status;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    panic!("{code} is not in {last}\n{}", node.log_tail());
+    let find = |status: &Value| {
+        Some(status[kind].as_array()?.iter().find(|one| one["code"] == code)?["message"].as_str()?.to_owned())
+    };
+    find(&support::shown(node, "/v1/cluster", |status| find(status).is_some()).await).expect("a message")
 }
 
 #[test]

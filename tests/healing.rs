@@ -1,6 +1,7 @@
 //! Files of real nodes are edited: the copy goes into quarantine, is named and rebuilt, and no client gets a wrong answer.
 
-use crate::support::{Bed, PATIENCE, bed, block_on, healthy, says, settle};
+use crate::support::stop;
+use crate::support::{Bed, PATIENCE, bed, healthy, says, settle};
 use http::Method;
 use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
@@ -9,7 +10,6 @@ use mareedb_storaged::state::{Store, StoreOptions};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;
 use mareedb_testbed::load::{Load, Plan};
-use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
@@ -120,11 +120,6 @@ async fn order(node: &Node, path: &str) {
     assert_eq!(ordered.status, 200, "{ordered:?}");
 }
 
-fn stop(node: &mut Node) {
-    node.signal(Signal::SIGTERM);
-    assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(0));
-}
-
 /// Runs `--verify` over a node's directory: its exit code, and what it prints.
 fn verify(node: &Node) -> (i32, String) {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_maree-db-server"));
@@ -148,160 +143,152 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
     found
 }
 
-#[test]
-fn verify_names_edited_truncated_and_missing_files_with_their_place_and_changes_nothing() {
-    block_on(async {
-        let mut bed = filled().await;
-        let node = &mut bed.cluster.nodes[0];
-        let large = node.client().put("large", &[7; 9000]).await.unwrap();
-        let revision = json_u64(&large.json()["revision"]).unwrap();
-        let read = format!("/v1/kv/large?consistency=stale&revision={revision}");
-        assert_eq!(node.client().get(&read).await.unwrap().status, 200);
-        assert_eq!(verify(node).0, 75);
-        stop(node);
-        let table = largest_table(node).unwrap();
-        // As a crash leaves it: a start would remove it.
-        std::fs::write(table.with_file_name("999"), "half a table").unwrap();
-        let before = files(&node.data);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn verify_names_edited_truncated_and_missing_files_with_their_place_and_changes_nothing() {
+    let mut bed = filled().await;
+    let node = &mut bed.cluster.nodes[0];
+    let large = node.client().put("large", &[7; 9000]).await.unwrap();
+    let revision = json_u64(&large.json()["revision"]).unwrap();
+    let read = format!("/v1/kv/large?consistency=stale&revision={revision}");
+    assert_eq!(node.client().get(&read).await.unwrap().status, 200);
+    assert_eq!(verify(node).0, 75);
+    stop(node);
+    let table = largest_table(node).unwrap();
+    // As a crash leaves it: a start would remove it.
+    std::fs::write(table.with_file_name("999"), "half a table").unwrap();
+    let before = files(&node.data);
+    let (code, text) = verify(node);
+    assert!(code == 0 && text.contains("fit their leaves"), "{text}");
+    assert_eq!(files(&node.data), before);
+    let named = |end: &str| before.keys().find(|it| it.ends_with(end)).unwrap().clone();
+    let segment = named("segment-0000000001");
+    type Harm = fn(&mut Vec<u8>);
+    let harms: [(PathBuf, Harm, i32, &str); 7] = [
+        (table.clone(), |it| it[0] ^= 1, 82, "from byte 0 of"),
+        (table.clone(), |it| it[200_000] ^= 1, 82, "from byte 19"),
+        (table, |it| it.truncate(100_000), 82, "of 100000 on"),
+        (named("values/1"), |it| it[99] ^= 1, 82, "written at 12"),
+        (named("manifest"), |it| it[25] ^= 1, 82, "is no manifest"),
+        (segment.clone(), |it| it[50_000..60_000].fill(1), 81, "offset"),
+        (segment, |it| it.truncate(50_000), 81, "offset"),
+    ];
+    for (path, harm, expected, place) in harms {
+        let sound = std::fs::read(&path).unwrap();
+        let mut bytes = sound.clone();
+        harm(&mut bytes);
+        std::fs::write(&path, bytes).unwrap();
         let (code, text) = verify(node);
-        assert!(code == 0 && text.contains("fit their leaves"), "{text}");
-        assert_eq!(files(&node.data), before);
-        let named = |end: &str| before.keys().find(|it| it.ends_with(end)).unwrap().clone();
-        let segment = named("segment-0000000001");
-        type Harm = fn(&mut Vec<u8>);
-        let harms: [(PathBuf, Harm, i32, &str); 7] = [
-            (table.clone(), |it| it[0] ^= 1, 82, "from byte 0 of"),
-            (table.clone(), |it| it[200_000] ^= 1, 82, "from byte 19"),
-            (table, |it| it.truncate(100_000), 82, "of 100000 on"),
-            (named("values/1"), |it| it[99] ^= 1, 82, "written at 12"),
-            (named("manifest"), |it| it[25] ^= 1, 82, "is no manifest"),
-            (segment.clone(), |it| it[50_000..60_000].fill(1), 81, "offset"),
-            (segment, |it| it.truncate(50_000), 81, "offset"),
-        ];
-        for (path, harm, expected, place) in harms {
-            let sound = std::fs::read(&path).unwrap();
-            let mut bytes = sound.clone();
-            harm(&mut bytes);
-            std::fs::write(&path, bytes).unwrap();
-            let (code, text) = verify(node);
-            let is_named = text.contains(path.to_str().unwrap()) && text.contains(place);
-            assert!(code == expected && is_named, "{path:?}: {code} {text}");
-            std::fs::write(&path, sound).unwrap();
-        }
-        let table = largest_table(node).unwrap();
-        std::fs::remove_file(&table).unwrap();
-        let (_, text) = verify(node);
-        let missing = format!("{}: is missing", table.display());
-        assert!(text.contains(&missing), "{text}");
-    });
+        let is_named = text.contains(path.to_str().unwrap()) && text.contains(place);
+        assert!(code == expected && is_named, "{path:?}: {code} {text}");
+        std::fs::write(&path, sound).unwrap();
+    }
+    let table = largest_table(node).unwrap();
+    std::fs::remove_file(&table).unwrap();
+    let (_, text) = verify(node);
+    let missing = format!("{}: is missing", table.display());
+    assert!(text.contains(&missing), "{text}");
 }
 
 /// TL-4, TL-6
-#[test]
-fn one_changed_byte_on_the_leader_is_found_named_and_healed_under_load() {
-    block_on(async {
-        let bed = filled().await;
-        let at = bed.cluster.leader().await.unwrap();
-        let (node, load) = (&bed.cluster.nodes[at], load(&bed));
-        let file = edit(node, 300_000);
-        refused_reads(node).await;
-        let rebuilt = await_rebuilt(&bed, at).await;
-        let cause = rebuilt["cause_text"].as_str().unwrap();
-        assert!(cause.contains(&file), "{file}: {rebuilt}");
-        let old_files = node.data.join(rebuilt["old_files"].as_str().unwrap());
-        assert!(old_files.join("current").is_file(), "{rebuilt}");
-        assert_eq!(refused_reads(node).await, 0);
-        // A second time it waits for an operator.
-        edit(node, 300_000);
-        let healing = |chain: &Value| chain["nodes"][at]["quarantine"]["healing"].clone();
-        await_chain(node, |chain| healing(chain) == "needs_operator").await;
-        let other = &bed.cluster.nodes[(at + 1) % 3];
-        order(other, &format!("/v1/tamperlock/rebuild?node={}", node.name)).await;
-        await_chain(node, is_whole).await;
-        settle(&bed, load).await;
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_changed_byte_on_the_leader_is_found_named_and_healed_under_load() {
+    let bed = filled().await;
+    let at = bed.cluster.leader().await.unwrap();
+    let (node, load) = (&bed.cluster.nodes[at], load(&bed));
+    let file = edit(node, 300_000);
+    refused_reads(node).await;
+    let rebuilt = await_rebuilt(&bed, at).await;
+    let cause = rebuilt["cause_text"].as_str().unwrap();
+    assert!(cause.contains(&file), "{file}: {rebuilt}");
+    let old_files = node.data.join(rebuilt["old_files"].as_str().unwrap());
+    assert!(old_files.join("current").is_file(), "{rebuilt}");
+    assert_eq!(refused_reads(node).await, 0);
+    // A second time it waits for an operator.
+    edit(node, 300_000);
+    let healing = |chain: &Value| chain["nodes"][at]["quarantine"]["healing"].clone();
+    await_chain(node, |chain| healing(chain) == "needs_operator").await;
+    let other = &bed.cluster.nodes[(at + 1) % 3];
+    order(other, &format!("/v1/tamperlock/rebuild?node={}", node.name)).await;
+    await_chain(node, is_whole).await;
+    settle(&bed, load).await;
 }
 
 /// TL-5
-#[test]
-fn two_edited_copies_of_three_wait_for_an_operator_while_the_third_serves() {
-    block_on(async {
-        let mut bed = filled().await;
-        let nodes = &mut bed.cluster.nodes;
-        nodes[..2].iter_mut().for_each(stop);
-        // The first one cannot even be opened.
-        edit(&nodes[0], 30);
-        edit(&nodes[1], 300_000);
-        // Neither is a source for the other before it has looked at its files.
-        nodes[1].start().unwrap();
-        await_chain(&nodes[1], |it| it["nodes"][1]["quarantine"].is_object()).await;
-        nodes[0].start().unwrap();
-        let waits = |copy: &Value| copy["quarantine"]["healing"] == "needs_operator";
-        let both_wait = |chain: &Value| waits(&chain["nodes"][0]) && waits(&chain["nodes"][1]);
-        for node in &*nodes {
-            await_chain(node, both_wait).await;
-        }
-        for node in &nodes[..2] {
-            assert_eq!(refused_reads(node).await, KEYS);
-            assert_eq!(node.client().get("/readyz").await.unwrap().status, 503);
-        }
-        for node in &*nodes {
-            let written = node.client().put("meanwhile", b"v").await.unwrap();
-            assert_eq!(written.status, 200, "{written:?}");
-        }
-        let status = nodes[2].get_json("/v1/cluster").await.unwrap();
-        assert!(says(&status, "CHAIN_MISMATCH", "node1"), "{status:#}");
-        await_chain(&nodes[2], both_wait).await;
-        order(&nodes[2], "/v1/tamperlock/rebuild?node=node1&from=node3").await;
-        // The second one has a sound majority then.
-        for at in [0, 1] {
-            await_rebuilt(&bed, at).await;
-            assert_eq!(refused_reads(&bed.cluster.nodes[at]).await, 0);
-        }
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_edited_copies_of_three_wait_for_an_operator_while_the_third_serves() {
+    let mut bed = filled().await;
+    let nodes = &mut bed.cluster.nodes;
+    nodes[..2].iter_mut().for_each(stop);
+    // The first one cannot even be opened.
+    edit(&nodes[0], 30);
+    edit(&nodes[1], 300_000);
+    // Neither is a source for the other before it has looked at its files.
+    nodes[1].start().unwrap();
+    await_chain(&nodes[1], |it| it["nodes"][1]["quarantine"].is_object()).await;
+    nodes[0].start().unwrap();
+    let waits = |copy: &Value| copy["quarantine"]["healing"] == "needs_operator";
+    let both_wait = |chain: &Value| waits(&chain["nodes"][0]) && waits(&chain["nodes"][1]);
+    for node in &*nodes {
+        await_chain(node, both_wait).await;
+    }
+    for node in &nodes[..2] {
+        assert_eq!(refused_reads(node).await, KEYS);
+        assert_eq!(node.client().get("/readyz").await.unwrap().status, 503);
+    }
+    for node in &*nodes {
+        let written = node.client().put("meanwhile", b"v").await.unwrap();
+        assert_eq!(written.status, 200, "{written:?}");
+    }
+    let status = nodes[2].get_json("/v1/cluster").await.unwrap();
+    assert!(says(&status, "CHAIN_MISMATCH", "node1"), "{status:#}");
+    await_chain(&nodes[2], both_wait).await;
+    order(&nodes[2], "/v1/tamperlock/rebuild?node=node1&from=node3").await;
+    // The second one has a sound majority then.
+    for at in [0, 1] {
+        await_rebuilt(&bed, at).await;
+        assert_eq!(refused_reads(&bed.cluster.nodes[at]).await, 0);
+    }
 }
 
 /// TL-2: somebody who knows the formats takes a write out of one node's history. All checksums are right.
-#[test]
-fn a_forged_history_is_outvoted_at_its_first_leaf_and_healed() {
-    block_on(async {
-        let mut bed = filled().await;
-        let leader = bed.cluster.leader().await.unwrap();
-        let at = (leader + 1) % 3;
-        let nodes = &mut bed.cluster.nodes;
-        // It flushes all, and then has the write in its log alone.
-        stop(&mut nodes[at]);
-        nodes[at].start().unwrap();
-        let written = nodes[leader].client().put("secret", b"v").await.unwrap();
-        let revision = json_u64(&written.json()["revision"]).unwrap();
-        let read = format!("/v1/kv/secret?consistency=stale&revision={revision}");
-        bed.cluster.await_healthy(PATIENCE).await.unwrap();
-        let node = &mut bed.cluster.nodes[at];
-        assert_eq!(node.client().get(&read).await.unwrap().status, 200);
-        node.kill9().unwrap();
-        let store = Store::open(StoreOptions {
-            dir: node.data.join("state"),
-            cache_bytes: 1 << 20,
-            unflushed_bytes_max: 1 << 20,
-            proofs_bytes: 1 << 20,
-            first_rules: Rules::default(),
-        });
-        let store = store.unwrap();
-        let last = store.applied(FIRST_DATA_GROUP).unwrap().last_applied;
-        let (index, term) = last.map(|last| (last.index + 1, last.term)).unwrap();
-        let blank = LogEntry { position: LogPosition { term, index }, body: EntryBody::Blank };
-        store.apply(FIRST_DATA_GROUP, &[blank], 0).unwrap();
-        store.flush(FIRST_DATA_GROUP).unwrap();
-        drop(store);
-        let (code, text) = verify(node);
-        let is_named = text.contains(&format!("is not what entry {index} of the log did"));
-        assert!(code == 82 && is_named, "{text}");
-        node.start().unwrap();
-        let rebuilt = await_rebuilt(&bed, at).await;
-        assert_eq!(rebuilt["cause"], "outvoted");
-        let cause = rebuilt["cause_text"].as_str().unwrap();
-        assert!(cause.contains(&format!("log entry {index})")), "{cause}");
-        let healed = bed.cluster.nodes[at].client().get(&read).await.unwrap();
-        assert_eq!(healed.body, &b"v"[..]);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forged_history_is_outvoted_at_its_first_leaf_and_healed() {
+    let mut bed = filled().await;
+    let leader = bed.cluster.leader().await.unwrap();
+    let at = (leader + 1) % 3;
+    let nodes = &mut bed.cluster.nodes;
+    // It flushes all, and then has the write in its log alone.
+    stop(&mut nodes[at]);
+    nodes[at].start().unwrap();
+    let written = nodes[leader].client().put("secret", b"v").await.unwrap();
+    let revision = json_u64(&written.json()["revision"]).unwrap();
+    let read = format!("/v1/kv/secret?consistency=stale&revision={revision}");
+    bed.cluster.await_healthy(PATIENCE).await.unwrap();
+    let node = &mut bed.cluster.nodes[at];
+    assert_eq!(node.client().get(&read).await.unwrap().status, 200);
+    node.kill9().unwrap();
+    let store = Store::open(StoreOptions {
+        dir: node.data.join("state"),
+        cache_bytes: 1 << 20,
+        unflushed_bytes_max: 1 << 20,
+        proofs_bytes: 1 << 20,
+        first_rules: Rules::default(),
     });
+    let store = store.unwrap();
+    let last = store.applied(FIRST_DATA_GROUP).unwrap().last_applied;
+    let (index, term) = last.map(|last| (last.index + 1, last.term)).unwrap();
+    let blank = LogEntry { position: LogPosition { term, index }, body: EntryBody::Blank };
+    store.apply(FIRST_DATA_GROUP, &[blank], 0).unwrap();
+    store.flush(FIRST_DATA_GROUP).unwrap();
+    drop(store);
+    let (code, text) = verify(node);
+    let is_named = text.contains(&format!("is not what entry {index} of the log did"));
+    assert!(code == 82 && is_named, "{text}");
+    node.start().unwrap();
+    let rebuilt = await_rebuilt(&bed, at).await;
+    assert_eq!(rebuilt["cause"], "outvoted");
+    let cause = rebuilt["cause_text"].as_str().unwrap();
+    assert!(cause.contains(&format!("log entry {index})")), "{cause}");
+    let healed = bed.cluster.nodes[at].client().get(&read).await.unwrap();
+    assert_eq!(healed.body, &b"v"[..]);
 }

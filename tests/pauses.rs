@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
-use support::{PATIENCE, bed_of, block_on, healthy, healthy_three, put_file, server_with_faults};
+use support::{PATIENCE, bed_of, healthy, healthy_three, put_file, server_with_faults};
 
 /// Longer than what a gateway takes for a pause.
 const PAUSE: Duration = Duration::from_millis(2_500);
@@ -47,71 +47,67 @@ async fn put(node: &Node, key: &str, value: &str) {
 }
 
 /// ONCE-2: they get 503 with the reason, and their connections are closed; requests over new connections are served.
-#[test]
-fn writes_that_waited_while_their_node_was_paused_are_not_applied() {
-    block_on(async {
-        let bed = healthy_three().await;
-        let leader = bed.cluster.leader().await.expect("a leader");
-        for frozen in [(leader + 1) % 3, leader] {
-            let node = &bed.cluster.nodes[frozen];
-            let other = &bed.cluster.nodes[(leader + 2) % 3];
-            // One connection is in use before the pause, the kernel accepts the other one during it.
-            let before = connect(node);
-            send_put(&before, "before", "first");
-            let mut response = [0; 12];
-            (&before).read_exact(&mut response).expect("an answer");
-            assert_eq!(&response, b"HTTP/1.1 200");
-            put(other, "meanwhile", "first").await;
-            signal_all(node, Signal::SIGSTOP);
-            let meanwhile = connect(node);
-            send_put(&before, "before", "old");
-            send_put(&meanwhile, "meanwhile", "old");
-            tokio::time::sleep(PAUSE).await;
-            for key in ["before", "meanwhile"] {
-                put(other, key, "new").await;
-            }
-            signal_all(node, Signal::SIGCONT);
-            for mut waited in [before, meanwhile] {
-                let mut response = String::new();
-                waited.read_to_string(&mut response).expect("it is closed");
-                assert!(response.contains("HTTP/1.1 503"), "{response}");
-                assert!(response.contains("has stood still"), "{response}");
-                assert!(response.contains("\"retryable\":true"), "{response}");
-            }
-            for key in ["before", "meanwhile"] {
-                let response = other.client().get(&format!("/v1/kv/{key}")).await.unwrap();
-                assert_eq!(response.body, "new", "{key}");
-            }
-            put(node, "after", "it serves").await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_waited_while_their_node_was_paused_are_not_applied() {
+    let bed = healthy_three().await;
+    let leader = bed.cluster.leader().await.expect("a leader");
+    for frozen in [(leader + 1) % 3, leader] {
+        let node = &bed.cluster.nodes[frozen];
+        let other = &bed.cluster.nodes[(leader + 2) % 3];
+        // One connection is in use before the pause, the kernel accepts the other one during it.
+        let before = connect(node);
+        send_put(&before, "before", "first");
+        let mut response = [0; 12];
+        (&before).read_exact(&mut response).expect("an answer");
+        assert_eq!(&response, b"HTTP/1.1 200");
+        put(other, "meanwhile", "first").await;
+        signal_all(node, Signal::SIGSTOP);
+        let meanwhile = connect(node);
+        send_put(&before, "before", "old");
+        send_put(&meanwhile, "meanwhile", "old");
+        tokio::time::sleep(PAUSE).await;
+        for key in ["before", "meanwhile"] {
+            put(other, key, "new").await;
         }
-    });
+        signal_all(node, Signal::SIGCONT);
+        for mut waited in [before, meanwhile] {
+            let mut response = String::new();
+            waited.read_to_string(&mut response).expect("it is closed");
+            assert!(response.contains("HTTP/1.1 503"), "{response}");
+            assert!(response.contains("has stood still"), "{response}");
+            assert!(response.contains("\"retryable\":true"), "{response}");
+        }
+        for key in ["before", "meanwhile"] {
+            let response = other.client().get(&format!("/v1/kv/{key}")).await.unwrap();
+            assert_eq!(response.body, "new", "{key}");
+        }
+        put(node, "after", "it serves").await;
+    }
 }
 
 /// The client is asked to make a new connection at once.
-#[test]
-fn a_client_over_grpc_gets_few_refusals_after_a_pause() {
-    block_on(async {
-        let bed = healthy_three().await;
-        let node = &bed.cluster.nodes[0];
-        let url = format!("http://{}", node.grpc());
-        let mut client = KvClient::connect(url).await.expect("a connection");
-        let request = || PutRequest { key: b"key".to_vec().into(), ..PutRequest::default() };
-        client.put(request()).await.expect("it is written");
-        signal_all(node, Signal::SIGSTOP);
-        let pause = async {
-            tokio::time::sleep(PAUSE).await;
-            signal_all(node, Signal::SIGCONT);
-        };
-        let (waited, ()) = tokio::join!(client.put(request()), pause);
-        let refusal = waited.expect_err("it has waited through the pause");
-        assert!(refusal.message().contains("has stood still"), "{refusal}");
-        // None, if the client has moved by now.
-        let mut refused = 0;
-        while let Err(status) = client.put(request()).await {
-            refused += u32::from(status.message().contains("has stood still"));
-        }
-        assert!(refused < 10, "{refused} writes were refused");
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_over_grpc_gets_few_refusals_after_a_pause() {
+    let bed = healthy_three().await;
+    let node = &bed.cluster.nodes[0];
+    let url = format!("http://{}", node.grpc());
+    let mut client = KvClient::connect(url).await.expect("a connection");
+    let request = || PutRequest { key: b"key".to_vec().into(), ..PutRequest::default() };
+    client.put(request()).await.expect("it is written");
+    signal_all(node, Signal::SIGSTOP);
+    let pause = async {
+        tokio::time::sleep(PAUSE).await;
+        signal_all(node, Signal::SIGCONT);
+    };
+    let (waited, ()) = tokio::join!(client.put(request()), pause);
+    let refusal = waited.expect_err("it has waited through the pause");
+    assert!(refusal.message().contains("has stood still"), "{refusal}");
+    // None, if the client has moved by now.
+    let mut refused = 0;
+    while let Err(status) = client.put(request()).await {
+        refused += u32::from(status.message().contains("has stood still"));
+    }
+    assert!(refused < 10, "{refused} writes were refused");
 }
 
 /// Sends writes to a paused node, gives them up, and overwrites the keys through another node before the first one continues. Returns the
@@ -158,21 +154,19 @@ async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) ->
 }
 
 /// ONCE-2: the checker `late` finds the late writes of nodes that do not notice their pauses, and none with the others.
-#[test]
-fn a_write_that_is_applied_late_is_found() {
-    block_on(async {
-        let bed = healthy(bed_of(server_with_faults(), 3, "")).await;
-        let leader = bed.cluster.leader().await.expect("a leader");
-        let frozen = &bed.cluster.nodes[(leader + 1) % 3];
-        let other = &bed.cluster.nodes[(leader + 2) % 3];
-        let keys = |round: usize| (0..20).map(|n| format!("k{round}.{n}")).collect::<Vec<_>>();
-        assert_eq!(overwrite_during_pause(frozen, other, &keys(0)).await, Verdict::Holds);
-        put_file(frozen, "pauses-overlooked", "");
-        for round in 1..=8 {
-            if overwrite_during_pause(frozen, other, &keys(round)).await == Verdict::Violated {
-                return;
-            }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_is_applied_late_is_found() {
+    let bed = healthy(bed_of(server_with_faults(), 3, "")).await;
+    let leader = bed.cluster.leader().await.expect("a leader");
+    let frozen = &bed.cluster.nodes[(leader + 1) % 3];
+    let other = &bed.cluster.nodes[(leader + 2) % 3];
+    let keys = |round: usize| (0..20).map(|n| format!("k{round}.{n}")).collect::<Vec<_>>();
+    assert_eq!(overwrite_during_pause(frozen, other, &keys(0)).await, Verdict::Holds);
+    put_file(frozen, "pauses-overlooked", "");
+    for round in 1..=8 {
+        if overwrite_during_pause(frozen, other, &keys(round)).await == Verdict::Violated {
+            return;
         }
-        panic!("no write is applied late");
-    });
+    }
+    panic!("no write is applied late");
 }

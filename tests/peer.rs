@@ -30,7 +30,7 @@ pub struct Peer<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     /// The error: why it is not accepted.
     pub async fn open(stream: S, identity: NodeIdentity) -> Result<Peer<S>, String> {
-        let mut framed = Framed::new(stream, Codec);
+        let mut framed = Framed::new(stream, Codec::default());
         framed.write_buffer_mut().extend_from_slice(MAGIC);
         let hello = PeerHello { protocol: PEER_PROTOCOL, start: RandomId(1), identity, expected: None };
         let sent = framed.send(Frame::Open(Box::new((Purpose::Client, hello)))).await;

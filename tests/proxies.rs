@@ -99,7 +99,7 @@ async fn rolling_restart_behind(start: impl FnOnce(&Bed, SocketAddr, &Path) -> O
         node.signal(Signal::SIGTERM);
         assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(0), "{}", node.log_tail());
         node.start().unwrap();
-        bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
+        crate::support::await_healthy(&bed).await;
     }
     stop.store(true, Ordering::Relaxed);
     let (mut succeeded, mut failures) = (0, Vec::new());

@@ -49,52 +49,48 @@ fn value(read: &Response) -> &str {
     std::str::from_utf8(&read.body).expect("text")
 }
 
-#[test]
-fn a_node_that_is_left_alone_serves_what_is_new_enough() {
-    block_on(async {
-        let mut bed = healthy_three().await;
-        let leader = bed.cluster.leader().await.unwrap();
-        let alone = (leader + 1) % 3;
-        let nodes = &bed.cluster.nodes;
-        let revision = prepare(&nodes[alone], HOUR_MS, &nodes[leader], "v").await;
-        let before = forwarded(&nodes[alone]).await;
-        for _ in 0..100 {
-            assert_eq!(value(&read(&nodes[alone], HOUR_MS, "").await), "v");
-        }
-        let after = forwarded(&nodes[alone]).await;
-        assert!(after - before < 50, "the leader serves {before} to {after}");
-        for at in (0..3).filter(|at| *at != alone) {
-            bed.cluster.nodes[at].kill9().unwrap();
-        }
-        let node = &bed.cluster.nodes[alone];
-        assert_eq!(value(&read(node, HOUR_MS, "").await), "v");
-        let past = format!("&revision={revision}");
-        assert_eq!(value(&read(node, 1, &past).await), "v");
-        let from_cli = cli(&node.grpc(), &["get", "k", "--max-staleness", "1h"]);
-        assert_eq!(from_cli.stdout, b"v", "{from_cli:?}");
-        let refused = read(node, 1, "&timeout_ms=300").await;
-        assert_eq!(refused.status, 503, "{refused:?}");
-        let refused = refused.json();
-        assert_eq!(refused["code"], "NOT_READY", "{refused}");
-        let message = refused["message"].as_str().unwrap();
-        assert!(message.contains("max_staleness_ms"), "{refused}");
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_left_alone_serves_what_is_new_enough() {
+    let mut bed = healthy_three().await;
+    let leader = bed.cluster.leader().await.unwrap();
+    let alone = (leader + 1) % 3;
+    let nodes = &bed.cluster.nodes;
+    let revision = prepare(&nodes[alone], HOUR_MS, &nodes[leader], "v").await;
+    let before = forwarded(&nodes[alone]).await;
+    for _ in 0..100 {
+        assert_eq!(value(&read(&nodes[alone], HOUR_MS, "").await), "v");
+    }
+    let after = forwarded(&nodes[alone]).await;
+    assert!(after - before < 50, "the leader serves {before} to {after}");
+    for at in (0..3).filter(|at| *at != alone) {
+        bed.cluster.nodes[at].kill9().unwrap();
+    }
+    let node = &bed.cluster.nodes[alone];
+    assert_eq!(value(&read(node, HOUR_MS, "").await), "v");
+    let past = format!("&revision={revision}");
+    assert_eq!(value(&read(node, 1, &past).await), "v");
+    let from_cli = cli(&node.grpc(), &["get", "k", "--max-staleness", "1h"]);
+    assert_eq!(from_cli.stdout, b"v", "{from_cli:?}");
+    let refused = read(node, 1, "&timeout_ms=300").await;
+    assert_eq!(refused.status, 503, "{refused:?}");
+    let refused = refused.json();
+    assert_eq!(refused["code"], "NOT_READY", "{refused}");
+    let message = refused["message"].as_str().unwrap();
+    assert!(message.contains("max_staleness_ms"), "{refused}");
 }
 
-#[test]
-fn the_leader_serves_for_a_node_whose_storaged_hangs() {
-    block_on(async {
-        let bed = healthy_three().await;
-        let leader = &bed.cluster.nodes[bed.cluster.leader().await.unwrap()];
-        let mut others = bed.cluster.nodes.iter();
-        let hangs = others.find(|node| node.name != leader.name).unwrap();
-        prepare(hangs, HOUR_MS, leader, "1").await;
-        hangs.signal_daemon("storaged", Signal::SIGSTOP).unwrap();
-        write(leader, "2").await;
-        assert_eq!(value(&read(hangs, HOUR_MS, "").await), "2");
-        hangs.signal_daemon("storaged", Signal::SIGKILL).unwrap();
-        assert!(["1", "2"].contains(&value(&read(hangs, HOUR_MS, "").await)));
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_serves_for_a_node_whose_storaged_hangs() {
+    let bed = healthy_three().await;
+    let leader = &bed.cluster.nodes[bed.cluster.leader().await.unwrap()];
+    let mut others = bed.cluster.nodes.iter();
+    let hangs = others.find(|node| node.name != leader.name).unwrap();
+    prepare(hangs, HOUR_MS, leader, "1").await;
+    hangs.signal_daemon("storaged", Signal::SIGSTOP).unwrap();
+    write(leader, "2").await;
+    assert_eq!(value(&read(hangs, HOUR_MS, "").await), "2");
+    hangs.signal_daemon("storaged", Signal::SIGKILL).unwrap();
+    assert!(["1", "2"].contains(&value(&read(hangs, HOUR_MS, "").await)));
 }
 
 /// LIN-4: a follower without a leader goes on for so long, and not longer. The limit is its own clock's, and this process has the same one.

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::OnceLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// A generous bound: a loaded machine is slow, a hang is for ever.
@@ -82,8 +82,41 @@ pub async fn healthy_three() -> Bed {
 /// Starts all nodes and waits until they have formed a healthy cluster.
 pub async fn healthy(mut bed: Bed) -> Bed {
     bed.cluster.start_all().expect("nodes start");
-    bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
+    await_healthy(&bed).await;
     bed
+}
+
+/// Waits until all nodes are a healthy cluster.
+pub async fn await_healthy(bed: &Bed) {
+    let is_healthy = bed.cluster.await_healthy(PATIENCE).await;
+    is_healthy.unwrap_or_else(|why| panic!("{why}"));
+}
+
+/// Asks until the answer is right, as an operator would: nodes send no event for these.
+pub async fn until<T>(mut ask: impl AsyncFnMut() -> Result<T, String>) -> T {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        match ask().await {
+            Ok(answer) => return answer,
+            Err(last) => assert!(Instant::now() < end, "{last}"),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// A node's document at a path, once it is as wanted.
+pub async fn shown(node: &Node, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
+    until(async || match node.get_json(path).await {
+        Ok(document) if is_wanted(&document) => Ok(document),
+        other => Err(format!("{path}: {other:?}\n{}", node.log_tail())),
+    })
+    .await
+}
+
+/// Stops a node gracefully.
+pub fn stop(node: &mut Node) {
+    node.signal(nix::sys::signal::Signal::SIGTERM);
+    assert_eq!(node.await_exit(PATIENCE).expect("it ends"), Some(0));
 }
 
 /// Waits until one node leads all groups: if two were elected, one hands over some seconds later.
@@ -123,8 +156,8 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// The node that can be asked for faults, see storaged/src/io/faults.rs.
 pub fn server_with_faults() -> PathBuf {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    let features = ["--features", "maree-db-server/faults"];
-    BUILT.get_or_init(|| built("maree-db-server-faults", &features)).clone()
+
+    BUILT.get_or_init(|| built("maree-db-server-faults")).clone()
 }
 
 /// Puts a file into a node's data directory that is read at any moment: whole or not at all.
@@ -151,14 +184,13 @@ pub fn leads_nothing(status: &Value, name: &str) -> bool {
     groups.is_some_and(|groups| groups.iter().all(elsewhere))
 }
 
-fn built(name: &str, arguments: &[&str]) -> PathBuf {
+fn built(name: &str) -> PathBuf {
     let status = mareedb_testbed::process::cargo()
-        // The whole workspace: alone it would be built with other features, and all it needs once more. So the node with faults has the switches of the
-        // simulation, too, which nobody turns there, and the simulation needs no build of its own.
+        // As ./test builds: with other features all that it needs would be built once more.
         .args(["build", "--quiet", "--locked", "--workspace", "--bin", name])
         // With any test, here a small one, libraries get the features that tests ask for, as in the build that runs now.
         .args(["--test", "protos"])
-        .args(arguments)
+        .args(["--features", "maree-db-server/faults"])
         .status()
         .expect("cargo runs");
     assert!(status.success(), "{name} does not build");
@@ -168,18 +200,18 @@ fn built(name: &str, arguments: &[&str]) -> PathBuf {
 /// The command line client, built now: cargo does not build another package's executable for a test.
 pub fn cli_path() -> PathBuf {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| built("maree-db-cli", &[])).clone()
+    BUILT.get_or_init(|| built("maree-db-cli")).clone()
 }
 
 /// A program of `examples/`, built now.
 pub fn example(name: &str) -> PathBuf {
-    built(&format!("example-{name}"), &[])
+    built(&format!("example-{name}"))
 }
 
 /// The vendor's tool, built now.
 pub fn licence_tool() -> PathBuf {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| built("maree-db-licence", &[])).clone()
+    BUILT.get_or_init(|| built("maree-db-licence")).clone()
 }
 
 /// Runs the command line client.
@@ -190,4 +222,58 @@ pub fn cli(endpoint: &str, arguments: &[&str]) -> Output {
         .env_remove("MAREEDB_ENDPOINT")
         .output()
         .expect("maree-db-cli runs")
+}
+
+/// Exit code and all output of the command line client, which asks this node.
+pub fn cli_at(node: &Node, arguments: &[&str]) -> (i32, String) {
+    let output = cli(&node.grpc(), arguments);
+    (
+        output.status.code().expect("an exit code"),
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into(),
+    )
+}
+
+/// The output of a command that has to end with this code.
+#[track_caller]
+pub fn run(node: &Node, arguments: &[&str], code: i32) -> String {
+    let (ended, text) = cli_at(node, arguments);
+    assert_eq!(ended, code, "{arguments:?}: {text}\n{}", node.log_tail());
+    text
+}
+
+/// The output of a command that has to succeed.
+#[track_caller]
+pub fn done(node: &Node, arguments: &[&str]) -> String {
+    run(node, arguments, 0)
+}
+
+/// Runs `maree-db-server recover` at a node that was killed.
+pub fn run_recover(node: &Node, arguments: &[&str]) -> Output {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let output = Command::new(env!("CARGO_BIN_EXE_maree-db-server"))
+            .arg("recover")
+            .args(arguments)
+            .arg("--config")
+            .arg(&node.config)
+            .output()
+            .expect("it runs");
+        // The daemons outlive a killed supervisor for a moment.
+        let still_runs = String::from_utf8_lossy(&output.stderr).contains("the node runs");
+        if !still_runs || Instant::now() >= end {
+            return output;
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Lets the cluster go on with what a stopped node has, and starts that.
+pub fn recover(node: &mut Node) {
+    let plan = run_recover(node, &["plan"]);
+    assert!(plan.status.success(), "{plan:?}");
+    let text = String::from_utf8_lossy(&plan.stdout);
+    let id = text.lines().next().and_then(|line| line.rsplit(' ').next());
+    let applied = run_recover(node, &["apply", "--cluster", id.expect("an id")]);
+    assert!(applied.status.success(), "{applied:?}");
+    node.start().expect("it starts");
 }

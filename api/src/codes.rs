@@ -38,11 +38,13 @@ pub enum ErrorCode {
     Unauthenticated,
     /// The user lacks the right; nothing was done.
     PermissionDenied,
+    /// The keys of a transaction are in more than one partition; nothing was done.
+    TxnSpansPartitions,
 }
 
 impl ErrorCode {
     /// All codes, in the order of the contract.
-    pub const ALL: [ErrorCode; 16] = [
+    pub const ALL: [ErrorCode; 17] = [
         ErrorCode::BadRequest,
         ErrorCode::KeyTooLarge,
         ErrorCode::ValueTooLarge,
@@ -59,6 +61,7 @@ impl ErrorCode {
         ErrorCode::OutcomeUnknown,
         ErrorCode::Unauthenticated,
         ErrorCode::PermissionDenied,
+        ErrorCode::TxnSpansPartitions,
     ];
 
     /// The code as clients see it, such as `BAD_REQUEST`.
@@ -80,6 +83,7 @@ impl ErrorCode {
             ErrorCode::OutcomeUnknown => "OUTCOME_UNKNOWN",
             ErrorCode::Unauthenticated => "UNAUTHENTICATED",
             ErrorCode::PermissionDenied => "PERMISSION_DENIED",
+            ErrorCode::TxnSpansPartitions => "TXN_SPANS_PARTITIONS",
         }
     }
 
@@ -94,6 +98,7 @@ impl ErrorCode {
             ErrorCode::IdempotencyKeyReused => 422,
             ErrorCode::Overloaded => 429,
             ErrorCode::QuotaExceeded => 507,
+            ErrorCode::TxnSpansPartitions => 400,
             ErrorCode::Unauthenticated => 401,
             ErrorCode::Forbidden | ErrorCode::PermissionDenied => 403,
             ErrorCode::Unsupported => 501,
@@ -114,6 +119,7 @@ impl ErrorCode {
             ErrorCode::RevisionCompacted => tonic::Code::OutOfRange,
             ErrorCode::Overloaded | ErrorCode::QuotaExceeded => tonic::Code::ResourceExhausted,
             ErrorCode::Unauthenticated => tonic::Code::Unauthenticated,
+            ErrorCode::TxnSpansPartitions => tonic::Code::FailedPrecondition,
             ErrorCode::Forbidden | ErrorCode::PermissionDenied => tonic::Code::PermissionDenied,
             ErrorCode::Unsupported => tonic::Code::Unimplemented,
             ErrorCode::NoQuorum | ErrorCode::NotReady => tonic::Code::Unavailable,
@@ -162,6 +168,9 @@ impl ErrorCode {
             ErrorCode::IdempotencyKeyReused => "Use a new idempotency key for a new request.",
             ErrorCode::Overloaded => "Try again after a pause; nothing was done.",
             ErrorCode::QuotaExceeded => "Delete keys, or raise storage.quota_bytes.",
+            ErrorCode::TxnSpansPartitions => {
+                "Give keys that change together one prefix that no border cuts, or send a transaction for each partition. maree-db-cli partition list shows the borders."
+            }
             ErrorCode::Forbidden => "Add the site to server.origins if its pages are meant to use this database.",
             ErrorCode::Unsupported => "This version does not do that; README.md lists what is not there yet.",
             ErrorCode::NoQuorum => {
@@ -200,7 +209,7 @@ mod tests {
     use super::*;
 
     /// The contract's table, written out a second time so that a mistake above is noticed.
-    const TABLE: [(&str, u16, i32); 16] = [
+    const TABLE: [(&str, u16, i32); 17] = [
         ("BAD_REQUEST", 400, 3),
         ("KEY_TOO_LARGE", 400, 3),
         ("VALUE_TOO_LARGE", 413, 3),
@@ -217,6 +226,7 @@ mod tests {
         ("OUTCOME_UNKNOWN", 504, 4),
         ("UNAUTHENTICATED", 401, 16),
         ("PERMISSION_DENIED", 403, 7),
+        ("TXN_SPANS_PARTITIONS", 400, 9),
     ];
 
     #[test]

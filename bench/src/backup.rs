@@ -26,9 +26,6 @@ pub struct Args {
     /// The systems that are measured.
     #[arg(long, value_delimiter = ',', default_values_t = [Api::MareeGrpc, Api::Etcd])]
     pub systems: Vec<Api>,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/backup")]
     pub dir: PathBuf,
@@ -73,9 +70,6 @@ fn read_time(path: &Path) -> std::io::Result<Duration> {
 /// A cluster does not start, or the backup or the restore fails.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     for system in &args.systems {
         match system {
             Api::MareeGrpc => measure(args).await?,

@@ -51,9 +51,6 @@ pub struct Args {
     /// Round-trip time between the nodes in ms. Above 0 each node runs in a network namespace, which takes root.
     #[arg(long, default_value_t = 0.0)]
     pub rtt_ms: f64,
-    /// Build this version's executables first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/compare")]
     pub dir: PathBuf,
@@ -68,9 +65,6 @@ pub async fn run(args: &Args) -> Result<(), String> {
     // Before this version is built and started.
     std::fs::metadata(&args.other).map_err(|error| format!("{}: {error}", args.other.display()))?;
     check_value_bytes(args.value_bytes, &[Api::MareeGrpc], &args.config)?;
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let plan = Plan {
         name: Some("this"),

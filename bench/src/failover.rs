@@ -32,9 +32,6 @@ pub struct Args {
     /// Seven nodes in BFT mode. Each round kills every daemon once, and the failed rounds of votes are counted.
     #[arg(long, conflicts_with = "nodes")]
     pub bft: bool,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/failover")]
     pub dir: PathBuf,
@@ -113,9 +110,6 @@ pub async fn run(args: &Args) -> Result<(), String> {
             "--rate {} is less than a write in ten seconds for each of {} clients, and a round waits for writes of all",
             args.rate, args.clients
         ));
-    }
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
     }
     let mut local = if args.bft {
         LocalCluster::start_bft(&args.dir).await?

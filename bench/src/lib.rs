@@ -11,6 +11,7 @@ mod local;
 pub mod members;
 mod outcome;
 pub mod overload;
+pub mod partitions;
 pub mod proofs;
 pub mod stall;
 pub mod system;

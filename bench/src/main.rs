@@ -10,6 +10,9 @@ struct Cli {
     /// The nodes require TLS. For failover and system; etcd stays without.
     #[arg(long, global = true)]
     tls: bool,
+    /// Build the executables of the nodes first.
+    #[arg(long, global = true, hide = true)]
+    build: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -30,6 +33,8 @@ enum Command {
     Overload(mareedb_bench::overload::Args),
     /// Nodes join, are drained and leave under a constant load: stalls, latency, and how fast a new node gets the data.
     Members(mareedb_bench::members::Args),
+    /// Partitions: what they cost at rest, what more leaders bring, and what clients notice while they change.
+    Partitions(mareedb_bench::partitions::Args),
     /// The leader's file system stands still for a while, side by side with etcd. Needs root.
     Stall(mareedb_bench::stall::Args),
     /// What the console costs while people look at it.
@@ -53,6 +58,12 @@ fn main() -> ExitCode {
         }
         mareedb_testbed::tls::require_for_new_nodes();
     }
+    if cli.build
+        && let Err(why) = mareedb_testbed::process::build_executables()
+    {
+        eprintln!("error: {why}");
+        return ExitCode::FAILURE;
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -60,11 +71,10 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    // What a measurement has started ends with its future. That is polled first: the build that it begins with does not wait for signals, so these end
-    // the process until then.
+    // What a measurement has started ends with its future.
     let outcome = runtime.block_on(async {
         tokio::select! {
-            biased;
+
             done = run(&cli.command) => done,
             () = interrupted() => Err("interrupted".to_owned()),
         }
@@ -87,6 +97,7 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Growth(args) => mareedb_bench::growth::run(args).await,
         Command::Overload(args) => mareedb_bench::overload::run(args).await,
         Command::Members(args) => mareedb_bench::members::run(args).await,
+        Command::Partitions(args) => mareedb_bench::partitions::run(args).await,
         Command::Stall(args) => mareedb_bench::stall::run(args).await,
         Command::Viewers(args) => mareedb_bench::viewers::run(args).await,
         Command::Proofs(args) => mareedb_bench::proofs::run(args).await,

@@ -42,9 +42,6 @@ pub struct Args {
     /// Writes a second.
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/members")]
     pub dir: PathBuf,
@@ -87,9 +84,6 @@ fn to_text(error: impl ToString) -> String {
 /// # Errors
 /// A step is not done in time, or a write was lost, applied twice or failed.
 pub async fn run(args: &Args) -> Result<(), String> {
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     let run_dir = lock_and_empty(&args.dir)?;
     let disk_mib_s = disk_speed(run_dir.path()).map_err(to_text)?;
     let addresses = Addresses::claim(NODES);

@@ -27,9 +27,6 @@ pub struct Args {
     /// Requests of each kind, one after the other.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub requests: u64,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/proofs")]
     pub dir: PathBuf,
@@ -74,9 +71,6 @@ async fn seal(node: &Node) -> Result<Duration, String> {
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
 pub async fn run(args: &Args) -> Result<(), String> {
     let to_text = |error: std::io::Error| error.to_string();
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     let mut local = LocalCluster::start(3, &args.dir, "[limits]\nqueueing_target_ms = 0\n").await?;
     let cluster = &mut local.cluster;
     let leader = cluster.leader().await.ok_or("nobody leads")?;

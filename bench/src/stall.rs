@@ -10,10 +10,10 @@ use bytes::Bytes;
 use clap::builder::RangedU64ValueParser;
 use hdrhistogram::Histogram;
 use mareedb_testbed::directory::{self, RunDirectory};
+use mareedb_testbed::disk::{Disk, unmount_stale};
 use mareedb_testbed::load::histogram;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const CLIENTS: usize = 8;
 /// Time between two writes of a client.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
-const IMAGE_MIB: &str = "512";
+
 /// Pause before and after each stall, in which the node catches up.
 const CATCH_UP: Duration = Duration::from_secs(5);
 
@@ -38,9 +38,6 @@ pub struct Args {
     /// How long the file system stands still.
     #[arg(long, default_value_t = 8)]
     pub seconds: u64,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/stall")]
     pub dir: PathBuf,
@@ -70,12 +67,9 @@ struct Round {
 /// No root, a tool is missing, or a cluster does not start. What was measured before is printed all the same.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     let run_dir = directory::lock(&args.dir)?;
     let images = run_dir.path().join("images");
-    clean_up_stale(&images)?;
+    unmount_stale(run_dir.path());
     run_dir.empty()?;
     std::fs::create_dir(&images).map_err(|error| format!("{}: {error}", images.display()))?;
     let mut rounds = Vec::new();
@@ -107,7 +101,7 @@ async fn measure(
     let mut mounts = Vec::new();
     let servers = Servers::start_on(&Plan::new(system, ""), run_dir, &mut |data| {
         let image = images.join(format!("{system}-{}", mounts.len()));
-        mounts.push(Mount::new(&image, data)?);
+        mounts.push(Disk::new(&image, data).map_err(|error| error.to_string())?);
         Ok(())
     })
     .await?;
@@ -122,18 +116,13 @@ async fn measure(
 }
 
 /// One stall of the leader's file system.
-async fn round(
-    servers: &Servers,
-    leader: usize,
-    mount: &Mount,
-    number: usize,
-    time: Duration,
-) -> Result<Round, String> {
+async fn round(servers: &Servers, leader: usize, disk: &Disk, number: usize, time: Duration) -> Result<Round, String> {
     let load = Load::start(servers, leader, number).await?;
     tokio::time::sleep(CATCH_UP).await;
     load.take();
     let began = Instant::now();
-    let frozen = mount.freeze()?;
+    let frozen = Frozen(disk);
+    disk.freeze().map_err(|error| error.to_string())?;
     let mut moved_ms = None;
     while began.elapsed() < time {
         // Polled, as an operator would: nodes send no event to wait for.
@@ -146,7 +135,7 @@ async fn round(
         }
     }
     let during = load.take();
-    frozen.thaw()?;
+    drop(frozen);
     tokio::time::sleep(CATCH_UP).await;
     let after = load.stop().await;
     Ok(Round {
@@ -255,112 +244,13 @@ impl Load {
     }
 }
 
-/// A file system that is mounted over a node's data directory. Unmounted when it is dropped.
-struct Mount {
-    image: PathBuf,
-    at: PathBuf,
-}
-
-impl Mount {
-    fn new(image: &Path, at: &Path) -> Result<Mount, String> {
-        tool("truncate", &["-s".as_ref(), format!("{IMAGE_MIB}M").as_ref(), image])?;
-        tool("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), image])?;
-        tool("mount", &["-o".as_ref(), "loop".as_ref(), image, at])?;
-        Ok(Mount { image: image.to_owned(), at: at.to_owned() })
-    }
-
-    fn freeze(&self) -> Result<Frozen<'_>, String> {
-        // Before the call: a tool that fails may have frozen the file system.
-        let frozen = Frozen { at: &self.at, thawed: false };
-        tool("fsfreeze", &["--freeze".as_ref(), &self.at])?;
-        Ok(frozen)
-    }
-}
-
-impl Drop for Mount {
-    fn drop(&mut self) {
-        // Lazily: a process that is still ending may use it for a moment.
-        if let Err(why) = tool("umount", &["--lazy".as_ref(), &self.at]) {
-            eprintln!("error: {why}");
-        }
-        let _ = std::fs::remove_file(&self.image);
-    }
-}
-
-/// Keeps a file system frozen until it is dropped.
-struct Frozen<'a> {
-    at: &'a Path,
-    thawed: bool,
-}
-
-impl Frozen<'_> {
-    fn thaw(mut self) -> Result<(), String> {
-        self.unfreeze()
-    }
-
-    fn unfreeze(&mut self) -> Result<(), String> {
-        tool("fsfreeze", &["--unfreeze".as_ref(), self.at])?;
-        // Only after success, so that `drop` tries again.
-        self.thawed = true;
-        Ok(())
-    }
-}
+/// Thaws a disk when it is dropped: its node could not end otherwise.
+struct Frozen<'a>(&'a Disk);
 
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
-        if !self.thawed
-            && let Err(why) = self.unfreeze()
-        {
-            eprintln!("error: {} may stand still: {why}", self.at.display());
-        }
+        self.0.heal();
     }
-}
-
-/// Thaws and unmounts what a killed run has left mounted from this directory's images, and nothing else.
-fn clean_up_stale(images: &Path) -> Result<(), String> {
-    // Without the directory there is no earlier run.
-    let Ok(images) = images.canonicalize() else {
-        return Ok(());
-    };
-    let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    for at in mounted_from(&mounts, &images, backing_file) {
-        // It fails if the file system is not frozen.
-        let _ = tool("fsfreeze", &["--unfreeze".as_ref(), &at]);
-        tool("umount", &["--lazy".as_ref(), &at])?;
-    }
-    Ok(())
-}
-
-/// Where devices whose backing file is below `images` are mounted.
-fn mounted_from(mounts: &str, images: &Path, backing_file: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
-    let mount_points = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ');
-        let (device, at) = (fields.next()?, fields.next()?);
-        let ours = backing_file(device)?.starts_with(images);
-        ours.then(|| unescaped(at).into())
-    });
-    mount_points.collect()
-}
-
-/// The file behind a loop device.
-fn backing_file(device: &str) -> Option<PathBuf> {
-    let name = device.strip_prefix("/dev/")?;
-    let file = std::fs::read_to_string(format!("/sys/block/{name}/loop/backing_file")).ok()?;
-    Some(file.trim_end_matches('\n').into())
-}
-
-/// A path of /proc/self/mounts without its escapes.
-fn unescaped(path: &str) -> String {
-    let spaces = path.replace("\\040", " ").replace("\\011", "\t");
-    spaces.replace("\\012", "\n").replace("\\134", "\\")
-}
-
-fn tool(name: &str, arguments: &[&Path]) -> Result<(), String> {
-    let done = Command::new(name).args(arguments).output().map_err(|error| format!("{name}: {error}"))?;
-    if done.status.success() {
-        return Ok(());
-    }
-    Err(format!("{name}: {}", String::from_utf8_lossy(&done.stderr).trim()))
 }
 
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
@@ -394,22 +284,5 @@ mod tests {
         assert_eq!((window.gap, window.gap_began), (Duration::from_millis(480), at(20)));
         window.extend_gap(at(2_000));
         assert_eq!((window.gap, window.gap_began), (Duration::from_millis(1_490), at(510)));
-    }
-
-    #[test]
-    fn only_mounts_of_our_images_are_cleaned_up() {
-        let mounts = "/dev/vda1 / ext4 rw 0 0\n\
-                      /dev/loop0 /a/my\\040dir/etcd/e1 ext4 rw 0 0\n\
-                      /dev/loop1 /a/my\\040dir/other ext4 rw 0 0\n\
-                      proc /proc proc rw 0 0\n";
-        let backing_file = |device: &str| -> Option<PathBuf> {
-            match device {
-                "/dev/loop0" => Some("/a/my dir/images/etcd-0 (deleted)".into()),
-                "/dev/loop1" => Some("/a/my dir/images-of-others/x".into()),
-                _ => None,
-            }
-        };
-        let left = mounted_from(mounts, Path::new("/a/my dir/images"), backing_file);
-        assert_eq!(left, [PathBuf::from("/a/my dir/etcd/e1")]);
     }
 }

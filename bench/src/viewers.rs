@@ -31,9 +31,6 @@ pub struct Args {
     /// How often each is measured.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/viewers")]
     pub dir: PathBuf,
@@ -46,9 +43,6 @@ pub struct Args {
 #[allow(clippy::print_stdout, reason = "its output is its purpose")]
 pub async fn run(args: &Args) -> Result<(), String> {
     let to_text = |error: std::io::Error| error.to_string();
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     let mut local = LocalCluster::start(args.nodes, &args.dir, "").await?;
     let cluster = &mut local.cluster;
     let time = Duration::from_secs(args.seconds);

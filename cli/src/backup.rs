@@ -300,9 +300,15 @@ impl Backup {
                 given.display()
             )));
         }
+        refuse_dangling(&given)?;
         let secret = self.key.secret()?;
         let client = with_members(connect()?).await?;
-        let path = if given.is_dir() { name_in(&given) } else { given.clone() };
+        let path = match given.canonicalize() {
+            _ if given.is_dir() => name_in(&given),
+            // A link stays one.
+            Ok(target) if given.is_symlink() => target,
+            _ => given.clone(),
+        };
         let summary = take(&client, &path, secret.as_deref()).await?;
         if !summary.moment.policy.is_empty()
             && crate::auth::caller(client.connection()).await.is_ok_and(|it| it.by == "nothing" && it.mode != "closed")
@@ -365,5 +371,13 @@ impl Restore {
                 Err(error.into())
             }
         }
+    }
+}
+
+/// A link to nothing would be replaced by the file, which was meant for elsewhere.
+pub(crate) fn refuse_dangling(path: &Path) -> Result<(), Failure> {
+    match path.is_symlink() && !path.exists() {
+        true => Err(Failure::Usage(format!("{} is a link to nothing: name its target", path.display()))),
+        false => Ok(()),
     }
 }

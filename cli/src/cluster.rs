@@ -89,6 +89,9 @@ pub enum Command {
         /// Only says whether the others could go on without it.
         #[arg(long)]
         dry_run: bool,
+        /// With spread partitions: does not wait until they have moved to the other nodes. For a short stop, as in an upgrade.
+        #[arg(long)]
+        no_wait: bool,
     },
     /// Takes a drain back.
     Undrain {
@@ -161,7 +164,9 @@ impl Command {
             }
             Command::RemoveNode { name, force } => members::remove(&connection, name, force, format).await,
             Command::Jobs => members::jobs(&connection, format).await,
-            Command::Drain { name, dry_run } => members::drain(&connection, name, dry_run, format).await,
+            Command::Drain { name, dry_run, no_wait } => {
+                members::drain(&connection, name, (dry_run, no_wait), format).await
+            }
             Command::Undrain { name } => members::undrain(&connection, name, format).await,
             Command::Finalize => members::finalize(&connection, format).await,
         }

@@ -23,6 +23,7 @@ mod members;
 mod monitor;
 mod node;
 mod output;
+mod partition;
 mod password;
 mod process;
 mod program;
@@ -133,6 +134,9 @@ enum Command {
     /// Keys with which a client signs its writes in BFT mode.
     #[command(subcommand)]
     Key(sign::Command),
+    /// Partitions: ranges of keys with leaders and nodes of their own.
+    #[command(subcommand)]
+    Partition(partition::Command),
     /// The licence. Nothing stops or slows down without one.
     #[command(subcommand)]
     Licence(licence::Command),
@@ -145,11 +149,13 @@ enum Command {
 
 impl Command {
     fn work(&self) -> Work {
-        use Command::{Auth, Backup, Cert, Cluster, Debug, Doctor, Licence, Node, Restore, Role, Tamperlock, User};
+        use Command::{
+            Auth, Backup, Cert, Cluster, Debug, Doctor, Licence, Node, Partition, Restore, Role, Tamperlock, User,
+        };
         match self {
             Tamperlock(tamperlock::Command::Receipt(_)) => Work::Keys,
-            Auth(_) | Backup(_) | Cert(_) | Cluster(_) | Debug(_) | Doctor | Licence(_) | Node(_) | Restore(_)
-            | Role(_) | Tamperlock(_) | User(_) => Work::Administration,
+            Auth(_) | Backup(_) | Cert(_) | Cluster(_) | Debug(_) | Doctor | Licence(_) | Node(_) | Partition(_)
+            | Restore(_) | Role(_) | Tamperlock(_) | User(_) => Work::Administration,
             _ => Work::Keys,
         }
     }
@@ -306,6 +312,7 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         Command::Tamperlock(command) => Box::pin(command.run(connect, format)).await,
         Command::Key(command) => command.run(format),
         Command::Licence(command) => command.run(connect()?, format).await,
+        Command::Partition(command) => command.run(connect()?, format).await,
         Command::Cert(command) => command.run(settings, connect, format).await,
         Command::User(command) => command.run(&connect()?, format).await,
         Command::Role(command) => command.run(&connect()?, format).await,

@@ -172,7 +172,9 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
         None => addr == request.addr,
     };
     if let Some(job) = job {
-        if is_table {
+        if is_table && crate::partition::is_spread(connection).await {
+            output::line("Partitions move there once it has joined: maree-db-cli partition list")?;
+        } else if is_table {
             output::line(&format!("Syncing data ({})...", size(job.total_bytes)))?;
         }
         let mut shown = Progress::new();
@@ -347,9 +349,17 @@ async fn set_drained(connection: &Connection, request: v1::DrainNodeRequest) -> 
 }
 
 /// `cluster drain`
-pub async fn drain(connection: &Connection, name: String, dry_run: bool, format: Format) -> Result<Exit, Failure> {
+pub async fn drain(
+    connection: &Connection,
+    name: String,
+    (dry_run, no_wait): (bool, bool),
+    format: Format,
+) -> Result<Exit, Failure> {
     let request = v1::DrainNodeRequest { name: name.clone(), dry_run, ..v1::DrainNodeRequest::default() };
     set_drained(connection, request).await?;
+    if !dry_run && !no_wait {
+        crate::partition::await_moved_from(connection, &name).await?;
+    }
     if format == Format::Json {
         return output::json(&document(&get_status(connection).await?)?);
     }

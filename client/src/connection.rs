@@ -12,6 +12,7 @@ use mareedb_api::v1::kv_client::KvClient;
 use mareedb_api::v1::leases_client::LeasesClient;
 use mareedb_api::v1::locks_client::LocksClient;
 use mareedb_api::v1::node_client::NodeClient;
+use mareedb_api::v1::partitioning_client::PartitioningClient;
 use mareedb_api::v1::trust_client::TrustClient;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -31,6 +32,8 @@ const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The pause after the first round of attempts. It doubles with each round.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// ONCE-1: a write is repeated for so long at most, from its first attempt that may have taken effect. Nodes keep its key for five minutes by default.
+const KEY_KEPT: Duration = Duration::from_secs(120);
 /// Watches and waits on one TCP connection: a node takes 256 streams.
 const STREAMS_MAX: usize = 250;
 /// What a node may send ahead of one of those. The connection's window has all of them, so that one which is not read holds up no other.
@@ -39,13 +42,13 @@ const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const PING: Duration = Duration::from_secs(3);
 
 /// A TCP connection. It counts its users: a watch keeps one while it lasts.
-pub(crate) type Link = Arc<Channel>;
+pub(crate) type SharedChannel = Arc<Channel>;
 
 struct Node {
     endpoint: String,
     /// For requests that end soon.
-    short: Mutex<Option<Link>>,
-    long: Mutex<Vec<Link>>,
+    short: Mutex<Option<SharedChannel>>,
+    long: Mutex<Vec<SharedChannel>>,
 }
 
 impl Node {
@@ -53,13 +56,13 @@ impl Node {
         Arc::new(Node { endpoint, short: Mutex::default(), long: Mutex::default() })
     }
 
-    async fn link(&self, security: &Security, is_long: bool, until: Instant) -> Result<Link, String> {
+    async fn channel(&self, security: &Security, is_long: bool, until: Instant) -> Result<SharedChannel, String> {
         let known = match is_long {
-            true => self.long.lock().iter().find(|link| Arc::strong_count(link) <= STREAMS_MAX).cloned(),
+            true => self.long.lock().iter().find(|shared| Arc::strong_count(shared) <= STREAMS_MAX).cloned(),
             false => self.short.lock().clone(),
         };
-        if let Some(link) = known {
-            return Ok(link);
+        if let Some(shared) = known {
+            return Ok(shared);
         }
         let pinged = |endpoint: Endpoint| endpoint.http2_keep_alive_interval(PING).keep_alive_timeout(PING);
         if is_long {
@@ -70,9 +73,9 @@ impl Node {
                     .connect_timeout(PING)
             };
             // At once, so that all watches that come back in this moment share it.
-            let link = Arc::new(security.channel(&self.endpoint, tune).map_err(|error| error.to_string())?);
-            self.long.lock().push(link.clone());
-            return Ok(link);
+            let shared = Arc::new(security.channel(&self.endpoint, tune).map_err(|error| error.to_string())?);
+            self.long.lock().push(shared.clone());
+            return Ok(shared);
         }
         match timeout_at(until, security.connect(&self.endpoint, pinged)).await {
             Ok(Ok(channel)) => Ok(self.short.lock().get_or_insert(Arc::new(channel)).clone()),
@@ -82,9 +85,9 @@ impl Node {
     }
 
     /// The next request gets a new connection.
-    fn forget(&self, link: &Link) {
-        self.short.lock().take_if(|own| Arc::ptr_eq(own, link));
-        self.long.lock().retain(|own| !Arc::ptr_eq(own, link));
+    fn forget(&self, shared: &SharedChannel) {
+        self.short.lock().take_if(|own| Arc::ptr_eq(own, shared));
+        self.long.lock().retain(|own| !Arc::ptr_eq(own, shared));
     }
 }
 
@@ -204,11 +207,11 @@ impl Connection {
         repeat: Repeat<'_>,
         wait: Option<Duration>,
         mut request: impl FnMut(Channel, u64) -> F,
-    ) -> Result<(T, Link, usize), Error>
+    ) -> Result<(T, SharedChannel, usize), Error>
     where
         F: Future<Output = Result<T, tonic::Status>>,
     {
-        let (deadline, count) = (Instant::now() + self.timeout, self.nodes.len());
+        let (mut deadline, count) = (Instant::now() + self.timeout, self.nodes.len());
         let (mut tries, mut at, mut pause) = (Tries::new(repeat), self.first.load(Ordering::Relaxed), PAUSE);
         for number in (0..).take_while(|number| self.is_persistent || *number < count + EXTRA_ATTEMPTS) {
             if self.is_persistent && number > 0 && number % count == 0 {
@@ -221,17 +224,17 @@ impl Connection {
             }
             // The endpoints that have not been tried in this round share the remaining time.
             let mut until = began + (deadline - began) / u32::try_from(count - number % count).unwrap_or(1);
-            let goes_on = match node.link(&self.security, wait.is_some(), until).await {
+            let goes_on = match node.channel(&self.security, wait.is_some(), until).await {
                 Err(why) => tries.refused(&node.endpoint, why) < count || self.is_persistent,
-                Ok(link) => {
+                Ok(shared) => {
                     if !repeat.allowed() {
                         until = deadline;
                     }
-                    let answer = request(Channel::clone(&link), node_timeout_ms(until));
+                    let answer = request(Channel::clone(&shared), node_timeout_ms(until));
                     let status = match timeout_at(until + wait.unwrap_or_default(), answer).await {
                         Ok(Ok(answer)) => {
                             self.first.store(at, Ordering::Relaxed);
-                            return Ok((answer, link, at));
+                            return Ok((answer, shared, at));
                         }
                         Ok(Err(status)) => Some(status),
                         Err(_) => None,
@@ -242,7 +245,7 @@ impl Connection {
                     };
                     // A node that has stood still takes writes only over a new connection.
                     if matches!(error.code(), None | Some(ErrorCode::NotReady)) {
-                        node.forget(&link);
+                        node.forget(&shared);
                     }
                     let is_overloaded = error.code() == Some(ErrorCode::Overloaded);
                     match status.as_ref().and_then(refusal) {
@@ -256,6 +259,9 @@ impl Connection {
             };
             if !goes_on {
                 break;
+            }
+            if tries.rests_on_key() {
+                deadline = deadline.min(began + KEY_KEPT);
             }
             self.leave(at);
             at = (at + 1) % count;
@@ -296,6 +302,11 @@ impl Connection {
     /// A gRPC client for users and rights.
     pub fn auth(channel: Channel) -> AuthClient<Channel> {
         AuthClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    /// The service of partitions.
+    pub fn partitioning(channel: Channel) -> PartitioningClient<Channel> {
+        PartitioningClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
     /// A gRPC client for TamperLock.

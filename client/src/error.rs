@@ -66,11 +66,17 @@ impl Error {
         // Messages of the library for HTTP responses that are not gRPC.
         let not_grpc = ["invalid compression flag", "mapped from HTTP status code"];
         if not_grpc.iter().any(|text| status.message().contains(text)) {
+            // A proxy says so when it has lost the node, which may have got the request.
+            let is_of_proxy =
+                |code| ["code ", "status: "].iter().any(|before| status.message().contains(&format!("{before}{code}")));
+            if [429, 502, 503, 504].into_iter().any(is_of_proxy) {
+                return Error::NoConnection(vec![(endpoint.to_owned(), status.message().to_owned())]);
+            }
             return Error::NotGrpc(endpoint.to_owned());
         }
         match status.code() {
             // The codes for a connection that has ended, also those of proxies.
-            Unavailable | Unknown | Cancelled | Internal | DeadlineExceeded => {
+            Unavailable | Unknown | Cancelled | Internal | DeadlineExceeded | tonic::Code::ResourceExhausted => {
                 Error::NoConnection(vec![(endpoint.to_owned(), status.message().to_owned())])
             }
             Unimplemented => Error::Api(ApiError::new(ErrorCode::Unsupported, "the node does not know this request")),

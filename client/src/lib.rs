@@ -38,7 +38,7 @@ pub use kv::{List, Put, continue_after};
 pub use lease::Lease;
 pub use lock::Lock;
 pub use mareedb_api::{ApiError, ErrorCode, time, v1};
-pub use security::{Channel, Io, Security, TLS_FAILS, read_bundle};
+pub use security::{Channel, Io, Security, TLS_FAILS, read_pem_file};
 pub use tries::Repeat;
 pub use txn::{Txn, compare};
 pub use watch::{Event, Watch};

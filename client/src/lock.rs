@@ -17,7 +17,7 @@ pub struct Lock {
 impl Client {
     /// Waits for a lock, for as long as it takes.
     ///
-    /// After an error other than `PRECONDITION_FAILED`, and when the future is dropped, its key may be in the queue and get the lock. So ask again, or
+    /// After an error, and when the future is dropped, its key may be in the queue and get the lock. So ask again, or
     /// revoke or drop the lease.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use futures::FutureExt;
 use hyper_util::rt::TokioIo;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::{ClientConfig, ProtocolVersion};
-use mareedb_tls::{Bundle, FILE_BYTES_MAX};
+use mareedb_tls::{FILE_BYTES_MAX, PemFile};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
@@ -76,16 +76,16 @@ impl Service<Request<Body>> for Channel {
 ///
 /// # Errors
 /// Its name, and what is wrong with it.
-pub fn read_bundle(path: &Path) -> Result<(Bundle, Vec<u8>), Error> {
+pub fn read_pem_file(path: &Path) -> Result<(PemFile, Vec<u8>), Error> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     read.map_err(|error| Error::Other(format!("{}: {error}", path.display())))?;
-    let bundle = Bundle::parse(&bytes).map_err(|why| Error::Other(format!("{} {why}", path.display())))?;
-    Ok((bundle, bytes))
+    let pem_file = PemFile::parse(&bytes).map_err(|why| Error::Other(format!("{} {why}", path.display())))?;
+    Ok((pem_file, bytes))
 }
 
 fn tls_of(credentials: &Credentials) -> Result<ClientConfig, Error> {
-    let read = |path: &Option<PathBuf>| path.as_deref().map(|path| Ok::<_, Error>(read_bundle(path)?.0)).transpose();
+    let read = |path: &Option<PathBuf>| path.as_deref().map(|path| Ok::<_, Error>(read_pem_file(path)?.0)).transpose();
     let (ca, own) = (read(&credentials.ca)?, read(&credentials.cert)?);
     let name = |path: &Option<PathBuf>| path.as_deref().map_or("this system".into(), |path| path.display().to_string());
     if let Some(own) = &own {

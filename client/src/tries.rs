@@ -82,12 +82,17 @@ impl<'a> Tries<'a> {
         }
     }
 
+    /// Whether a write with an idempotency key may have taken effect.
+    pub fn rests_on_key(&self) -> bool {
+        self.may_take_effect && matches!(self.repeat, Repeat::Keyed(_))
+    }
+
     /// The failure to report after the last attempt.
     pub fn into_failure(self) -> Error {
         let unknown = self.may_take_effect && self.repeat != Repeat::Read;
         match self.error {
             // An earlier attempt may still take effect: a later one's error is the outcome only if that is kept with the idempotency key.
-            Some(error) if !unknown || is_outcome(error.code) => {
+            Some(error) if !unknown || is_outcome(self.repeat, error.code) => {
                 if error.code == ErrorCode::OutcomeUnknown {
                     let why = (String::from("a node"), error.message);
                     return Error::NoConnection(vec![why]);
@@ -101,8 +106,12 @@ impl<'a> Tries<'a> {
 }
 
 /// Whether an error is the final outcome of the request, whichever attempt it answers.
-fn is_outcome(code: ErrorCode) -> bool {
-    matches!(code, ErrorCode::PreconditionFailed | ErrorCode::IdempotencyKeyReused | ErrorCode::NotFound)
+fn is_outcome(repeat: Repeat<'_>, code: ErrorCode) -> bool {
+    match code {
+        // Without a key an earlier attempt may find the condition true.
+        ErrorCode::PreconditionFailed => matches!(repeat, Repeat::Keyed(_)),
+        code => matches!(code, ErrorCode::IdempotencyKeyReused | ErrorCode::NotFound),
+    }
 }
 
 fn unknown_outcome(repeat: Repeat<'_>, unanswered: &[(String, String)], error: Option<ApiError>) -> Error {
@@ -178,8 +187,25 @@ mod tests {
             let after = reported_code(Repeat::Keyed("k"), vec![lost(), answered_with(code)]);
             assert_eq!(after, Some(code));
         }
+        let tries = vec![lost(), answered_with(ErrorCode::PreconditionFailed)];
+        assert_eq!(reported_code(Repeat::Harmless, tries), unknown, "the first one may still get the lock");
         let nothing_sent = Tries::new(Repeat::Keyed("k")).into_failure();
         assert!(matches!(nothing_sent, Error::NoConnection(_)));
+    }
+
+    #[test]
+    fn a_proxy_that_has_lost_the_node_may_have_passed_the_write_on() {
+        let error = |message: &str| Error::from_status("proxy", &tonic::Status::unavailable(message));
+        for message in [
+            "grpc-status header missing, mapped from HTTP status code 502",
+            "protocol error: received message with invalid compression flag: 60 (valid flags are 0 and 1) while receiving response with status: 504 Gateway Timeout",
+        ] {
+            assert_eq!(reported_code(Repeat::Keyed("k"), vec![error(message)]), Some(ErrorCode::OutcomeUnknown));
+        }
+        assert_eq!(
+            error("grpc-status header missing, mapped from HTTP status code 404"),
+            Error::NotGrpc("proxy".into())
+        );
     }
 
     #[test]

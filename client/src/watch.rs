@@ -1,6 +1,6 @@
 //! A watch that goes on at another node, from the last whole revision that it has got.
 
-use crate::connection::{Link, jitter};
+use crate::connection::{SharedChannel, jitter};
 use crate::{Client, Connection, Error, List, Repeat, v1};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub enum Event {
 
 struct Stream {
     messages: Streaming<v1::WatchResponse>,
-    _link: Link,
+    _channel: SharedChannel,
     /// Index of its endpoint.
     at: usize,
     /// When it is given up without a message.
@@ -117,10 +117,10 @@ impl Watch {
                 Ok((first, messages))
             }
         });
-        let ((mut first, messages), link, at) = opened.await?;
+        let ((mut first, messages), shared, at) = opened.await?;
         (self.request.cluster_id, self.request.from_unix_ms) = (std::mem::take(&mut first.cluster_id), 0);
         self.parts.clear();
-        self.stream = Some(Stream { messages, _link: link, at, until: Instant::now(), is_stale: false });
+        self.stream = Some(Stream { messages, _channel: shared, at, until: Instant::now(), is_stale: false });
         self.take(first, false);
         Ok(())
     }

@@ -23,3 +23,13 @@ pub use validate::{MESSAGE_EXTRA_BYTES, why_never_found};
 
 /// The socket for administration, in `server.data_dir`.
 pub const ADMIN_SOCKET: &str = "admin.sock";
+
+impl Config {
+    /// This node's name: `cluster.node_id`, else the host name.
+    pub fn node_name(&self) -> String {
+        self.cluster.node_id.clone().unwrap_or_else(|| {
+            let host = nix::unistd::gethostname().unwrap_or_default();
+            host.to_string_lossy().into_owned()
+        })
+    }
+}

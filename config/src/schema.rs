@@ -52,7 +52,7 @@ pub struct Server {
     /// Sites whose pages may use the REST API from a browser, as in `["https://app.example"]`, or `["*"]`. Requests of others are refused.
     /// Since 0.2.
     pub origins: Vec<String>,
-    /// Whether the list of slow requests has their keys, each up to its last `/`. Since 0.2.
+    /// Whether the list of slow requests has their keys, each up to its last `/`, and the console the borders of partitions. Since 0.2.
     pub show_keys: bool,
     /// Whether each daemon runs in a [sandbox](sandbox.md). Since 0.2.
     pub sandbox: bool,
@@ -90,8 +90,16 @@ pub struct Cluster {
     pub peers: Vec<String>,
     /// Port of gRPC and of the peers; 0, any free one, only for a node alone.
     pub consensus_port: u16,
-    /// The smallest number of nodes that form a cluster; in this version each member has a replica of each partition.
+    /// The smallest number of nodes that form a cluster. With `placement = "spread"` also the number of nodes that hold each partition.
     pub replication_factor: u32,
+    /// `"everywhere"`: each member has a replica of each partition. `"spread"`: `replication_factor` of them have. It takes effect when the files of all
+    /// members say the same, like `split_bytes`. Since 0.2; how: [partitions](partitions.md).
+    pub placement: Placement,
+    /// A partition with more bytes of keys and values is split in the middle; 0: never. A transaction whose keys are then in two partitions is refused.
+    /// Since 0.2.
+    pub split_bytes: u64,
+    /// With `placement = "spread"`: the replicas of a node that is away for so long are made anew on others. Since 0.2.
+    pub heal_after_ms: u64,
     /// Whether the cluster tolerates nodes that lie. It needs 7 nodes, is the same on all, and cannot be changed once the cluster has formed. Since
     /// 0.2; how: [BFT mode](bft.md).
     pub bft_mode: bool,
@@ -109,6 +117,16 @@ pub struct Cluster {
     /// A node whose wall clock is ahead of a majority's by more than this leads nothing (`CLOCK_AHEAD`). In BFT mode 1,000 at most.
     pub max_clock_offset_ms: u64,
 }
+/// Which nodes have a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Placement {
+    /// All members.
+    Everywhere,
+    /// `cluster.replication_factor` of them.
+    Spread,
+}
+
 impl Default for Cluster {
     fn default() -> Self {
         Cluster {
@@ -117,6 +135,9 @@ impl Default for Cluster {
             peers: Vec::new(),
             consensus_port: 7001,
             replication_factor: 3,
+            placement: Placement::Everywhere,
+            split_bytes: 0,
+            heal_after_ms: 600_000,
             bft_mode: false,
             auto_discover: false,
             name: "mareedb".into(),
@@ -141,7 +162,7 @@ impl Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Storage {
-    /// Storage shards, each with a log of its own: 0 or 1, since in this version a node holds one data group.
+    /// Storage shards, each with a log of its own: 0 or 1, since in this version all partitions of a node share one.
     pub shards: u32,
     /// Readers; each serves all groups, and goes on with short reads beside up to three long ones.
     pub readers: u32,
@@ -153,7 +174,7 @@ pub struct Storage {
     /// these bytes, or as much as there is data if that is more, or 2,000,000 entries, of which each takes storaged some 150
     /// bytes of memory; and, beyond these bytes, when its files leave less of the disk free than they take.
     pub log_retain_bytes: u64,
-    /// Recent log entries kept in memory, per daemon that caches them.
+    /// Recent log entries kept in memory: so many bytes by storaged, and half of that for each partition by consensusd.
     pub log_cache_bytes: u64,
     /// Applied bytes that may be in memory only; after a crash they are applied again from the log.
     pub unflushed_bytes_max: u64,

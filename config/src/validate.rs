@@ -6,6 +6,10 @@ use crate::level::check_level;
 use crate::schema::{Cluster, Config, Ipc, Limits, Server, Storage};
 use std::net::IpAddr;
 
+/// Smaller partitions would cost more than they hold.
+const SPLIT_BYTES_MIN: u64 = 64 << 10;
+/// A node counts as offline after 1.5 s.
+const HEAL_AFTER_MS_MIN: u64 = 2_000;
 /// Bytes that a message needs beside the request that it carries.
 pub const MESSAGE_EXTRA_BYTES: u64 = 64 << 10;
 const OUTCOME_BYTES_MAX: u64 = bounds::OUTCOME_BYTES_MAX as u64;
@@ -169,6 +173,14 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
         }
         seen.push(peer);
     }
+    // A node alone splits, too.
+    if (1..SPLIT_BYTES_MIN).contains(&cluster.split_bytes) {
+        add_finding(
+            findings,
+            "cluster.split_bytes",
+            format!("is {}: 0, or {SPLIT_BYTES_MIN} at least; 268435456 (256 MiB) suits most", cluster.split_bytes),
+        );
+    }
     if !cluster.enabled {
         if !cluster.peers.is_empty() {
             add_finding(
@@ -187,6 +199,23 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
             );
         }
         return;
+    }
+    if cluster.bft_mode && cluster.placement == crate::Placement::Spread {
+        add_finding(
+            findings,
+            "cluster.placement",
+            "is \"spread\", and in BFT mode there is one partition, which each validator has: leave it out",
+        );
+    }
+    if cluster.bft_mode && cluster.split_bytes > 0 {
+        add_finding(findings, "cluster.split_bytes", "is set, and in BFT mode there is one partition: leave it out");
+    }
+    if cluster.heal_after_ms < HEAL_AFTER_MS_MIN {
+        add_finding(
+            findings,
+            "cluster.heal_after_ms",
+            format!("is {}: {HEAL_AFTER_MS_MIN} at least, and longer than a restart takes", cluster.heal_after_ms),
+        );
     }
     if cluster.replication_factor == 0 || cluster.replication_factor > 7 || cluster.replication_factor.is_multiple_of(2)
     {

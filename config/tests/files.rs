@@ -192,6 +192,11 @@ fn values_that_would_fail_while_the_node_runs_are_refused() {
 }
 
 #[test]
+fn a_node_alone_is_told_of_a_split_size_that_was_meant_in_mib() {
+    assert!(problems("[cluster]\nsplit_bytes = 256").contains("256 MiB"));
+}
+
+#[test]
 fn no_number_is_too_large_to_be_checked() {
     let most = i64::MAX;
     let text = format!(

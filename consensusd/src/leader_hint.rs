@@ -14,12 +14,13 @@ pub struct LeaderHint {
     part_received: Option<Instant>,
     /// Its term, and who it is.
     leader: Option<(u64, ReplicaId)>,
+    has_had_append: bool,
 }
 
 impl LeaderHint {
     /// No append has come; silence is counted from now on.
     pub fn none() -> LeaderHint {
-        LeaderHint { received: rt::now(), part_received: None, leader: None }
+        LeaderHint { received: rt::now(), part_received: None, leader: None, has_had_append: false }
     }
 
     /// Notes a part of a snapshot, which names no term. It does not keep this replica from electing another leader.
@@ -31,6 +32,17 @@ impl LeaderHint {
 
     /// Notes an append of the leader of a term. One of a deposed leader, which does not know of its successor yet, is ignored.
     pub fn append_received(&mut self, term: u64, from: ReplicaId) {
+        self.has_had_append = true;
+        self.heard(term, from);
+    }
+
+    /// Whether any append has come since the replica started.
+    pub fn has_had_append(&self) -> bool {
+        self.has_had_append
+    }
+
+    /// Notes an append, or the report of a partition's leader, which stands for a heartbeat.
+    pub fn heard(&mut self, term: u64, from: ReplicaId) {
         if self.leader.is_none_or(|(known, _)| known <= term) {
             self.received = rt::now();
             if self.leader != Some((term, from)) {
@@ -40,7 +52,12 @@ impl LeaderHint {
         }
     }
 
-    /// The time since the last append of that leader.
+    /// Whether a leader other than this replica was heard within `lease`.
+    pub fn is_led_by_other(&self, replica: ReplicaId, lease: Duration) -> bool {
+        self.leader.is_some_and(|(_, leader)| leader != replica) && self.silence() < lease
+    }
+
+    /// The time since that leader was last heard.
     pub fn silence(&self) -> Duration {
         rt::now().saturating_duration_since(self.received)
     }

@@ -24,6 +24,7 @@ pub mod messages;
 mod model;
 pub mod offsets;
 mod outcomes;
+pub mod partitions;
 pub mod peer_rpc;
 pub mod peers;
 pub mod proposals;
@@ -61,10 +62,7 @@ const HAND_OVER: Duration = Duration::from_millis(600);
 /// # Errors
 /// What ended it before.
 pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), DaemonError> {
-    let name = match &config.cluster.node_id {
-        Some(name) => name.clone(),
-        None => nix::unistd::gethostname().map_err(DaemonError::with(ExitCode::Failed))?.to_string_lossy().into_owned(),
-    };
+    let name = config.node_name();
     let wake = Arc::new(Notify::new());
     let bell = inheritance.bell(Waiter::Consensus);
     let lanes = Lanes::take(&mut inheritance);

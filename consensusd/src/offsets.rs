@@ -28,7 +28,7 @@ struct PeerClock {
 
 /// How this node's clock compares with a majority's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum ClockState {
     /// It is ahead by at least so many milliseconds, which is too much.
     Ahead(u64),
     /// It is not too far ahead.
@@ -76,7 +76,7 @@ impl Offsets {
     }
 
     /// Compares this node's clock with a majority's. `others`: the addresses of all members but this one.
-    pub fn standing<'a>(&self, others: impl ExactSizeIterator<Item = &'a str>, limit_ms: u64, now: u64) -> Standing {
+    pub fn standing<'a>(&self, others: impl ExactSizeIterator<Item = &'a str>, limit_ms: u64, now: u64) -> ClockState {
         let count = others.len();
         let majority = count.div_ceil(2) + 1;
         let fresh = others
@@ -86,17 +86,17 @@ impl Offsets {
         let (mut ahead, agree): (Vec<u64>, Vec<u64>) = fresh.partition(|lead| *lead > limit_ms);
         ahead.sort_unstable_by(|a, b| b.cmp(a));
         match ahead.get(majority - 1) {
-            Some(lead) => Standing::Ahead(*lead),
+            Some(lead) => ClockState::Ahead(*lead),
             // Whatever the missing offsets are, it is ahead of no majority.
-            None if count - agree.len() < majority => Standing::Agrees,
-            None => Standing::Unknown,
+            None if count - agree.len() < majority => ClockState::Agrees,
+            None => ClockState::Unknown,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Standing::{Agrees, Ahead, Unknown};
+    use super::ClockState::{Agrees, Ahead, Unknown};
     use super::*;
 
     fn echo(wall_ms: u64, for_ms: u64) -> Option<ClockEcho> {
@@ -112,7 +112,7 @@ mod tests {
         offsets
     }
 
-    fn standing(offsets: &Offsets, others: &[&str], now: u64) -> Standing {
+    fn standing(offsets: &Offsets, others: &[&str], now: u64) -> ClockState {
         offsets.standing(others.iter().copied(), 500, now)
     }
 

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 /// Responses of a stream that may wait to be taken: those to its requests, and some that were asked for again.
 const RESPONSES_MAX: usize = 2 * UNANSWERED_MAX;
@@ -72,6 +72,7 @@ struct Inner {
     /// Addresses whose peer connection is down. Frames to an unknown address are sent: gatewayd reports what it could not send.
     down: BTreeSet<String>,
     runs: BTreeMap<String, u64>,
+    snapshot_permits: BTreeMap<String, Arc<Semaphore>>,
     /// Addresses whose bulk connection is down, and since when it could have been up.
     bulk_down: BTreeMap<String, Instant>,
     /// Addresses of nodes that number the responses of streams (since 0.2).
@@ -141,6 +142,7 @@ impl PeerRpc {
                 down: BTreeSet::new(),
                 runs: BTreeMap::new(),
                 bulk_down: BTreeMap::new(),
+                snapshot_permits: BTreeMap::new(),
                 numbering: BTreeSet::new(),
                 received: BTreeMap::new(),
             }),
@@ -354,6 +356,19 @@ impl PeerRpc {
         self.fail_calls(addr, Way::Bulk);
     }
 
+    /// Bounds the snapshots that go to a node at once: each takes memory there.
+    ///
+    /// # Errors
+    /// The connection is down.
+    pub fn snapshot_permits(&self, addr: &str) -> Result<Arc<Semaphore>, RpcError> {
+        const AT_ONCE: usize = 4;
+        let mut inner = self.inner.lock();
+        if inner.down.contains(addr) {
+            return Err(RpcError::Disconnected(addr.to_owned()));
+        }
+        Ok(inner.snapshot_permits.entry(addr.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(AT_ONCE))).clone())
+    }
+
     /// Forgets all addresses but these, once the cluster is formed.
     pub fn retain(&self, targets: &BTreeSet<String>) {
         let mut inner = self.inner.lock();
@@ -361,6 +376,7 @@ impl PeerRpc {
         inner.bulk_down.retain(|addr, _| targets.contains(addr));
         inner.numbering.retain(|addr| targets.contains(addr));
         inner.runs.retain(|addr, _| targets.contains(addr));
+        inner.snapshot_permits.retain(|addr, _| targets.contains(addr));
         inner.received.retain(|addr, _| targets.contains(addr));
         drop(inner);
         self.gone_nodes.retain(targets);

@@ -258,7 +258,11 @@ impl Proposals {
         self.carry_out(&Command::Seal).await.map(drop)
     }
 
-    async fn carry_out(&self, command: &Command) -> Result<Outcome, ConsensusError> {
+    /// Logs a command, and waits until it is applied.
+    ///
+    /// # Errors
+    /// As [`Proposals::write`].
+    pub async fn carry_out(&self, command: &Command) -> Result<Outcome, ConsensusError> {
         let now = rt::now();
         if !self.write_first_entry().await {
             return Err(ConsensusError::NotLeader { leader: None });

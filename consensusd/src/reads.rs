@@ -125,6 +125,11 @@ impl Reads {
     }
 }
 
+/// Whether a majority of a group's voters answers within an election timeout, and none of them has voted yet.
+pub async fn are_voters_new(raft: Raft, route: Route, rpc: Arc<PeerRpc>) -> bool {
+    Voters { raft, route, rpc }.still_leads(0).await.is_ok()
+}
+
 /// Asks the voters of a group.
 struct Voters {
     raft: Raft,

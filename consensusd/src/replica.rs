@@ -29,8 +29,11 @@ use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Semaphore;
+
+/// In a new cluster the founder has so many of the longest election timeouts to become the first leader: it may be the last to start.
+const FOUNDER_TIMEOUTS: u32 = 2;
 
 /// A running replica. Cloning it gives another handle.
 #[derive(Clone)]
@@ -57,6 +60,8 @@ struct Shared {
     election_cause: Arc<ElectionCause>,
     fast_election: FastElection,
     candidacy: Mutex<Candidacy>,
+    /// Whether it leaves the first election to the founder.
+    awaits_founder: AtomicBool,
     intake: Mutex<Intake>,
     leader_hint: Mutex<LeaderHint>,
     /// What storaged had applied when the replica started.
@@ -109,7 +114,7 @@ impl Replica {
         rules: Rules,
     ) -> Replica {
         let election_cause = Arc::new(ElectionCause::default());
-        Replica(Arc::new(Shared {
+        let replica = Replica(Arc::new(Shared {
             proposals: Proposals::new(
                 started.raft.clone(),
                 started.link.clone(),
@@ -134,10 +139,27 @@ impl Replica {
             election_cause,
             fast_election: FastElection::default(),
             candidacy: Mutex::new(Candidacy::Yes),
+            awaits_founder: AtomicBool::new(started.awaits_founder),
             intake: Mutex::new(Intake::ALL),
             leader_hint: Mutex::new(LeaderHint::none()),
             recovered_applied: started.applied,
-        }))
+        }));
+        if started.awaits_founder {
+            replica.set_candidacy(Candidacy::Yes);
+            rt::spawn(replica.clone().await_founder());
+        }
+        replica
+    }
+
+    async fn await_founder(self) {
+        let (_, longest) = self.raft().election_timeout();
+        let waits = Arc::downgrade(&self.0);
+        drop(self);
+        rt::sleep(longest * FOUNDER_TIMEOUTS).await;
+        if let Some(replica) = waits.upgrade().map(Replica) {
+            replica.0.awaits_founder.store(false, Ordering::Relaxed);
+            replica.set_candidacy(replica.candidacy());
+        }
     }
 
     /// The group's raft instance.
@@ -172,7 +194,7 @@ impl Replica {
     /// Sets whether this replica campaigns from now on.
     pub fn set_candidacy(&self, candidacy: Candidacy) {
         *self.0.candidacy.lock() = candidacy;
-        self.0.raft.allow_campaigns(candidacy == Candidacy::Yes);
+        self.0.raft.allow_campaigns(candidacy == Candidacy::Yes && !self.0.awaits_founder.load(Ordering::Relaxed));
     }
     /// Changes what this replica takes from its leader from now on.
     pub fn change_intake(&self, change: impl FnOnce(&mut Intake)) {
@@ -190,7 +212,15 @@ impl Replica {
     pub fn candidacy(&self) -> Candidacy {
         *self.0.candidacy.lock()
     }
-    /// Milliseconds since the leader's last append or heartbeat.
+    /// Notes that a leader has reported this partition.
+    pub fn leader_reported(&self, term: u64, leader: ReplicaId) {
+        self.0.leader_hint.lock().heard(term, leader);
+    }
+    /// Whether a leader has sent it anything since it started.
+    pub fn has_had_append(&self) -> bool {
+        self.0.leader_hint.lock().has_had_append()
+    }
+    /// Milliseconds since the leader's last append, heartbeat or report.
     pub fn leader_silence_ms(&self) -> u128 {
         self.0.leader_hint.lock().silence().as_millis()
     }
@@ -261,6 +291,20 @@ impl Replica {
         self.0.reads.index().await
     }
 
+    /// Campaigns in a new group as soon as a majority has started: their election timeouts would keep its keys waiting.
+    pub fn campaign_first(&self) {
+        let me = self.clone();
+        rt::spawn(async move {
+            let is_first = crate::reads::are_voters_new(me.raft().clone(), me.route(), me.rpc().clone()).await;
+            if is_first
+                && me.raft().leadership().term == 0
+                && let Err(error) = me.raft().campaign().await
+            {
+                tracing::warn!(%error, "campaign");
+            }
+        });
+    }
+
     /// Shuts the replica down: calls that wait are refused, and its run writes nothing more to the log lane.
     ///
     /// This waits for raft's core, which appends. The task of its state machine lives on, but its storage session ends, and with it the requests
@@ -294,7 +338,8 @@ impl Group for Replica {
     }
 
     fn apply_again(&self) {
-        let Some(upto) = self.applied() else {
+        // LIVE-4: also an entry whose answer has come just before the restart.
+        let Some(upto) = self.applied().max(self.0.storage_session.applying()) else {
             return;
         };
         let (link, group) = (self.0.link.clone(), self.group());

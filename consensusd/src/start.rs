@@ -14,8 +14,11 @@ use crate::raft::state_machine::StateMachine;
 use crate::raft::{Raft, Restored};
 use crate::storage_session::StorageSession;
 use mareedb_config::Config;
+use mareedb_ipc::wire::lasting::command::{Command, PARTITION_LEVEL, Stamp, encode_command};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::storage::{ReplicaState, ToStorage};
+use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote, encode};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +30,10 @@ pub struct Start {
     pub group: GroupId,
     /// The group's key range.
     pub range: KeyRange,
+    /// Id of the replica.
+    pub replica: ReplicaId,
+    /// The group from whose state on this node a new replica gets its first one.
+    pub parent: Option<GroupId>,
     /// Id of this node.
     pub me: NodeId,
     /// The cluster, whose first members a new group has.
@@ -35,7 +42,9 @@ pub struct Start {
     pub first_member: bool,
     /// Whether this node goes on alone, since most members are lost (REC-2).
     pub recovers: bool,
-    /// Whether this node campaigns at once in a new group. The others wait for an election timeout.
+    /// The level of the cluster, as this node has saved it.
+    pub level: u32,
+    /// Whether this node campaigns at once in a new group. The others leave the first election to it.
     pub founder: bool,
     /// The state that storaged has recovered; `None`: the replica is to be created.
     pub state: Option<ReplicaState>,
@@ -65,6 +74,8 @@ pub struct Started {
     pub catching_up: CatchingUp,
     /// The last entry that storaged had applied.
     pub applied: Option<LogPosition>,
+    /// Whether the group is new, and another node is to be its first leader.
+    pub awaits_founder: bool,
     /// The log lane.
     pub link: Arc<LogLink>,
     /// Requests of this run of the group to storaged.
@@ -96,7 +107,7 @@ fn restored(state: &ReplicaState, clean: bool) -> Option<Restored> {
 const FIRST: LogPosition = LogPosition { term: 0, index: 0 };
 
 /// Whether a replica has neither a log nor a snapshot of one.
-fn has_no_log(state: &ReplicaState) -> bool {
+pub fn has_no_log(state: &ReplicaState) -> bool {
     state.last.is_none() && state.applied.last_applied.is_none()
 }
 
@@ -117,13 +128,23 @@ async fn go_on_alone(start: &Start, state: &mut ReplicaState) -> Result<(), Stri
     // Later than any that this replica has voted in, so that its vote is for nobody else.
     let term = state.vote.map_or(0, |(vote, _)| vote.term).max(last.term) + 1;
     let vote = Vote { term, voted_for: Some(state.replica), committed: false };
-    let position = LogPosition { term, index: last.index + 1 };
-    let mut own = places(&start.formed, start.group);
-    own.retain(|replica, _| *replica == state.replica);
-    let entry = LogEntry { position, body: EntryBody::Membership(encode(&Membership::of_voters(own)).into()) };
+
+    let own = places(&start.formed, start.group).into_values().filter(|place| place.node == start.me);
+    let own = own.map(|place| (state.replica, place)).collect();
+    let mut bodies = vec![EntryBody::Membership(encode(&Membership::of_voters(own)).into())];
+    if start.level >= PARTITION_LEVEL {
+        // LEASE-5: revisions that are ahead of the wall clock count up by one, and the lost nodes have given out the next ones.
+        let stamp = Stamp { revision: Revision(0), elapsed_ms: 0 };
+        bodies.push(EntryBody::Normal(stamp.on(&encode_command(&Command::Advance { to: Revision(0) }))));
+    }
+    let position = LogPosition { term, index: last.index + bodies.len() as u64 };
+    let entries = (last.index + 1..)
+        .zip(bodies)
+        .map(|(index, body)| LogEntry { position: LogPosition { term, index }, body })
+        .collect();
     let group = start.group;
     start.link.send_durably(&ToStorage::SaveVote { group, vote }).await;
-    let append = ToStorage::Append { group, entries: vec![entry] };
+    let append = ToStorage::Append { group, entries };
     start.link.send_durably(&append).await;
     let operation = OperationId { generation: start.link.generation(), position: 0 };
     state.vote = Some((vote, operation));
@@ -134,9 +155,9 @@ async fn go_on_alone(start: &Start, state: &mut ReplicaState) -> Result<(), Stri
 /// Starts a replica, which is created if storaged has none.
 ///
 /// # Errors
-/// raft refuses, or storaged holds another replica of the group. Either ends the process.
+/// raft refuses, storaged holds another replica of the group, or the cut fails.
 pub async fn start_replica(start: Start) -> Result<Started, String> {
-    let own = InitialCluster::replica(start.group, start.me);
+    let own = start.replica;
     let fresh = start.state.is_none();
     let mut state = match start.state.clone() {
         Some(state) => state,
@@ -158,7 +179,18 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
             start.group, own, state.replica
         ));
     }
+    if let Some(parent) = start.parent.filter(|_| has_no_log(&state)) {
+        match start.link.request(StorageRequest::Cut { group: start.group, parent }).await {
+            StorageAnswer::Snapshot(meta) => {
+                (state.purged, state.last) = (meta.last_applied, meta.last_applied);
+                (state.applied, state.persisted) = (meta.clone(), meta);
+            }
+            other => return Err(format!("it is not cut from {parent}: {other:?}")),
+        }
+    }
+    let is_first_group = start.group <= FIRST_DATA_GROUP && own == InitialCluster::replica(start.group, start.me);
     let new = has_no_log(&state)
+        && is_first_group
         && (start.first_member || failpoint(Failpoint::JoinerBegins))
         && (start.founder || !failpoint(Failpoint::FounderBegins));
     if new {
@@ -202,6 +234,7 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
         log,
         catching_up,
         applied: state.applied.last_applied,
+        awaits_founder: new && !start.founder,
         link: start.link,
         storage_session,
         rpc: start.rpc,
@@ -239,6 +272,7 @@ fn empty(group: GroupId, replica: ReplicaId, range: KeyRange) -> ReplicaState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rt;
     use crate::testing::{Follower, LEADER, ME};
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
 
@@ -258,12 +292,26 @@ mod tests {
         follower.replica.raft().wait_for(can_campaign).await;
     }
 
+    #[tokio::test]
+    async fn the_first_election_is_left_to_the_founder_for_a_while() {
+        let replica = InitialCluster::replica(FIRST_DATA_GROUP, ME);
+        let quick = |start: &mut Start| {
+            let times = &mut start.config.cluster;
+            (times.heartbeat_ms, times.election_timeout_min_ms, times.election_timeout_max_ms) = (20, 150, 300);
+        };
+        let began = rt::now();
+        let mut follower = Follower::start_with(empty(FIRST_DATA_GROUP, replica, KeyRange::whole()), quick).await;
+        let campaigns = async { while follower.sent_requests().await.is_empty() {} };
+        assert!(rt::timeout(Duration::from_secs(60), campaigns).await.is_ok());
+        assert!(rt::now() - began >= Duration::from_millis(600));
+    }
+
     /// MEM-7: it would be a quorum of its own.
     #[tokio::test]
     async fn a_node_that_was_added_begins_no_log() {
         let replica = InitialCluster::replica(FIRST_DATA_GROUP, ME);
         let state = empty(FIRST_DATA_GROUP, replica, KeyRange::whole());
-        let follower = Follower::start_as(state, false).await;
+        let follower = Follower::start_with(state, |start| start.first_member = false).await;
         assert!(follower.storaged.lock().log.is_empty());
         let status = follower.replica.status();
         assert!(status.members.voters().is_empty() && status.last.is_none());

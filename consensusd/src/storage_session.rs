@@ -6,7 +6,9 @@
 //! storaged finishes them first.
 
 use crate::log_link::LogLink;
+use mareedb_ipc::wire::LogPosition;
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,12 +17,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub struct StorageSession {
     link: Arc<LogLink>,
     ended: Arc<AtomicBool>,
+    applying: Arc<Mutex<Option<LogPosition>>>,
 }
 
 impl StorageSession {
     /// The session of a new run.
     pub fn new(link: Arc<LogLink>) -> StorageSession {
-        StorageSession { link, ended: Arc::default() }
+        StorageSession { link, ended: Arc::default(), applying: Arc::default() }
     }
 
     /// [`LogLink::request`], which fails when the session has ended.
@@ -28,7 +31,15 @@ impl StorageSession {
         if self.ended.load(Ordering::Relaxed) {
             return StorageAnswer::Failed { message: "the group has ended".into() };
         }
+        if let StorageRequest::Apply { upto, .. } = &body {
+            *self.applying.lock() = Some(*upto);
+        }
         self.link.request_until(Some(self.ended.clone()), body).await
+    }
+
+    /// The last entry that storaged was asked to apply. raft learns only later that it has.
+    pub fn applying(&self) -> Option<LogPosition> {
+        *self.applying.lock()
     }
 
     /// Ends the session: requests that wait for an answer fail, and are never sent again.

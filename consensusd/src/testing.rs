@@ -159,11 +159,11 @@ impl Follower {
 
     /// A follower that starts from this state.
     pub(crate) async fn start_from(state: ReplicaState) -> Follower {
-        Follower::start_as(state, true).await
+        Follower::start_with(state, |_| {}).await
     }
 
-    /// [`Follower::start_from`] on a node that was there when the cluster formed, or was added later.
-    pub(crate) async fn start_as(state: ReplicaState, first_member: bool) -> Follower {
+    /// [`Follower::start_from`] with a change to what it starts from.
+    pub(crate) async fn start_with(state: ReplicaState, change: impl FnOnce(&mut Start)) -> Follower {
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
         let mut storage = node.attach(Role::Storage);
@@ -182,13 +182,16 @@ impl Follower {
         let mut config = Config::default();
         config.cluster.election_timeout_min_ms = 1_800_000;
         config.cluster.election_timeout_max_ms = 3_600_000;
-        let start = Start {
+        let mut start = Start {
             group: FIRST_DATA_GROUP,
+            replica: state.replica,
+            parent: None,
             range: KeyRange::whole(),
             me: ME,
             formed: formed(),
-            first_member,
+            first_member: true,
             recovers: false,
+            level: 0,
             founder: false,
             generation: link.generation(),
             state: Some(state),
@@ -197,6 +200,7 @@ impl Follower {
             link,
             rpc,
         };
+        change(&mut start);
         let started = start_replica(start).await.expect("it starts");
         let clock = Arc::new(HybridClock::new(500, 0));
         Follower {

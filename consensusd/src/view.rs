@@ -1,13 +1,18 @@
 //! The view: the state of the cluster as this node sees it, for gatewayd.
 
+mod partitions;
+
 use crate::addresses::Addresses;
 use crate::bootstrap::{Bootstrap, InitialCluster, Member};
 use crate::members::{NodeState, Rows};
 use crate::messages::raft::Place;
+use crate::partitions::leaders::Leaders;
 use crate::peers::{EntryAges, Peers};
+use crate::raft::Status;
 use crate::raft::{Leadership, State};
 use crate::replica::Replica;
 use crate::round_trips::RoundTrips;
+use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::view::{ClusterView, GroupView, LocalReplica, MemberView};
@@ -36,6 +41,8 @@ pub struct Sources<'a> {
     pub refused: Option<&'a Reason>,
     /// The replicas that run on this node.
     pub replicas: &'a BTreeMap<GroupId, Replica>,
+    /// What the leaders of partitions report.
+    pub leaders: &'a Leaders,
     /// State of the other nodes.
     pub peers: &'a Peers,
     /// EntryAges of log entries, for lags.
@@ -59,13 +66,13 @@ pub struct Sources<'a> {
 }
 
 /// Lag of each node in the groups that this node leads, in milliseconds.
-pub fn lags(replicas: &BTreeMap<GroupId, Replica>, ages: &EntryAges, now: u64) -> Vec<(NodeId, u64)> {
+pub fn lags<'a>(replicas: impl Iterator<Item = &'a Replica>, ages: &EntryAges, now: u64) -> Vec<(NodeId, u64)> {
     let mut lags: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for (group, replica) in replicas {
-        let status = replica.status();
+    for replica in replicas {
+        let (group, status) = (replica.group(), replica.status());
         for (member, matched) in &status.matched {
             if let Some(place) = status.members.place(*member) {
-                let lag = ages.lag(*group, *matched, now);
+                let lag = ages.lag(group, *matched, now);
                 let most = lags.entry(place.node).or_default();
                 *most = lag.max(*most);
             }
@@ -76,7 +83,16 @@ pub fn lags(replicas: &BTreeMap<GroupId, Replica>, ages: &EntryAges, now: u64) -
 
 /// The view at this moment.
 pub fn view(sources: &Sources<'_>) -> ClusterView {
-    let groups: Vec<GroupView> = sources.replicas.iter().map(|(id, replica)| group(sources, *id, replica)).collect();
+    let mut groups: Vec<GroupView> = common(sources).map(|replica| group(sources, replica.group(), replica)).collect();
+    let mut are_led = groups.iter().all(|group| group.leader.is_some());
+    if let Some(rows) = sources.rows.filter(|rows| !rows.partitions.is_empty()) {
+        let partitions = partitions::views(sources, rows);
+        // One that has lost its majority does not take the node from its load balancer.
+        are_led &= partitions.iter().any(|group| group.leader.is_some());
+        groups.extend(partitions);
+    }
+    let partition_settings = sources.rows.map(|rows| rows.placement).unwrap_or_default();
+    let settings = sources.members.iter().filter_map(|member| Some((member.id, sources.leaders.settings(member.id)?)));
     let voters: Vec<NodeId> = groups
         .iter()
         .find(|group| group.id == META_GROUP)
@@ -87,16 +103,15 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
     let lacks_data = lacks_data(sources);
     ClusterView {
         me: sources.me.clone(),
-        ready: sources.ready
-            && !lacks_data
-            && sources.quarantine.is_none()
-            && groups.iter().all(|group| group.leader.is_some()),
+        ready: sources.ready && !lacks_data && sources.quarantine.is_none() && are_led,
         forming: sources.bootstrap.and_then(Bootstrap::forming),
         refused: sources.refused.or_else(|| sources.bootstrap.and_then(Bootstrap::refused)).cloned(),
         members,
         lacks_data,
         quarantine: sources.quarantine.clone(),
         groups,
+        partition_settings,
+        other_settings: settings.filter(|(_, own)| *own != partition_settings).collect(),
         waiting: sources.waiting.clone(),
         moved: sources.moved.clone(),
         can_finalize: can_finalize(sources),
@@ -105,6 +120,19 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         access: sources.rows.map(|rows| rows.policy.clone()),
         bft: None,
     }
+}
+
+/// This node's replicas of the groups without a row.
+fn common<'a>(sources: &Sources<'a>) -> impl Iterator<Item = &'a Replica> + use<'a> {
+    let have_rows = sources.rows.is_some_and(|rows| !rows.partitions.is_empty());
+    sources.replicas.range(..=if have_rows { META_GROUP } else { FIRST_DATA_GROUP }).map(|(_, replica)| replica)
+}
+
+/// Whether a replica that leads has had a quorum within the lease: an isolated one still takes itself for the leader.
+pub fn has_quorum(replica: &Replica, status: &Status, lease_ms: u64) -> bool {
+    status.quorum_age.is_some_and(|age| age.as_millis() < u128::from(lease_ms))
+        || replica.raft().expects_no_responses()
+        || status.members.voters().len() <= 1
 }
 
 /// Whether this node was added, and does not have all of the data yet, or has not read the row that says so. Nor has one whose addition was taken back.
@@ -117,8 +145,7 @@ fn lacks_data(sources: &Sources<'_>) -> bool {
         NodeState::Member | NodeState::Removed => false,
     });
     let was_added = sources.bootstrap.is_some_and(|bootstrap| !bootstrap.is_first_member());
-    let mut replicas = sources.replicas.values();
-    let lacks_some = row.is_none() || replicas.any(|replica| replica.applied().is_none());
+    let lacks_some = row.is_none() || common(sources).any(|replica| replica.applied().is_none());
     is_joining || was_added && lacks_some
 }
 
@@ -178,7 +205,7 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
         clock_ahead: if own { sources.clock_ahead } else { sources.peers.is_clock_ahead(addr) },
         slow_round_trip_ms: sources.round_trips.shortest(addr).filter(|ms| is_slow(*ms, sources.heartbeat_ms)),
         last_contact_ms: if own { Some(0) } else { sources.peers.silence(addr, now) },
-        lag_ms: sources.peers.lag(member.id, now),
+        lag_ms: sources.peers.lag(member.id, now).map(|lag| lag.max(sources.leaders.lag(member.id, now).unwrap_or(0))),
     }
 }
 
@@ -236,12 +263,7 @@ fn group(sources: &Sources<'_>, id: GroupId, replica: &Replica) -> GroupView {
         replica.latest_leader(&Leadership { state: status.state, leader: status.leader, term: status.term });
     // The hint may name a later leader, while a stalled disk keeps raft from following that one.
     let leads = status.leads() && term == status.term;
-    // An isolated leader still takes itself for one, so that its last quorum decides.
-    let quorum_ok = if leads {
-        status.quorum_age.is_some_and(|age| age.as_millis() < u128::from(sources.lease_ms)) || voters.len() <= 1
-    } else {
-        true
-    };
+    let quorum_ok = !leads || has_quorum(replica, &status, sources.lease_ms);
     let is_followed = is_followed((latest, term), (status.leader, status.term));
     let places: Vec<Option<&Place>> = voters.iter().map(|voter| members.place(*voter)).collect();
     let leader = latest
@@ -250,12 +272,6 @@ fn group(sources: &Sources<'_>, id: GroupId, replica: &Replica) -> GroupView {
         .filter(|(node, addr)| Some(*node) == sources.me.id || sources.peers.is_online(addr, sources.now))
         .map(|(node, _)| node)
         .filter(|_| quorum_ok);
-    let role = match status.state {
-        State::Leader if leads => "leader",
-        State::Leader | State::Follower => "follower",
-        State::Candidate => "candidate",
-        State::Learner => "learner",
-    };
     GroupView {
         id,
         range: replica.range().clone(),
@@ -263,13 +279,24 @@ fn group(sources: &Sources<'_>, id: GroupId, replica: &Replica) -> GroupView {
         leader,
         quorum_ok: quorum_ok && leader.is_some(),
         term,
-        local: Some(LocalReplica {
-            replica: replica.id(),
-            role: role.into(),
-            durable: replica.log().durable(),
-            committed: status.committed,
-            applied: status.applied,
-        }),
+        local: Some(local(replica, &status, leads)),
+        partition: None,
+    }
+}
+
+fn local(replica: &Replica, status: &Status, leads: bool) -> LocalReplica {
+    let role = match status.state {
+        State::Leader if leads => "leader",
+        State::Leader | State::Follower => "follower",
+        State::Candidate => "candidate",
+        State::Learner => "learner",
+    };
+    LocalReplica {
+        replica: replica.id(),
+        role: role.into(),
+        durable: replica.log().durable(),
+        committed: status.committed,
+        applied: status.applied,
     }
 }
 
@@ -322,8 +349,10 @@ mod tests {
             places.push(place);
         }
         let (replicas, ages) = (BTreeMap::new(), EntryAges::default());
+        let leaders = Leaders::default();
         let sources = Sources {
             me: identity(1),
+            leaders: &leaders,
             bootstrap: None,
             members: &[],
             addresses: &Addresses::default(),

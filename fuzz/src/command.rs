@@ -3,13 +3,13 @@
 
 use super::{next, stream};
 use bytes::Bytes;
-use mareedb_ipc::wire::inquiry::{ChangesQuestion, Detail, Filter, Inquiry, Position, Question};
 use mareedb_ipc::wire::lasting::command::{
     Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, LEVEL, Move, Op, Order, Rules, SessionRef,
     Stamp, Take, Txn, WATCH_LEVEL, encode_command,
 };
 use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::lasting::inquiry::{ChangesQuestion, Detail, Filter, Inquiry, Position, Question};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
@@ -186,7 +186,7 @@ pub fn run(mut bytes: &[u8]) {
         assert_eq!(here, there, "TL-1: {query:?}");
     }
     for question in inquiries {
-        let inquiry = Inquiry { group: GROUP, min_index: 0, question };
+        let inquiry = Inquiry { group: GROUP, min_index: 0, epoch: 0, question };
         let (here, there) = (one.inquire(&inquiry, 1 << 10), other.inquire(&inquiry, 1 << 10));
         assert_eq!(here, there, "WATCH-2: {inquiry:?}");
     }

@@ -4,6 +4,7 @@ use super::bootstrap::{self, Step};
 use super::{stream, wire};
 use bytes::Bytes;
 use mareedb_consensusd::bootstrap::Message;
+use mareedb_consensusd::messages::leads::Leads;
 use mareedb_consensusd::messages::raft::{
     AppendRequest, AppendResponse, Body, Entry, Membership, Place, VoteRequest, VoteResponse,
 };
@@ -27,6 +28,11 @@ pub fn run(bytes: &[u8]) {
                 let twice = decode::<Frame>(&again).expect("it was decoded");
                 assert_eq!(encode(&twice), again);
                 let _ = format!("{frame:?}");
+                if let Frame::Leads(leads) = &frame
+                    && let Ok(leads) = Leads::decode(leads)
+                {
+                    assert_eq!(Leads::decode(&leads.encode()).ok(), Some(leads));
+                }
                 if let Frame::Chain(report) = &frame
                     && let Ok(report) = ChainReport::decode(report)
                 {

@@ -24,7 +24,7 @@ pub fn run(mut bytes: &[u8]) {
         whole.extend_from_slice(&part);
     }
     whole.extend_from_slice(bytes);
-    let mut codec = Codec;
+    let mut codec = Codec::default();
     let mut arrived = BytesMut::new();
     for piece in whole.chunks(usize::from(piece).max(1)) {
         arrived.extend_from_slice(piece);
@@ -72,7 +72,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ];
     let parts = frames.map(|frame| {
         let mut out = BytesMut::new();
-        Codec.encode(frame, &mut out).expect("a frame");
+        Codec::default().encode(frame, &mut out).expect("a frame");
         (out[4], out[5..].to_vec())
     });
     let of = |piece: u8, parts: &[(u8, Vec<u8>)]| [vec![piece], stream(parts)].concat();

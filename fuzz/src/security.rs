@@ -3,7 +3,7 @@
 use mareedb_api::v1;
 use mareedb_client::Credentials;
 use mareedb_gatewayd::access::{Credential, Policy, Secrets, apply};
-use mareedb_tls::{Bundle, Certificate, Identity, NodeTls};
+use mareedb_tls::{Certificate, Identity, NodeTls, PemFile};
 use prost::Message;
 use std::path::Path;
 
@@ -26,7 +26,7 @@ pub fn run(bytes: &[u8]) {
     };
     let text = String::from_utf8_lossy(bytes);
     match which % 7 {
-        0 => drop(Bundle::parse(bytes).and_then(|own| NodeTls::new(&own, None, "mareedb", "node1", 1_800_000_000))),
+        0 => drop(PemFile::parse(bytes).and_then(|own| NodeTls::new(&own, None, "mareedb", "node1", 1_800_000_000))),
         1 => drop(Certificate::read(&bytes.into())),
         2 => assert!(Identity::parse(&text).is_none_or(|it| it.to_string() == text)),
         3 => drop(Credential::parse(bytes)),

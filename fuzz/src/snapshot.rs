@@ -4,9 +4,9 @@
 
 use super::{command, next, stream};
 use bytes::Bytes;
-use mareedb_ipc::wire::inquiry::Inquiry;
 use mareedb_ipc::wire::lasting::command::{Command, Election, Outcome, Rules, Stamp, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::lasting::inquiry::Inquiry;
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, Revision, encode};
@@ -331,7 +331,7 @@ pub fn run(mut bytes: &[u8]) {
                 continue;
             }
             command::Step::Inquire(question) => {
-                let _ = store.inquire(&Inquiry { group: GROUP, min_index: 0, question }, 1 << 10);
+                let _ = store.inquire(&Inquiry { group: GROUP, min_index: 0, epoch: 0, question }, 1 << 10);
                 continue;
             }
             command::Step::Flush => {

@@ -47,6 +47,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     vec![
         RECEIPT.into(),
         evidence.to_file().into(),
+        Evidence { others: vec![evidence.clone()], ..evidence.clone() }.to_file().into(),
         evidence.note.to_string().into(),
         keys.all()[0].to_string().into(),
         receipt.data.encode().into(),

@@ -2,6 +2,7 @@
 
 use super::stream;
 use bytes::Bytes;
+use mareedb_gatewayd::backup::parts::Progress;
 use mareedb_ipc::wire::gateway::{AdminRequest, DiskTime, FromConsensus, Target, ToConsensus, Until, WriteSteps};
 use mareedb_ipc::wire::lasting::command::{Cause, Command, Election, Item, OpResult, Outcome, Rules, TxnResult};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
@@ -31,12 +32,25 @@ fn decodes<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + Debug
     }
 }
 
+/// The parts and the cursor of a backup, as a client sends them back, lead to its end by cursors that can be decoded.
+fn backup_progress(bytes: &[u8]) {
+    let Ok((parts, mut cursor)) = decode::<(Bytes, Bytes)>(bytes) else {
+        return;
+    };
+    if Progress::decode(&parts, &cursor).is_none() {
+        return;
+    }
+    while let Some(next) = Progress::decode(&parts, &cursor).expect("it was given").advance(None) {
+        cursor = next;
+    }
+}
+
 /// The first byte selects the type of the message.
 pub fn run(bytes: &[u8]) {
     let Some((which, bytes)) = bytes.split_first() else {
         return;
     };
-    match which % 10 {
+    match which % 11 {
         0 => decodes::<ToStorage>(bytes),
         1 => decodes::<FromStorage>(bytes),
         2 => decodes::<ToConsensus>(bytes),
@@ -46,7 +60,8 @@ pub fn run(bytes: &[u8]) {
         6 => decodes::<ReadCall>(bytes),
         7 => decodes::<ReadReply>(bytes),
         8 => decodes::<Command>(bytes),
-        _ => decodes::<Outcome>(bytes),
+        9 => decodes::<Outcome>(bytes),
+        _ => backup_progress(bytes),
     }
 }
 
@@ -231,6 +246,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             generation: install,
             replicas: vec![state],
             records: Vec::new(),
+            dropped: Vec::new(),
         },
         answer(StorageAnswer::Log { entries }),
         answer(StorageAnswer::Applied { applied: at, outcomes: vec![(2, Bytes::from_static(b"\0"))] }),
@@ -265,8 +281,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
             last_contact_ms: Some(1),
             lag_ms: None,
         }],
+        partition_settings: Default::default(),
+        other_settings: Vec::new(),
         groups: vec![GroupView {
             id: group,
+            partition: None,
             range,
             replicas: vec![(replica, NodeId(1), true)],
             leader: Some(NodeId(1)),
@@ -344,6 +363,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
         each(7, &read_reply),
         each(8, &commands),
         each(9, &outcomes),
+        // Two parts, and a cursor in the second.
+        each(
+            10,
+            &[(
+                Bytes::from_static(b"\x02\x01\x02\x01\x08\x05\0\x07\x02\x01\x01\x08\x05\0\x07"),
+                Bytes::from_static(b"\x01\0\0"),
+            )],
+        ),
         chain_seeds(),
     ]
     .concat()

@@ -129,9 +129,8 @@ impl Drop for Entry<'_> {
 
 impl Audit {
     pub(crate) fn new(config: &Config) -> Audit {
-        let host = || nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
         Audit {
-            node: config.cluster.node_id.clone().unwrap_or_else(host),
+            node: config.node_name(),
             is_strict: config.audit.strict,
             pipe: OnceLock::new(),
             problem: Mutex::default(),

@@ -1,5 +1,7 @@
 //! Backups and restores, between the messages of the public contract and the state machine's records.
 
+pub mod parts;
+
 use crate::access::Who;
 use crate::admission::Kind;
 use crate::core::{Core, Fresh, restoring, unexpected_answer};
@@ -7,9 +9,9 @@ use crate::kv::convert::to_item;
 use bytes::Bytes;
 use mareedb_api::v1::backup_record::{self, Record as Message};
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::inquiry::{Answer, BackupMoment, Question};
 use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult};
 use mareedb_ipc::wire::lasting::expiry::{Expiry, OnExpiry};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, BackupMoment, Question};
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::{RandomId, Revision};
 use mareedb_ipc::world::wall_ms;
@@ -93,11 +95,21 @@ impl Core {
         request: v1::BeginBackupRequest,
     ) -> Result<v1::BackupMoment, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        let Answer::BeginBackup(moment) = self.inquire(Question::BeginBackup, Fresh::Linearizable, deadline).await?
-        else {
-            return Err(unexpected_answer());
+        let (moment, parts) = loop {
+            if self.view().is_some_and(|view| view.partitions().iter().any(|group| group.partition.is_some())) {
+                break self.pin_parts(deadline).await?;
+            }
+            match self.inquire_in(&self.part_of(b""), Question::BeginBackup, Fresh::Linearizable, deadline).await {
+                Ok(Answer::BeginBackup(moment)) => break (moment, Bytes::new()),
+                Ok(_) => return Err(unexpected_answer()),
+                Err(error) if crate::core::is_outdated(&error) && Instant::now() < deadline => {
+                    self.wait_to_retry(LOOK_INTERVAL, deadline).await
+                }
+                Err(error) => return Err(error),
+            }
         };
         Ok(v1::BackupMoment {
+            parts,
             cluster_id: self.cluster_id(),
             revision: moment.revision.0,
             taken_unix_ms: wall_ms(),
@@ -115,6 +127,10 @@ impl Core {
         let pin = RandomId(from_bytes(&given.id, "the backup's id")?);
         self.check_cluster(&given.cluster_id)?;
         let _slot = self.admit(Kind::Other)?;
+        if !given.parts.is_empty() {
+            let (records, next) = self.read_parts(&given.parts, &request.cursor, deadline).await?;
+            return Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next });
+        }
         let moment = BackupMoment {
             pin,
             revision: Revision(given.revision),

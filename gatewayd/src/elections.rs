@@ -25,7 +25,7 @@ pub async fn elections(core: &Core, deadline: Instant) -> Result<v1::ElectionsRe
     let view = view.ok_or_else(|| core.not_ready())?;
     let mut items = Vec::new();
     // In BFT mode there are none.
-    for group in view.groups.iter().filter(|_| !core.is_bft()) {
+    for group in view.groups.iter().filter(|group| !core.is_bft() && group.is_here()) {
         let answer = core.read_local(group.id, Query::Elections, deadline).await?;
         items.extend(answer.elections.into_iter().map(|(at, election)| v1::Election {
             at_unix_ms: at.unix_ms(),
@@ -40,10 +40,15 @@ pub async fn elections(core: &Core, deadline: Instant) -> Result<v1::ElectionsRe
     Ok(v1::ElectionsResponse { items })
 }
 
+/// What stands for the name of a node that was removed.
+pub(crate) fn removed_node(id: u64) -> String {
+    format!("a removed node (id {id})")
+}
+
 fn node_name(view: &ClusterView, node: NodeId) -> String {
     match view.member(node) {
         Some(member) => member.name.clone(),
-        None => format!("node {node}, not a member any more"),
+        None => removed_node(node.0),
     }
 }
 

@@ -40,8 +40,16 @@ const DATA_READS: [&str; 6] = [
     "/mareedb.v1.Locks/Holders",
 ];
 /// The same that may write. Renewals are never refused for load: locks would be lost with them.
-const DATA_WRITES: [&str; 5] =
-    [rest::LEASES, rest::LOCKS, "/mareedb.v1.Leases/", "/mareedb.v1.Locks/", "/mareedb.v1.Backups/"];
+const DATA_WRITES: [&str; 8] = [
+    "/v1/retention",
+    "/mareedb.v1.Kv/Retention",
+    "/mareedb.v1.Auth/Change",
+    rest::LEASES,
+    rest::LOCKS,
+    "/mareedb.v1.Leases/",
+    "/mareedb.v1.Locks/",
+    "/mareedb.v1.Backups/",
+];
 
 /// The routes of a port behind these checks, for one connection.
 #[derive(Clone)]
@@ -129,6 +137,7 @@ impl Gate {
         }
         // HTTP/2 has frames for it.
         if version < Version::HTTP_2 {
+            self.requests.answered(response.status());
             let headers = response.headers_mut();
             if self.core.shutdown.has_begun() {
                 headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -183,7 +192,7 @@ impl Service<Request<Incoming>> for Gate {
         }
         let path = request.uri().path();
         let operation = operation(request.method(), path);
-        let kind = answer_kind(operation, path);
+        let kind = answer_kind(request.method(), path);
         let api = if path.starts_with(grpc::PATHS) { Api::Grpc } else { Api::Rest };
         let rule = match self.port {
             Port::Grpc => routes::of_call(path),
@@ -252,14 +261,21 @@ fn changes_cluster(path: &str) -> bool {
 }
 
 /// What the answer to a request is about.
-fn answer_kind(operation: Option<&'static str>, path: &str) -> AnswerKind {
-    match operation {
+fn answer_kind(method: &Method, path: &str) -> AnswerKind {
+    match operation(method, path) {
         Some("get" | "range") => AnswerKind::Read,
         Some(_) => AnswerKind::Written,
         // A transfer of leadership has an effect, though it takes no slot.
         None if changes_cluster(path) => AnswerKind::Written,
         None if DATA_READS.iter().any(|start| path.starts_with(start)) => AnswerKind::Read,
-        None if DATA_WRITES.iter().any(|start| path.starts_with(start)) => AnswerKind::Written,
+        None if DATA_WRITES.iter().any(|start| path.starts_with(start)) => {
+            if method.is_safe() {
+                AnswerKind::Read
+            } else {
+                AnswerKind::Written
+            }
+        }
+        None if path == "/v1/auth" && !method.is_safe() => AnswerKind::Written,
         None => AnswerKind::Status,
     }
 }
@@ -414,13 +430,17 @@ mod tests {
             (Method::POST, "/mareedb.v1.Kv/Txn", AnswerKind::Written),
             (Method::POST, "/v1/cluster/transfer-leadership", AnswerKind::Written),
             (Method::POST, "/mareedb.v1.Cluster/TransferLeadership", AnswerKind::Written),
+            (Method::GET, "/v1/locks/a", AnswerKind::Read),
+            (Method::POST, "/v1/locks/a", AnswerKind::Written),
+            (Method::POST, "/v1/auth", AnswerKind::Written),
+            (Method::GET, "/v1/auth", AnswerKind::Status),
             (Method::GET, "/v1/cluster", AnswerKind::Status),
             (Method::GET, "/v1/cluster/elections", AnswerKind::Status),
             (Method::POST, "/mareedb.v1.Cluster/Status", AnswerKind::Status),
             (Method::GET, "/metrics", AnswerKind::Status),
         ];
         for (method, path, expected) in cases {
-            let kind = answer_kind(operation(&method, path), path);
+            let kind = answer_kind(&method, path);
             assert_eq!(kind, expected, "{method} {path}");
         }
     }

@@ -1,7 +1,9 @@
 //! The gRPC services.
 
 mod auth;
+mod cluster;
 mod data;
+mod partitions;
 mod trust;
 mod watch;
 
@@ -9,25 +11,26 @@ use crate::access::Who;
 use crate::answers;
 use crate::console::Console;
 use crate::core::Core;
-use crate::elections;
-use crate::health;
-use crate::licence;
-use crate::status::{self, Boards};
-use mareedb_api::v1::auth_server::AuthServer;
+use crate::counted::{self, Counted};
 
+use crate::health;
+
+use crate::status::{self, Boards};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt};
 use http::HeaderMap;
+use mareedb_api::v1::auth_server::AuthServer;
 use mareedb_api::v1::backups_server::BackupsServer;
-use mareedb_api::v1::cluster_server::{Cluster, ClusterServer};
+use mareedb_api::v1::cluster_server::ClusterServer;
 use mareedb_api::v1::kv_server::{Kv, KvServer};
 use mareedb_api::v1::leases_server::LeasesServer;
 use mareedb_api::v1::locks_server::LocksServer;
 use mareedb_api::v1::node_server::{Node, NodeServer};
+use mareedb_api::v1::partitioning_server::PartitioningServer;
 use mareedb_api::v1::trust_server::TrustServer;
 use mareedb_api::v1::vitals_server::{Vitals, VitalsServer};
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::lasting::members::MembersAction;
+
 use std::future::Future;
 use std::sync::Arc;
 use tonic::service::{Routes, RoutesBuilder};
@@ -44,11 +47,15 @@ const ORDERS: [&str; 3] = ["Seal", "Rebuild", "Release"];
 pub(crate) fn changes_cluster(path: &str) -> bool {
     let call = path.strip_prefix("/mareedb.v1.Cluster/");
     let order = path.strip_prefix("/mareedb.v1.Trust/");
-    call.is_some_and(|call| !READS.contains(&call)) || order.is_some_and(|call| ORDERS.contains(&call))
+    call.is_some_and(|call| !READS.contains(&call))
+        || order.is_some_and(|call| ORDERS.contains(&call))
+        || path.strip_prefix("/mareedb.v1.Partitioning/").is_some_and(|call| call != "List")
 }
 
 /// Part of a client's deadline that is kept to send the answer; at most a tenth.
 const ANSWER_MS_MAX: u64 = 100;
+
+type Answer<T> = Result<Response<T>, Status>;
 
 /// Implements all services.
 #[derive(Clone)]
@@ -69,6 +76,7 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
         .add_service(LocksServer::new(services.clone()).max_decoding_message_size(limit))
         .add_service(BackupsServer::new(services.clone()).max_decoding_message_size(limit))
         .add_service(AuthServer::new(services.clone()))
+        .add_service(PartitioningServer::new(services.clone()))
         .add_service(ClusterServer::new(services.clone()))
         .add_service(NodeServer::new(services.clone()))
         .add_service(TrustServer::new(services.clone()))
@@ -82,8 +90,17 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
         }
         Err(error) => tracing::error!(%error, "no gRPC reflection"),
     }
-    let watch = axum::routing::post(move |request| watch::serve(services, request));
-    builder.routes().into_axum_router().route(watch::PATH, watch).into()
+    let for_txn = services.clone();
+    let txn = axum::routing::any(move |request| txn(for_txn, request));
+    let watch = axum::routing::any(move |request| watch::serve(services, request));
+    builder.routes().into_axum_router().route(watch::PATH, watch).route("/mareedb.v1.Kv/Txn", txn).into()
+}
+
+/// `Kv.Txn`, whose operations are counted before they are decoded.
+async fn txn(services: Services, request: axum::extract::Request) -> http::Response<tonic::body::Body> {
+    let grpc = tonic::server::Grpc::new(Counted::new(counted::OF_REQUEST));
+    let mut grpc = grpc.max_decoding_message_size(services.core.body_bytes_max());
+    grpc.unary(tower::service_fn(|request| mareedb_api::v1::kv_server::Kv::txn(&services, request)), request).await
 }
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {
@@ -130,11 +147,16 @@ pub(crate) fn parse_timeout_ms(text: &str) -> Option<u64> {
 }
 
 impl Services {
+    /// Who asks, and the message with the client's deadline as its timeout.
+    fn open<T>(&self, request: Request<T>, timeout_ms: fn(&mut T) -> &mut u64) -> (Who, T) {
+        (who_of(&request), with_timeout(&self.core, request, timeout_ms))
+    }
+
     fn measure<T>(
         &self,
         what: &'static str,
         answer: impl Future<Output = Result<T, ApiError>>,
-    ) -> impl Future<Output = Result<Response<T>, Status>> {
+    ) -> impl Future<Output = Answer<T>> {
         let code = |error: &ApiError| error.code.as_str();
         let answer = self.core.metrics.measure(what, answer, code);
         answer.map_ok(Response::new).map_err(Status::from)
@@ -215,30 +237,26 @@ pub(crate) fn error_without_details(core: &Core, headers: &HeaderMap) -> Option<
 
 #[tonic::async_trait]
 impl Kv for Services {
-    async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn put(&self, request: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         self.measure("put", self.core.put(&who, request)).await
     }
 
-    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         self.measure("get", self.core.get(&who, request)).await
     }
 
-    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         self.measure("delete", self.core.delete(&who, request)).await
     }
 
     type RangeStream = BoxStream<'static, Result<v1::RangeResponse, Status>>;
 
     /// A page is read when the client's window has space for it: one that does not read on holds no page and no slot.
-    async fn range(&self, request: Request<v1::RangeRequest>) -> Result<Response<Self::RangeStream>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn range(&self, request: Request<v1::RangeRequest>) -> Answer<Self::RangeStream> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         let all = RangeLeft::of(request);
         let services = self.clone();
         let pages = stream::unfold(Some(all), move |range_left: Option<RangeLeft>| {
@@ -257,198 +275,49 @@ impl Kv for Services {
         Ok(Response::new(pages.boxed()))
     }
 
-    async fn txn(&self, request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> Answer<v1::TxnResponse> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         self.measure("txn", self.core.txn(&who, request)).await
     }
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
 
     /// A message is made when the client's window has space for it.
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        // A POST has a route of its own.
-        Err(Status::unimplemented("Watch is called by POST"))
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> Answer<Self::WatchStream> {
+        Err(Status::internal("Watch has a route of its own"))
     }
 
-    async fn count(&self, request: Request<v1::RangeRequest>) -> Result<Response<v1::CountResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn count(&self, request: Request<v1::RangeRequest>) -> Answer<v1::CountResponse> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         self.measure("range", self.core.count(&who, request)).await
     }
 
-    async fn delete_range(
-        &self,
-        request: Request<v1::DeleteRangeRequest>,
-    ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> Answer<v1::DeleteRangeResponse> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         self.measure("delete", self.core.delete_range(&who, request)).await
     }
 
-    async fn versions(&self, request: Request<v1::VersionsRequest>) -> Result<Response<v1::VersionsResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn versions(&self, request: Request<v1::VersionsRequest>) -> Answer<v1::VersionsResponse> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         self.measure("range", self.core.versions(&who, request)).await
     }
 
-    async fn retention(
-        &self,
-        request: Request<v1::RetentionRequest>,
-    ) -> Result<Response<v1::RetentionResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn retention(&self, request: Request<v1::RetentionRequest>) -> Answer<v1::RetentionResponse> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         self.measure("retention", self.core.retention(&who, request)).await
     }
 }
 
 #[tonic::async_trait]
-impl Cluster for Services {
-    async fn status(
-        &self,
-        _request: Request<v1::ClusterStatusRequest>,
-    ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
-        Ok(Response::new(self.console.status()))
-    }
-
-    async fn transfer_leadership(
-        &self,
-        request: Request<v1::TransferLeadershipRequest>,
-    ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        who.does(format_args!("transfer leadership to '{}'", request.to));
-        let transfer = async {
-            let deadline = self.core.deadline(request.timeout_ms)?;
-            let leader = self.core.transfer_to(&request.to, deadline).await?;
-            Ok(v1::TransferLeadershipResponse { leader })
-        };
-        self.measure("transfer_leadership", transfer).await
-    }
-
-    async fn add_node(&self, request: Request<v1::AddNodeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        let action =
-            MembersAction::Add { addr: request.addr, replaces: request.replace, reads_only: request.reads_only };
-        self.change_members(&who, "add_node", action, request.timeout_ms).await
-    }
-
-    async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        let action = MembersAction::Remove { name: request.name, force: request.force };
-        self.change_members(&who, "remove_node", action, request.timeout_ms).await
-    }
-
-    async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        let action = MembersAction::Cancel { name: request.name };
-        self.change_members(&who, "cancel_job", action, request.timeout_ms).await
-    }
-
-    async fn jobs(&self, request: Request<v1::JobsRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.change_members(&who, "jobs", MembersAction::Jobs, request.timeout_ms).await
-    }
-
-    async fn finalize(&self, request: Request<v1::FinalizeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.change_members(&who, "finalize", MembersAction::Finalize, request.timeout_ms).await
-    }
-
-    async fn install_licence(
-        &self,
-        request: Request<v1::InstallLicenceRequest>,
-    ) -> Result<Response<v1::Licence>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        let installed = async {
-            let deadline = self.core.deadline(request.timeout_ms)?;
-            licence::install(&self.core, &who, &request.file, deadline).await
-        };
-        self.measure("install_licence", installed).await
-    }
-
-    async fn drain_node(
-        &self,
-        request: Request<v1::DrainNodeRequest>,
-    ) -> Result<Response<v1::DrainNodeResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        let drained = async {
-            let deadline = self.core.deadline(request.timeout_ms)?;
-            let (drains, dry_run) = (!request.undrain, request.dry_run);
-            who.does(format_args!("drain {}: {drains}, dry run: {dry_run}", request.name));
-            self.core.drain(&request.name, drains, dry_run, deadline).await?;
-            Ok(v1::DrainNodeResponse {})
-        };
-        self.measure("drain_node", drained).await
-    }
-
-    async fn bft(&self, _request: Request<v1::BftRequest>) -> Result<Response<v1::BftStatus>, Status> {
-        Ok(Response::new(crate::bft::status(&self.core)?))
-    }
-
-    async fn set_guard(&self, request: Request<v1::GuardRequest>) -> Result<Response<v1::BftStatus>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("set_guard", crate::bft::set_guard(&self.core, &who, request)).await
-    }
-
-    async fn overview(&self, _request: Request<v1::OverviewRequest>) -> Result<Response<v1::Overview>, Status> {
-        Ok(Response::new(self.console.overview()))
-    }
-
-    async fn history(&self, request: Request<v1::HistoryRequest>) -> Result<Response<v1::History>, Status> {
-        let history = self.console.history(&request.get_ref().window).await;
-        history.map(Response::new).map_err(Status::from)
-    }
-
-    async fn elections(
-        &self,
-        _request: Request<v1::ElectionsRequest>,
-    ) -> Result<Response<v1::ElectionsResponse>, Status> {
-        let answer = async {
-            let deadline = self.core.deadline(0)?;
-            elections::elections(&self.core, deadline).await
-        };
-        self.measure("elections", answer).await
-    }
-}
-
-impl Services {
-    async fn change_members(
-        &self,
-        who: &Who,
-        what: &'static str,
-        action: MembersAction,
-        timeout_ms: u64,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
-        let changed = async {
-            let deadline = self.core.deadline(timeout_ms)?;
-            self.core.change_members(who, action, deadline).await
-        };
-        self.measure(what, changed).await
-    }
-}
-
-#[tonic::async_trait]
 impl Node for Services {
-    async fn status(
-        &self,
-        _request: Request<v1::NodeStatusRequest>,
-    ) -> Result<Response<v1::NodeStatusResponse>, Status> {
+    async fn status(&self, _request: Request<v1::NodeStatusRequest>) -> Answer<v1::NodeStatusResponse> {
         status::node(&self.core, &self.boards).map(Response::new).map_err(Status::from)
     }
 }
 
 #[tonic::async_trait]
 impl Vitals for Services {
-    async fn read(&self, request: Request<v1::VitalsRequest>) -> Result<Response<v1::VitalsResponse>, Status> {
+    async fn read(&self, request: Request<v1::VitalsRequest>) -> Answer<v1::VitalsResponse> {
         let told = self.console.vitals().tell(request.get_ref());
         Ok(Response::new(told))
     }

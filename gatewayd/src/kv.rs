@@ -7,9 +7,9 @@ use bytes::Bytes;
 use mareedb_api::v1::{self, Consistency};
 use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX};
 use mareedb_config::bounds::KEY_BYTES_MAX;
+use mareedb_ipc::wire::encode;
 use mareedb_ipc::wire::lasting::command::{ClientSignature, IdempotencyKey, Op, OpResult, Txn, TxnResult};
 use mareedb_ipc::wire::lasting::forwarded::Query;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, encode};
 use std::fmt::Arguments;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -107,11 +107,11 @@ impl Core {
     }
 
     /// The age of a read's answer in milliseconds, if it may be stale and that is known.
-    fn age_ms(&self, freshness: Freshness, applied_index: u64) -> Option<u64> {
+    fn age_ms(&self, freshness: Freshness, key: &[u8], applied_index: u64) -> Option<u64> {
         if freshness == Freshness::Linearizable {
             return None;
         }
-        let age = self.age(FIRST_DATA_GROUP, applied_index);
+        let age = self.age(self.view()?.partition_of(key)?.id, applied_index);
         let age = match freshness {
             Freshness::AtMost(limit) => age.map_or(limit, |age| age.min(limit)),
             _ => age?,
@@ -284,7 +284,7 @@ impl Core {
         };
         let response = self.read(who, kind, &request.key, query, freshness, deadline).await?;
         Ok(v1::GetResponse {
-            age_ms: self.age_ms(freshness, response.applied_index),
+            age_ms: self.age_ms(freshness, &request.key, response.applied_index),
             item: response.items.into_iter().next().map(to_item),
         })
     }
@@ -296,7 +296,7 @@ impl Core {
 }
 
 /// The error of a write that changes no data, and only serves a read: nothing is uncertain to the client.
-fn as_read_error(error: ApiError) -> ApiError {
+pub(crate) fn as_read_error(error: ApiError) -> ApiError {
     match error.code {
         ErrorCode::OutcomeUnknown => ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time"),
         _ => error,

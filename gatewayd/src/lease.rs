@@ -1,18 +1,23 @@
-//! Leases: grants, renewals, revocations, looks. And the proposals that end what is due. All that counts is in the log (ADR 41).
+//! Leases: grants, renewals, revocations, looks. All that counts is in the log (ADR 41).
+
+mod adopted;
+mod due;
+
+pub(crate) use due::end_what_is_due;
 
 use crate::access::{Grant, Keys, Need, Who};
 use crate::admission::Kind;
 use crate::core::{Core, Fresh, lease_unknown, unexpected_answer};
 use crate::kv::convert::check_ttl;
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::inquiry::{Answer, LeaseStatus, Question};
-use mareedb_ipc::wire::lasting::command::{Op, OpResult, Txn, WATCH_LEVEL};
+use mareedb_ipc::wire::lasting::command::{Op, OpResult, Txn};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, LeaseStatus, Question};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The least time between two entries with renewals.
 const RENEWAL_GAP: Duration = Duration::from_millis(20);
@@ -22,14 +27,6 @@ const RENEW_AT_ONCE: usize = 4096;
 const RENEWALS_MAX: usize = 100_000;
 /// Time limit of an entry that this node proposes by itself.
 const PROPOSAL_LIMIT: Duration = Duration::from_secs(2);
-/// How often the leader looks what is due. Nothing that is new is due sooner: it has the shortest TTL and the state machine's grace.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// While anything can end, time is logged so often: what has passed since the last entry is lost with the leader (LEASE-2).
-const LOG_TIME_INTERVAL: Duration = Duration::from_secs(2);
-/// The least time between two entries that end something, unless more is due than one ends.
-const END_GAP: Duration = Duration::from_millis(25);
-/// In BFT mode each node waits so much longer than the one before it, so that mostly one proposes.
-const TURN: Duration = Duration::from_millis(150);
 
 /// A renewal, and who waits for the lease's TTL; 0: it has ended.
 type Renewal = (u64, oneshot::Sender<Result<u64, ApiError>>);
@@ -126,6 +123,10 @@ impl Core {
             let done = self.write_one(Who::itself(), "revoke", Op::EndDue, "", deadline).await;
             result = done.ok().and_then(|(_, result)| result);
         }
+        if self.is_partitioned() {
+            // If this fails, their leaders do it.
+            let _ = self.revoke_adopted(request.lease, deadline).await;
+        }
         Ok(v1::RevokeResponse { revision })
     }
 
@@ -162,9 +163,8 @@ impl Core {
             // Anybody could add a key to it, and so keep its holder from renewing it.
             Some(_) if call == "renew" => true,
             Some(_) => {
-                let question = Question::LeaseKeys { lease, limit: self.page_items(0) };
-                let keys = self.inquire(question, Fresh::Linearizable, deadline).await?;
-                matches!(keys, Answer::LeaseKeys(keys, false) if keys.iter().all(|key| grant.writes(Keys::One(key))))
+                let (keys, more) = self.keys_of_lease(lease, Fresh::Linearizable, deadline).await?;
+                !more && keys.iter().all(|key| grant.writes(Keys::One(key)))
             }
         };
         if !is_allowed {
@@ -186,22 +186,21 @@ impl Core {
         }
     }
 
+    /// A lease that has not begun to end, as the first partition has it.
+    pub(crate) async fn living_lease(&self, lease: u64, deadline: Instant) -> Result<LeaseStatus, ApiError> {
+        let first = self.leases_from(lease, 1, Fresh::Linearizable, deadline).await?.pop();
+        first.filter(|first| first.id == lease).ok_or_else(|| lease_unknown(lease))
+    }
+
     /// Reads a lease with its keys.
     pub(crate) async fn look_at_lease(&self, who: &Who, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
         let grant = self.allow_lease(who, "leases", lease, deadline).await?;
         let _slot = self.admit(Kind::Other)?;
-        let first = self.leases_from(lease, 1, Fresh::Linearizable, deadline).await?.pop();
-        let status = first.filter(|first| first.id == lease).ok_or_else(|| lease_unknown(lease))?;
-        let question = Question::LeaseKeys { lease, limit: self.page_items(0) };
-        match self.inquire(question, Fresh::Local, deadline).await? {
-            Answer::LeaseKeys(keys, more) => Ok(v1::Lease {
-                keys: keys.into_iter().filter(|key| grant.reads(Keys::One(key))).collect(),
-                more,
-                ..to_lease(&status)
-            }),
-            _ => Err(unexpected_answer()),
-        }
+        let status = self.living_lease(lease, deadline).await?;
+        let (mut keys, more) = self.keys_of_lease(lease, Fresh::Linearizable, deadline).await?;
+        keys.retain(|key| grant.reads(Keys::One(key)));
+        Ok(v1::Lease { keys, more, ..to_lease(&status) })
     }
 
     /// Reads a page of the leases.
@@ -228,48 +227,5 @@ impl Core {
             }
         };
         Ok(v1::ListLeasesResponse { leases: leases.iter().map(to_lease).collect() })
-    }
-
-    /// How much longer this node waits than the first one that may end what is due. `None`: it may not.
-    fn turn_to_end(&self) -> Option<Duration> {
-        let view = self.view().filter(|view| view.level >= WATCH_LEVEL && self.leads_data())?;
-        let before = view.members.iter().filter(|it| view.bft.is_some() && Some(it.id) < view.me.id);
-        Some(TURN * u32::try_from(before.count()).ok()?)
-    }
-}
-
-/// Proposes `EndDue` when it is time, for ever. This only says when to look: the state machine decides what ends, so a leader that hangs or was
-/// replaced ends nothing early (LEASE-1).
-pub(crate) async fn end_what_is_due(core: Arc<Core>) {
-    // The expiry clock, and since when this node knows that it shows so much.
-    let mut seen = (0, Instant::now());
-    loop {
-        let limit = Instant::now() + PROPOSAL_LIMIT;
-        let mut due = None;
-        if let Some(turn) = core.turn_to_end()
-            && let Ok(status) = core.replica_status(Fresh::Local, limit).await
-            && let Some(due_ms) = status.due_ms.filter(|_| !status.is_restoring)
-        {
-            if status.clock_ms != seen.0 {
-                seen = (status.clock_ms, Instant::now());
-            }
-            let left = Duration::from_millis(due_ms.saturating_sub(status.clock_ms));
-            due = Some((seen.1 + left.min(LOG_TIME_INTERVAL) + turn, left, turn));
-        }
-        let next_look = Instant::now() + LOOK_INTERVAL;
-        match due {
-            Some((at, left, turn)) if at <= Instant::now() || left.is_zero() => {
-                // Other entries move the clock all the time, and end nothing.
-                sleep(if left.is_zero() { turn } else { Duration::ZERO }).await;
-                while let Ok(done) = core
-                    .write(Who::itself(), "expire", Txn::from(Op::EndDue), None, None, Instant::now() + PROPOSAL_LIMIT)
-                    .await
-                    && done.results == [OpResult::End { more: true }]
-                {}
-                sleep(END_GAP).await;
-            }
-            Some((at, ..)) => sleep_until(at.min(next_look)).await,
-            None => sleep_until(next_look).await,
-        }
     }
 }

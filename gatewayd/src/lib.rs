@@ -9,11 +9,12 @@ pub mod admission;
 pub mod answers;
 mod audit;
 pub mod authority;
-mod backup;
+pub mod backup;
 mod bft;
 pub mod byte_budget;
 pub mod console;
 pub mod core;
+mod counted;
 pub mod discovery;
 pub mod elections;
 pub mod gate;
@@ -27,6 +28,7 @@ pub mod licence;
 pub mod links;
 mod lock;
 pub mod metrics;
+mod partitions;
 pub mod pauses;
 pub mod peer;
 mod rate;
@@ -175,13 +177,17 @@ async fn main_loop(
     let drain = Duration::from_millis(core.config.server.drain_ms);
     let mut drain_ends = None;
     let mut is_drained = false;
-    let mut leaders = 0;
+    let (mut leaders, mut last_view) = (0, None);
     let mut last_reason = None;
     let mut tidy_at_us = 0;
     loop {
-        let leaders_now = core.leaders_hash();
-        if std::mem::replace(&mut leaders, leaders_now) != leaders_now {
-            core.admission.forget_latencies();
+        let view = core.view();
+        if view.as_ref().map(Arc::as_ptr) != last_view.as_ref().map(Arc::as_ptr) {
+            last_view = view;
+            let leaders_now = core.leaders_hash();
+            if std::mem::replace(&mut leaders, leaders_now) != leaders_now {
+                core.admission.forget_latencies();
+            }
         }
         board.beat();
         let awake_us = core.pauses.check();

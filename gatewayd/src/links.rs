@@ -1,20 +1,24 @@
 //! gatewayd's ends of the rings: the pump that moves messages, and calls that are sent again when their server has restarted.
 
+mod pump;
+
+pub use pump::{Lanes, Pump, deliver};
+
 use crate::peer::Peers;
 use bytes::Bytes;
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Until, WriteSteps};
-use mareedb_ipc::wire::inquiry::{Answer, Inquiry, InquiryError};
 use mareedb_ipc::wire::lasting::command::Outcome;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, InquiryError};
 use mareedb_ipc::wire::lasting::members::{MembersError, MembersReply, MembersRequest, RefusalKind};
-use mareedb_ipc::wire::peer::{PeerIn, PeerOut, Way};
+
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode};
-use mareedb_ipc::{Counted, Outbox, Receiver, Refusal, RingError, Sender};
+use mareedb_ipc::{Counted, Outbox, Refusal};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -22,11 +26,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
-
-/// Messages taken from one ring before others have their turn, ...
-const BATCH: usize = 256;
-/// ... or fewer when they have so many bytes: pages of megabytes come as fast as they are taken.
-const BATCH_BYTES: u64 = 1 << 20;
 
 /// Calls to consensusd and to the readers.
 pub struct Calls {
@@ -39,8 +38,8 @@ pub struct Calls {
     view: watch::Sender<Option<Arc<ClusterView>>>,
     /// The last [`FromConsensus::Appends`].
     appends: Mutex<Vec<(NodeId, Counted)>>,
-    /// The last [`FromConsensus::Chains`].
-    chains: Mutex<Arc<[ChainView]>>,
+    /// What [`FromConsensus::Chains`] has told, in the order of the groups.
+    chains: Mutex<Arc<Vec<ChainView>>>,
 }
 
 /// What came of a proposal.
@@ -302,7 +301,7 @@ impl Calls {
     }
 
     /// The groups that have a chain, as consensusd has reported them last.
-    pub fn chains(&self) -> Arc<[ChainView]> {
+    pub fn chains(&self) -> Arc<Vec<ChainView>> {
         self.chains.lock().clone()
     }
 
@@ -431,7 +430,19 @@ impl Calls {
             FromConsensus::Attested { call, result } => {
                 self.complete(call, ConsensusReply::Attested(result));
             }
-            FromConsensus::Chains(chains) => *self.chains.lock() = chains.into(),
+            FromConsensus::Chains(changed) => {
+                let mut chains = self.chains.lock();
+                let chains = Arc::make_mut(&mut chains);
+                for chain in changed {
+                    match chains.binary_search_by_key(&chain.group, |known| known.group) {
+                        Ok(at) => chains[at] = chain,
+                        Err(at) => chains.insert(at, chain),
+                    }
+                }
+            }
+            FromConsensus::ChainsKept(groups) => {
+                Arc::make_mut(&mut self.chains.lock()).retain(|chain| groups.contains(&chain.group))
+            }
             FromConsensus::Appends(appends) => *self.appends.lock() = appends,
             FromConsensus::View(view) => {
                 self.view.send_replace(Some(Arc::new(*view)));
@@ -474,125 +485,6 @@ pub(crate) struct OnDrop<F: FnMut()>(pub(crate) F);
 impl<F: FnMut()> Drop for OnDrop<F> {
     fn drop(&mut self) {
         (self.0)();
-    }
-}
-
-/// gatewayd's ends of all rings.
-pub struct Lanes {
-    /// Calls to consensusd.
-    pub to_client: Sender,
-    /// Answers, and the state of the cluster.
-    pub from_client: Receiver,
-    /// Frames of peers, and events of streams.
-    pub to_peer: Sender,
-    /// Frames for peers.
-    pub from_peer: Receiver,
-    /// Snapshots and appends of peers.
-    pub to_bulk: Sender,
-    /// Snapshots and appends for peers.
-    pub from_bulk: Receiver,
-    /// To and from each reader of storaged.
-    pub readers: Vec<(Sender, Receiver)>,
-}
-
-/// Moves messages between the rings and this process.
-pub struct Pump {
-    /// gatewayd's ends of all rings.
-    pub lanes: Lanes,
-    /// Takes answers and views.
-    pub calls: Arc<Calls>,
-    /// Takes frames for peers.
-    pub peers: Arc<Peers>,
-    /// Messages that wait for `lanes.to_client`.
-    pub client: Arc<Outbox>,
-    /// Messages that wait for `lanes.to_peer`.
-    pub peer: Arc<Outbox>,
-    /// Messages that wait for `lanes.to_bulk`.
-    pub bulk: Arc<Outbox>,
-    /// Calls that wait for `lanes.readers`.
-    pub readers: Vec<Arc<Outbox>>,
-}
-
-impl Pump {
-    /// Announces this process to consensusd.
-    pub fn send_hello(&self) {
-        let hello = ToConsensus::Hello { attachment: self.lanes.to_client.attachment() };
-        // A hello always fits.
-        let _ = self.client.push(&hello);
-    }
-
-    /// Moves a batch from each ring. `true`: nothing is left until a doorbell or a task wakes the loop.
-    ///
-    /// # Errors
-    /// A ring is corrupt.
-    pub fn turn(&mut self) -> Result<bool, RingError> {
-        let mut quiet = true;
-        quiet &= receive_batch(&mut self.lanes.from_peer, |message: PeerOut| {
-            self.peers.send(message, Way::Peer);
-        })?;
-        quiet &= receive_batch(&mut self.lanes.from_client, |message| {
-            self.calls.on_message(message, &self.peers);
-        })?;
-        quiet &= receive_batch(&mut self.lanes.from_bulk, |message: PeerOut| {
-            self.peers.send(message, Way::Bulk);
-        })?;
-        for (at, (_, receiver)) in self.lanes.readers.iter_mut().enumerate() {
-            quiet &= receive_batch(receiver, |reply| self.calls.on_reader_message(at, reply))?;
-        }
-        // Peer traffic goes first.
-        quiet &= self.peer.flush(&mut self.lanes.to_peer)?;
-        quiet &= self.client.flush(&mut self.lanes.to_client)?;
-        quiet &= self.bulk.flush(&mut self.lanes.to_bulk)?;
-        for ((sender, _), outbox) in self.lanes.readers.iter_mut().zip(&self.readers) {
-            quiet &= outbox.flush(sender)?;
-        }
-        quiet &= self.lanes.from_client.arm()?;
-        quiet &= self.lanes.from_peer.arm()?;
-        quiet &= self.lanes.from_bulk.arm()?;
-        for (_, receiver) in &mut self.lanes.readers {
-            quiet &= receiver.arm()?;
-        }
-        Ok(quiet)
-    }
-}
-
-/// Takes a batch of messages from a ring. `true`: none is left.
-fn receive_batch<T: serde::de::DeserializeOwned>(
-    receiver: &mut Receiver,
-    mut take: impl FnMut(T),
-) -> Result<bool, RingError> {
-    let begin = receiver.cursor();
-    for _ in 0..BATCH {
-        let Some((message, end)) = receiver.try_recv::<T>()? else {
-            return Ok(true);
-        };
-        receiver.release(end);
-        take(message);
-        if end - begin > BATCH_BYTES {
-            break;
-        }
-    }
-    Ok(false)
-}
-
-/// Passes a frame of a peer, or an event of a stream, on to consensusd.
-pub fn deliver(outbox: &Outbox, message: &PeerIn) {
-    let pushed = match message {
-        // A frame without space is lost as on a broken stream: its sender repeats it.
-        PeerIn::Frame { .. } => outbox.try_push(message),
-        // Events of streams are sent only once, and are small.
-        _ => outbox.push(message),
-    };
-    match pushed {
-        Ok(()) => {}
-        // It is repeated and never fits: the sender's rings are larger than this node's.
-        Err(refusal @ Refusal::TooLarge(_)) => tracing::error!(
-            %refusal,
-            "a frame of a peer is dropped: make ipc.peer_ring_bytes here as large as on the other nodes"
-        ),
-        Err(refusal @ Refusal::Full) => {
-            tracing::debug!(%refusal, "a frame of a peer is dropped");
-        }
     }
 }
 

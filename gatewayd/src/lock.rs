@@ -200,6 +200,10 @@ impl Core {
                     .with_remedy("Ask for the lock again, with a new lease if that has ended."));
             };
             if place == 0 {
+                if !self.part_of(&key).is_first() {
+                    // LEASE-6: there the key outlives its lease for a moment.
+                    self.living_lease(lease, deadline).await?;
+                }
                 return Ok(v1::LockResponse { key, lease, token: queue.items[0].create_revision });
             }
             if Instant::now() >= until {

@@ -1,6 +1,7 @@
 //! Counters and histograms of what this gateway serves.
 
 use crate::slow::SlowLog;
+use crate::vitals::PartitionWrites;
 use futures::FutureExt;
 use mareedb_ipc::wire::gateway::WriteSteps;
 use mareedb_ipc::{Counted, Histogram};
@@ -74,6 +75,8 @@ pub struct Metrics {
     forwarded_writes: Histogram,
     /// The slowest requests.
     pub slow: SlowLog,
+    /// Clients' writes, once the keys are split.
+    pub partition_writes: PartitionWrites,
 }
 
 impl Metrics {

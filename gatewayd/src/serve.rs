@@ -37,6 +37,10 @@ pub(crate) const KEEP_ALIVE: &str = "timeout=115";
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Requests that one HTTP/2 connection may have open.
 const STREAMS_MAX: u32 = 256;
+/// Streams that a client may cancel before they are looked at. h2's own 20 close the connection of a client whose deadlines pass together.
+const RESETS_AT_ONCE_MAX: usize = 1_000;
+/// Frames for forgotten streams in a connection's life. Each upload that is refused under overload may leave some.
+const LATE_FRAMES_MAX: usize = 1 << 20;
 /// Time between pings over HTTP/2, by which a connection is closed whose client hangs, though its kernel answers.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// TCP keepalive: idle time before the first probe.
@@ -238,7 +242,8 @@ async fn serve_connection(
         let _ = timeout(IDLE_LIMIT, serving.join_next()).await;
         return served;
     }
-    match serving.join_next().await {
+    // The calls that are left have their time. No more begin.
+    match timeout(2 * limit, serving.join_next()).await? {
         Some(served) => Ok(served??),
         None => Ok(()),
     }
@@ -261,7 +266,13 @@ async fn serve_http(
     shutdown.mark_unchanged();
     let mut builder = auto::Builder::new(watchdog.stream_executor());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_LIMIT);
-    builder.http2().timer(TokioTimer::new()).keep_alive_interval(PING_INTERVAL).max_concurrent_streams(STREAMS_MAX);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING_INTERVAL)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(RESETS_AT_ONCE_MAX)
+        .max_local_error_reset_streams(LATE_FRAMES_MAX);
     let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), gate));
     let outdated = async || match certificate {
         Some(_) => context.peers.tls.outdated(renewals, certificate).await,
@@ -375,6 +386,51 @@ mod tests {
         }
         // The node knows no cluster yet.
         assert_eq!(codes[2..], [tonic::Code::Unavailable; 2], "{codes:?}");
+    }
+
+    /// As when a node was busy for longer than the deadlines of a client's calls.
+    #[tokio::test]
+    async fn calls_that_are_cancelled_together_leave_the_connection_open() {
+        let node = NodeInProcess::small("{}");
+        let (addr, _stop, _serving) = serve_port(&node, Router::new()).await;
+        let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
+            let len = u8::try_from(payload.len()).unwrap();
+            [&[0, 0, len, kind, flags, 0, 0, 0, stream], payload].concat()
+        };
+        let mut sent = [&PREFACE[..], &frame(4, 0, 0, &[])].concat();
+        for stream in (1..100).step_by(2) {
+            // POST http /, and CANCEL.
+            sent.extend(frame(1, 4, stream, &[0x83, 0x86, 0x84]));
+            sent.extend(frame(3, 0, stream, &[0, 0, 0, 8]));
+        }
+        sent.extend(frame(6, 0, 0, b"is there"));
+        let mut connection = TcpStream::connect(addr).await.unwrap();
+        connection.write_all(&sent).await.unwrap();
+        loop {
+            let mut head = [0; 9];
+            connection.read_exact(&mut head).await.unwrap();
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
+            connection.read_exact(&mut payload).await.unwrap();
+            assert_ne!(head[3], 7, "GOAWAY: {payload:?}");
+            if payload == b"is there" {
+                break;
+            }
+        }
+    }
+
+    /// A client that sends all before it reads, as Python's does.
+    #[tokio::test]
+    async fn an_upload_that_is_refused_before_its_body_gets_the_answer() {
+        let node = NodeInProcess::small("{}");
+        let (addr, _stop, _serving) = serve_port(&node, Router::new()).await;
+        let mut connection = TcpStream::connect(addr).await.unwrap();
+        let head = b"PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 8000000\r\n\r\n";
+        connection.write_all(head).await.unwrap();
+        connection.readable().await.unwrap();
+        connection.write_all(&vec![0; 8_000_000]).await.unwrap();
+        let mut answer = String::new();
+        connection.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.1 415"), "{answer}");
     }
 
     #[tokio::test]

@@ -21,8 +21,7 @@ pub struct Sessions {
     last_pause: AtomicU64,
     /// In BFT mode this node, whose id they begin with (BFT-10).
     owner: OnceLock<NodeId>,
-    /// Held while a session is opened, for which other requests wait.
-    pub(crate) opening: tokio::sync::Mutex<()>,
+    opening: Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 struct Session {
@@ -51,7 +50,7 @@ impl Sessions {
             groups: Mutex::default(),
             last_pause: AtomicU64::new(0),
             owner: OnceLock::new(),
-            opening: tokio::sync::Mutex::new(()),
+            opening: Mutex::default(),
         })
     }
 
@@ -66,6 +65,11 @@ impl Sessions {
         if self.last_pause.swap(last_pause, Ordering::Relaxed) != last_pause {
             self.groups.lock().clear();
         }
+    }
+
+    /// To be held while a group's session is opened, for which its other requests wait.
+    pub(crate) fn opening(&self, group: GroupId) -> Arc<tokio::sync::Mutex<()>> {
+        self.opening.lock().entry(group).or_default().clone()
     }
 
     /// The id of a group's session if it has to be opened first.

@@ -1,10 +1,10 @@
-//! A client's socket: limits the time for headers over HTTP/1, and corrects `:authority` over HTTP/2.
+//! A client's socket: limits the time for headers and closes gently over HTTP/1, and corrects `:authority` over HTTP/2.
 
 use crate::authority::Authority;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -13,11 +13,16 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// Time limit for the headers of a request over HTTP/1, from their first byte.
 const HEADERS_LIMIT: Duration = Duration::from_secs(10);
 
+/// After its last answer a connection of HTTP/1 discards what the client still sends, for so long at most.
+const LINGER_LIMIT: Duration = Duration::from_secs(2);
+
 /// Counts requests with complete headers.
 #[derive(Debug, Default)]
 pub struct Requests {
     begun: AtomicU64,
     ended: AtomicU64,
+    /// Whether the last answer is an error, which may have come before the body.
+    has_failed: AtomicBool,
 }
 
 /// Counts a request as open until this is dropped.
@@ -29,6 +34,15 @@ impl Requests {
     pub fn open(self: &Arc<Self>) -> RequestGuard {
         self.begun.fetch_add(1, Ordering::Relaxed);
         RequestGuard(self.clone())
+    }
+
+    /// Notes the status of an answer.
+    pub fn answered(&self, status: http::StatusCode) {
+        self.has_failed.store(!status.is_success(), Ordering::Relaxed);
+    }
+
+    fn may_have_unread_body(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
     }
 
     fn begun(&self) -> u64 {
@@ -51,6 +65,8 @@ pub struct ClientStream<S> {
     first_bytes: Vec<u8>,
     stream: S,
     protocol: Protocol,
+    /// Set once it is closed for writing.
+    lingering: Option<Pin<Box<Sleep>>>,
 }
 
 enum Protocol {
@@ -71,13 +87,13 @@ impl<S> ClientStream<S> {
     pub fn http1(first_bytes: Vec<u8>, stream: S, requests: Arc<Requests>) -> ClientStream<S> {
         let began = Some((Instant::now(), requests.begun()));
         let protocol = Protocol::Http1(HeaderTimer { requests, began, timer: None });
-        ClientStream { first_bytes, stream, protocol }
+        ClientStream { first_bytes, stream, protocol, lingering: None }
     }
 
     /// Over HTTP/2; `grpc`: with a corrected `:authority`.
     pub fn http2(first_bytes: Vec<u8>, stream: S, grpc: bool) -> ClientStream<S> {
         let protocol = Protocol::Http2(grpc.then(Authority::default));
-        ClientStream { first_bytes, stream, protocol }
+        ClientStream { first_bytes, stream, protocol, lingering: None }
     }
 }
 
@@ -132,7 +148,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
@@ -140,7 +156,25 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         Pin::new(&mut self.stream).poll_flush(context)
     }
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        let this = &mut *self;
+        let Some(limit) = &mut this.lingering else {
+            ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
+            // RFC 9112, 9.6: bytes that come after the close would reset the connection, and the client would lose the answer.
+            if matches!(&this.protocol, Protocol::Http1(headers) if headers.requests.may_have_unread_body()) {
+                this.lingering = Some(Box::pin(sleep_until(Instant::now() + LINGER_LIMIT)));
+                return self.poll_shutdown(context);
+            }
+            return Poll::Ready(Ok(()));
+        };
+        let mut discarded = [0; 16 << 10];
+        while limit.as_mut().poll(context).is_pending() {
+            let mut buffer = ReadBuf::new(&mut discarded);
+            let read = ready!(Pin::new(&mut this.stream).poll_read(context, &mut buffer));
+            if read.is_err() || buffer.filled().is_empty() {
+                break;
+            }
+        }
+        Poll::Ready(Ok(()))
     }
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,

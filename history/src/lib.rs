@@ -23,10 +23,12 @@ pub mod pieces;
 
 mod history;
 mod operation;
+mod random;
 mod recorder;
 mod report;
 
 pub use history::{History, HistoryError};
 pub use operation::{Answer, Call, Consistency, Micro, Object, Operation, Outcome};
+pub use random::Random;
 pub use recorder::{Pending, Recorder};
 pub use report::{KEPT_MAX, Report, SHOWN_MAX, Undecided, Verdict, Violation};

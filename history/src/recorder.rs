@@ -18,7 +18,7 @@ pub struct Recorder {
 }
 
 struct Shared {
-    clock: Box<dyn Fn() -> u64 + Send + Sync>,
+    began: Instant,
     sink: Mutex<Sink>,
 }
 
@@ -34,7 +34,7 @@ struct Sink {
 impl Recorder {
     /// A recorder that keeps the history in memory. Its clock starts now.
     pub fn in_memory() -> Recorder {
-        Recorder::with_clock(real_clock(), Some(Vec::new()), None)
+        Recorder::new(Some(Vec::new()), None)
     }
 
     /// A recorder that writes each operation to a new file of JSON lines and keeps none in memory. Its clock starts now.
@@ -43,26 +43,21 @@ impl Recorder {
     /// The file cannot be made.
     pub fn to_file(path: &Path) -> io::Result<Recorder> {
         let file = BufWriter::new(File::create(path)?);
-        Ok(Recorder::with_clock(real_clock(), None, Some(file)))
+        Ok(Recorder::new(None, Some(file)))
     }
 
-    /// A recorder in memory whose clock is `now`, in ns: for a simulation with a time of its own. The clock must never go
-    /// backwards.
-    pub fn with_time(now: impl Fn() -> u64 + Send + Sync + 'static) -> Recorder {
-        Recorder::with_clock(Box::new(now), Some(Vec::new()), None)
-    }
-
-    fn with_clock(
-        clock: Box<dyn Fn() -> u64 + Send + Sync>,
-        kept: Option<Vec<Operation>>,
-        file: Option<BufWriter<File>>,
-    ) -> Recorder {
-        Recorder { shared: Arc::new(Shared { clock, sink: Mutex::new(Sink { kept, file, error: None, written: 0 }) }) }
+    fn new(kept: Option<Vec<Operation>>, file: Option<BufWriter<File>>) -> Recorder {
+        Recorder {
+            shared: Arc::new(Shared {
+                began: Instant::now(),
+                sink: Mutex::new(Sink { kept, file, error: None, written: 0 }),
+            }),
+        }
     }
 
     /// Now, in ns on the history's clock.
     pub fn now_ns(&self) -> u64 {
-        (self.shared.clock)()
+        u64::try_from(self.shared.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// An operation begins. Call this before the request leaves, with one operation at a time for each process.
@@ -129,11 +124,6 @@ impl Recorder {
     fn sink(&self) -> MutexGuard<'_, Sink> {
         self.shared.sink.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn real_clock() -> Box<dyn Fn() -> u64 + Send + Sync> {
-    let origin = Instant::now();
-    Box::new(move || u64::try_from(origin.elapsed().as_nanos()).unwrap_or(u64::MAX))
 }
 
 /// An operation whose outcome is not known yet.

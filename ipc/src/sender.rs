@@ -149,12 +149,14 @@ impl Sender {
         }
         if self.written >= self.give_back_at {
             let now = now();
-            self.keeps = self.may_keep && now.saturating_duration_since(self.reached) < FAST;
+            let is_fast = self.may_keep && now.saturating_duration_since(self.reached) < FAST;
             self.reached = now;
             self.give_back_at = self.written.saturating_add(GIVE_BACK_BYTES.min(self.ring.capacity / 4));
-            if !self.keeps {
+            if !is_fast {
                 self.give_back()?;
             }
+            // Also a backlog, which is given back when its consumer has handled it.
+            self.keeps = is_fast || self.written - self.head > GIVE_BACK_BYTES;
         }
         let mut header = [0; RECORD_HEADER_BYTES];
         let len = u32::try_from(bytes).expect("bounded by max_message");
@@ -371,24 +373,26 @@ mod tests {
     /// RING-10: what its consumer handles only after the ring has come to rest is given back, too.
     #[test]
     fn a_ring_gives_memory_back_that_is_released_after_it_came_to_rest() {
-        let memory = Memory::new();
-        let mut sender = Sender::attach(memory.ring(), bell(), true).unwrap();
-        let mut receiver = Receiver::attach(memory.ring(), bell()).unwrap();
-        // A burst that the consumer, whose disk stalls, does not handle.
-        while sender.try_send_encoded(&message(9)).unwrap().is_some() {
-            sender.reached = now();
-        }
-        sender.publish();
-        pass(&mut sender, KEEP);
-        sender.rest().unwrap();
-        while let Some((_, end)) = receiver.try_recv_encoded().unwrap() {
-            receiver.release(end);
-        }
-        for _ in 0..3 {
+        for may_keep in [true, false] {
+            let memory = Memory::new();
+            let mut sender = Sender::attach(memory.ring(), bell(), may_keep).unwrap();
+            let mut receiver = Receiver::attach(memory.ring(), bell()).unwrap();
+            // A burst that the consumer, whose disk stalls, does not handle.
+            while sender.try_send_encoded(&message(9)).unwrap().is_some() {
+                sender.reached = now();
+            }
+            sender.publish();
             pass(&mut sender, KEEP);
             sender.rest().unwrap();
+            while let Some((_, end)) = receiver.try_recv_encoded().unwrap() {
+                receiver.release(end);
+            }
+            for _ in 0..3 {
+                pass(&mut sender, KEEP);
+                sender.rest().unwrap();
+            }
+            let most = 3 * GIVE_BACK_BYTES;
+            assert!(memory.bytes() <= most, "{} bytes", memory.bytes());
         }
-        let most = 3 * GIVE_BACK_BYTES;
-        assert!(memory.bytes() <= most, "{} bytes", memory.bytes());
     }
 }

@@ -99,6 +99,9 @@ impl SandboxStatus {
             SandboxStatus { landlock: 0, .. } => {
                 "each daemon can open all files of the node's user: there is no Landlock here"
             }
+            SandboxStatus { landlock: 1, .. } => {
+                "storaged can open all files of the node's user: Landlock suits it from Linux 5.19 on"
+            }
             SandboxStatus { landlock: ..4, .. } => {
                 "storaged can reach the network through io_uring: Landlock closes TCP from Linux 6.7 on"
             }

@@ -112,6 +112,20 @@ pub enum Failpoint {
     FloodKept,
     /// A read waits for no quorum of answers (BFT-15).
     ReadsAskFew,
+    /// A partition reads keys that a split has given to another one (PART-1).
+    ForeignKeysRead,
+    /// A partition writes keys that a split has given to another one (PART-1).
+    ForeignKeysWritten,
+    /// A partition takes writes while it is being split (PART-2).
+    SplitUnfrozen,
+    /// A split ends before a majority holds the child (PART-3).
+    SplitEndsEarly,
+    /// The child of a split does not get the idempotency keys (ONCE-1).
+    KeysNotInherited,
+    /// A node drops its replica as soon as the row says that it is to leave (PART-5).
+    DropsUnconfirmed,
+    /// A sleeping follower does not wake when its leader's reports end (LIVE-8).
+    SleepsUnheard,
     /// Rows are written whatever they have become meanwhile (MEM-3).
     RowsUncompared,
     /// Voters change although no majority of them could commit a write (MEM-5).
@@ -138,7 +152,7 @@ pub enum Failpoint {
 
 impl Failpoint {
     /// The failpoints that the simulation finds. The others need a planned order of events, and show in tests of consensusd and of storaged.
-    pub const ALL: [Failpoint; 46] = [
+    pub const ALL: [Failpoint; 53] = [
         Failpoint::RestoreAlways,
         Failpoint::LeaseReads,
         Failpoint::RestoredReads,
@@ -185,6 +199,13 @@ impl Failpoint {
         Failpoint::BundlesUnsigned,
         Failpoint::FloodKept,
         Failpoint::ReadsAskFew,
+        Failpoint::ForeignKeysRead,
+        Failpoint::ForeignKeysWritten,
+        Failpoint::SplitUnfrozen,
+        Failpoint::SplitEndsEarly,
+        Failpoint::KeysNotInherited,
+        Failpoint::DropsUnconfirmed,
+        Failpoint::SleepsUnheard,
     ];
 }
 

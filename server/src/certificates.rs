@@ -7,7 +7,7 @@ use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::posted::{Certificates, Posted};
 use mareedb_ipc::world::wall_ms;
-use mareedb_tls::{Bundle, FILE_BYTES_MAX, NodeTls, Unfit};
+use mareedb_tls::{FILE_BYTES_MAX, NodeTls, PemFile, Unfit};
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -53,11 +53,11 @@ fn read(config: &Config, node: String) -> Result<Certificates, Problem> {
 /// Returns when they expire.
 fn check(config: &Config, files: &Certificates) -> Result<u64, Problem> {
     let public = files.public.as_ref().zip(config.tls.public_file.as_ref()).map(|(bytes, path)| {
-        let public = Bundle::parse(bytes).and_then(|public| public.certificate().map(drop).map(|()| public));
+        let public = PemFile::parse(bytes).and_then(|public| public.certificate().map(drop).map(|()| public));
         public.map_err(|why| problem("tls.public_file", path, &why))
     });
     let public = public.transpose()?;
-    Bundle::parse(&files.own)
+    PemFile::parse(&files.own)
         .and_then(|own| NodeTls::new(&own, public.as_ref(), &config.cluster.name, &files.node, files.checked_unix_s))
         .map(|tls| tls.expires_unix_s)
         .map_err(|why| problem("tls.file", &config.tls.file, &why))
@@ -68,8 +68,8 @@ pub fn load(config: &Config) -> Result<Option<(Certificates, u64)>, Problem> {
     if config.tls.mode == TlsMode::Off {
         return Ok(None);
     }
-    let host = || nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
-    let files = read(config, config.cluster.node_id.clone().unwrap_or_else(host))?;
+
+    let files = read(config, config.node_name())?;
     let expires = check(config, &files)?;
     Ok(Some((files, expires)))
 }

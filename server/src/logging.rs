@@ -56,7 +56,13 @@ pub fn filter(text: &str) -> Result<EnvFilter, String> {
         if PROCESSES.contains(&&part[..end]) { format!("mareedb_{part}") } else { part }
     });
     full.push_str(&parts.collect::<Vec<_>>().join(","));
-    for (target, level) in [(QUIET_TARGET, "error"), (VOTES_TARGET, "off"), (SILENT_TARGET, "off")] {
+    for (target, level) in [
+        (QUIET_TARGET, "error"),
+        (VOTES_TARGET, "off"),
+        (SILENT_TARGET, "off"),
+        // The audit log, where it has no file.
+        ("audit", "info"),
+    ] {
         if !text.contains(target) {
             full = format!("{full},{target}={level}");
         }
@@ -165,7 +171,8 @@ mod tests {
             assert!(parts.iter().all(|part| shown.contains(part)), "{text}: {shown:?}");
         }
         let off = filter("off").unwrap().to_string();
-        assert!(!off.contains("info"), "{off}");
+        let at_info: Vec<&str> = off.split(',').filter(|it| it.contains("info")).collect();
+        assert_eq!(at_info, ["audit=info"]);
     }
 
     #[test]

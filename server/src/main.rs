@@ -38,8 +38,8 @@ const _: () = assert!(
 
 /// Runs the supervisor or a daemon.
 pub fn main() -> std::process::ExitCode {
-    // The feature applies to every executable of the package, also to this one.
-    if cfg!(feature = "faults") && !env!("CARGO_BIN_NAME").ends_with("-faults") {
+    // The feature applies to every executable of the package, also to this one. ./test builds it so, to build the daemons only once.
+    if cfg!(all(feature = "faults", not(debug_assertions))) && !env!("CARGO_BIN_NAME").ends_with("-faults") {
         eprintln!("error: this executable was built with faults for tests; build it without --features faults");
         return mareedb_ipc::ExitCode::Usage.into();
     }

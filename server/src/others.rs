@@ -14,30 +14,35 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Bytes of an answer that are read.
 const ANSWER_MAX: u64 = 1 << 20;
 
-/// The status of the cluster by the node at a REST address; `None`: none answers there.
-fn status(addr: &str) -> Option<Value> {
+/// The body of the answer of the node at a REST address; `None`: none answers there.
+fn get(addr: &str, path: &str) -> Option<Vec<u8>> {
     let addr = addr.to_socket_addrs().ok()?.next()?;
     let mut stream = TcpStream::connect_timeout(&addr, LIMIT).ok()?;
     stream.set_read_timeout(Some(LIMIT)).ok()?;
     // Of HTTP/1.0, so that the answer ends with the connection.
-    let request = format!("GET /v1/cluster HTTP/1.0\r\nHost: {addr}\r\n\r\n");
+    let request = format!("GET {path} HTTP/1.0\r\nHost: {addr}\r\n\r\n");
     stream.write_all(request.as_bytes()).ok()?;
     let mut answer = Vec::new();
     stream.take(ANSWER_MAX).read_to_end(&mut answer).ok()?;
     let end = answer.windows(4).position(|bytes| bytes == b"\r\n\r\n")?;
-    serde_json::from_slice(&answer[end + 4..]).ok()
+    Some(answer.split_off(end + 4))
 }
 
 /// What a node of the cluster says.
 enum Quorum {
     /// The node of this name has one.
     Serves(String),
-    /// Enough are there, without a leader: they elect one, or their disks fail.
+    /// Enough may be there, without a leader: they elect one, or their disks fail.
     Elects,
 }
 
 fn quorum(addr: &str, cluster: &str) -> Option<Quorum> {
-    let status = status(addr)?;
+    let status: Value = serde_json::from_slice(&get(addr, "/v1/cluster")?).unwrap_or_default();
+    if status["verdict"].is_null() {
+        // It wants TLS or credentials. Whether it serves it tells anybody, though not which cluster.
+        let is_ready = get(addr, "/readyz")? == b"ready\n";
+        return Some(if is_ready { Quorum::Serves(addr.to_owned()) } else { Quorum::Elects });
+    }
     if status["cluster_id"] != cluster {
         return None;
     }
@@ -106,6 +111,13 @@ mod tests {
         let [first, rest @ ..] = found;
         assert_eq!(first.as_deref(), Some("node2"));
         assert_eq!(rest, [const { None }; 4]);
+    }
+
+    #[test]
+    fn a_node_that_keeps_its_status_to_itself_is_asked_whether_it_is_ready() {
+        const REFUSED: &str = r#"{"error": {"code": "UNAUTHENTICATED"}}"#;
+        let addrs = node(&[REFUSED, "no leader", REFUSED, "ready\n"]);
+        assert_eq!(who_serves(&addrs, "a").as_ref(), addrs.first());
     }
 
     #[test]

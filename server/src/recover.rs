@@ -5,7 +5,7 @@ use super::others::who_serves;
 use clap::{Args, Subcommand, ValueEnum};
 use mareedb_config::Config;
 use mareedb_consensusd::bootstrap::recovery::Request;
-use mareedb_consensusd::bootstrap::{IDENTITY, MEMBERS, decode_identity};
+use mareedb_consensusd::bootstrap::{IDENTITY, MEMBERS, PARTITIONS, decode_identity};
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, RandomId, decode, encode};
 use mareedb_storaged::survey;
@@ -66,7 +66,12 @@ struct Survivor {
 impl Survivor {
     /// The end of the keys' log, by which nodes are compared: as in an election, the later term wins, then the longer log.
     fn end(&self) -> (u64, u64) {
-        let data = self.groups.iter().find(|group| group.group == FIRST_DATA_GROUP.0);
+        self.end_of(FIRST_DATA_GROUP.0)
+    }
+
+    /// The same for any partition.
+    fn end_of(&self, partition: u32) -> (u64, u64) {
+        let data = self.groups.iter().find(|group| group.group == partition);
         data.map_or((0, 0), |group| (group.last_term, group.last_index))
     }
 }
@@ -81,6 +86,17 @@ fn survivor(config: &Config) -> Result<(Survivor, BTreeSet<String>), String> {
     let identity = identity.ok_or("the data directory has no identity")?;
     let (identity, _) = decode_identity(&identity.value).map_err(|error| error.to_string())?;
     let formed = identity.formed.ok_or("the node belongs to no cluster: there is nothing to recover")?;
+    // REC-3
+    let all = survey.records.iter().find(|record| record.name == PARTITIONS);
+    let all: Vec<mareedb_ipc::wire::GroupId> = all.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
+    if let Some(group) =
+        all.iter().find(|group| !survey.groups.iter().any(|end| end.group == **group && end.last.is_some()))
+    {
+        return Err(format!(
+            "the node has no replica of partition {}, and one that goes on alone needs all. Take a node that has all, or restore a backup into a new cluster: docs/partitions.md",
+            group.0
+        ));
+    }
     let index = |at: Option<LogPosition>| at.map_or(0, |at| at.index);
     let groups = survey.groups.iter().map(|end| GroupEnd {
         group: end.group.0,
@@ -124,12 +140,24 @@ fn table(survivor: &Survivor) -> String {
 
 /// Which node to go on with, and what may be lost.
 fn advice(all: &[Survivor], program: &str) -> Result<String, String> {
-    let best = all.iter().max_by_key(|one| (one.end(), std::cmp::Reverse(&one.node))).ok_or("no node")?;
+    let groups = all.iter().flat_map(|one| &one.groups).map(|end| end.group);
+    let partitions: BTreeSet<u32> = groups.filter(|group| *group >= FIRST_DATA_GROUP.0).collect();
+    let ends = |one: &Survivor| -> Vec<_> { partitions.iter().map(|it| one.end_of(*it)).collect() };
+    let best = all.iter().max_by_key(|one| (ends(one), std::cmp::Reverse(&one.node))).ok_or("no node")?;
     if let Some(other) = all.iter().find(|one| one.cluster != best.cluster) {
         return Err(format!(
             "{} belongs to cluster {}, and {} to {}",
             other.node, other.cluster, best.node, best.cluster
         ));
+    }
+    for other in all {
+        if let Some(partition) = partitions.iter().find(|it| other.end_of(**it) > best.end_of(**it)) {
+            return Ok(format!(
+                "No node has most: {} is ahead of {} in partition {partition}, and behind it in another. Whichever you go on with, the other's last writes are lost.\n\
+                 Choose by the tables, and run there alone: {program} recover apply --cluster {}\n",
+                other.node, best.node, best.cluster
+            ));
+        }
     }
     let (term, index) = best.end();
     if (term, index) == (0, 0) {
@@ -214,12 +242,6 @@ pub fn withdraw_needless(config: &Config) {
     }
 }
 
-/// Whether a node runs on this data directory.
-fn is_running(config: &Config) -> bool {
-    let lock = Path::new(&config.server.data_dir).join("LOCK");
-    File::open(lock).is_ok_and(|file| file.try_lock().is_err())
-}
-
 /// Runs a step. `file`: the configuration file, which the commands that are advised name, too.
 pub fn run(step: &Recover, config: &Config, file: &Path) -> ExitCode {
     let program = if file == Path::new(DEFAULT_FILE) {
@@ -227,7 +249,9 @@ pub fn run(step: &Recover, config: &Config, file: &Path) -> ExitCode {
     } else {
         format!("maree-db-server --config {}", file.display())
     };
-    let done = if is_running(config) {
+    // Held to the end, so that no node starts meanwhile.
+    let lock = File::open(Path::new(&config.server.data_dir).join("LOCK"));
+    let done = if lock.as_ref().is_ok_and(|file| file.try_lock().is_err()) {
         Err("the node runs: stop it first (systemctl stop mareedb)".to_owned())
     } else {
         match step {
@@ -280,6 +304,18 @@ mod tests {
         assert_eq!(one, advice(&[b, a], "").unwrap());
         let empty = advice(&[survivor("node1", "a", 0, 0)], "").unwrap();
         assert!(empty.contains("no keys") && !empty.contains("apply"), "{empty}");
+    }
+
+    #[test]
+    fn all_partitions_are_compared() {
+        let with_two = |node, first, second| {
+            let mut one = survivor(node, "a", 4, first);
+            one.groups.push(GroupEnd { group: 2, last_index: second, ..one.groups[0] });
+            one
+        };
+        let said = |first| advice(&[with_two("node1", first, 5), with_two("node2", 20, 9)], "").unwrap();
+        assert!(said(20).starts_with("node2 has most"));
+        assert!(said(21).starts_with("No node has most: node2 is ahead of node1 in partition 2"));
     }
 
     #[test]

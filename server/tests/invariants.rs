@@ -173,3 +173,17 @@ fn each_test_of_the_threat_model_exists() {
         assert!(files.iter().any(|file| file.text.contains(&format!("fn {name}("))), "{name}");
     }
 }
+
+#[test]
+fn each_promise_names_tests_that_are_there() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let page = std::fs::read_to_string(root.join("docs/promises.md")).unwrap();
+    for row in page.lines().filter(|line| line.starts_with("| **")) {
+        let quoted: Vec<&str> = row.split(" | ").nth(2).unwrap().split('`').skip(1).step_by(2).collect();
+        assert!(!quoted.is_empty(), "{row}");
+        for pair in quoted.chunks(2) {
+            let code = std::fs::read_to_string(root.join(pair[0])).unwrap_or_default();
+            assert!(code.contains(&format!("fn {}(", pair[1])), "{pair:?}");
+        }
+    }
+}

@@ -72,7 +72,7 @@ fn the_licence_is_only_shown() {
         "consensusd/src/view.rs",
         "gatewayd/src/access/routes.rs",
         "gatewayd/src/console/overview.rs",
-        "gatewayd/src/grpc.rs",
+        "gatewayd/src/grpc/cluster.rs",
         "gatewayd/src/lib.rs",
         "gatewayd/src/licence.rs",
         "gatewayd/src/rest/members.rs",

@@ -36,6 +36,8 @@ struct Group {
     committed: BTreeMap<u64, u64>,
     /// The digest of the state after each index. Never iterated.
     digests: HashMap<u64, String>,
+    /// The bytes of its parent during the split that has made it.
+    parent_bytes: Option<u64>,
 }
 
 /// The state of a replica at the last check.
@@ -190,6 +192,25 @@ impl Checks {
                     }
                 }
             }
+        }
+    }
+
+    /// Checks the splits that a node has begun or ended.
+    pub fn check_splits(&mut self, node: usize, store: &Store) {
+        for parent in store.partitions() {
+            let Some((id, None)) = parent.last_split else {
+                continue;
+            };
+            let child = self.groups.entry(id).or_default();
+            let (rule, what) = match parent.is_splitting {
+                true if *child.parent_bytes.get_or_insert(parent.bytes) != parent.bytes => {
+                    ("PART-2", "has changed it during")
+                }
+                // A majority that has elected one holds it.
+                false if child.leaders.is_empty() => ("PART-3", "has no leader at the end of"),
+                _ => continue,
+            };
+            self.violated(rule, format!("{}: node{} {what} the split into {id}", parent.group, node + 1));
         }
     }
 

@@ -8,11 +8,11 @@ use crate::gateway::{connection_broke, send_frame};
 use crate::network::{ConnectionKey, Network};
 use crate::node::Node;
 use crate::plan::{Plan, addr};
-use crate::rng::Rng;
 use crate::{consensus, gateway, nemesis, storage};
 use bytes::Bytes;
 use mareedb_consensusd::host::Host;
 use mareedb_history::Operation;
+use mareedb_history::Random;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::view::MemberView;
 use mareedb_ipc::wire::{GroupId, NodeId};
@@ -54,7 +54,7 @@ pub struct Cluster {
     pub kill_storage_at_start: Cell<Option<usize>>,
     /// Whether the last odd outcome is one that only a seal finds.
     pub needs_seal: Cell<bool>,
-    rng: RefCell<Rng>,
+    rng: RefCell<Random>,
 }
 
 /// Copies a directory with all that is in it.
@@ -93,7 +93,7 @@ impl Cluster {
             kill_storage_at_start: Cell::new(None),
             wiped: Cell::new(None),
             needs_seal: Cell::new(false),
-            rng: RefCell::new(Rng::new(seed, 4)),
+            rng: RefCell::new(Random::of(seed, 4)),
             plan,
         })
     }
@@ -528,6 +528,9 @@ impl Cluster {
         let mut checks = self.checks.borrow_mut();
         checks.check_log(number, &log, &self.nodes[number].disk);
         checks.check_applied(number, &log, store);
+        if self.plan.partitions.is_some() {
+            checks.check_splits(number, store);
+        }
         drop(checks);
         for (group, ..) in store.replicas() {
             if self.chains.borrow().has_changed(number, store, group) {

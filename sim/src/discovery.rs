@@ -1,7 +1,7 @@
 //! Nodes that have nobody in their files and discover each other: when each is started, and whom a gatewayd finds.
 
 use crate::cluster::Cluster;
-use crate::rng::Rng;
+use mareedb_history::Random;
 use std::collections::BTreeMap;
 
 const MS: u64 = 1_000_000;
@@ -13,7 +13,7 @@ const FIRST_NS: u64 = 2_000 * MS;
 /// Draws when the nodes are started, in nanoseconds; `None`: they have each other in their files.
 pub fn joining(seed: u64, nodes: usize) -> Option<Vec<u64>> {
     // Of all numbers one that leaves the seeds as they were that find planted faults.
-    let mut rng = Rng::new(seed, 196);
+    let mut rng = Random::of(seed, 196);
     let discovers = rng.chance(150);
     discovers.then(|| (0..nodes).map(|_| rng.below(7_000 * MS)).collect())
 }

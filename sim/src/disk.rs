@@ -1,6 +1,6 @@
 //! A node's simulated disk for the log, which outlives each run of storaged. The trees of the state machines are in a real directory (ADR 18).
 
-use crate::rng::Rng;
+use mareedb_history::Random;
 use mareedb_storaged::io::{Disk, SimDisk};
 use parking_lot::Mutex;
 use std::io;
@@ -34,7 +34,7 @@ impl LogDisk {
     }
 
     /// Flips a bit of a segment. `false`: there is no segment.
-    pub fn rot(&self, rng: &mut Rng) -> bool {
+    pub fn rot(&self, rng: &mut Random) -> bool {
         self.with(|disk| {
             let Ok(segments) = disk.segments() else {
                 return false;

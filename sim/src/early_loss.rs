@@ -1,7 +1,7 @@
 //! Nodes that are lost while the cluster forms. The others have to serve without them (FORM-3).
 
 use crate::cluster::Cluster;
-use crate::rng::Rng;
+use mareedb_history::Random;
 use std::rc::Rc;
 
 const MS: u64 = 1_000_000;
@@ -20,7 +20,7 @@ pub struct EarlyLoss {
 impl EarlyLoss {
     /// Draws the loss of a seed; `None`: no node is lost.
     pub fn of(seed: u64, nodes: usize) -> Option<EarlyLoss> {
-        let mut rng = Rng::new(seed, 11);
+        let mut rng = Random::of(seed, 11);
         if rng.chance(600) {
             return None;
         }

@@ -3,8 +3,8 @@
 //! The next task is drawn from the ready ones, sorted by number, so that the order in which they were woken, which libraries may leave to chance, changes
 //! nothing (ADR 18). Each step takes a little time, and when no task is ready, time jumps to the next timer.
 
-use crate::rng::Rng;
 use crate::trace::Trace;
+use mareedb_history::Random;
 use mareedb_ipc::world::{Failpoint, World};
 use mareedb_ipc::{Role, Waiter};
 use parking_lot::Mutex;
@@ -125,8 +125,8 @@ struct Bell {
 pub struct Executor {
     base: Instant,
     now: Cell<u64>,
-    order: RefCell<Rng>,
-    entropy: RefCell<Rng>,
+    order: RefCell<Random>,
+    entropy: RefCell<Random>,
     tasks: RefCell<BTreeMap<u64, Task>>,
     next_task: Cell<u64>,
     /// Ascending.
@@ -154,8 +154,8 @@ impl Executor {
         Rc::new(Executor {
             base: Instant::now(),
             now: Cell::new(BEGIN_NS),
-            order: RefCell::new(Rng::new(seed, 1)),
-            entropy: RefCell::new(Rng::new(seed, 2)),
+            order: RefCell::new(Random::of(seed, 1)),
+            entropy: RefCell::new(Random::of(seed, 2)),
             tasks: RefCell::default(),
             next_task: Cell::new(0),
             ready: RefCell::default(),

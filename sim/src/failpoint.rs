@@ -59,6 +59,14 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
         Failpoint::BundlesRepeated => &["BFT-12"],
         Failpoint::FloodKept => &["BFT-14"],
         Failpoint::ReadsAskFew => &["LIN-1", "LIN-3"],
+        // The old half has the keys as they were, or has swept them out.
+        Failpoint::ForeignKeysRead | Failpoint::ForeignKeysWritten => &["LIN-1", "LIN-3", "ONCE-1", "TXN-1"],
+        Failpoint::SplitUnfrozen => &["PART-2"],
+        Failpoint::SplitEndsEarly => &["PART-3"],
+        Failpoint::SleepsUnheard => &["LIVE-8"],
+        Failpoint::KeysNotInherited => &["ONCE-1"],
+        // The partition has no leader for good.
+        Failpoint::DropsUnconfirmed => &["LIVE"],
         // Tests of consensusd show these.
         Failpoint::RowsUncompared | Failpoint::VotersUnready | Failpoint::RowsOutdated => &[],
         // Tests of storaged show these.
@@ -94,6 +102,20 @@ pub fn is_of_bft(fault: Failpoint) -> bool {
     of_disks.contains(&fault) || exploited_by(fault).is_some()
 }
 
+/// Whether a failpoint is in the code of partitions.
+pub fn is_of_partitions(fault: Failpoint) -> bool {
+    matches!(
+        fault,
+        Failpoint::ForeignKeysRead
+            | Failpoint::ForeignKeysWritten
+            | Failpoint::SplitUnfrozen
+            | Failpoint::SplitEndsEarly
+            | Failpoint::KeysNotInherited
+            | Failpoint::DropsUnconfirmed
+            | Failpoint::SleepsUnheard
+    )
+}
+
 /// Whether a run can show a failpoint: some need members that change, or replicas that are tampered with.
 pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
     match fault {
@@ -103,6 +125,8 @@ pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
         | Failpoint::JoinerBegins
         | Failpoint::LevelAssumed => plan.spares > 0,
         Failpoint::QuarantineServes | Failpoint::CopiesOutvote => plan.honest.is_some(),
+        Failpoint::DropsUnconfirmed => plan.partitions.is_some_and(|it| it.spreads) && plan.machines() > 3,
+        Failpoint::SplitUnfrozen => plan.think_ms <= 150 && plan.write_us >= 2_000,
         Failpoint::NotAsked => plan.kinds == [Kind::OldDisk],
         // The height has to be open still when the node is back.
         Failpoint::SentBeforeDurable => plan.kinds.contains(&Kind::Nodes) && plan.write_us > 10_000,
@@ -112,7 +136,8 @@ pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
 }
 
 /// Failpoints that show in one of twenty runs, or more seldom. To look for all the others takes two minutes.
-pub const RARE: [Failpoint; 17] = [
+pub const RARE: [Failpoint; 18] = [
+    Failpoint::DropsUnconfirmed,
     Failpoint::SentBeforeDurable,
     Failpoint::RedeliveryTaken,
     Failpoint::CopyCounts,

@@ -233,8 +233,13 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
             return;
         }
         FromConsensus::Chains(chains) => {
-            gateway.chains.clone_from(chains);
+            gateway.chains.retain(|known| chains.iter().all(|new| new.group != known.group));
+            gateway.chains.extend(chains.iter().cloned());
+            gateway.chains.sort_by_key(|chain| chain.group);
             return;
+        }
+        FromConsensus::ChainsKept(groups) => {
+            return gateway.chains.retain(|chain| groups.contains(&chain.group));
         }
         FromConsensus::Appends(_) => return,
         FromConsensus::Proposed { call, .. }

@@ -1,7 +1,7 @@
 //! Judges the clients' history by the same checkers as the histories of real clusters.
 
 use crate::cluster::Cluster;
-use mareedb_history::check::{Options, all, bank, committed, counter, late, revisions};
+use mareedb_history::check::{Options, Within, all, bank, committed, counter, late, revisions};
 use mareedb_history::{History, Operation};
 
 /// Bound on the search for an order of one key's operations, beyond which the key is undecided. It is seldom reached, since clients write a different value
@@ -20,7 +20,13 @@ pub fn judge(cluster: &Cluster) -> Vec<String> {
             return Vec::new();
         }
     };
-    let options = Options { positions_max: POSITIONS_MAX, ..Options::default() };
+    let options = Options {
+        positions_max: POSITIONS_MAX,
+        revisions_grow: match cluster.plan.partitions {
+            Some(_) => Within::Key,
+            None => Within::Group,
+        },
+    };
     let mut undecided = Vec::new();
     for report in all(&history, &options) {
         for open in &report.undecided {

@@ -23,19 +23,18 @@ mod network;
 mod node;
 mod operator;
 mod panics;
+mod partitions;
 mod plan;
 mod rebuilds;
 #[cfg(test)]
 mod recount;
-mod rng;
 mod run;
 mod storage;
 mod summary;
 mod tamper;
 mod trace;
 
-use crate::failpoint::{RARE, can_show, is_of_bft, shows, signs};
-
+use crate::failpoint::{RARE, can_show, is_of_bft, is_of_partitions, shows, signs};
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
 use clap::Parser;
@@ -58,6 +57,9 @@ struct Arguments {
     /// Runs clusters of seven nodes in BFT mode, with liars. A failpoint of that mode implies it.
     #[arg(long)]
     bft: bool,
+    /// Splits and moves partitions, too. A failpoint of theirs implies it.
+    #[arg(long, conflicts_with = "bft")]
+    partitions: bool,
     /// Seeds at a time, each in a thread of its own.
     #[arg(long, default_value_t = 1)]
     jobs: u32,
@@ -150,6 +152,7 @@ fn run_all(
     let options = Options {
         planted,
         bft: arguments.bft || planted.is_some_and(is_of_bft),
+        partitions: arguments.partitions || planted.is_some_and(is_of_partitions),
         verbose: arguments.verbose,
         dir: arguments.dir.clone(),
         cancelled: Arc::default(),
@@ -192,7 +195,15 @@ fn simulate(arguments: &Arguments) -> ExitCode {
         if arguments.digest {
             println!("seed {}: digest {:016x}", report.seed, report.digest);
         }
-        if let Some(why) = unsuccessful(report, arguments.tail, if arguments.bft { " --bft" } else { "" }) {
+        if let Some(why) = unsuccessful(
+            report,
+            arguments.tail,
+            match (arguments.bft, arguments.partitions) {
+                (true, _) => " --bft",
+                (_, true) => " --partitions",
+                _ => "",
+            },
+        ) {
             failed.store(true, Ordering::Relaxed);
             println!("{why}");
             return arguments.keep_going;

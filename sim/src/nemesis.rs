@@ -5,8 +5,8 @@
 use crate::cluster::Cluster;
 use crate::network::ConnectionKey;
 use crate::plan::Kind;
-use crate::rng::Rng;
 use crate::{bft, client, gateway};
+use mareedb_history::Random;
 use mareedb_ipc::Role;
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus};
@@ -19,7 +19,7 @@ const MS: u64 = 1_000_000;
 
 /// Makes faults for the time that the plan gives.
 pub async fn run(cluster: Rc<Cluster>, clients: Rc<client::Clients>, seed: u64) {
-    let mut nemesis = Nemesis { rng: Rng::new(seed, 5), cluster, clients };
+    let mut nemesis = Nemesis { rng: Random::of(seed, 5), cluster, clients };
     if nemesis.cluster.plan.calm {
         return;
     }
@@ -39,7 +39,7 @@ pub async fn run(cluster: Rc<Cluster>, clients: Rc<client::Clients>, seed: u64) 
 struct Nemesis {
     cluster: Rc<Cluster>,
     clients: Rc<client::Clients>,
-    rng: Rng,
+    rng: Random,
 }
 
 /// Counts a fault once, however many parts of it take place.
@@ -422,9 +422,9 @@ pub fn leader(cluster: &Cluster) -> Option<usize> {
     named.iter().position(|votes| *votes == most)
 }
 
-/// Kills most nodes right after an election, before much of it is durable.
-pub fn kill_most(cluster: &Rc<Cluster>, rng: &mut Rng) {
-    cluster.world.note(|| "most nodes are killed after an election".into());
+/// Kills most nodes at once, before much of an election or a split is durable.
+pub fn kill_most(cluster: &Rc<Cluster>, rng: &mut Random) {
+    cluster.world.note(|| "most nodes are killed".into());
     let count = FaultCount::new(cluster);
     for number in 0..cluster.nodes.len() {
         if rng.chance(800) {
@@ -498,8 +498,11 @@ mod tests {
         let world = Executor::new(1, plan.nodes, None);
         let _entered = world::enter(world.clone());
         let dir = tempfile::tempdir().expect("a directory");
-        let mut nemesis =
-            Nemesis { cluster: Cluster::new(1, plan, world, dir.path()), clients: Rc::default(), rng: Rng::new(1, 5) };
+        let mut nemesis = Nemesis {
+            cluster: Cluster::new(1, plan, world, dir.path()),
+            clients: Rc::default(),
+            rng: Random::of(1, 5),
+        };
         for kind in kinds {
             nemesis.strike(*kind);
         }

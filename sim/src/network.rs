@@ -3,8 +3,8 @@
 //! Like a real connection, one in a cut direction holds back its frames, delivers them when the direction passes again, and loses them when one end
 //! gives the connection up. A closed direction keeps its connections, and gets no new ones.
 
-use crate::rng::Rng;
 use bytes::Bytes;
+use mareedb_history::Random;
 use mareedb_ipc::wire::lasting::hello::PeerHello;
 use mareedb_ipc::wire::peer::DownReason;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +61,7 @@ pub enum Sent {
 
 /// The state of the network. A direction is a pair of nodes, sender and receiver.
 pub struct Network {
-    rng: Rng,
+    rng: Random,
     /// Directions in which nothing passes.
     cut: BTreeSet<(usize, usize)>,
     /// Directions in which no connection can be made.
@@ -80,7 +80,7 @@ impl Network {
     /// A network without faults.
     pub fn new(seed: u64, delay_ns: u64, byte_ns: u64) -> Network {
         Network {
-            rng: Rng::new(seed, 3),
+            rng: Random::of(seed, 3),
             cut: BTreeSet::new(),
             closed: BTreeSet::new(),
             byte_ns,

@@ -7,7 +7,8 @@
 use crate::cluster::Cluster;
 use crate::gateway;
 use crate::node::Node;
-use crate::rng::Rng;
+use crate::partitions;
+use mareedb_history::Random;
 use mareedb_ipc::Role;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::lasting::members::{MembersAction, MembersReply, MembersRequest, RefusalKind};
@@ -33,7 +34,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
         return;
     }
     let end = cluster.world.now_ns() + cluster.plan.faulty_s * 1_000_000_000;
-    let mut operator = Operator { rng: Rng::new(seed, 13), cluster, maybe_added: BTreeSet::new() };
+    let mut operator = Operator::new(cluster, Random::of(seed, 13));
     operator.upgrade().await;
     loop {
         operator.pause(GAP_MS).await;
@@ -44,15 +45,22 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     }
 }
 
-struct Operator {
+/// Somebody who asks the nodes for changes.
+pub struct Operator {
     cluster: Rc<Cluster>,
-    rng: Rng,
+    rng: Random,
     /// Nodes that may still become members, since nobody has said whether they are added. One whose disk was emptied meanwhile would join for ever.
     maybe_added: BTreeSet<usize>,
 }
 
 impl Operator {
-    async fn pause(&mut self, mean_ms: u64) {
+    /// One who has asked for nothing yet.
+    pub fn new(cluster: Rc<Cluster>, rng: Random) -> Operator {
+        Operator { cluster, rng, maybe_added: BTreeSet::new() }
+    }
+
+    /// Waits for so long, on average.
+    pub async fn pause(&mut self, mean_ms: u64) {
         let ms = self.rng.around(mean_ms) + 1;
         Timer::after(Duration::from_millis(ms)).await;
     }
@@ -114,7 +122,11 @@ impl Operator {
                 self.note(format!("{name} is removed"));
                 self.ask(MembersAction::Remove { name, force }).await;
             }
-            7 if may_go && self.cluster.wiped.get().is_none() && self.cluster.voters() >= MEMBERS_MIN => {
+            7 if may_go
+                && self.cluster.wiped.get().is_none()
+                && self.cluster.voters() >= MEMBERS_MIN
+                && partitions::bear_a_loss(&self.cluster) =>
+            {
                 if let Some(id) = self.cluster.member_at(member) {
                     self.note(format!("the disk of {} is lost", name(member)));
                     self.cluster.wiped.set(Some((member, id)));
@@ -180,7 +192,7 @@ impl Operator {
     }
 
     /// Asks the nodes in turn until one has a final answer. `true`: the change has begun.
-    async fn ask(&mut self, action: MembersAction) -> bool {
+    pub async fn ask(&mut self, action: MembersAction) -> bool {
         let world = self.cluster.world.clone();
         let end = world.now_ns() + PATIENCE_MS * 1_000_000;
         while world.now_ns() < end {

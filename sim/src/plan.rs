@@ -3,9 +3,10 @@
 use crate::bft::Faulty;
 use crate::discovery;
 use crate::early_loss::EarlyLoss;
-use crate::rng::Rng;
+use crate::partitions::Partitioned;
 use mareedb_config::Config;
 use mareedb_consensusd::bft::liar::Lie;
+use mareedb_history::Random;
 use mareedb_ipc::{RingSizes, Topology};
 use std::path::Path;
 
@@ -111,7 +112,7 @@ enum Line {
 }
 
 impl Line {
-    fn of(rng: &mut Rng) -> Line {
+    fn of(rng: &mut Random) -> Line {
         match rng.below(100) {
             0..10 => Line::Long,
             10..16 => Line::Narrow,
@@ -188,12 +189,14 @@ pub struct Plan {
     pub seal_interval_ms: u64,
     /// Set in BFT mode, see [`crate::bft`].
     pub bft: Option<Faulty>,
+    /// Set if partitions are split and moved, see [`crate::partitions`].
+    pub partitions: Option<Partitioned>,
 }
 
 impl Plan {
     /// Draws the plan of a seed.
     pub fn of(seed: u64) -> Plan {
-        let mut rng = Rng::new(seed, 10);
+        let mut rng = Random::of(seed, 10);
         let nodes = if rng.chance(750) { 3 } else { 5 };
         // Runs with a few kinds of faults find more than runs with all of them.
         let share = *rng.pick(&[200, 400, 700, 1000]);
@@ -216,13 +219,14 @@ impl Plan {
             kinds = vec![Kind::LateResponses];
         }
         // Drawn by itself, so that the other plans stay as they were.
-        let spares = 2 * usize::from(line == Line::Short && Rng::new(seed, 12).chance(300));
-        let mut chains = Rng::new(seed, 15);
+        let spares = 2 * usize::from(line == Line::Short && Random::of(seed, 12).chance(300));
+        let mut chains = Random::of(seed, 15);
         let wild = rng.chance(300);
         let drift = if wild { 50_000 } else { 200 };
         let mut plan = Plan {
             nodes,
             bft: None,
+            partitions: None,
             spares,
             honest: chains.chance(300).then(|| chains.index(nodes)),
             proofs_bytes: *chains.pick(&[0, 64 << 20]),
@@ -261,7 +265,7 @@ impl Plan {
             segment_bytes: *rng.pick(&[512 << 10, 1 << 20]),
             retain_bytes: *rng.pick(&[RETAIN_BYTES_MIN, 256 << 10, 8 << 20]),
             cache_bytes: *rng.pick(&[2 << 10, 64 << 10, 4 << 20]),
-            collects: Rng::new(seed, 14).chance(500),
+            collects: Random::of(seed, 14).chance(500),
             calm: rng.chance(20),
             loss: EarlyLoss::of(seed, nodes),
             // Over a narrow line a minority may be cut off for so long that the others do without it.
@@ -337,6 +341,9 @@ impl Plan {
         config.storage.seal_interval_ms = self.seal_interval_ms;
         if self.collects {
             config.storage.history_ms = 2_000;
+        }
+        if let Some(partitions) = self.partitions {
+            partitions.configure(&mut config);
         }
         config.ipc.log_ring_bytes = self.log_bytes;
         config.ipc.client_ring_bytes = self.ring_bytes;

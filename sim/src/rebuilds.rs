@@ -4,9 +4,9 @@
 
 use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::rng::Rng;
 use crate::tamper::{is_intact, odd_since};
 use crate::{gateway, nemesis};
+use mareedb_history::Random;
 use mareedb_ipc::wire::gateway::{AdminRequest, ToConsensus, Until};
 use mareedb_ipc::wire::lasting::command::{Command, encode_command};
 use mareedb_ipc::wire::lasting::tamperlock::{Healing, Order, RebuildOrder};
@@ -25,7 +25,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     if cluster.plan.honest.is_none() {
         return;
     }
-    let mut rng = Rng::new(seed, 17);
+    let mut rng = Random::of(seed, 17);
     let mut waiting = BTreeSet::new();
     loop {
         Timer::after(Duration::from_millis(rng.around(GAP_MS))).await;

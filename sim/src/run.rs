@@ -7,10 +7,11 @@ use crate::early_loss::EarlyLoss;
 use crate::executor::{Executor, Panicked};
 use crate::node::Node;
 use crate::plan::Plan;
-use crate::{bft, nemesis, operator, panics, rebuilds, tamper, trace};
+use crate::{bft, nemesis, operator, panics, partitions, rebuilds, tamper, trace};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world::{self, Failpoint};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -31,6 +32,8 @@ const EQUAL_NS: u64 = 40 * SECOND;
 const FINDS_NS: u64 = 4 * SECOND;
 /// For all replicas that were tampered with to be rebuilt: after copies that have failed, the next one waits for up to a minute.
 const REBUILDS_NS: u64 = 90 * SECOND;
+/// For a partition without requests to fall asleep.
+const SLEEPS_NS: u64 = 4 * SECOND;
 /// For reading everything at the end.
 const READ_NS: u64 = 40 * SECOND;
 
@@ -44,6 +47,8 @@ pub struct Options {
     pub planted: Option<Failpoint>,
     /// Whether the cluster is in BFT mode.
     pub bft: bool,
+    /// Whether partitions are split and moved.
+    pub partitions: bool,
     /// Whether events are printed as they come.
     pub verbose: bool,
     /// Where the trees are kept; `None`: in memory, if there is a file system for that.
@@ -55,7 +60,13 @@ pub struct Options {
 impl Options {
     /// The plan of a seed.
     pub fn plan(&self, seed: u64) -> Plan {
-        if self.bft { bft::plan(seed) } else { Plan::of(seed) }
+        if self.bft {
+            bft::plan(seed)
+        } else if self.partitions {
+            partitions::plan(seed)
+        } else {
+            Plan::of(seed)
+        }
     }
 }
 
@@ -197,6 +208,7 @@ impl Run {
             Some(_) => world.spawn(None, bft::operate(cluster.clone(), self.seed)),
             None => world.spawn(None, operator::run(cluster.clone(), self.seed)),
         }
+        world.spawn(None, partitions::operate(cluster.clone(), self.seed));
         world.spawn(None, tamper::run(cluster.clone(), self.seed));
         world.spawn(None, rebuilds::run(cluster.clone(), self.seed));
         world.run(cluster.plan.faulty_s * SECOND, &|| self.is_violated())?;
@@ -221,7 +233,9 @@ impl Run {
         self.clients.over.set(true);
         let equal_ns = EQUAL_NS * cluster.plan.patience();
         world.run(equal_ns, &|| {
-            let is_quiet = self.clients.busy.get() == 0 && !self.cluster.is_changing();
+            let is_quiet = self.clients.busy.get() == 0
+                && !self.cluster.is_changing()
+                && partitions::unfinished(cluster).is_none();
             self.is_violated() || (is_quiet && self.are_replicas_equal())
         })?;
         if self.is_violated() {
@@ -229,6 +243,10 @@ impl Run {
         }
         if !self.are_replicas_equal() {
             let what = format!("replicas are not equal: {:?}", self.states());
+            cluster.violated("LIVE", what);
+            return Ok(());
+        }
+        if let Some(what) = partitions::unfinished(cluster) {
             cluster.violated("LIVE", what);
             return Ok(());
         }
@@ -243,7 +261,42 @@ impl Run {
             cluster.violated("LIVE", what);
             return Ok(());
         }
-        self.check_final_state()
+        self.check_final_state()?;
+        self.check_sleeping_leader()
+    }
+
+    /// LIVE-8: checks that a sleeping partition gets another leader, although no client asks and no connection is refused.
+    fn check_sleeping_leader(&self) -> Result<(), Panicked> {
+        let (cluster, world) = (&self.cluster, &self.cluster.world);
+        let are_all_there = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
+        if cluster.plan.partitions.is_none()
+            || self.is_violated()
+            || !are_all_there
+            || !partitions::bear_a_loss(cluster)
+        {
+            return Ok(());
+        }
+        world.run(SLEEPS_NS, &|| self.is_violated())?;
+        let Some((group, id)) = partitions::sleeping(cluster) else {
+            return Ok(());
+        };
+        let Some(number) = cluster.node_of(id) else {
+            return Ok(());
+        };
+        world.note(|| format!("node{}, which leads {group}, stops", number + 1));
+        cluster.kill_node(number, true);
+        let is_replaced = || {
+            cluster.nodes.iter().any(|node| {
+                let gateway = node.gateway.borrow();
+                let leader = gateway.view.as_ref().and_then(|view| view.group(group)?.leader);
+                leader.is_some_and(|leader| leader != id)
+            })
+        };
+        world.run(HEALS_NS * cluster.plan.patience(), &|| self.is_violated() || is_replaced())?;
+        if !is_replaced() {
+            cluster.violated("LIVE-8", format!("{group} gets no other leader"));
+        }
+        Ok(())
     }
 
     /// Writes a key. Returns how long that took; too long is a violation.
@@ -403,9 +456,19 @@ impl Run {
             .collect()
     }
 
+    /// Whether each node has the replicas that it should have, and no others, and those of a group are equal.
     fn are_replicas_equal(&self) -> bool {
         let states = self.states();
-        !states.is_empty() && states.iter().all(|state| !state.is_empty() && *state == states[0])
+        let mut first = BTreeMap::new();
+        for (group, index, digest) in states.iter().flatten() {
+            first.entry(*group).or_insert((*index, digest));
+        }
+        let has_its_groups = |(node, own): (&Node, &Vec<(GroupId, u64, String)>)| {
+            let wanted = first.iter().filter(|(group, _)| partitions::is_on(&self.cluster, **group, node));
+            let own = own.iter().map(|(group, index, digest)| (*group, (*index, digest)));
+            own.eq(wanted.map(|(group, state)| (*group, *state)))
+        };
+        !first.is_empty() && self.usable_nodes().zip(&states).all(has_its_groups)
     }
 }
 

@@ -6,7 +6,7 @@
 use crate::cluster::Cluster;
 use crate::nemesis;
 use crate::node::Node;
-use crate::rng::Rng;
+use mareedb_history::Random;
 use mareedb_ipc::Role;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition};
 use mareedb_ipc::world::Timer;
@@ -77,7 +77,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
         return;
     };
     let end = cluster.world.now_ns() + cluster.plan.faulty_s * 1_000 * MS;
-    let mut tamperer = Tamperer { cluster, honest, rng: Rng::new(seed, 16) };
+    let mut tamperer = Tamperer { cluster, honest, rng: Random::of(seed, 16) };
     loop {
         let gap = tamperer.rng.around(GAP_MS * MS);
         Timer::after(Duration::from_nanos(gap)).await;
@@ -93,7 +93,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
 struct Tamperer {
     cluster: Rc<Cluster>,
     honest: usize,
-    rng: Rng,
+    rng: Random,
 }
 
 impl Tamperer {
@@ -187,7 +187,7 @@ impl Tamperer {
 }
 
 /// Returns the offset of the byte.
-fn flip_bit(path: &Path, rng: &mut Rng) -> io::Result<u64> {
+fn flip_bit(path: &Path, rng: &mut Random) -> io::Result<u64> {
     let file = File::options().read(true).write(true).open(path)?;
     let changed = || file.metadata().map(|it| (it.ctime(), it.ctime_nsec()));
     let (before, at) = (changed()?, rng.below(file.metadata()?.len()));

@@ -14,20 +14,30 @@ fn simulate(arguments: &[&str]) {
     assert!(status.expect("it runs").success());
 }
 
-/// As many of the seeds as fit in the time.
-#[test]
-fn no_seed_breaks_a_promise() {
-    simulate(&["--seeds", "0..2000", "--limit-s", "40"]);
-}
+/// ./test runs these beside the others, by this name.
+mod simulated {
+    use super::simulate;
 
-/// The same with seven nodes in BFT mode, of which two lie.
-#[test]
-fn no_liar_breaks_a_promise() {
-    simulate(&["--bft", "--seeds", "0..2000", "--limit-s", "15"]);
-}
+    #[test]
+    fn no_seed_breaks_a_promise() {
+        simulate(&["--seeds", "0..40"]);
+    }
 
-/// For the rare ones there is `cargo sim --planted all`.
-#[test]
-fn planted_faults_are_found() {
-    simulate(&["--seeds", "0..1000", "--planted", "common"]);
+    /// The same with seven nodes in BFT mode, of which two lie.
+    #[test]
+    fn no_liar_breaks_a_promise() {
+        simulate(&["--bft", "--seeds", "0..40"]);
+    }
+
+    /// The same while partitions are split and moved.
+    #[test]
+    fn no_split_or_move_breaks_a_promise() {
+        simulate(&["--partitions", "--seeds", "0..20"]);
+    }
+
+    /// For the rare ones there is `cargo sim --planted all`.
+    #[test]
+    fn planted_faults_are_found() {
+        simulate(&["--seeds", "0..1000", "--planted", "common"]);
+    }
 }

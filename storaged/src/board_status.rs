@@ -76,7 +76,8 @@ fn update(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
             disk_error::record_fault(&error);
         }
     }
-    let replicas = store.replicas().into_iter();
+    // A cell of the board has room for so many.
+    let replicas = store.replicas().into_iter().take(32);
     let digests: Vec<GroupDigest> = replicas
         .filter_map(|(group, ..)| {
             let (applied_index, digest) = store.digest(group)?;

@@ -74,3 +74,19 @@ pub fn check_orphans<'a>(
     let what = format!("{group} is applied up to {applied}, and no log knows of it");
     Err(incomplete(ExitCode::LogDamaged, &data_dir.join("log"), &what))
 }
+
+/// Drops the empty replicas that no log knows: a crash came between the manifest and the log's record. consensusd never hears of them, and may
+/// later ask for another one of their group. To be called after [`check_orphans`].
+///
+/// # Errors
+/// The disk.
+pub fn drop_unlogged<'a>(store: &Store, logs: &(impl Iterator<Item = &'a Log> + Clone)) -> Result<(), Ended> {
+    for (group, replica, _) in store.replicas() {
+        let is_known = logs.clone().any(|log| log.index.groups.contains_key(&group));
+        // Of one in quarantine nobody knows whether it is empty.
+        if !is_known && !store.is_quarantined(group) {
+            store.drop_replica(group, replica)?;
+        }
+    }
+    Ok(())
+}

@@ -141,7 +141,9 @@ fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Optio
         opened.push((parts, bell));
     }
     // Before a shard answers consensusd what there is.
-    consistency::check_orphans(&store, opened.iter().map(|(parts, _)| &parts.log), &data_dir)?;
+    let logs = opened.iter().map(|(parts, _)| &parts.log);
+    consistency::check_orphans(&store, logs.clone(), &data_dir)?;
+    consistency::drop_unlogged(&store, &logs)?;
     let mut shards = Vec::new();
     for (parts, bell) in opened {
         let turns = parts.turns.clone();

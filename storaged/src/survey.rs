@@ -8,6 +8,7 @@ use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Name of the file with the request, and of the node record that consensusd gets of it.
@@ -67,6 +68,8 @@ fn path(data_dir: &Path) -> PathBuf {
 pub fn leave_request(data_dir: &Path, value: &[u8]) -> io::Result<()> {
     let new = data_dir.join("recover.new");
     let mut file = File::create(&new)?;
+    // Whatever the umask of root is, the node has to read it.
+    file.set_permissions(fs::Permissions::from_mode(0o644))?;
     file.write_all(value)?;
     file.sync_all()?;
     fs::rename(&new, path(data_dir))?;

@@ -48,7 +48,7 @@ pub struct Options {
     /// Version that the node's status shows.
     pub version: String,
     /// The restart policy; its `stop_limit_ms` is taken from the configuration.
-    pub policy: plan::Policy,
+    pub policy: plan::RestartPolicy,
     /// Time between two reads of the status boards.
     pub tick_ms: u64,
     /// How long a daemon may be without a heartbeat before it serves, since recovery reads the log.
@@ -65,7 +65,7 @@ impl Default for Options {
     fn default() -> Self {
         Options {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            policy: plan::Policy::default(),
+            policy: plan::RestartPolicy::default(),
             tick_ms: 50,
             start_limit_ms: 60_000,
             wait_limit_ms: 5000,

@@ -49,10 +49,10 @@ impl Notifier {
         }
     }
 
-    /// How often to call [`Notifier::watchdog`]: half of systemd's limit, as its manual advises. `None`: never.
+    /// How often to call [`Notifier::watchdog`]: a tenth of systemd's limit, so that a pause of the machine may take nearly all of it. `None`: never.
     pub fn watchdog_interval(&self) -> Option<Duration> {
         self.socket.as_ref()?;
-        self.watchdog.map(|limit| limit / 2)
+        self.watchdog.map(|limit| limit / 10)
     }
 
     /// Tells systemd that the main loop runs.
@@ -130,7 +130,7 @@ mod tests {
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
         let mut notifier = Notifier::new(Some(path.into_os_string()), Some("3000000"));
-        assert_eq!(notifier.watchdog_interval(), Some(Duration::from_millis(1500)));
+        assert_eq!(notifier.watchdog_interval(), Some(Duration::from_millis(300)));
         notifier.status("starting\nnow");
         notifier.status("starting\nnow");
         notifier.reloaded();

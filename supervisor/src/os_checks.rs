@@ -38,7 +38,8 @@ pub fn choose_log_io(config: &Config, shards: u16) -> Result<LogIo, StartFailure
     }
     let usable = check_memlock(shards)
         .and_then(|()| check_io_uring())
-        .and_then(|()| check_disk(Path::new(&config.server.data_dir)));
+        .and_then(|()| check_disk(Path::new(&config.server.data_dir)))
+        .and_then(|()| check_direct(Path::new(&config.server.data_dir)));
     fall_back(wanted, usable)
 }
 
@@ -116,7 +117,8 @@ fn memlock_failure(shards: u16, needed: u64, have: u64) -> StartFailure {
 pub fn raise_descriptor_limit(connections_max: u64) -> Option<String> {
     // For both ports, streams to peers, and files of the trees.
     let needed = connections_max.saturating_mul(2).saturating_add(1024);
-    let have = raise_limit(Resource::RLIMIT_NOFILE, needed);
+    // Each partition has files of its own: more is taken where it can be had.
+    let have = raise_limit(Resource::RLIMIT_NOFILE, needed.max(1 << 20));
     (have < needed).then(|| {
         format!(
             "this process may open {have} descriptors, limits.connections_max = {connections_max} on two ports may need {needed}: \
@@ -192,6 +194,21 @@ fn check_disk(data_dir: &Path) -> Result<(), Unusable> {
         }
         .into()
     })
+}
+
+/// The executor opens files with O_DIRECT everywhere but on tmpfs.
+fn check_direct(data_dir: &Path) -> Result<(), Unusable> {
+    use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+    use std::os::unix::fs::OpenOptionsExt;
+    let data_dir = data_dir.ancestors().find(|dir| dir.exists()).unwrap_or(data_dir);
+    // A file without a name, which leaves nothing behind.
+    let opened = fs::File::options().write(true).custom_flags(libc::O_DIRECT | libc::O_TMPFILE).open(data_dir);
+    let is_refused = opened.is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL));
+    if !is_refused || statfs(data_dir).is_ok_and(|it| it.filesystem_type() == TMPFS_MAGIC) {
+        return Ok(());
+    }
+    let (why, remedy) = ("the file system has no O_DIRECT".into(), "put server.data_dir on ext4 or XFS".into());
+    Err(StartFailure { code: ExitCode::OsUnfit, what: WHAT.to_owned(), why, remedy }.into())
 }
 
 fn check_disk_properties(whole: &Path) -> io::Result<()> {

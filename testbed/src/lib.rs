@@ -5,6 +5,7 @@
 //! - [`cluster`]: writes the configurations of some nodes, starts them, and waits until they are healthy.
 //! - [`net`]: puts each node into a network namespace, so that the links between them can be cut, delayed or narrowed (needs root).
 //! - [`control_group`]: holds nodes to a share of the processors, or to little memory (needs root).
+//! - [`disk`]: gives a node a file system of its own, which can be frozen or filled (needs root).
 //! - [`load`]: a constant load of writes, and the check that none of them was lost or applied twice.
 //! - [`failover`]: daemons and nodes that fail under such a load.
 //! - [`http`]: the HTTP client that tests and loads use.
@@ -38,6 +39,7 @@
 pub mod cluster;
 pub mod control_group;
 pub mod directory;
+pub mod disk;
 pub mod failover;
 pub mod http;
 pub mod load;

@@ -20,6 +20,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use support::{Bed, PATIENCE};
+use support::{cli_at as cli, done};
 
 /// A healthy cluster that has all operations, and a client of all its nodes.
 async fn cluster(nodes: u8, config: &str) -> (Bed, Client) {
@@ -37,19 +38,6 @@ fn client_at(bed: &Bed, at: usize) -> Client {
 
 async fn rest(node: &Node, method: Method, path: &str, body: &str) -> Response {
     node.client().request(method, path, &[], body.to_owned().into(), PATIENCE).await.unwrap()
-}
-
-/// Exit code and all output of the command line client.
-fn cli(node: &Node, arguments: &[&str]) -> (i32, String) {
-    let output = support::cli(&node.grpc(), arguments);
-    (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
-}
-
-/// The output of a command that has to succeed.
-fn done(node: &Node, arguments: &[&str]) -> String {
-    let (code, text) = cli(node, arguments);
-    assert_eq!(code, 0, "{arguments:?}: {text}");
-    text
 }
 
 /// Kills each daemon of a node, and then the node, which is started again. `between` is awaited after each kill.

@@ -12,48 +12,46 @@ async fn contents(db: &Client) -> Vec<(bytes::Bytes, bytes::Bytes, bool)> {
     items.into_iter().map(|item| (item.key, item.value, item.expires_unix_ms != 0)).collect()
 }
 
-#[test]
-fn what_is_exported_is_imported_and_a_broken_line_imports_nothing() {
-    block_on(async {
-        let (dir, (bed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "[limits]\ntxn_operations_max = 3\n").await);
-        let node = &bed.cluster.nodes[0];
-        for (number, value) in
-            [&b"007"[..], b"=1+1", b"a,\"b\"\r\n", b"\xff\0", b"", "grün".as_bytes()].into_iter().enumerate()
-        {
-            db.put(number.to_string(), value).await.unwrap();
-        }
-        db.put("timed", "").ttl(Duration::from_secs(600)).await.unwrap();
-        let expected = contents(&db).await;
-        for name in ["keys.jsonl", "keys.csv"] {
-            let path = dir.path().join(name);
-            let file = path.to_str().unwrap();
-            done(node, &["export", file]);
-            done(node, &["del", "--prefix", "--all", ""]);
-            let whole = std::fs::read(&path).unwrap();
-            std::fs::write(&path, [&whole[..], b"broken\n"].concat()).unwrap();
-            let (code, text) = cli(node, &["import", file]);
-            let line = if name == "keys.csv" { 9 } else { 8 };
-            assert!(code == 1 && text.contains(&format!("{name}:{line}: ")), "{text}");
-            assert_eq!(contents(&db).await, []);
-            std::fs::write(&path, whole).unwrap();
-            assert_eq!(done(node, &["import", file]), "imported 7 keys\n");
-            assert_eq!(contents(&db).await, expected, "{name}");
-        }
-        // A key of the past whose lease has ended does not come back for good.
-        let lease = db.lease(PATIENCE).await.unwrap();
-        let at = time::of_revision(db.put("leased", "").lease(&lease).await.unwrap());
-        while time::of_revision(db.put("timed", "").ttl(PATIENCE).await.unwrap()) == at {}
-        lease.revoke().await.unwrap();
-        let path = dir.path().join("past.csv");
-        done(node, &["export", path.to_str().unwrap(), "--prefix", "leased", "--at", &time::show(at)]);
-        assert!(done(node, &["import", path.to_str().unwrap()]).contains("1 had expired"));
-        // What only the cluster refuses is found first, too.
-        let path = dir.path().join("long.csv");
-        std::fs::write(&path, format!("key,value\nnew,1\n{},2\n", "k".repeat(5_000))).unwrap();
-        let (code, text) = cli(node, &["import", path.to_str().unwrap()]);
-        assert!(code == 1 && text.contains("long.csv:3: "), "{text}");
-        assert_eq!(contents(&db).await, expected);
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_exported_is_imported_and_a_broken_line_imports_nothing() {
+    let (dir, (bed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "[limits]\ntxn_operations_max = 3\n").await);
+    let node = &bed.cluster.nodes[0];
+    for (number, value) in
+        [&b"007"[..], b"=1+1", b"a,\"b\"\r\n", b"\xff\0", b"", "grün".as_bytes()].into_iter().enumerate()
+    {
+        db.put(number.to_string(), value).await.unwrap();
+    }
+    db.put("timed", "").ttl(Duration::from_secs(600)).await.unwrap();
+    let expected = contents(&db).await;
+    for name in ["keys.jsonl", "keys.csv"] {
+        let path = dir.path().join(name);
+        let file = path.to_str().unwrap();
+        done(node, &["export", file]);
+        done(node, &["del", "--prefix", "--all", ""]);
+        let whole = std::fs::read(&path).unwrap();
+        std::fs::write(&path, [&whole[..], b"broken\n"].concat()).unwrap();
+        let (code, text) = cli(node, &["import", file]);
+        let line = if name == "keys.csv" { 9 } else { 8 };
+        assert!(code == 1 && text.contains(&format!("{name}:{line}: ")), "{text}");
+        assert_eq!(contents(&db).await, []);
+        std::fs::write(&path, whole).unwrap();
+        assert_eq!(done(node, &["import", file]), "imported 7 keys\n");
+        assert_eq!(contents(&db).await, expected, "{name}");
+    }
+    // A key of the past whose lease has ended does not come back for good.
+    let lease = db.lease(PATIENCE).await.unwrap();
+    let at = time::of_revision(db.put("leased", "").lease(&lease).await.unwrap());
+    while time::of_revision(db.put("timed", "").ttl(PATIENCE).await.unwrap()) == at {}
+    lease.revoke().await.unwrap();
+    let path = dir.path().join("past.csv");
+    done(node, &["export", path.to_str().unwrap(), "--prefix", "leased", "--at", &time::show(at)]);
+    assert!(done(node, &["import", path.to_str().unwrap()]).contains("1 had expired"));
+    // What only the cluster refuses is found first, too.
+    let path = dir.path().join("long.csv");
+    std::fs::write(&path, format!("key,value\nnew,1\n{},2\n", "k".repeat(5_000))).unwrap();
+    let (code, text) = cli(node, &["import", path.to_str().unwrap()]);
+    assert!(code == 1 && text.contains("long.csv:3: "), "{text}");
+    assert_eq!(contents(&db).await, expected);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use mareedb_client::ErrorCode;
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
-use support::{bed, block_on, healthy};
+use support::{bed, healthy};
 
 /// Waits for a line with these values, and returns all lines.
 async fn await_line(file: &Path, wanted: &[(&str, &str)]) -> Vec<Value> {
@@ -20,44 +20,41 @@ async fn await_line(file: &Path, wanted: &[(&str, &str)]) -> Vec<Value> {
 }
 
 /// SEC-13
-#[test]
-fn acts_refusals_and_chosen_keys_are_logged_and_strict_nodes_do_nothing_unlogged() {
-    block_on(async {
-        let dir = tempfile::tempdir().unwrap();
-        let (logs, moved) = (dir.path().join("logs"), dir.path().join("moved"));
-        fs::create_dir(&logs).unwrap();
-        let file = logs.join("audit.jsonl");
-        let bed =
-            healthy(bed(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\nstrict = true\n", file.display())))
-                .await;
-        let node = &bed.cluster.nodes[0];
-        let secret = user(node, "anna", "--write pay/ --write other/");
-        root(node, "auth close");
-        let anna = client(node, Security::new(&token(&secret)).unwrap());
-        anna.put("other/k", "v").await.unwrap();
-        for _ in 0..200 {
-            anna.get("hidden").await.unwrap_err();
-        }
-        anna.put("pay/k", "a value").await.unwrap();
-        await_line(&file, &[("event", "act"), ("by", "socket, uid"), ("what", "add the user anna"), ("outcome", "OK")])
-            .await;
-        await_line(&file, &[("event", "refused"), ("user", "anna"), ("outcome", "PERMISSION_DENIED")]).await;
-        let lines = await_line(
-            &file,
-            &[("event", "write"), ("user", "anna"), ("what", "pay/k"), ("by", "token"), ("revision", "")],
-        )
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acts_refusals_and_chosen_keys_are_logged_and_strict_nodes_do_nothing_unlogged() {
+    let dir = tempfile::tempdir().unwrap();
+    let (logs, moved) = (dir.path().join("logs"), dir.path().join("moved"));
+    fs::create_dir(&logs).unwrap();
+    let file = logs.join("audit.jsonl");
+    let bed =
+        healthy(bed(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\nstrict = true\n", file.display()))).await;
+    let node = &bed.cluster.nodes[0];
+    let secret = user(node, "anna", "--write pay/ --write other/");
+    root(node, "auth close");
+    let anna = client(node, Security::new(&token(&secret)).unwrap());
+    anna.put("other/k", "v").await.unwrap();
+    for _ in 0..200 {
+        anna.get("hidden").await.unwrap_err();
+    }
+    anna.put("pay/k", "a value").await.unwrap();
+    await_line(&file, &[("event", "act"), ("by", "socket, uid"), ("what", "add the user anna"), ("outcome", "OK")])
         .await;
-        let text = Value::from(&lines[..]).to_string();
-        assert!(lines.len() < 20 && ["other/k", "a value", &secret].iter().all(|it| !text.contains(it)), "{text}");
+    await_line(&file, &[("event", "refused"), ("user", "anna"), ("outcome", "PERMISSION_DENIED")]).await;
+    let lines = await_line(
+        &file,
+        &[("event", "write"), ("user", "anna"), ("what", "pay/k"), ("by", "token"), ("revision", "")],
+    )
+    .await;
+    let text = Value::from(&lines[..]).to_string();
+    assert!(lines.len() < 20 && ["other/k", "a value", &secret].iter().all(|it| !text.contains(it)), "{text}");
 
-        fs::rename(&logs, &moved).unwrap();
-        anna.put("pay/waits", "v").await.unwrap();
-        until_says(node, "node status", "The audit log is not written").await;
-        let refused = anna.with_timeout(Duration::from_secs(1)).put("pay/refused", "v").await.unwrap_err();
-        assert_eq!(refused.code(), Some(ErrorCode::NotReady), "{refused}");
-        anna.put("other/k", "v").await.unwrap();
-        fs::create_dir(&logs).unwrap();
-        await_line(&file, &[("what", "pay/waits")]).await;
-        assert_eq!(anna.get("pay/refused").await.unwrap(), None);
-    });
+    fs::rename(&logs, &moved).unwrap();
+    anna.put("pay/waits", "v").await.unwrap();
+    until_says(node, "node status", "The audit log is not written").await;
+    let refused = anna.with_timeout(Duration::from_secs(1)).put("pay/refused", "v").await.unwrap_err();
+    assert_eq!(refused.code(), Some(ErrorCode::NotReady), "{refused}");
+    anna.put("other/k", "v").await.unwrap();
+    fs::create_dir(&logs).unwrap();
+    await_line(&file, &[("what", "pay/waits")]).await;
+    assert_eq!(anna.get("pay/refused").await.unwrap(), None);
 }

@@ -19,8 +19,9 @@ use mareedb_testbed::tls::{Authority, reach_by};
 use nix::sys::signal::Signal;
 use std::io::Write;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use support::{Bed, PATIENCE};
+use support::{await_healthy, stop, until};
 
 /// Exit code and all output of a program that gets this input.
 fn run(command: &mut Command, input: &str) -> (i32, String) {
@@ -93,15 +94,6 @@ fn close(bed: &Bed, ca: &Authority) -> Security {
     all
 }
 
-fn stop(node: &mut Node) {
-    node.signal(Signal::SIGTERM);
-    assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(0));
-}
-
-async fn await_healthy(bed: &Bed) {
-    bed.cluster.await_healthy(PATIENCE).await.unwrap_or_else(|why| panic!("{why}"));
-}
-
 fn load(bed: &Bed) -> Load {
     Load::start(Plan {
         targets: bed.cluster.nodes.iter().map(Node::rest).collect(),
@@ -110,18 +102,6 @@ fn load(bed: &Bed) -> Load {
         value_bytes: 200,
         prefix: "load-".into(),
     })
-}
-
-/// Asks until the answer is right: nodes send no event for these.
-async fn until<T>(mut ask: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        match ask().await {
-            Ok(answer) => return answer,
-            Err(last) => assert!(Instant::now() < end, "{last}"),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
 }
 
 /// Waits until a command's output has a text.

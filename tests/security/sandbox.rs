@@ -11,7 +11,7 @@ use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use support::{bed, block_on, healthy};
+use support::{bed, healthy};
 
 /// The main thread of a daemon, stopped. It goes on when this is dropped.
 struct Inside {
@@ -131,99 +131,94 @@ async fn one_node(is_boxed: bool) -> (Bed, u64) {
 }
 
 /// Without a sandbox each of these succeeds, so the test can tell.
-#[test]
-fn box_1_each_daemon_opens_only_its_own_files() {
-    block_on(async {
-        for is_boxed in [true, false] {
-            let (bed, landlock) = one_node(is_boxed).await;
-            if landlock == 0 {
-                return eprintln!("SKIPPED: this kernel has no Landlock");
-            }
-            let node = &bed.cluster.nodes[0];
-            for daemon in DAEMONS {
-                let memory = format!("/proc/{}/mem", node.pid().unwrap());
-                let mut inside = Inside::enter(node, daemon);
-                for (path, flags, is_own) in [
-                    (node.data.clone(), libc::O_RDONLY, daemon == "storaged"),
-                    (node.data.join(daemon), libc::O_WRONLY | libc::O_CREAT, daemon == "storaged"),
-                    (node.config.clone(), libc::O_WRONLY, false),
-                    (node.config.clone(), libc::O_RDONLY, false),
-                    (memory.into(), libc::O_RDONLY, false),
-                ] {
-                    assert_eq!(
-                        inside.open(&path, flags).min(0),
-                        if is_own || !is_boxed { 0 } else { errno(EACCES) },
-                        "{daemon}: {}",
-                        path.display()
-                    );
-                }
-                let status = fs::read_to_string(format!("/proc/{}/status", inside.pid)).unwrap();
-                assert!(!is_boxed || status.contains("NoNewPrivs:\t1"), "{status}");
-                assert!(!is_boxed || daemon == "storaged" || status.contains("CapPrm:\t0000000000000000"), "{status}");
-            }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn box_1_each_daemon_opens_only_its_own_files() {
+    for is_boxed in [true, false] {
+        let (bed, landlock) = one_node(is_boxed).await;
+        if landlock == 0 {
+            return eprintln!("SKIPPED: this kernel has no Landlock");
         }
-    });
+        let node = &bed.cluster.nodes[0];
+        for daemon in DAEMONS {
+            let memory = format!("/proc/{}/mem", node.pid().unwrap());
+            let mut inside = Inside::enter(node, daemon);
+            for (path, flags, is_own) in [
+                (node.data.clone(), libc::O_RDONLY, daemon == "storaged"),
+                (node.data.join(daemon), libc::O_WRONLY | libc::O_CREAT, daemon == "storaged"),
+                (node.config.clone(), libc::O_WRONLY, false),
+                (node.config.clone(), libc::O_RDONLY, false),
+                (memory.into(), libc::O_RDONLY, false),
+            ] {
+                assert_eq!(
+                    inside.open(&path, flags).min(0),
+                    if is_own || !is_boxed { 0 } else { errno(EACCES) },
+                    "{daemon}: {}",
+                    path.display()
+                );
+            }
+            let status = fs::read_to_string(format!("/proc/{}/status", inside.pid)).unwrap();
+            assert!(!is_boxed || status.contains("NoNewPrivs:\t1"), "{status}");
+            assert!(!is_boxed || daemon == "storaged" || status.contains("CapPrm:\t0000000000000000"), "{status}");
+        }
+    }
 }
 
 /// SEC-15
-#[test]
-fn box_2_no_daemon_starts_a_program_and_only_gatewayd_has_the_network() {
-    block_on(async {
-        let (bed, landlock) = one_node(true).await;
-        let node = &bed.cluster.nodes[0];
-        let tcp = [libc::AF_INET.into(), libc::SOCK_STREAM.into()];
-        let own_port =
-            [&2_u16.to_ne_bytes()[..], &node.rest().port().to_be_bytes(), &node.host.octets(), &[0; 8]].concat();
-        let mut inside = Inside::enter(node, "storaged");
-        // IORING_OP_SOCKET, IORING_OP_CONNECT
-        if let Some(socket) = inside.by_ring(45, tcp[0], tcp[1], 0).filter(|socket| *socket >= 0 && landlock >= 4) {
-            let address = inside.put(&own_port);
-            assert_eq!(inside.by_ring(16, socket, 16, address), Some(errno(EACCES)));
-        }
-        drop(inside);
-        for daemon in DAEMONS {
-            if std::env::var_os("MAREEDB_SANDBOX_STRICT").is_none() {
-                let inside = Inside::enter(node, daemon);
-                for call in [libc::SYS_times, libc::SYS_fork, libc::SYS_clone, libc::SYS_clone3, libc::SYS_kill] {
-                    assert_eq!(inside.call(call, &[]), Some(errno(ENOSYS)), "{daemon}: call {call}");
-                }
-            }
-            root(node, "put it serves");
-            for call in [SYS_execve, SYS_socket] {
-                let mut inside = Inside::enter(node, daemon);
-                let (pid, program) = (inside.pid.as_raw().cast_unsigned(), [inside.put(b"/bin/true"), 0]);
-                let result = inside.call(call, if call == SYS_socket { &tcp } else { &program });
-                drop(inside);
-                assert_eq!(result.is_some(), (daemon, call) == ("gatewayd", SYS_socket), "{daemon}: call {call}");
-                if result.is_none() {
-                    node.await_restart(daemon, pid, PATIENCE).await.unwrap();
-                    root(node, "put it serves");
-                }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn box_2_no_daemon_starts_a_program_and_only_gatewayd_has_the_network() {
+    let (bed, landlock) = one_node(true).await;
+    let node = &bed.cluster.nodes[0];
+    let tcp = [libc::AF_INET.into(), libc::SOCK_STREAM.into()];
+    let own_port = [&2_u16.to_ne_bytes()[..], &node.rest().port().to_be_bytes(), &node.host.octets(), &[0; 8]].concat();
+    let mut inside = Inside::enter(node, "storaged");
+    // IORING_OP_SOCKET, IORING_OP_CONNECT
+    if let Some(socket) = inside.by_ring(45, tcp[0], tcp[1], 0).filter(|socket| *socket >= 0 && landlock >= 4) {
+        let address = inside.put(&own_port);
+        assert_eq!(inside.by_ring(16, socket, 16, address), Some(errno(EACCES)));
+    }
+    drop(inside);
+    for daemon in DAEMONS {
+        if std::env::var_os("MAREEDB_SANDBOX_STRICT").is_none() {
+            let inside = Inside::enter(node, daemon);
+            for call in [libc::SYS_times, libc::SYS_fork, libc::SYS_clone, libc::SYS_clone3, libc::SYS_kill] {
+                assert_eq!(inside.call(call, &[]), Some(errno(ENOSYS)), "{daemon}: call {call}");
             }
         }
-        assert_eq!(root(node, "node status").matches("SIGSYS").count(), 3);
-    });
+        // What older C libraries ask for.
+        let lstat = Inside::enter(node, daemon).call(libc::SYS_lstat, &[0, 0]);
+        assert_eq!(lstat, Some(errno(libc::EFAULT)), "{daemon}");
+        root(node, "put it serves");
+        for call in [SYS_execve, SYS_socket] {
+            let mut inside = Inside::enter(node, daemon);
+            let (pid, program) = (inside.pid.as_raw().cast_unsigned(), [inside.put(b"/bin/true"), 0]);
+            let result = inside.call(call, if call == SYS_socket { &tcp } else { &program });
+            drop(inside);
+            assert_eq!(result.is_some(), (daemon, call) == ("gatewayd", SYS_socket), "{daemon}: call {call}");
+            if result.is_none() {
+                node.await_restart(daemon, pid, PATIENCE).await.unwrap();
+                root(node, "put it serves");
+            }
+        }
+    }
+    assert_eq!(root(node, "node status").matches("SIGSYS").count(), 3);
 }
 
 /// As on a kernel on which storaged can connect to it through io_uring.
-#[test]
-fn box_3_a_daemon_is_no_admin_at_the_socket() {
-    block_on(async {
-        let (bed, _) = one_node(false).await;
-        let node = &bed.cluster.nodes[0];
-        let (socket, request) = (node.data.join("admin.sock"), b"GET /v1/auth HTTP/1.0\r\n\r\n");
-        let mut curl = Command::new("curl");
-        assert_eq!(
-            run(curl.args(["-sSf", "--noproxy", "*", "http://localhost/v1/auth", "--unix-socket"]).arg(&socket), "").0,
-            0
-        );
-        let mut inside = Inside::enter(node, "storaged");
-        let address = [&1_u16.to_ne_bytes()[..], socket.as_os_str().as_bytes()].concat();
-        let (length, address, text) =
-            (i64::try_from(address.len()).unwrap(), inside.put(&address), inside.put(request));
-        let fd = inside.call(SYS_socket, &[libc::AF_UNIX.into(), libc::SOCK_STREAM.into()]).unwrap();
-        assert_eq!(inside.call(SYS_connect, &[fd, address, length]), Some(0));
-        inside.call(libc::SYS_sendto, &[fd, text, i64::try_from(request.len()).unwrap(), libc::MSG_NOSIGNAL.into()]);
-        assert!(inside.call(libc::SYS_read, &[fd, text, 8]).unwrap() <= 0);
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn box_3_a_daemon_is_no_admin_at_the_socket() {
+    let (bed, _) = one_node(false).await;
+    let node = &bed.cluster.nodes[0];
+    let (socket, request) = (node.data.join("admin.sock"), b"GET /v1/auth HTTP/1.0\r\n\r\n");
+    let mut curl = Command::new("curl");
+    assert_eq!(
+        run(curl.args(["-sSf", "--noproxy", "*", "http://localhost/v1/auth", "--unix-socket"]).arg(&socket), "").0,
+        0
+    );
+    let mut inside = Inside::enter(node, "storaged");
+    let address = [&1_u16.to_ne_bytes()[..], socket.as_os_str().as_bytes()].concat();
+    let (length, address, text) = (i64::try_from(address.len()).unwrap(), inside.put(&address), inside.put(request));
+    let fd = inside.call(SYS_socket, &[libc::AF_UNIX.into(), libc::SOCK_STREAM.into()]).unwrap();
+    assert_eq!(inside.call(SYS_connect, &[fd, address, length]), Some(0));
+    inside.call(libc::SYS_sendto, &[fd, text, i64::try_from(request.len()).unwrap(), libc::MSG_NOSIGNAL.into()]);
+    assert!(inside.call(libc::SYS_read, &[fd, text, 8]).unwrap() <= 0);
 }

@@ -1,7 +1,7 @@
 //! What programs were written against, as `0.1.0/` has it: it is all there still. A contract may grow.
 
 use crate::server;
-use crate::support::{PATIENCE, block_on, healthy, plain_bed_of};
+use crate::support::{PATIENCE, healthy, plain_bed_of};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
@@ -70,34 +70,32 @@ fn metrics(page: &str) -> BTreeSet<&str> {
     lines.filter_map(|line| line.split(['{', ' ']).next()).collect()
 }
 
-#[test]
-fn the_released_api_and_metrics_are_all_there() {
-    block_on(async {
-        let bed = healthy(plain_bed_of(server(), 3, "")).await;
-        let node = &bed.cluster.nodes[0];
-        let new = node.get_json("/openapi.json").await.expect("a description of the API");
-        let old: Value = serde_json::from_str(&released("openapi.json")).expect("JSON");
-        let mut lacks = Vec::new();
-        for part in ["/paths", "/components/schemas"] {
-            let [old, new] = [&old, &new].map(|all| bare(all, all.pointer(part).expect(part)));
-            compare(part, &old, &new, &mut lacks);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_released_api_and_metrics_are_all_there() {
+    let bed = healthy(plain_bed_of(server(), 3, "")).await;
+    let node = &bed.cluster.nodes[0];
+    let new = node.get_json("/openapi.json").await.expect("a description of the API");
+    let old: Value = serde_json::from_str(&released("openapi.json")).expect("JSON");
+    let mut lacks = Vec::new();
+    for part in ["/paths", "/components/schemas"] {
+        let [old, new] = [&old, &new].map(|all| bare(all, all.pointer(part).expect(part)));
+        compare(part, &old, &new, &mut lacks);
+    }
+    assert_eq!(lacks, Vec::<String>::new());
+    let old = released("metrics.txt");
+    // storaged tells a moment after its start what it has applied.
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let page = node.client().get("/metrics").await.expect("metrics");
+        let page = String::from_utf8_lossy(&page.body).into_owned();
+        let there = metrics(&page);
+        let missing: Vec<&str> = old.lines().filter(|name| !there.contains(name)).collect();
+        if missing.is_empty() {
+            break;
         }
-        assert_eq!(lacks, Vec::<String>::new());
-        let old = released("metrics.txt");
-        // storaged tells a moment after its start what it has applied.
-        let end = Instant::now() + PATIENCE;
-        loop {
-            let page = node.client().get("/metrics").await.expect("metrics");
-            let page = String::from_utf8_lossy(&page.body).into_owned();
-            let there = metrics(&page);
-            let missing: Vec<&str> = old.lines().filter(|name| !there.contains(name)).collect();
-            if missing.is_empty() {
-                break;
-            }
-            assert!(Instant::now() < end, "{missing:?}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    });
+        assert!(Instant::now() < end, "{missing:?}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 /// Section, key and default of each setting.

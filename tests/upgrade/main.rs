@@ -51,8 +51,7 @@ async fn replace_all(bed: &mut Bed, server: &Path, load: &Load) {
         node.await_exit(PATIENCE).expect("it ends");
         node.runs(server.to_owned());
         node.start().expect("it starts");
-        let healthy = bed.cluster.await_healthy(PATIENCE).await;
-        healthy.unwrap_or_else(|why| panic!("{why}"));
+        crate::support::await_healthy(bed).await;
         // Others write through this one, too.
         while load.acknowledged() < before + 100 {
             assert_eq!(load.failed(), 0);
@@ -173,8 +172,7 @@ fn members_change_once_the_upgrade_is_finished() {
         node.runs(server());
         node.start().expect("it starts");
 
-        let healthy = bed.cluster.await_healthy(PATIENCE).await;
-        healthy.unwrap_or_else(|why| panic!("{why}"));
+        crate::support::await_healthy(&bed).await;
     });
 }
 

@@ -2,16 +2,16 @@
 //!
 //! Deliberately absent: sockets, files and clocks. Callers bring bytes and the time.
 
-mod bundle;
 mod identity;
 mod node;
+mod pem_file;
 #[cfg(test)]
 mod tests;
 mod verify;
 
-pub use bundle::{Bundle, FILE_BYTES_MAX, Unfit};
 pub use identity::{Certificate, Identity, Kind};
 pub use node::{GRACE_S, NodeTls, PEER_PROTOCOL};
+pub use pem_file::{FILE_BYTES_MAX, PemFile, Unfit};
 pub use rustls;
 
 use rustls::ClientConnection;
@@ -31,7 +31,7 @@ fn provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// None of the CAs can be read, or `own` has no key.
-pub fn client(authorities: &[CertificateDer<'static>], own: Option<&Bundle>) -> Result<ClientConfig, Unfit> {
+pub fn client(authorities: &[CertificateDer<'static>], own: Option<&PemFile>) -> Result<ClientConfig, Unfit> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let builder = builder.with_root_certificates(roots(authorities)?);
     let mut config = match own {

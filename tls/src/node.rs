@@ -1,8 +1,8 @@
 //! The configurations of a node, for clients and for other nodes. SEC-7: both ports use these, and no others.
 
-use crate::bundle::unfit;
+use crate::pem_file::unfit;
 use crate::verify::NodeVerifier;
-use crate::{Bundle, Certificate, Kind, Unfit, provider, roots};
+use crate::{Certificate, Kind, PemFile, Unfit, provider, roots};
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -62,8 +62,8 @@ impl NodeTls {
     /// # Errors
     /// Why `own` is unfit, or that `public` has no key.
     pub fn new(
-        own: &Bundle,
-        public: Option<&Bundle>,
+        own: &PemFile,
+        public: Option<&PemFile>,
         cluster: &str,
         name: &str,
         now_unix_s: u64,

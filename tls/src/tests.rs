@@ -43,7 +43,7 @@ fn file(by: &Authority, uri: &str, until: u64) -> String {
 }
 
 fn node_at(text: &str, now: u64) -> Result<NodeTls, Unfit> {
-    NodeTls::new(&Bundle::parse(text.as_bytes())?, None, "prod", "node1", now)
+    NodeTls::new(&PemFile::parse(text.as_bytes())?, None, "prod", "node1", now)
 }
 
 fn problem(text: &str) -> String {
@@ -53,7 +53,7 @@ fn problem(text: &str) -> String {
 /// Whether `server` takes who dials with this file, and verifies nothing of its own.
 fn takes(server: &NodeTls, text: &str) -> Result<(), Error> {
     let mut dial = (*server.dial).clone();
-    dial.client_auth_cert_resolver = Bundle::parse(text.as_bytes()).unwrap().resolver().unwrap();
+    dial.client_auth_cert_resolver = PemFile::parse(text.as_bytes()).unwrap().resolver().unwrap();
     let mut ends: [Connection; 2] = [
         ClientConnection::new(dial.into(), "any".try_into().unwrap())?.into(),
         ServerConnection::new(server.peers.clone())?.into(),

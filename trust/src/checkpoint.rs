@@ -35,6 +35,12 @@ impl Checkpoint {
         (self.origin == chain_origin(cluster, group)).then_some(group)
     }
 
+    /// Whether both are about chains of one cluster.
+    pub fn has_cluster_of(&self, other: &Checkpoint) -> bool {
+        let [own, other] = [self, other].map(|it| Some(it.origin.rsplit_once('/')?.0));
+        own == other
+    }
+
     /// The text that is signed: three lines.
     pub fn text(&self) -> String {
         let root = STANDARD.encode(self.root);

@@ -58,6 +58,8 @@ pub struct Evidence {
     pub anchor: Option<Prefix>,
     /// `None`: it is a checkpoint alone.
     pub receipt: Option<Receipt>,
+    /// The checkpoints of the other partitions, which have no others themselves.
+    pub others: Vec<Evidence>,
 }
 
 /// The size of the anchor for a checkpoint of this size. `None`: it ends with a whole tile itself, or has none.
@@ -71,7 +73,12 @@ impl Evidence {
         &self.note.checkpoint
     }
 
-    /// Verifies all that needs no node: signatures, anchor and receipt. Returns who has signed: nobody if no keys are pinned.
+    /// Itself and the others: one for each chain.
+    pub fn chains(&self) -> impl Iterator<Item = &Evidence> {
+        std::iter::once(self).chain(&self.others)
+    }
+
+    /// Verifies all that needs no node: signatures, anchor and receipt, of the others too. Returns who has signed: nobody if no keys are pinned.
     ///
     /// # Errors
     /// The first thing that does not hold.
@@ -85,6 +92,9 @@ impl Evidence {
         }
         if let Some(receipt) = &self.receipt {
             receipt.verify(self.checkpoint())?;
+        }
+        for other in &self.others {
+            other.verify()?;
         }
         Ok(signers)
     }

@@ -44,6 +44,18 @@ struct Document {
     data: Option<Base64<Vec<u8>>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     path: Option<Vec<Base64<Hash>>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    others: Vec<Chain>,
+}
+
+/// What a file has of each chain.
+#[derive(Serialize, Deserialize)]
+struct Chain {
+    checkpoint: String,
+    keys: Vec<String>,
+    voters: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    anchor: Option<Anchor>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -87,34 +99,31 @@ impl Evidence {
             keys: None,
             anchor: None,
             receipt: None,
+            others: Vec::new(),
         })
     }
 
     /// The text of its file: JSON, or without keys the bare note.
     pub fn to_file(&self) -> String {
-        let Some(keys) = &self.keys else {
+        let Some(own) = Chain::of(self) else {
             return self.note.to_string();
         };
-        let hashes = |path: &[Hash]| path.iter().copied().map(Base64).collect();
         let write =
             |written: &Written| Write { key: Base64(written.key.clone()), value: written.value.clone().map(Base64) };
         let receipt = self.receipt.as_ref();
         let writes = receipt.and_then(|receipt| receipt.writes.as_ref());
         let document = Document {
             version: VERSION,
-            checkpoint: self.note.to_string(),
-            keys: keys.all().iter().map(ToString::to_string).collect(),
-            voters: u32::try_from(keys.voters()).unwrap_or(u32::MAX),
-            anchor: self.anchor.as_ref().map(|anchor| Anchor {
-                size: anchor.size,
-                root: Base64(anchor.root),
-                path: hashes(&anchor.path),
-            }),
+            checkpoint: own.checkpoint,
+            keys: own.keys,
+            voters: own.voters,
+            anchor: own.anchor,
             revision: receipt.map(|receipt| Decimal(receipt.revision)),
             writes: writes.map(|writes| writes.iter().map(write).collect()),
             leaf: receipt.map(|receipt| receipt.leaf),
             data: receipt.map(|receipt| Base64(receipt.data.encode().into())),
-            path: receipt.map(|receipt| hashes(&receipt.path)),
+            path: receipt.map(|receipt| encoded(&receipt.path)),
+            others: self.others.iter().filter_map(Chain::of).collect(),
         };
         serde_json::to_string_pretty(&document).expect("all of it is JSON") + "\n"
     }
@@ -131,9 +140,6 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
         return Err(Malformed::new(why));
     }
     let document: Document = serde_json::from_str(text).map_err(json_error)?;
-    let note = document.checkpoint.parse();
-    let keys = Keys::parse(&document.keys, document.voters.into());
-    let hashes = |path: Vec<Base64<Hash>>| path.into_iter().map(|hash| hash.0).collect();
     let written = |write: Write| Written { key: write.key.0, value: write.value.map(|value| value.0) };
     let (revision, writes) = (document.revision, document.writes);
     let receipt = match (document.leaf, document.data, document.path) {
@@ -145,22 +151,64 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
                 writes: writes.map(|writes| writes.into_iter().map(written).collect()),
                 leaf,
                 data,
-                path: hashes(path),
+                path: decoded(path),
             })
         }
         (None, None, None) if revision.is_none() && writes.is_none() => None,
         _ => return Err(Malformed::new("a receipt needs leaf, data and path")),
     };
-    Ok(Evidence {
-        note: note.map_err(|why: Malformed| why.within("checkpoint"))?,
-        keys: Some(keys.map_err(|why| why.within("keys"))?),
-        anchor: document.anchor.map(|anchor| Prefix {
-            size: anchor.size,
-            root: anchor.root.0,
-            path: hashes(anchor.path),
-        }),
-        receipt,
-    })
+    if receipt.is_some() && !document.others.is_empty() {
+        return Err(Malformed::new("a receipt is of one chain, and has no others"));
+    }
+    let own = Chain {
+        checkpoint: document.checkpoint,
+        keys: document.keys,
+        voters: document.voters,
+        anchor: document.anchor,
+    };
+    let others = document.others.into_iter().map(|other| other.read().map_err(|why| why.within("others")));
+    Ok(Evidence { receipt, others: others.collect::<Result<_, _>>()?, ..own.read()? })
+}
+
+impl Chain {
+    /// `None`: it pins no keys.
+    fn of(evidence: &Evidence) -> Option<Chain> {
+        let keys = evidence.keys.as_ref()?;
+        Some(Chain {
+            checkpoint: evidence.note.to_string(),
+            keys: keys.all().iter().map(ToString::to_string).collect(),
+            voters: u32::try_from(keys.voters()).unwrap_or(u32::MAX),
+            anchor: evidence.anchor.as_ref().map(|anchor| Anchor {
+                size: anchor.size,
+                root: Base64(anchor.root),
+                path: encoded(&anchor.path),
+            }),
+        })
+    }
+
+    fn read(self) -> Result<Evidence, Malformed> {
+        let note = self.checkpoint.parse();
+        let keys = Keys::parse(&self.keys, self.voters.into());
+        Ok(Evidence {
+            note: note.map_err(|why: Malformed| why.within("checkpoint"))?,
+            keys: Some(keys.map_err(|why| why.within("keys"))?),
+            anchor: self.anchor.map(|anchor| Prefix {
+                size: anchor.size,
+                root: anchor.root.0,
+                path: decoded(anchor.path),
+            }),
+            receipt: None,
+            others: Vec::new(),
+        })
+    }
+}
+
+fn encoded(path: &[Hash]) -> Vec<Base64<Hash>> {
+    path.iter().copied().map(Base64).collect()
+}
+
+fn decoded(path: Vec<Base64<Hash>>) -> Vec<Hash> {
+    path.into_iter().map(|hash| hash.0).collect()
 }
 
 /// A revision: written as a decimal string, and read from a string or a number, as in the REST API.

@@ -27,7 +27,7 @@ pub enum Kind {
 pub struct Leaf {
     /// What kind of entry it is.
     pub kind: Kind,
-    /// The group's revision after it. Each command has one of its own.
+    /// The group's revision after it. Each write has one of its own.
     pub revision: u64,
     /// A checksum of its outcome, or of the members. Replicas compare it; to a client it proves nothing.
     pub outcome: u64,

@@ -615,7 +615,7 @@ export interface Rebuilt {
 
 /** Asks for a checkpoint. */
 export interface CheckpointRequest {
-  /** Number of the group; absent: the data group. */
+  /** Number of the group; absent: 1, the first partition. */
   group: number | null;
   /** How long it may take; 0: 5000. */
   timeout_ms: number;
@@ -629,16 +629,20 @@ export interface Checkpoint {
   keys: string[];
   /** Number of voters. */
   voters: number;
+  /** Numbers of all partitions of the keys. Each is a group with a checkpoint of its own. */
+  partitions: number[];
 }
 
 /** Asks for the receipt of a write. */
 export interface ReceiptRequest {
-  /** Number of the group; absent: the data group. */
+  /** Number of the group; absent: the partition of key, or else group 1. */
   group: number | null;
   /** The revision that the write was answered with. */
   revision: string;
   /** How long it may take; 0: 5000. */
   timeout_ms: number;
+  /** A key that it has put or deleted; empty: none is named. */
+  key: string;
 }
 
 /** A write's leaf in the tree of a checkpoint. */
@@ -659,7 +663,7 @@ export interface Receipt {
 
 /** Asks for a proof of inclusion. */
 export interface ProofRequest {
-  /** Number of the group; absent: the data group. */
+  /** Number of the group; absent: 1, the first partition. */
   group: number | null;
   /** Number of the leaf, from 0. */
   index: number;
@@ -685,7 +689,7 @@ export interface InclusionProof {
 
 /** Asks for a proof of consistency. */
 export interface ConsistencyRequest {
-  /** Number of the group; absent: the data group. */
+  /** Number of the group; absent: 1, the first partition. */
   group: number | null;
   /** Size of the older tree. */
   from: number;
@@ -711,7 +715,7 @@ export interface ConsistencyProof {
 
 /** Asks for a tile. */
 export interface TileRequest {
-  /** Number of the group; absent: the data group. */
+  /** Number of the group; absent: 1, the first partition. */
   group: number | null;
   /** 0: hashes of leaves. 1: roots of 256 leaves each, and so on. Absent: the leaves themselves. */
   level: number | null;
@@ -755,7 +759,7 @@ export interface RebuildRequest {
   node: string;
   /** Name of the node whose copy you trust; empty: one of a majority that agrees. */
   from: string;
-  /** Number of the group; absent: those where the node is in quarantine or differs, or else the data group. */
+  /** Number of the group; absent: those where the node is in quarantine or differs, or else all its partitions. */
   group: number | null;
   /** How long it may take until the node has the order; 0: 5000. */
   timeout_ms: number;

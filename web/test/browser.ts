@@ -1,9 +1,10 @@
 // Chromium as the tests use it: from MAREEDB_CHROMIUM or PATH.
-import { accessSync, constants } from "node:fs";
+import { execFileSync } from "node:child_process";
+import { accessSync, constants, mkdirSync } from "node:fs";
 import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
 import type axe from "axe-core";
-import { type Browser, chromium, type Page } from "playwright-core";
+import { type Browser, chromium, type Page, type Response } from "playwright-core";
 
 const require = createRequire(import.meta.url);
 
@@ -24,6 +25,13 @@ function executable(): string {
   return found;
 }
 
+/** Makes the browser of `home` trust the authority in its ca.pem. */
+export function trust(home: string): void {
+  const store = join(home, ".pki/nssdb");
+  mkdirSync(store, { recursive: true });
+  execFileSync("certutil", ["-d", `sql:${store}`, "-A", "-t", "C,,", "-n", "mareedb", "-i", join(home, "ca.pem")]);
+}
+
 /** `home` has the authorities that it trusts. */
 export const launch = (home?: string): Promise<Browser> =>
   chromium.launch({
@@ -39,10 +47,25 @@ export const launch = (home?: string): Promise<Browser> =>
     ],
   });
 
+/** Chromium ends its requests when it takes new settings for the network or for TLS, as it may soon after its start. The page has no part in that. */
+const SETTINGS_CHANGED = /net::ERR_(NETWORK|CERT_VERIFIER|CERT_DATABASE)_CHANGED/;
+
+/** Goes to an address, and again if the browser itself has ended the request. */
+export async function visit(page: Page, address: string, tries = 3): Promise<Response | null> {
+  try {
+    return await page.goto(address);
+  } catch (error) {
+    if (tries <= 1 || !SETTINGS_CHANGED.test(String(error))) throw error;
+    return visit(page, address, tries - 1);
+  }
+}
+
 /** Everything that the browser's console calls an error, and what the page throws. */
 export function errorsOf(page: Page): string[] {
   const errors: string[] = [];
-  page.on("console", (message) => ["error", "warning"].includes(message.type()) && errors.push(message.text()));
+  page.on("console", (message) => {
+    if (["error", "warning"].includes(message.type()) && !SETTINGS_CHANGED.test(message.text())) errors.push(message.text());
+  });
   page.on("pageerror", (error) => errors.push(String(error)));
   return errors;
 }

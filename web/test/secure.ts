@@ -1,11 +1,11 @@
 // The console of a closed cluster that requires TLS, in a browser that checks certificates. MAREEDB_BIN: the folder of both executables.
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { mkdirSync, mkdtempSync, rmSync } from "node:fs";
+import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { test } from "node:test";
-import { errorsOf, launch } from "./browser";
+import { errorsOf, launch, trust, visit } from "./browser";
 import { start } from "./cluster";
 
 const PASSWORD = "correct horse battery";
@@ -32,19 +32,17 @@ test("a browser that trusts the CA shows the console to a user, and to nobody el
   const address = `${first.rest.replace("http:", "https:")}/cluster`;
   const doubting = await launch(home);
   t.after(() => doubting.close());
-  await assert.rejects((await doubting.newPage()).goto(address), /ERR_CERT_AUTHORITY_INVALID/);
+  await assert.rejects(visit(await doubting.newPage(), address), /ERR_CERT_AUTHORITY_INVALID/);
   await doubting.close();
 
-  const store = join(home, ".pki/nssdb");
-  mkdirSync(store, { recursive: true });
-  execFileSync("certutil", ["-d", `sql:${store}`, "-A", "-t", "C,,", "-n", "mareedb", "-i", join(home, "ca.pem")]);
+  trust(home);
   const browser = await launch(home);
   t.after(() => browser.close());
   const stranger = await browser.newPage({ httpCredentials: { username: "anna", password: "a wrong guess" } });
-  assert.equal((await stranger.goto(address))?.status(), 401);
+  assert.equal((await visit(stranger, address))?.status(), 401);
   const page = await browser.newPage({ httpCredentials: { username: "anna", password: PASSWORD } });
   const errors = errorsOf(page);
-  await page.goto(address);
+  await visit(page, address);
   await page.locator("#trust").getByText("All 3 copies have the same history.").waitFor();
   await page.locator(".chart svg").waitFor();
   assert.deepEqual(errors, []);

@@ -100,7 +100,7 @@ pub struct LocalReplica {
     pub commit_index: Option<Decimal>,
     /// Last applied entry; null when there is none.
     pub applied_index: Option<Decimal>,
-    /// Hash over the replica's state, the same on all replicas at the same applied index; empty when not known.
+    /// Hash over the replica's state, the same on all replicas at the same applied index; empty when not known, and beyond a node's first 32 groups.
     pub digest: String,
 }
 

@@ -3,7 +3,7 @@
 //! Phases of each system's cluster: idle, daemons killed with hardly any data, filled, nodes and daemons restarted with all the data.
 
 mod fill;
-mod idle;
+pub(crate) mod idle;
 mod report;
 mod restart;
 
@@ -48,9 +48,6 @@ pub struct Args {
     /// Lines for the configuration of each node of Maree-DB, for example `[limits]` and, below it, `requests_in_flight_max = 256`.
     #[arg(long, default_value = "")]
     pub config: String,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/footprint")]
     pub dir: PathBuf,
@@ -79,9 +76,6 @@ struct Figures {
 /// A cluster does not start, a request fails, or a process dies that was not killed. What was measured before is printed all the same.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let mut all = Vec::new();
     let done = systems(args, &run_dir, &mut all).await;

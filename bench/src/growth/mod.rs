@@ -56,9 +56,6 @@ pub struct Args {
     /// Lines for the configuration of each node, for example `[storage]` and, below it, `cache_bytes = 268435456`.
     #[arg(long, default_value = "")]
     pub config: String,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew, and emptied at the end.
     #[arg(long, default_value = "target/growth")]
     pub dir: PathBuf,
@@ -92,9 +89,6 @@ struct Row {
 pub async fn run(args: &Args) -> Result<(), String> {
     if args.keys.is_empty() || args.cores.is_empty() || !args.keys.is_sorted_by(|a, b| a < b) {
         return Err("--keys and --cores take one number or more, those of keys ascending".into());
-    }
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
     }
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let mut results = Results::default();

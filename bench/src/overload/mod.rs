@@ -58,9 +58,6 @@ pub struct Args {
     /// Lines for the configuration of each node of Maree-DB, for example `[limits]` and, below it, `requests_in_flight_max = 256`.
     #[arg(long, default_value = "")]
     pub config: String,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/overload")]
     pub dir: PathBuf,
@@ -108,9 +105,6 @@ struct Report {
 /// The cluster does not start, or something died or went wrong under the load; a missed goal of latency is no error.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_value_bytes(args.value_bytes, &[Api::MareeGrpc], &args.config)?;
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let servers = Servers::start(&Plan::new(Api::MareeGrpc, &args.config), &run_dir).await?;
     let sampler = Sampler::new(&servers);

@@ -92,9 +92,6 @@ pub struct Args {
     /// this takes root. Use more `--keys` than fit into `storage.cache_bytes`.
     #[arg(long)]
     pub uncached: bool,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/system")]
     pub dir: PathBuf,
@@ -167,9 +164,6 @@ pub fn check_value_bytes(value_bytes: usize, systems: &[Api], config: &str) -> R
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     check_value_bytes(args.value_bytes, &args.systems, &args.config)?;
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     if args.history_ms > Some(args.seconds * 250) {
         return Err("--seconds has to be at least four times --history-ms".into());
     }

@@ -31,9 +31,6 @@ pub struct Args {
     /// Lines for the configuration of each node.
     #[arg(long, default_value = "")]
     pub config: String,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data, logs and records, made anew.
     #[arg(long, default_value = "target/wakeups")]
     pub dir: PathBuf,
@@ -44,9 +41,6 @@ pub struct Args {
 /// # Errors
 /// No perf, no root, a cluster does not start, or a request fails.
 pub async fn run(args: &Args) -> Result<(), String> {
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let servers = Servers::start(&Plan::new(Api::MareeGrpc, &args.config), &run_dir).await?;
     crate::system::fill(&servers, KEYS, 256).await?;

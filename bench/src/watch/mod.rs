@@ -38,9 +38,6 @@ pub struct Args {
     /// The systems that are measured.
     #[arg(long, value_delimiter = ',', default_values_t = [Api::MareeGrpc, Api::Etcd])]
     pub systems: Vec<Api>,
-    /// Build the executables of the nodes first.
-    #[arg(long, hide = true)]
-    pub build: bool,
     /// Directory for data and logs, made anew.
     #[arg(long, default_value = "target/watch")]
     pub dir: PathBuf,
@@ -145,9 +142,6 @@ async fn write_under_kills(cluster: &mut Cluster, client: &Client, args: &Args) 
 /// The cluster does not start, a write fails, or an event is missing, twice or out of order.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
-    if args.build {
-        mareedb_testbed::process::build_executables()?;
-    }
     for system in &args.systems {
         match system {
             Api::MareeGrpc => measure(args).await?,

@@ -3,9 +3,9 @@
 use super::files;
 use crate::connect::CA_FILE;
 use crate::failure::Failure;
-use mareedb_client::read_bundle;
+use mareedb_client::read_pem_file;
 use mareedb_tls::rustls::pki_types::CertificateDer;
-use mareedb_tls::{Bundle, Identity, Kind};
+use mareedb_tls::{Identity, Kind, PemFile};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -74,12 +74,12 @@ impl Subject {
     }
 
     /// That of a file's certificate.
-    pub fn of_bundle(bundle: &Bundle, path: &Path) -> Result<Subject, Failure> {
+    pub fn of_file(pem_file: &PemFile, path: &Path) -> Result<Subject, Failure> {
         let unfit = |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}", path.display()));
-        let identity = bundle.certificate().map_err(|why| unfit(&why))?.identity.clone();
+        let identity = pem_file.certificate().map_err(|why| unfit(&why))?.identity.clone();
         Ok(Subject {
             identity: identity.ok_or_else(|| unfit(&"names no node and no user"))?,
-            addresses: bundle.certificates().next().map(super::show::addresses).unwrap_or_default(),
+            addresses: pem_file.certificates().next().map(super::show::addresses).unwrap_or_default(),
         })
     }
 }
@@ -149,10 +149,10 @@ impl Authority {
             Failure::Local(format!("{}: {error}\n       {way_out}", key_path.display()))
         })?;
         let unfit = |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}", key_path.display()));
-        let key = Bundle::key_of(&key).map_err(|why| unfit(&why))?;
+        let key = PemFile::key_of(&key).map_err(|why| unfit(&why))?;
         let key = KeyPair::try_from(&key)
             .map_err(|_| unfit(&"has no key in PKCS #8 that can sign here: openssl pkey converts one"))?;
-        let all = read_bundle(&path)?.0.authorities;
+        let all = read_pem_file(&path)?.0.authorities;
         let parsed = all.iter().filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)));
         let mut own =
             parsed.filter(|(_, it)| it.is_ca() && it.public_key().subject_public_key.as_ref() == key.der_bytes());

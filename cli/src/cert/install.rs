@@ -6,10 +6,10 @@ use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use clap::Args;
 use mareedb_api::time;
-use mareedb_client::read_bundle;
+use mareedb_client::read_pem_file;
 use mareedb_config::{Config, TlsMode};
-use mareedb_tls::{Bundle, NodeTls, Unfit};
-use nix::unistd::{User, geteuid, gethostname};
+use mareedb_tls::{NodeTls, PemFile, Unfit};
+use nix::unistd::{User, geteuid};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use toml_edit::{DocumentMut, table, value};
@@ -26,10 +26,9 @@ pub struct Install {
     force: bool,
 }
 
-fn check(bundle: &Bundle, config: &Config) -> Result<NodeTls, Unfit> {
-    let host = || gethostname().unwrap_or_default().to_string_lossy().into_owned();
-    let name = config.cluster.node_id.clone().unwrap_or_else(host);
-    NodeTls::new(bundle, None, &config.cluster.name, &name, crate::now_ms() / 1_000)
+fn check(pem_file: &PemFile, config: &Config) -> Result<NodeTls, Unfit> {
+    let name = config.node_name();
+    NodeTls::new(pem_file, None, &config.cluster.name, &name, crate::now_ms() / 1_000)
 }
 
 /// Checks the file that a configuration names.
@@ -37,8 +36,8 @@ fn check(bundle: &Bundle, config: &Config) -> Result<NodeTls, Unfit> {
 /// # Errors
 /// Why the node would not start with it.
 pub fn check_installed(config: &Config) -> Result<(), String> {
-    let (bundle, _) = read_bundle(Path::new(&config.tls.file)).map_err(|error| error.to_string())?;
-    check(&bundle, config).map(drop).map_err(|why| format!("{} {why}", config.tls.file))
+    let (pem_file, _) = read_pem_file(Path::new(&config.tls.file)).map_err(|error| error.to_string())?;
+    check(&pem_file, config).map(drop).map_err(|why| format!("{} {why}", config.tls.file))
 }
 
 /// The node's user and group, if this process can give a file away: those of its data, or of the package.
@@ -64,7 +63,8 @@ fn edited(text: &str, settings: &[(&str, &str, &str)]) -> Option<String> {
 impl Install {
     /// Other nodes have the CAs that this one has now.
     fn check_trusted(&self, config: &Config) -> Result<(), Failure> {
-        let (Ok((present, _)), mut new) = (read_bundle(Path::new(&config.tls.file)), read_bundle(&self.file)?.0) else {
+        let (Ok((present, _)), mut new) = (read_pem_file(Path::new(&config.tls.file)), read_pem_file(&self.file)?.0)
+        else {
             return Ok(());
         };
         new.authorities = present.authorities;
@@ -80,9 +80,9 @@ impl Install {
 
     pub fn run(self, settings: &Path, format: Format) -> Result<Exit, Failure> {
         let before = mareedb_config::load(settings).map_err(|problems| Failure::Usage(problems.to_string()))?;
-        let (bundle, bytes) = read_bundle(&self.file)?;
+        let (pem_file, bytes) = read_pem_file(&self.file)?;
         let (mut config, mut changes) = (before.clone(), Vec::new());
-        let named = bundle.certificate().ok().and_then(|it| it.identity.as_ref());
+        let named = pem_file.certificate().ok().and_then(|it| it.identity.as_ref());
         // A name that was chosen stays, and the check says what differs.
         if let Some(named) = named.filter(|it| {
             it.cluster != before.cluster.name
@@ -94,7 +94,7 @@ impl Install {
         }
         let unfit =
             |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}; nothing was changed", self.file.display()));
-        let until_ms = check(&bundle, &config).map_err(|why| unfit(&why))?.expires_unix_s.saturating_mul(1_000);
+        let until_ms = check(&pem_file, &config).map_err(|why| unfit(&why))?.expires_unix_s.saturating_mul(1_000);
         if until_ms < crate::now_ms() {
             return Err(unfit(&"has a certificate that has expired: maree-db-cli cert renew makes a new one"));
         }
@@ -113,9 +113,9 @@ impl Install {
         }
         let name = path.to_string_lossy();
         changes.extend((name != config.tls.file).then_some(("tls", "file", &*name)));
-        let present = read_bundle(&path).ok().map(|(present, _)| present);
+        let present = read_pem_file(&path).ok().map(|(present, _)| present);
         let replaced =
-            present.as_ref().and_then(|it| it.certificate().ok()).filter(|it| Ok(*it) != bundle.certificate());
+            present.as_ref().and_then(|it| it.certificate().ok()).filter(|it| Ok(*it) != pem_file.certificate());
         if let Some(other) = replaced.and_then(|it| it.identity.as_ref()).filter(|it| Some(*it) != named && !self.force)
         {
             return Err(Failure::Local(format!(
@@ -125,10 +125,10 @@ impl Install {
         files::write(&path, &bytes, 0o600, owner(&config))?;
         // One with other CAs is somebody else's.
         let ca_file = path.with_file_name(CA_FILE);
-        let is_known = |ca| [&bundle].into_iter().chain(&present).any(|it| it.authorities.contains(ca));
-        let others = read_bundle(&ca_file).map(|(it, _)| it.authorities).unwrap_or_default();
+        let is_known = |ca| [&pem_file].into_iter().chain(&present).any(|it| it.authorities.contains(ca));
+        let others = read_pem_file(&ca_file).map(|(it, _)| it.authorities).unwrap_or_default();
         if others.iter().all(is_known) {
-            files::write(&ca_file, authority::pem(&bundle.authorities).as_bytes(), 0o644, None)?;
+            files::write(&ca_file, authority::pem(&pem_file.authorities).as_bytes(), 0o644, None)?;
         } else {
             output::to_stderr(&format!("note: {} has other CAs, and stays as it is\n", ca_file.display()));
         }
@@ -141,7 +141,7 @@ impl Install {
         }
         let endpoint = crate::config::node_endpoint(&config);
         let host = endpoint.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
-        let addresses = bundle.certificates().next().map(super::show::addresses).unwrap_or_default();
+        let addresses = pem_file.certificates().next().map(super::show::addresses).unwrap_or_default();
         if config.tls.public_file.is_none() && addresses.iter().all(|it| it != host) {
             output::to_stderr(&format!(
                 "note: the certificate does not name {host}, so clients that ask there refuse it, as this command line does\n"

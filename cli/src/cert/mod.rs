@@ -12,7 +12,7 @@ use crate::output::{self, Format};
 use authority::{Authority, Subject};
 use clap::{Args, Subcommand};
 use mareedb_api::v1;
-use mareedb_client::{Connection, read_bundle};
+use mareedb_client::{Connection, read_pem_file};
 use mareedb_tls::{Identity, Kind};
 use show::Shown;
 use std::path::{Path, PathBuf};
@@ -182,7 +182,7 @@ impl Command {
                 issue(subjects, &authority, &signer, format)
             }
             Command::Renew { files, signer } => {
-                let subject = |path: PathBuf| Ok((path.clone(), Subject::of_bundle(&read_bundle(&path)?.0, &path)?));
+                let subject = |path: PathBuf| Ok((path.clone(), Subject::of_file(&read_pem_file(&path)?.0, &path)?));
                 let subjects = files.into_iter().map(subject).collect::<Result<_, Failure>>()?;
                 issue(subjects, &Authority::open(&signer.dir)?, &signer, format)
             }

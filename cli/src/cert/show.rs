@@ -4,7 +4,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, readable};
 use crate::table::aligned;
 use mareedb_api::time;
-use mareedb_client::{TLS_FAILS, read_bundle};
+use mareedb_client::{TLS_FAILS, read_pem_file};
 use mareedb_tls::Certificate;
 use mareedb_tls::rustls::pki_types::CertificateDer;
 use serde::Serialize;
@@ -65,7 +65,7 @@ fn of<'a>(source: &str, all: impl Iterator<Item = &'a CertificateDer<'static>>) 
 
 /// Those of a file, that of its key first.
 pub fn of_file(path: &Path) -> Result<Vec<Shown>, Failure> {
-    of(&path.strip_prefix(".").unwrap_or(path).display().to_string(), read_bundle(path)?.0.certificates())
+    of(&path.strip_prefix(".").unwrap_or(path).display().to_string(), read_pem_file(path)?.0.certificates())
 }
 
 fn of_node(endpoint: &str) -> io::Result<Vec<CertificateDer<'static>>> {

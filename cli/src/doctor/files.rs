@@ -1,6 +1,6 @@
 //! Checks the data directory: whose it is, how much room there is, how fast writes are durable.
 
-use super::finding::{Finding, Level};
+use super::finding::{Finding, Severity};
 use super::machine::{Machine, user_name};
 use crate::table::size;
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -48,7 +48,7 @@ fn directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
     if !data.is_dir() {
         let remedy = "Move the file away, or set server.data_dir to a directory".into();
         let why = "The node does not start.";
-        return finding(Level::Bad, format!("{name} is a file"), why, remedy);
+        return finding(Severity::Bad, format!("{name} is a file"), why, remedy);
     }
     let (owner, me) = (Uid::from_raw(data.uid()), geteuid());
     if node_user.is_none() && owner != me && !me.is_root() {
@@ -56,13 +56,13 @@ fn directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
         let what = format!("{name} belongs to {owner}, you are {me}");
         let why = "A node that you start yourself can neither read nor write there.";
         let remedy = format!("Start it as {owner}, and ask as that user: sudo -u {owner} maree-db-cli doctor");
-        return finding(Level::Warn, what, why, remedy);
+        return finding(Severity::Warn, what, why, remedy);
     }
     // Where neither a node nor a unit tells, the node is the directory's owner.
     let user = node_user.unwrap_or(owner);
     if owner != user && !user.is_root() {
         let what = format!("{name} belongs to {}, the node runs as {}", user_name(owner), user_name(user));
-        return finding(Level::Bad, what, "It can neither read nor write there.", chown(user, dir));
+        return finding(Severity::Bad, what, "It can neither read nor write there.", chown(user, dir));
     }
     let strange = OF_NODE.iter().map(|part| dir.join(part)).find_map(|part| {
         let inside = fs::read_dir(&part).into_iter().flatten().flatten();
@@ -73,7 +73,7 @@ fn directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
         Some(path) if !user.is_root() => {
             let what = format!("{} belongs to another user than {}", path.display(), user_name(user));
             let why = "Somebody else has started the node once, root mostly. It cannot read and write its files.";
-            finding(Level::Bad, what, why, chown(user, dir))
+            finding(Severity::Bad, what, why, chown(user, dir))
         }
         _ => Finding::ok("data directory", format!("{name} belongs to {}", user_name(user))),
     }
@@ -92,7 +92,7 @@ fn missing(dir: &Path, node_user: Option<Uid>) -> Finding {
     }
     let what = format!("{name} is not there, and {} may not make it in {}", user_name(me), above.display());
     let remedy = format!("mkdir -p {name} && {}", chown(me, dir));
-    Finding::new("data directory", Level::Bad, what, "The node does not start.", remedy)
+    Finding::new("data directory", Severity::Bad, what, "The node does not start.", remedy)
 }
 
 /// The directory, or the one above it that exists: it is on the same file system, unless that is mounted later.
@@ -110,15 +110,16 @@ pub fn space(machine: &Machine) -> Vec<Finding> {
     vec![match statvfs(&dir) {
         Ok(found) if found.flags().contains(FsFlags::ST_RDONLY) => Finding::new(
             "disk space",
-            Level::Bad,
+            Severity::Bad,
             format!("{} is mounted read-only", dir.display()),
             "The node can write nothing. After errors of a disk the kernel does this by itself.",
-            "dmesg | tail, then: mount -o remount,rw ".to_owned() + &dir.display().to_string(),
+            "dmesg | tail. After errors unmount it, and run fsck. Else: mount -o remount,rw ".to_owned()
+                + &dir.display().to_string(),
         ),
         Ok(found) => space_finding(found.blocks_available() * found.fragment_size(), needed, &dir),
         Err(error) => {
             let what = format!("{}: {error}", dir.display());
-            Finding::new("disk space", Level::Unknown, what, "", "")
+            Finding::new("disk space", Severity::Unknown, what, "", "")
         }
     }]
 }
@@ -129,9 +130,9 @@ fn space_finding(free: u64, needed: u64, dir: &Path) -> Finding {
         return Finding::ok("disk space", what);
     }
     let (level, why) = if free < needed {
-        (Level::Bad, "The log has no room: the node acknowledges no writes.")
+        (Severity::Bad, "The log has no room: the node acknowledges no writes.")
     } else {
-        (Level::Warn, "On a full disk the node acknowledges no writes.")
+        (Severity::Warn, "On a full disk the node acknowledges no writes.")
     };
     Finding::new("disk space", level, what, why, MORE_SPACE)
 }
@@ -152,20 +153,20 @@ fn not_seen(check: &'static str, dir: &Path, error: &io::Error) -> Finding {
     match error.kind() {
         // As root, too, where a container or a file system of another machine says so.
         ErrorKind::PermissionDenied if geteuid().is_root() => {
-            Finding::new(check, Level::Unknown, what, "", "Ask as the node's user")
+            Finding::new(check, Severity::Unknown, what, "", "Ask as the node's user")
         }
         ErrorKind::PermissionDenied => {
             let remedy = "Ask as root, or as the node's user: sudo maree-db-cli doctor";
-            Finding::new(check, Level::Unknown, what, "", remedy)
+            Finding::new(check, Severity::Unknown, what, "", remedy)
         }
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
             let why = "On a full disk the node acknowledges no writes.";
-            Finding::new(check, Level::Bad, what, why, MORE_SPACE)
+            Finding::new(check, Severity::Bad, what, why, MORE_SPACE)
         }
         _ => {
             let why = "The node meets the same error.";
             let remedy = "dmesg | tail shows errors of disks";
-            Finding::new(check, Level::Bad, what, why, remedy)
+            Finding::new(check, Severity::Bad, what, why, remedy)
         }
     }
 }
@@ -204,9 +205,9 @@ fn speed_finding(mut times: Vec<Duration>, stalls: Duration) -> Finding {
         p99.as_micros()
     );
     let level = if p50 >= stalls {
-        Level::Bad
+        Severity::Bad
     } else if p99 >= SLOW {
-        Level::Warn
+        Severity::Warn
     } else {
         return Finding::ok("disk speed", what);
     };
@@ -236,43 +237,43 @@ mod tests {
         let mut times = vec![ms(1); 98];
         times.extend([ms(60), ms(70)]);
         let slow = speed_finding(times, stalls);
-        assert_eq!(slow.level, Level::Warn);
+        assert_eq!(slow.level, Severity::Warn);
         assert!(slow.what.contains("at most 1000 us, 99 % at most 60000 us"), "{slow:?}");
-        assert_eq!(speed_finding(vec![ms(1); 100], stalls).level, Level::Ok);
-        assert_eq!(speed_finding(vec![ms(600)], stalls).level, Level::Bad);
+        assert_eq!(speed_finding(vec![ms(1); 100], stalls).level, Severity::Ok);
+        assert_eq!(speed_finding(vec![ms(600)], stalls).level, Severity::Bad);
     }
 
     #[test]
     fn only_missing_rights_are_a_reason_to_ask_as_root() {
         let finding = |kind| not_seen("disk speed", Path::new("/data"), &io::Error::from(kind));
         let full = finding(ErrorKind::StorageFull);
-        assert_eq!(full.level, Level::Bad);
+        assert_eq!(full.level, Severity::Bad);
         assert!(full.remedy.starts_with("Grow the volume"), "{full:?}");
         let read_only = finding(ErrorKind::ReadOnlyFilesystem);
         assert!(!read_only.remedy.contains("root"), "{read_only:?}");
         let refused = finding(ErrorKind::PermissionDenied);
-        assert_eq!(refused.level, Level::Unknown);
+        assert_eq!(refused.level, Severity::Unknown);
         assert_ne!(refused.remedy.contains("as root"), geteuid().is_root());
     }
 
     #[test]
     fn room_for_the_log_is_the_least() {
         let level = |free| space_finding(free, 100_000_000, Path::new("/data")).level;
-        assert_eq!(level(99_000_000), Level::Bad);
-        assert_eq!(level(1_000_000_000), Level::Warn);
-        assert_eq!(level(3_000_000_000), Level::Ok);
+        assert_eq!(level(99_000_000), Severity::Bad);
+        assert_eq!(level(1_000_000_000), Severity::Warn);
+        assert_eq!(level(3_000_000_000), Severity::Ok);
     }
 
     #[test]
     fn a_directory_of_another_user_is_named_with_the_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let (data, me) = (dir.path().join("data"), geteuid());
-        assert_eq!(directory_finding(&data, Some(me)).level, Level::Ok, "not made yet");
+        assert_eq!(directory_finding(&data, Some(me)).level, Severity::Ok, "not made yet");
         fs::create_dir_all(data.join("log")).unwrap();
-        assert_eq!(directory_finding(&data, Some(me)).level, Level::Ok);
+        assert_eq!(directory_finding(&data, Some(me)).level, Severity::Ok);
         let other = Uid::from_raw(me.as_raw() + 4_711);
         let finding = directory_finding(&data, Some(other));
-        assert_eq!(finding.level, Level::Bad, "{finding:?}");
+        assert_eq!(finding.level, Severity::Bad, "{finding:?}");
         let remedy = format!("chown -R {other}: {}", data.display());
         assert_eq!(finding.remedy, remedy);
         if me.is_root() {

@@ -5,7 +5,7 @@ use serde::Serialize;
 /// How bad a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Level {
+pub enum Severity {
     /// Nothing is wrong.
     Ok,
     /// It could not be checked.
@@ -18,15 +18,15 @@ pub enum Level {
     Bad,
 }
 
-impl Level {
+impl Severity {
     /// The word that is shown.
     pub fn as_str(self) -> &'static str {
         match self {
-            Level::Ok => "ok",
-            Level::Unknown => "?",
-            Level::Note => "note",
-            Level::Warn => "warn",
-            Level::Bad => "bad",
+            Severity::Ok => "ok",
+            Severity::Unknown => "?",
+            Severity::Note => "note",
+            Severity::Warn => "warn",
+            Severity::Bad => "bad",
         }
     }
 }
@@ -37,7 +37,7 @@ pub struct Finding {
     /// Name of the check.
     pub check: &'static str,
     /// How bad it is.
-    pub level: Level,
+    pub level: Severity,
     /// What was found.
     pub what: String,
     /// Why it matters; empty when nothing is wrong.
@@ -49,13 +49,13 @@ pub struct Finding {
 impl Finding {
     /// Nothing is wrong.
     pub fn ok(check: &'static str, what: impl Into<String>) -> Finding {
-        Finding::new(check, Level::Ok, what, "", "")
+        Finding::new(check, Severity::Ok, what, "", "")
     }
 
     /// Something is to be told.
     pub fn new(
         check: &'static str,
-        level: Level,
+        level: Severity,
         what: impl Into<String>,
         why: impl Into<String>,
         remedy: impl Into<String>,
@@ -78,7 +78,7 @@ pub struct Report {
 impl Report {
     /// The report of these findings.
     pub fn new(findings: Vec<Finding>) -> Report {
-        let is_problem = |finding: &Finding| matches!(finding.level, Level::Warn | Level::Bad);
+        let is_problem = |finding: &Finding| matches!(finding.level, Severity::Warn | Severity::Bad);
         Report { schema_version: 1, is_well: !findings.iter().any(is_problem), findings }
     }
 
@@ -109,14 +109,14 @@ mod tests {
 
     #[test]
     fn a_finding_has_its_reason_and_its_remedy_below_it() {
-        let clock = Finding::new("clock", Level::Warn, "nobody sets it", "It drifts.", "do x");
+        let clock = Finding::new("clock", Severity::Warn, "nobody sets it", "It drifts.", "do x");
         let report = Report::new(vec![Finding::ok("memory", "8.0 GB are free"), clock]);
         assert!(!report.is_well);
         let text = report.text();
         let expected = "ok    memory: 8.0 GB are free\nwarn  clock: nobody sets it\n        It drifts.\n        do x\n";
         assert!(text.starts_with(expected), "{text}");
-        let unknown = Finding::new("disk", Level::Unknown, "not readable", "", "");
-        let note = Finding::new("clock", Level::Note, "nobody sets it", "", "");
+        let unknown = Finding::new("disk", Severity::Unknown, "not readable", "", "");
+        let note = Finding::new("clock", Severity::Note, "nobody sets it", "", "");
         assert!(Report::new(vec![unknown, note]).is_well);
     }
 }

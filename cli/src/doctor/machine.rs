@@ -1,13 +1,13 @@
 //! What the checks know of this machine: the settings, the node if one runs, and the unit that starts it.
 
-use super::finding::{Finding, Level};
+use super::finding::{Finding, Severity};
 use super::process::{self, Silent};
 use super::system::Limits;
 use crate::config::node_endpoint;
 use crate::program;
-use mareedb_api::v1;
+use mareedb_api::{ErrorCode, v1};
 use mareedb_client::Connection;
-use mareedb_client::{Repeat, Security};
+use mareedb_client::{Error, Repeat, Security};
 use mareedb_config::{Config, Problems};
 use nix::unistd::{Uid, User, geteuid};
 use std::fs;
@@ -28,6 +28,8 @@ pub struct Machine {
     pub is_configured: bool,
     /// The node that runs here with these settings.
     pub node: Option<v1::NodeStatusResponse>,
+    /// Whether one answers here, and tells this user nothing.
+    pub is_refused: bool,
     /// Whether one runs here that does not answer.
     pub silent: Silent,
     /// One of its processes, if it can be seen from here.
@@ -53,13 +55,15 @@ impl Machine {
                 let what = format!("{} cannot be read in time", file.display());
                 let why = "The node would not start, either.";
                 let remedy = "Look at the disk or the server that has the file: dmesg";
-                let finding = Finding::new("configuration", Level::Bad, what, why, remedy);
+                let finding = Finding::new("configuration", Severity::Bad, what, why, remedy);
                 (Config::default(), vec![finding])
             }
         };
-        let is_configured = findings.iter().all(|finding| finding.level == Level::Ok);
+        let is_configured = findings.iter().all(|finding| finding.level == Severity::Ok);
         // Without its settings nobody knows where it listens.
-        let node = if is_configured { node(&config, security).await } else { None };
+        let answer = if is_configured { Some(node(&config, security).await) } else { None };
+        let is_refused = matches!(&answer, Some(Err(Error::Api(error))) if matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::PermissionDenied));
+        let node = answer.and_then(Result::ok);
         let silent = if is_configured && node.is_none() { silent(&config).await } else { Silent::No };
         let pid = match silent {
             Silent::Runs(pid) => Some(pid),
@@ -76,7 +80,8 @@ impl Machine {
             (None, Some(unit)) => Limits::of_unit(unit),
             (None, None) => Limits::of_process("self", "this shell"),
         };
-        let machine = Machine { config, is_configured, node, silent, pid, user, limits, security: security.clone() };
+        let machine =
+            Machine { config, is_configured, node, is_refused, silent, pid, user, limits, security: security.clone() };
         (machine, findings)
     }
 
@@ -114,17 +119,17 @@ fn of_problems(problems: &Problems) -> Vec<Finding> {
             }
             ("Directory, disk, ports and other nodes are not checked.", remedy)
         };
-        Finding::new("configuration", Level::Bad, one.to_string(), why, remedy)
+        Finding::new("configuration", Severity::Bad, one.to_string(), why, remedy)
     };
     problems.problems.iter().map(finding).collect()
 }
 
 /// The node that answers where these settings let it listen.
-async fn node(config: &Config, security: &Security) -> Option<v1::NodeStatusResponse> {
+async fn node(config: &Config, security: &Security) -> Result<v1::NodeStatusResponse, Error> {
     let connection = Connection::secured(vec![node_endpoint(config)], LIMIT, security.clone());
     let asked = connection
         .call(Repeat::Read, async |channel, _| Connection::node(channel).status(v1::NodeStatusRequest {}).await);
-    Some(asked.await.ok()?.into_inner())
+    Ok(asked.await?.into_inner())
 }
 
 /// Whether a node has these settings' directory and port all the same. A disk that hangs is told by its own checks.

@@ -16,7 +16,7 @@ pub use machine::settings;
 
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
-use finding::{Finding, Level};
+use finding::{Finding, Severity};
 use machine::Machine;
 use mareedb_client::Security;
 use std::path::Path;
@@ -98,10 +98,10 @@ async fn limited(
     let checking = tokio::task::spawn_blocking(move || check(&machine));
     match tokio::time::timeout(limit, checking).await {
         Ok(Ok(findings)) => findings,
-        Ok(Err(error)) => vec![Finding::new(name, Level::Unknown, error.to_string(), "", "")],
+        Ok(Err(error)) => vec![Finding::new(name, Severity::Unknown, error.to_string(), "", "")],
         Err(_) => vec![Finding::new(
             name,
-            Level::Bad,
+            Severity::Bad,
             format!("not done after {} s", limit.as_secs()),
             "A disk or a file system that does not answer holds up the node, too.",
             "dmesg | tail shows errors of disks",
@@ -121,6 +121,6 @@ mod tests {
         };
         let limit = Duration::from_millis(10);
         let findings = limited("disk speed", &Machine::default(), limit, hangs).await;
-        assert_eq!((findings.len(), findings[0].level), (1, Level::Bad));
+        assert_eq!((findings.len(), findings[0].level), (1, Severity::Bad));
     }
 }

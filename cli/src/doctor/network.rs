@@ -1,6 +1,6 @@
 //! Checks what lies between this node and the others: ports, addresses, clocks, versions.
 
-use super::finding::{Finding, Level};
+use super::finding::{Finding, Severity};
 use super::machine::Machine;
 use super::node;
 use super::process::{self, Silent};
@@ -39,6 +39,7 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
         let taken = TcpListener::bind(address).err();
         let is_silent = |pid| process::listens(pid, port) != Some(false);
         let is_ours = match (&taken, ours) {
+            (Some(_), None) if machine.is_refused => true,
             (Some(_), None) => matches!(machine.silent, Silent::Runs(pid) if is_silent(pid)),
             (Some(_), Some(node)) if setting == "server.rest_port" => is_rest_of(machine, node).await,
             (Some(_), node) => node.is_some(),
@@ -51,7 +52,7 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
                 let what = format!("{address} is held by this node or by another program");
                 let why = "Nothing answers there, and you may not look into the data directory.";
                 let remedy = "Ask as root: sudo maree-db-cli doctor";
-                Finding::new("ports", Level::Unknown, what, why, remedy)
+                Finding::new("ports", Severity::Unknown, what, why, remedy)
             }
             Some(error) => port_finding(address, setting, &error),
         });
@@ -91,7 +92,7 @@ fn port_finding(address: SocketAddr, setting: &str, error: &std::io::Error) -> F
         ),
         _ => (format!("{address}: {error}"), format!("Check server.listen_addr and {setting}")),
     };
-    Finding::new("ports", Level::Bad, what, "The node does not start.", remedy)
+    Finding::new("ports", Severity::Bad, what, "The node does not start.", remedy)
 }
 
 /// Whether an address is this machine's, so that no other node is there.
@@ -125,7 +126,10 @@ pub async fn peers(machine: &Machine, members: &[v1::Member]) -> Vec<Finding> {
     let own_endpoint = node_endpoint(&machine.config);
     let others = members.iter().filter(|member| Some(member.name.as_str()) != own);
     let mut all: BTreeSet<String> = others.map(|member| member.addr.clone()).collect();
-    all.extend(machine.config.cluster.peers.iter().cloned());
+    // Once there are members the settings may name nodes that were removed.
+    if members.len() < 2 {
+        all.extend(machine.config.cluster.peers.iter().cloned());
+    }
     all.remove(&own_endpoint);
     let mut calls = JoinSet::new();
     for peer in all {
@@ -194,19 +198,19 @@ fn unreachable(called: &Called) -> Option<Finding> {
     let peer = &called.peer;
     let (level, what, why, remedy) = match called.ahead.as_ref().err()? {
         Unreachable::NoAddress => (
-            Level::Bad,
+            Severity::Bad,
             format!("{peer} has no address here"),
             "The node cannot dial it.",
             "Correct cluster.peers, or add the name to /etc/hosts or DNS".to_owned(),
         ),
         Unreachable::Refused => (
-            Level::Warn,
+            Severity::Warn,
             format!("the machine of {peer} answers, and no node listens there"),
             "A cluster forms, and writes are acknowledged, with a majority of its nodes; in BFT mode with more than two thirds.",
             "Start it there: systemctl start mareedb. Or correct the port in cluster.peers".into(),
         ),
         Unreachable::Silent(error) => (
-            Level::Bad,
+            Severity::Bad,
             format!("{peer} cannot be reached: {error}"),
             "The machine is off, or something between drops what is sent.",
             "Start the machine, or let the firewalls of both pass TCP to this port, in both directions".into(),
@@ -229,9 +233,9 @@ fn clocks(called: &[Called], most_ms: u64) -> Vec<Finding> {
         let certain = ahead.abs() - error;
         let most = most_ms as f64;
         let level = if certain > most {
-            Level::Bad
+            Severity::Bad
         } else if certain > most / 2.0 {
-            Level::Warn
+            Severity::Warn
         } else {
             close.push(format!("{peer} by {:.0} ms", ahead.abs()));
             continue;
@@ -239,6 +243,19 @@ fn clocks(called: &[Called], most_ms: u64) -> Vec<Finding> {
         let why = format!("A node that is ahead of a majority by more than {most_ms} ms leads nothing.");
         let remedy = "chronyc makestep, on the machine that is wrong; see docs/runbooks/clock.md";
         findings.push(Finding::new("clock", level, what, why, remedy));
+    }
+    let untold = called.iter().filter(|called| called.ahead == Ok(None)).map(|called| called.peer.as_str());
+    let untold: Vec<&str> = untold.collect();
+    if !untold.is_empty() {
+        let what = format!("it is not compared with that of {}", untold.join(", "));
+        let why = "Release 0.1 does not tell its time, and a closed cluster tells it only to the power monitor.";
+        findings.push(Finding::new(
+            "clock",
+            Severity::Unknown,
+            what,
+            why,
+            "maree-db-cli cluster status names a clock that is ahead",
+        ));
     }
     if !close.is_empty() {
         let what = format!("it differs from that of {}", close.join(", "));
@@ -269,7 +286,7 @@ pub async fn status(machine: &Machine, given: &[String]) -> Option<v1::ClusterSt
 pub fn cluster(status: Option<&v1::ClusterStatusResponse>, own: &str) -> Vec<Finding> {
     let Some(status) = status else {
         let what = "no node answers, so that nothing is known of it";
-        return vec![Finding::new("cluster", Level::Unknown, what, "", "")];
+        return vec![Finding::new("cluster", Severity::Unknown, what, "", "")];
     };
     let mut findings = node::of_reasons("cluster", status);
     if findings.is_empty() {
@@ -280,8 +297,8 @@ pub fn cluster(status: Option<&v1::ClusterStatusResponse>, own: &str) -> Vec<Fin
     let notices = notices.filter(|notice| !node::is_of_daemons(notice, own));
     findings.extend(notices.map(|notice| {
         let level = match notice.level.as_str() {
-            "warn" | "bad" => Level::Warn,
-            _ => Level::Note,
+            "warn" | "bad" => Severity::Warn,
+            _ => Severity::Note,
         };
         node::of_reason("cluster", level, notice)
     }));
@@ -305,7 +322,7 @@ fn versions(members: &[v1::Member]) -> Option<Finding> {
         1 => Some(Finding::ok("versions", known.concat())),
         _ => Some(Finding::new(
             "versions",
-            Level::Warn,
+            Severity::Warn,
             known.join("; "),
             "An upgrade has begun and is not finished. New functions wait for the last node.",
             "Upgrade the others, then: maree-db-cli cluster finalize",
@@ -317,7 +334,7 @@ fn versions(members: &[v1::Member]) -> Option<Finding> {
 mod tests {
     use super::*;
 
-    fn levels(findings: &[Finding]) -> Vec<Level> {
+    fn levels(findings: &[Finding]) -> Vec<Severity> {
         findings.iter().map(|finding| finding.level).collect()
     }
 
@@ -331,12 +348,12 @@ mod tests {
             called("d:1", 3.0, 1.0),
         ];
         let found = clocks(&others, 500);
-        assert_eq!(levels(&found), [Level::Bad, Level::Warn, Level::Ok]);
+        assert_eq!(levels(&found), [Severity::Bad, Severity::Warn, Severity::Ok]);
         assert!(found[0].what.contains("a:1 is 700 ms ahead of"), "{found:?}");
         assert!(found[1].what.contains("b:1 is 400 ms behind"), "{found:?}");
         assert!(found[2].what.ends_with("c:1 by 700 ms, d:1 by 3 ms"), "{found:?}");
         let silent = Called { peer: "e:1".into(), ahead: Ok(None) };
-        assert_eq!(clocks(&[silent], 500), []);
+        assert_eq!(levels(&clocks(&[silent], 500)), [Severity::Unknown]);
     }
 
     #[test]
@@ -349,8 +366,8 @@ mod tests {
         let mixed = [member("n1", "0.2.0"), member("n2", "0.1.0"), member("n3", "0.2.0")];
         let found = versions(&mixed).unwrap();
         assert_eq!(found.what, "n2 runs 0.1.0; n1, n3 run 0.2.0");
-        assert_eq!(found.level, Level::Warn);
-        assert_eq!(versions(&mixed[..1]).unwrap().level, Level::Ok);
+        assert_eq!(found.level, Severity::Warn);
+        assert_eq!(versions(&mixed[..1]).unwrap().level, Severity::Ok);
         assert_eq!(versions(&[member("n4", "")]), None);
     }
 
@@ -366,10 +383,10 @@ mod tests {
             ..v1::ClusterStatusResponse::default()
         };
         let found = cluster(Some(&status("degraded")), "n1");
-        assert_eq!(levels(&found), [Level::Warn]);
+        assert_eq!(levels(&found), [Severity::Warn]);
         assert_eq!(found[0].remedy, "docs/errors.md has MEMBER_DOWN");
-        assert_eq!(levels(&cluster(Some(&status("no_quorum")), "n1")), [Level::Bad]);
-        assert_eq!(levels(&cluster(None, "n1")), [Level::Unknown]);
+        assert_eq!(levels(&cluster(Some(&status("no_quorum")), "n1")), [Severity::Bad]);
+        assert_eq!(levels(&cluster(None, "n1")), [Severity::Unknown]);
     }
 
     #[tokio::test]

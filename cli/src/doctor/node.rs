@@ -1,6 +1,6 @@
 //! Checks the node of these settings itself: whether it answers, takes part in its cluster, and keeps its daemons.
 
-use super::finding::{Finding, Level};
+use super::finding::{Finding, Severity};
 use super::machine::Machine;
 use super::process::{self, Silent};
 use crate::table::ago;
@@ -14,6 +14,16 @@ const LATELY_MS: u64 = 3_600_000;
 
 /// Checks whether a node that runs here answers.
 pub fn silent(machine: &Machine) -> Vec<Finding> {
+    if machine.is_refused {
+        let (what, why) = ("this node answers, and does not tell you how it is", "That needs the power monitor.");
+        return vec![Finding::new(
+            "node",
+            Severity::Unknown,
+            what,
+            why,
+            "Ask as root, without --endpoint: sudo maree-db-cli doctor",
+        )];
+    }
     let Silent::Runs(pid) = machine.silent else {
         return Vec::new();
     };
@@ -30,7 +40,7 @@ pub fn silent(machine: &Machine) -> Vec<Finding> {
         )
     };
     let why = "For clients and for the other nodes it is down.";
-    vec![Finding::new("node", Level::Bad, what, why, remedy)]
+    vec![Finding::new("node", Severity::Bad, what, why, remedy)]
 }
 
 /// Why this node takes part in no cluster, by its own status. The others may be well without it.
@@ -43,13 +53,13 @@ pub fn refused(own: Option<&v1::ClusterStatusResponse>) -> Vec<Finding> {
 
 /// The reasons of a status with what to do.
 pub fn of_reasons(check: &'static str, status: &v1::ClusterStatusResponse) -> Vec<Finding> {
-    let level = if status.verdict.parse() == Ok(Verdict::NoQuorum) { Level::Bad } else { Level::Warn };
+    let level = if status.verdict.parse() == Ok(Verdict::NoQuorum) { Severity::Bad } else { Severity::Warn };
     let findings = status.reasons.iter();
     findings.map(|reason| of_reason(check, level, reason)).collect()
 }
 
 /// A reason or a notice with what to do.
-pub fn of_reason(check: &'static str, level: Level, reason: &v1::Reason) -> Finding {
+pub fn of_reason(check: &'static str, level: Severity, reason: &v1::Reason) -> Finding {
     let remedy = reason.steps.iter().map(|step| {
         let what = if step.command.is_empty() { &step.link } else { &step.command };
         format!("{}: {what}", step.text.trim_end_matches(['.', ':']))
@@ -79,7 +89,7 @@ pub fn daemons(machine: &Machine, notices: &[v1::Reason]) -> Vec<Finding> {
         let is_it =
             |notice: &&v1::Reason| is_of_daemons(notice, &node.name) && notice.message.starts_with(&daemon.name);
         match notices.iter().find(is_it) {
-            Some(notice) => findings.push(of_reason("daemons", Level::Warn, notice)),
+            Some(notice) => findings.push(of_reason("daemons", Severity::Warn, notice)),
             None if daemon.restarts == 0 && daemon.state == "running" => {
                 steady.push(daemon.name.as_str());
             }
@@ -116,11 +126,11 @@ fn of_daemon(daemon: &v1::Daemon, now_ms: u64) -> Finding {
     }
     let is_lasting = restarts > RESTARTS_MAX && since_ms < LATELY_MS;
     if is_running && !is_lasting {
-        return Finding::new("daemons", Level::Note, what, "", "");
+        return Finding::new("daemons", Severity::Note, what, "", "");
     }
     let why = "While a daemon is away, what it was asked waits. A node whose daemons keep dying may fail.";
     let remedy = "See what it says: journalctl -u mareedb -n 50\ndocs/runbooks/crash-loop.md has more";
-    Finding::new("daemons", Level::Warn, what, why, remedy)
+    Finding::new("daemons", Severity::Warn, what, why, remedy)
 }
 
 #[cfg(test)]
@@ -145,10 +155,10 @@ mod tests {
     fn only_restarts_that_go_on_are_to_be_acted_upon() {
         let now_ms = 100 * LATELY_MS;
         let level = |restarts, at, state| of_daemon(&daemon(restarts, at, state), now_ms).level;
-        assert_eq!(level(13, now_ms - 1_000, "running"), Level::Warn);
-        assert_eq!(level(13, 5, "running"), Level::Note);
-        assert_eq!(level(1, now_ms, "running"), Level::Note);
-        assert_eq!(level(1, now_ms, "failed"), Level::Warn);
+        assert_eq!(level(13, now_ms - 1_000, "running"), Severity::Warn);
+        assert_eq!(level(13, 5, "running"), Severity::Note);
+        assert_eq!(level(1, now_ms, "running"), Severity::Note);
+        assert_eq!(level(1, now_ms, "failed"), Severity::Warn);
         let what = of_daemon(&daemon(1, now_ms - 2_000, "running"), now_ms).what;
         let expected = "storaged was started again once, the last time 2 s ago: signal 9 (SIGKILL)";
         assert_eq!(what, expected);
@@ -171,10 +181,10 @@ mod tests {
             ..v1::Reason::default()
         };
         let found = daemons(&machine, &[notice("node2"), notice("node1")]);
-        assert_eq!(found[0].level, Level::Warn);
+        assert_eq!(found[0].level, Severity::Warn);
         assert!(found[0].what.contains("9 times"), "{found:?}");
         let found = daemons(&machine, &[notice("node2")]);
         assert!(found[0].what.contains("13 times"), "{found:?}");
-        assert_eq!(found[1].level, Level::Ok, "{found:?}");
+        assert_eq!(found[1].level, Severity::Ok, "{found:?}");
     }
 }

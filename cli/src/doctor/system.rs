@@ -2,7 +2,7 @@
 //!
 //! The node checks the same at its start (supervisor/src/os_checks.rs) and works around what it can.
 
-use super::finding::{Finding, Level};
+use super::finding::{Finding, Severity};
 use super::machine::Machine;
 use crate::program;
 use crate::table::size;
@@ -88,7 +88,7 @@ fn least_of_groups(pid: &str, file: &str) -> Option<u64> {
 pub fn limits(machine: &Machine) -> Vec<Finding> {
     let Some(limits) = &machine.limits else {
         let what = "the limits of this process cannot be read";
-        return vec![Finding::new("limits", Level::Unknown, what, "", "")];
+        return vec![Finding::new("limits", Severity::Unknown, what, "", "")];
     };
     let files = machine.config.limits.connections_max;
     let files = files.saturating_mul(2).saturating_add(1024);
@@ -101,8 +101,8 @@ pub fn limits(machine: &Machine) -> Vec<Finding> {
     };
     if machine.config.storage.io != StorageIo::Threads {
         let level = match machine.config.storage.io {
-            StorageIo::IoUring => Level::Bad,
-            _ => Level::Warn,
+            StorageIo::IoUring => Severity::Bad,
+            _ => Severity::Warn,
         };
         check(
             limits.memlock,
@@ -116,7 +116,7 @@ pub fn limits(machine: &Machine) -> Vec<Finding> {
     check(
         limits.files,
         files,
-        Level::Warn,
+        Severity::Warn,
         "open files",
         "Clients beyond them are refused.",
         format!("LimitNOFILE={files} in the unit, or a lower limits.connections_max"),
@@ -124,7 +124,7 @@ pub fn limits(machine: &Machine) -> Vec<Finding> {
     check(
         limits.threads,
         THREADS,
-        Level::Bad,
+        Severity::Bad,
         "threads",
         "Daemons do not start until there is room for their threads.",
         "TasksMax=infinity in the unit, or --pids-limit 256 for a container".into(),
@@ -144,7 +144,7 @@ pub fn memory(machine: &Machine) -> Vec<Finding> {
         Some(kib << 10)
     }) else {
         let what = "/proc/meminfo does not tell";
-        return vec![Finding::new("memory", Level::Unknown, what, "", "")];
+        return vec![Finding::new("memory", Severity::Unknown, what, "", "")];
     };
     let has: u64 = machine.node.iter().flat_map(|node| &node.daemons).map(|daemon| daemon.rss_bytes).sum();
     let pid = machine.pid.map_or_else(|| "self".into(), |pid| pid.to_string());
@@ -158,9 +158,9 @@ fn memory_finding(bytes: u64) -> Finding {
         return Finding::ok("memory", what);
     }
     let (level, why) = if bytes < MEMORY_LEAST {
-        (Level::Bad, "The kernel will kill daemons for want of memory.")
+        (Severity::Bad, "The kernel will kill daemons for want of memory.")
     } else {
-        (Level::Warn, "Caches are smaller, and reads slower, below 512 MiB.")
+        (Severity::Warn, "Caches are smaller, and reads slower, below 512 MiB.")
     };
     let remedy = "End other programs, or raise the container's limit or MemoryMax of the unit to 512M";
     Finding::new("memory", level, what, why, remedy)
@@ -185,7 +185,7 @@ fn io_uring_finding(refused: Option<String>, wanted: StorageIo) -> Finding {
         None => Finding::ok("io_uring", "it can be used"),
         Some(why) if wanted == StorageIo::IoUring => Finding::new(
             "io_uring",
-            Level::Bad,
+            Severity::Bad,
             format!("it cannot be used: {why}"),
             "The node does not start, since storage.io is io_uring.",
             "storage.io = \"auto\", or sysctl -w kernel.io_uring_disabled=0",
@@ -241,7 +241,7 @@ pub fn time_service(_: &Machine) -> Vec<Finding> {
 fn unkept_clock() -> Finding {
     Finding::new(
         "clock",
-        Level::Note,
+        Severity::Note,
         "no time service is seen to keep it",
         "In a container the host does. Otherwise clocks drift by seconds a day, and a node whose clock is ahead of the others' leads nothing.",
         "timedatectl set-ntp true, or apt-get install chrony",
@@ -280,7 +280,7 @@ mod tests {
         let unit = Limits::of_unit(unit).unwrap();
         assert_eq!((unit.memlock, unit.files), (67_108_864, 65_536));
         assert_eq!(unit.threads, u64::MAX);
-        assert_eq!(limits(&machine(unit))[0].level, Level::Ok);
+        assert_eq!(limits(&machine(unit))[0].level, Severity::Ok);
     }
 
     #[test]
@@ -292,14 +292,14 @@ mod tests {
     #[test]
     fn too_little_memory_is_worse_than_little() {
         let level = |mib: u64| memory_finding(mib << 20).level;
-        assert_eq!([100, 300, 600].map(level), [Level::Bad, Level::Warn, Level::Ok]);
+        assert_eq!([100, 300, 600].map(level), [Severity::Bad, Severity::Warn, Severity::Ok]);
     }
 
     #[test]
     fn io_uring_is_missed_only_where_it_is_required() {
         let refused = || Some("seccomp".to_owned());
         let level = |io| io_uring_finding(refused(), io).level;
-        assert_eq!(level(StorageIo::Auto), Level::Ok);
-        assert_eq!(level(StorageIo::IoUring), Level::Bad);
+        assert_eq!(level(StorageIo::Auto), Severity::Ok);
+        assert_eq!(level(StorageIo::IoUring), Severity::Bad);
     }
 }

@@ -22,10 +22,18 @@ use std::time::Duration;
 
 /// Shows the cluster every `interval`, `count` times, or for ever if that is 0. Returns the exit code of the last look.
 pub async fn run(connection: &Connection, interval: Duration, count: u64, format: Format) -> Result<Exit, Failure> {
-    if format == Format::Table && has_keys() {
-        return session::run(connection, interval, count).await;
-    }
     let mut writes = table::Writes::default();
+    // A rate needs two looks.
+    if count == 1
+        && format == Format::Table
+        && let Ok(status) = get_status(connection).await
+    {
+        writes.rate(&status);
+        tokio::time::sleep(interval.min(Duration::from_secs(1))).await;
+    }
+    if format == Format::Table && has_keys() {
+        return session::run(connection, interval, count, writes).await;
+    }
     let mut count_shown = 0;
     loop {
         let view =

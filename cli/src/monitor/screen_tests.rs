@@ -317,7 +317,7 @@ fn a_released_node_tells_its_reasons_only() {
     assert!(lines[7].contains("node3"), "{lines:#?}");
     assert_eq!(lines[9], " ▲ node3 was not heard of for 5 min");
     let lines = drawn((80, 24), &look, &keys("2"), true).lines;
-    assert_eq!(lines[0], " node1 runs a release that does not tell this.");
+    assert_eq!(lines[0], " node1 does not tell this: it runs 0.1, or you lack the power monitor.");
 }
 
 #[test]

@@ -45,12 +45,12 @@ type Looking<'a> = Pin<Box<dyn Future<Output = Result<Look, Failure>> + 'a>>;
 
 /// Shows the cluster and answers to keys, until `q`, a signal, or after `count` looks if that is not 0. What was shown last stays on the
 /// terminal.
-pub async fn run(connection: &Connection, interval: Duration, count: u64) -> Result<Exit, Failure> {
+pub async fn run(connection: &Connection, interval: Duration, count: u64, writes: Writes) -> Result<Exit, Failure> {
     let mut keys = Keys::new(interval);
     let mut last = None;
     let exit = {
         let mut screen = Screen::take()?;
-        watch(&mut screen.0, connection, &mut keys, count, &mut last).await?
+        watch(&mut screen.0, connection, &mut keys, count, writes, &mut last).await?
     };
     let (text, shown) = match &last {
         Some(Ok(look)) => (table::draw(&look.status, keys.interval, look.rate), Exit::Done),
@@ -67,6 +67,7 @@ async fn watch(
     connection: &Connection,
     keys: &mut Keys,
     count: u64,
+    mut writes: Writes,
     last: &mut Option<Result<Look, Failure>>,
 ) -> Result<Option<Exit>, Failure> {
     let listen = |kind| signal(kind).map_err(|error| of_terminal(&error));
@@ -74,7 +75,7 @@ async fn watch(
     let mut terminated = listen(SignalKind::terminate())?;
     let mut hung_up = listen(SignalKind::hangup())?;
     let mut events = events();
-    let mut writes = Writes::default();
+
     let mut count_shown = 0;
     let mut looking: Option<Looking<'_>> = Some(Box::pin(look(connection, keys.view)));
     let mut next = Instant::now() + keys.interval;

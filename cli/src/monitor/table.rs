@@ -3,6 +3,7 @@
 use crate::table::thousands;
 use mareedb_api::v1;
 use mareedb_api::values::{GroupKind, MemberStatus, ValidatorState};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use unicode_width::UnicodeWidthStr;
 
@@ -16,25 +17,24 @@ pub const HEAD_LINES: usize = 5;
 /// Counts writes between two looks.
 #[derive(Default)]
 pub struct Writes {
-    /// When the last look was, and the entries that were committed then.
-    before: Option<(Instant, u64)>,
+    /// When the last look was, and the entries that were committed then, by group.
+    before: Option<(Instant, BTreeMap<u64, u64>)>,
 }
 
 impl Writes {
     /// Writes a second since the last successful look; `None`: it is the first one.
     pub fn rate(&mut self, status: &v1::ClusterStatusResponse) -> Option<f64> {
         let now = Instant::now();
-        let commits: u64 = status
-            .groups
-            .iter()
-            .filter(|group| group.kind == GroupKind::Data.as_str())
-            .filter_map(|group| group.commit_index)
-            .sum();
-        self.before.replace((now, commits)).map(|(at, then)| {
-            let seconds = now.duration_since(at).as_secs_f64().max(0.001);
+        let data = status.groups.iter().filter(|group| group.kind == GroupKind::Data.as_str());
+        let commits: BTreeMap<u64, u64> = data.filter_map(|group| Some((group.id, group.commit_index?))).collect();
+        let rate = self.before.as_ref().map(|(at, then)| {
+            // A replica that has come meanwhile brings all that was ever written.
+            let grown = commits.iter().filter_map(|(group, index)| Some(index.saturating_sub(*then.get(group)?)));
             // A float of that size is exact enough to show.
-            (commits.saturating_sub(then) as f64 / seconds).round()
-        })
+            (grown.sum::<u64>() as f64 / now.duration_since(*at).as_secs_f64().max(0.001)).round()
+        });
+        self.before = Some((now, commits));
+        rate
     }
 }
 
@@ -170,5 +170,8 @@ mod tests {
         assert!(writes.rate(&status(5_000_000)).unwrap() > 0.0);
         // From a node that is behind the one before.
         assert_eq!(writes.rate(&status(4_999_999)), Some(0.0));
+        let mut with_new_replica = status(4_999_999);
+        with_new_replica.groups.push(v1::Group { id: 2, ..with_new_replica.groups[0].clone() });
+        assert_eq!(writes.rate(&with_new_replica), Some(0.0));
     }
 }

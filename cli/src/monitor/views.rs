@@ -94,7 +94,10 @@ pub fn page(look: &Look, keys: &Keys) -> Page {
         (View::Slow, _, Some(hour)) => slow(hour),
         (View::Leaders, _, Some(hour)) => leaders(hour),
         (_, None, _) => Page {
-            text: format!("{} runs a release that does not tell this.", look.status.observed_by),
+            text: format!(
+                "{} does not tell this: it runs 0.1, or you lack the power monitor.",
+                look.status.observed_by
+            ),
             rows: Vec::new(),
         },
         _ => Page { text: "The last hour is not there yet.".into(), rows: Vec::new() },
@@ -241,7 +244,8 @@ fn leaders(hour: &v1::History) -> Page {
         ];
         cells.into()
     };
-    let rows: Vec<Row> = hour.leader_changes.iter().map(row).collect();
+    let rows: Vec<Row> =
+        hour.leader_changes.iter().filter(|change| change.at_unix_ms >= hour.from_unix_ms).map(row).collect();
     let text = if rows.is_empty() { "No change of leader within the last hour." } else { "" };
     Page { text: text.into(), rows }
 }

@@ -1,6 +1,7 @@
 //! Gets checkpoints, receipts and proofs from a node. An answer that is malformed is a broken proof.
 
 use crate::failure::Failure;
+use futures::{StreamExt, stream};
 use mareedb_api::v1;
 use mareedb_client::Connection;
 use mareedb_client::Repeat;
@@ -11,7 +12,12 @@ use mareedb_trust::keys::Keys;
 use mareedb_trust::leaf::Leaf;
 use mareedb_trust::note::Note;
 use mareedb_trust::receipt::Receipt;
+use std::collections::BTreeSet;
 use std::fmt::Display;
+
+/// The first partition, and the only one until the keys are split.
+pub const FIRST_PARTITION: u32 = 1;
+const REQUESTS_AT_ONCE: usize = 16;
 
 /// The failure for a node's answer that does not hold.
 pub fn bad_answer(connection: &Connection, why: impl Display) -> Failure {
@@ -21,21 +27,49 @@ pub fn bad_answer(connection: &Connection, why: impl Display) -> Failure {
     ))
 }
 
-/// Today's checkpoint, verified against the keys that come with it. `group`: `None` is the data group.
-pub async fn checkpoint(connection: &Connection, group: Option<u32>) -> Result<Evidence, Failure> {
+/// Runs a request for each item, some at once. The results are in the order of the items.
+pub async fn each<T, R>(items: impl IntoIterator<Item = T>, request: impl AsyncFn(T) -> R) -> Vec<R> {
+    let requests = stream::iter(items).map(|item| request(item));
+    requests.buffered(REQUESTS_AT_ONCE).collect().await
+}
+
+/// Today's checkpoint of a group, verified against the keys that come with it, and the numbers of all partitions.
+pub async fn checkpoint(connection: &Connection, group: u32) -> Result<(Evidence, BTreeSet<u32>), Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        let group = group.map(u64::from);
+        let group = Some(group.into());
         let request = v1::CheckpointRequest { group, timeout_ms };
         Connection::trust(channel).checkpoint(request).await
     });
     let answer = asked.await?.into_inner();
-    verified(&answer, group, None).map_err(|why| bad_answer(connection, why))
+    let evidence = verified(&answer, Some(group), None).map_err(|why| bad_answer(connection, why))?;
+    let partitions = answer.partitions.iter().filter_map(|id| u32::try_from(*id).ok());
+    Ok((evidence, partitions.collect()))
+}
+
+/// Adds today's checkpoints of other groups, and returns why some are missing.
+pub async fn add_others(connection: &Connection, evidence: &mut Evidence, mut groups: BTreeSet<u32>) -> Vec<Failure> {
+    groups.remove(&group_of(evidence));
+    let mut failures = Vec::new();
+    for other in each(groups, async |group| checkpoint(connection, group).await).await {
+        match other {
+            Ok((other, _)) => evidence.others.push(other),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    failures
+}
+
+/// The group of a checkpoint that a node has answered with, or that was loaded.
+pub fn group_of(evidence: &Evidence) -> u32 {
+    evidence.checkpoint().group().expect("it was checked to be of a group")
 }
 
 /// The receipt of a revision, verified against the keys that come with it. It does not say yet what was written.
-pub async fn receipt(connection: &Connection, revision: u64) -> Result<Evidence, Failure> {
+///
+/// `key`: one that it wrote, by which its partition is found; empty: the first one.
+pub async fn receipt(connection: &Connection, revision: u64, key: &[u8]) -> Result<Evidence, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        let request = v1::ReceiptRequest { group: None, revision, timeout_ms };
+        let request = v1::ReceiptRequest { group: None, key: key.to_vec().into(), revision, timeout_ms };
         Connection::trust(channel).receipt(request).await
     });
     let answer = asked.await?.into_inner();
@@ -44,7 +78,7 @@ pub async fn receipt(connection: &Connection, revision: u64) -> Result<Evidence,
 
 /// The same receipt in today's checkpoint. A node answers [`receipt`] with any checkpoint that has the write, also an old one.
 pub async fn renewed(connection: &Connection, old: Evidence) -> Result<Evidence, Failure> {
-    let mut today = checkpoint(connection, old.checkpoint().group()).await?;
+    let (mut today, _) = checkpoint(connection, group_of(&old)).await?;
     let mut receipt = old.receipt.expect("it was fetched as one");
     let (index, tree) = (receipt.leaf, today.checkpoint());
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
@@ -73,15 +107,19 @@ pub async fn prefix(connection: &Connection, size: u64, of: &Checkpoint) -> Resu
     })
 }
 
-/// Adds the anchor, with which a file can still be checked when the leaves of its checkpoint are pruned.
-pub async fn add_anchor(connection: &Connection, evidence: &mut Evidence) -> Result<(), Failure> {
-    let checkpoint = evidence.checkpoint();
-    if let Some(size) = anchor_size(checkpoint.size) {
-        let anchor = prefix(connection, size, checkpoint).await?;
-        anchor.verify(checkpoint).map_err(|why| bad_answer(connection, why))?;
-        evidence.anchor = Some(anchor);
-    }
-    Ok(())
+/// Adds the anchors, with which a file can still be checked when the leaves of its checkpoints are pruned.
+pub async fn add_anchors(connection: &Connection, evidence: &mut Evidence) -> Result<(), Failure> {
+    let add = async |evidence: &mut Evidence| {
+        let checkpoint = evidence.checkpoint();
+        if let Some(size) = anchor_size(checkpoint.size) {
+            let anchor = prefix(connection, size, checkpoint).await?;
+            anchor.verify(checkpoint).map_err(|why| bad_answer(connection, why))?;
+            evidence.anchor = Some(anchor);
+        }
+        Ok(())
+    };
+    add(evidence).await?;
+    each(&mut evidence.others, add).await.into_iter().collect()
 }
 
 fn verified_receipt(answer: v1::Receipt, revision: u64) -> Result<Evidence, String> {
@@ -92,7 +130,12 @@ fn verified_receipt(answer: v1::Receipt, revision: u64) -> Result<Evidence, Stri
         data: Leaf::decode(&answer.data).ok_or("its leaf is none that this program knows")?,
         path: hashes(&answer.path)?,
     };
-    let signed = v1::Checkpoint { checkpoint: answer.checkpoint, keys: answer.keys, voters: answer.voters };
+    let signed = v1::Checkpoint {
+        checkpoint: answer.checkpoint,
+        keys: answer.keys,
+        voters: answer.voters,
+        partitions: Vec::new(),
+    };
     verified(&signed, None, Some(receipt))
 }
 
@@ -104,6 +147,7 @@ fn verified(answer: &v1::Checkpoint, group: Option<u32>, receipt: Option<Receipt
         keys: Some(keys.map_err(|why| format!("its keys are malformed: {why}"))?),
         anchor: None,
         receipt,
+        others: Vec::new(),
     };
     let found = evidence.checkpoint().group();
     if found.is_none() || group.is_some() && found != group {

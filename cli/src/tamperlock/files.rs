@@ -2,6 +2,7 @@
 
 use crate::failure::Failure;
 use mareedb_trust::FILE_BYTES_MAX;
+use mareedb_trust::checkpoint::Checkpoint;
 use mareedb_trust::evidence::Evidence;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -31,8 +32,8 @@ impl Kept {
             ))
         };
         let evidence = Evidence::from_file(&bytes).map_err(|why| unusable(&why.to_string()))?;
-        let checkpoint = evidence.checkpoint();
-        if checkpoint.group().is_none() {
+        let is_foreign = |checkpoint: &&Checkpoint| checkpoint.group().is_none();
+        if let Some(checkpoint) = evidence.chains().map(Evidence::checkpoint).find(is_foreign) {
             return Err(unusable(&format!("{} is no group's chain", checkpoint.origin)));
         }
         evidence.verify().map_err(|why| {

@@ -20,7 +20,7 @@ pub struct Rebuild {
     /// Name of the node whose copy you trust; without it one of a majority that agrees.
     #[arg(long, value_name = "NODE")]
     from: Option<String>,
-    /// Number of the group; without it those where the node is in quarantine or differs, or else the data group.
+    /// Number of the group; without it those where the node is in quarantine or differs, or else all its partitions.
     #[arg(long)]
     group: Option<u32>,
     /// Gives up waiting after so long.

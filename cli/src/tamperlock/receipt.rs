@@ -58,9 +58,9 @@ impl Awaited {
             )));
         }
         let saved = async {
-            let mut evidence = fetch::receipt(connection, revision).await?;
+            let mut evidence = fetch::receipt(connection, revision, &writes[0].key).await?;
             add_writes(&mut evidence, writes).map_err(|why| fetch::bad_answer(connection, why))?;
-            fetch::add_anchor(connection, &mut evidence).await?;
+            fetch::add_anchors(connection, &mut evidence).await?;
             target.write(&evidence)
         };
         let done = format!("the write succeeded with revision {revision}");
@@ -94,7 +94,7 @@ impl Awaited {
 pub struct Earlier {
     /// The file, which must not exist.
     file: PathBuf,
-    /// A key that it has put or deleted; repeatable, and a transaction needs all. Without it the receipt does not say what was written.
+    /// A key that it has put or deleted; repeatable, and a transaction needs all. Without it the receipt does not say what was written, and is looked for in the first partition.
     #[arg(long, required_unless_present = "revision")]
     key: Vec<OsString>,
     /// The revision that it was answered with; without it the last change of the keys.
@@ -117,7 +117,8 @@ impl Earlier {
             ApiError::new(ErrorCode::NotFound, "no such key exists")
                 .with_remedy("For the receipt of a deletion, name its --revision, too.")
         })?;
-        let found = fetch::receipt(connection, revision).await?;
+        let key = current.first().map_or(&[][..], |(key, _)| key);
+        let found = fetch::receipt(connection, revision, key).await?;
         // The later its checkpoint, the more likely its anchor covers the write.
         let mut evidence = fetch::renewed(connection, found).await?;
         let mut writes = Vec::new();
@@ -133,7 +134,7 @@ impl Earlier {
                 ))
             })?;
         }
-        fetch::add_anchor(connection, &mut evidence).await?;
+        fetch::add_anchors(connection, &mut evidence).await?;
         target.write(&evidence)?;
         let claim = evidence.receipt.as_ref().map(Claim::of);
         Report::of_saved(Signed::of(&evidence), claim, target.path()).show(format)

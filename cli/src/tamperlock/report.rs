@@ -45,6 +45,8 @@ pub struct Report {
     pub members: Option<Members>,
     files: Vec<Compared>,
     pub receipts: Vec<Claim>,
+    /// How many partitions were split off since the files were saved: their later writes were compared with nothing.
+    pub new_partitions: usize,
     /// The file that was written.
     pub saved: Option<String>,
     /// The file that was to be replaced, and is kept.
@@ -59,6 +61,9 @@ pub struct Signed {
     root: String,
     signed_by: Vec<String>,
     voters: usize,
+    /// Those of the other partitions.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    others: Vec<Signed>,
 }
 
 /// How the voters differ from the pinned ones.
@@ -76,6 +81,9 @@ pub struct Compared {
     size: u64,
     /// How many of its newest entries are not proved to be in today's history.
     unchecked_entries: u64,
+    /// Whether its chains have not grown since.
+    #[serde(skip)]
+    is_newest: bool,
 }
 
 /// What a receipt proves.
@@ -86,7 +94,7 @@ pub struct Claim {
     #[serde(serialize_with = "in_base64")]
     writes: Option<Vec<Written>>,
     /// Whether its leaf is proved to be in the report's checkpoint.
-    is_in_checkpoint: bool,
+    pub is_in_checkpoint: bool,
 }
 
 impl Signed {
@@ -100,12 +108,18 @@ impl Signed {
             root: base64(&checkpoint.root),
             signed_by: signers.iter().map(|key| key.name().to_owned()).collect(),
             voters: evidence.keys.as_ref().map_or(0, Keys::voters),
+            others: evidence.others.iter().map(Signed::of).collect(),
         }
     }
 
     fn lines(&self) -> [String; 2] {
+        let sizes = self.others.iter().map(|other| other.size);
+        let others = match self.others.len() {
+            0 => String::new(),
+            count => format!(", and {count} more with {}", entries(sizes.fold(0, u64::saturating_add))),
+        };
         [
-            format!("Checkpoint: {}, {}", self.origin, entries(self.size)),
+            format!("Checkpoint: {}, {}{others}", self.origin, entries(self.size)),
             format!("Signed by: {} ({} of {} voters)", self.signed_by.join(", "), self.signed_by.len(), self.voters),
         ]
     }
@@ -126,10 +140,16 @@ impl Members {
 }
 
 impl Compared {
-    /// `proved`: how many of its entries today's history begins with.
-    pub fn of(kept: &Kept, proved: u64) -> Compared {
-        let size = kept.evidence.checkpoint().size;
-        Compared { file: kept.path.display().to_string(), size, unchecked_entries: size - proved }
+    /// `proved`: how many of its entries today's history begins with. `today`: how many its chains have now.
+    pub fn of(kept: &Kept, proved: u64, today: u64) -> Compared {
+        let sizes = kept.evidence.chains().map(|chain| chain.checkpoint().size);
+        let size = sizes.fold(0, u64::saturating_add);
+        Compared {
+            file: kept.path.display().to_string(),
+            size,
+            unchecked_entries: size - proved,
+            is_newest: size == today,
+        }
     }
 
     fn proved(&self) -> u64 {
@@ -190,6 +210,7 @@ impl Report {
             keys_from: None,
             members: None,
             files: Vec::new(),
+            new_partitions: 0,
             receipts: Vec::new(),
             saved: None,
             not_replaced: None,
@@ -241,8 +262,13 @@ impl Report {
             }
         }
         lines.extend(self.files.iter().map(Compared::line));
-        let is_newest = |file: &&Compared| file.size == self.checkpoint.size;
-        lines.extend(self.files.iter().find(is_newest).map(|file| {
+        if self.new_partitions > 0 && self.saved.is_none() {
+            lines.push(format!(
+                "Partitions that are new since: {}. --save FILE keeps their checkpoints, too.",
+                self.new_partitions
+            ));
+        }
+        lines.extend(self.files.iter().find(|file| file.is_newest).map(|file| {
             format!("Nothing was added since {}. If something was written, this node hides it.", file.file)
         }));
         lines.extend(self.receipts.iter().flat_map(Claim::lines));

@@ -100,7 +100,8 @@ fn remarks(chain: &v1::Chain) -> Vec<String> {
         } else {
             format!(
                 "No majority agrees {place}: {nodes}\n  \
-                 Nobody is touched. Decide whom you trust: maree-db-cli tamperlock rebuild NODE --from NODE"
+                 Nobody is touched. Decide whom you trust: maree-db-cli tamperlock rebuild NODE --group {} --from NODE",
+                chain.group
             )
         });
     }

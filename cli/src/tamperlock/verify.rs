@@ -3,7 +3,7 @@
 //! Two things must hold. Hashes show that today's history begins with the kept one. Signatures of the pinned keys show that it is the
 //! cluster's history, and not something that the answering node has appended on its own.
 
-use super::fetch;
+use super::fetch::{self, FIRST_PARTITION, group_of};
 use super::files::{Kept, Target};
 use super::report::{Claim, Compared, Members, Report, Signed, Verdict};
 use crate::failure::{Exit, Failure};
@@ -16,6 +16,7 @@ use mareedb_trust::checkpoint::Checkpoint;
 use mareedb_trust::evidence::Evidence;
 use mareedb_trust::keys::Keys;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 /// Verifies proofs.
@@ -92,10 +93,13 @@ fn offline(receipt: &Kept, since: Option<&Kept>) -> Result<Report, Failure> {
     report.is_offline = true;
     report.receipts = Vec::from_iter(receipt.evidence.receipt.as_ref().map(Claim::of));
     if let Some(since) = since {
-        let (kept, shown) = (since.evidence.checkpoint(), receipt.evidence.checkpoint());
-        // Either may be the later one.
-        if kept.origin != shown.origin || kept.size == shown.size {
-            since.evidence.admits(shown).map_err(|why| contradicts(since, &why))?;
+        let shown = receipt.evidence.checkpoint();
+        for chain in since.evidence.chains() {
+            let kept = chain.checkpoint();
+            // Either may be the later one.
+            if !kept.has_cluster_of(shown) || (&kept.origin, kept.size) == (&shown.origin, shown.size) {
+                chain.admits(shown).map_err(|why| contradicts(since, &why))?;
+            }
         }
         let Some(pinned) = &since.evidence.keys else {
             let path = since.path.display();
@@ -109,25 +113,50 @@ fn offline(receipt: &Kept, since: Option<&Kept>) -> Result<Report, Failure> {
 
 /// The keys of the first file that pins any are the trusted ones.
 async fn online(connection: &Connection, files: &[Kept], target: Option<Target>) -> Result<Report, Failure> {
-    let group = files.first().and_then(|kept| kept.evidence.checkpoint().group());
-    let mut today = fetch::checkpoint(connection, group).await?;
-    let mut report = Report::new(Signed::of(&today));
+    let first = files.first().map(|kept| &kept.evidence);
+    let group = first.map_or(FIRST_PARTITION, group_of);
+    let (mut today, mut partitions) = fetch::checkpoint(connection, group).await?;
+    // A checkpoint of the keys grows with their partitions.
+    if group != FIRST_PARTITION || first.is_some_and(|first| first.receipt.is_some()) {
+        partitions.clear();
+    }
+    let chains = files.iter().flat_map(|kept| kept.evidence.chains());
+    let mut groups: BTreeSet<u32> = chains.map(group_of).collect();
+    let new_partitions = partitions.difference(&groups).count();
+    groups.append(&mut partitions);
     // A proof that cannot be had must not hide another one that is broken.
-    let mut failures = Vec::new();
+    let mut failures = fetch::add_others(connection, &mut today, groups).await;
+    let mut report = Report::new(Signed::of(&today));
+    report.new_partitions = if files.is_empty() { 0 } else { new_partitions };
+
+    let pinned = files.iter().find_map(|kept| Some((kept, kept.evidence.keys.as_ref()?)));
     for kept in files {
-        match proved_entries(connection, kept, today.checkpoint()).await {
-            Ok(proved) => report.add(Compared::of(kept, proved), kept.evidence.receipt.as_ref()),
-            Err(failure) => failures.push(failure),
+        let compared = compare(connection, kept, &today, &mut failures).await;
+        report.add(compared, kept.evidence.receipt.as_ref());
+        // Anybody can add a leaf to a true anchor. Then only the signatures tell.
+        let is_unchecked =
+            kept.evidence.receipt.is_some() && report.receipts.last().is_some_and(|it| !it.is_in_checkpoint);
+        if let Some((pinning, keys)) = pinned.filter(|_| is_unchecked)
+            && keys.verify(&kept.evidence.note).is_err()
+        {
+            failures.push(Failure::Unproved(format!(
+                "the write of {} is among the pruned entries, and no majority of the keys in {} has signed it\nIt is forged, or of members that were replaced since: then give a file that pins those.",
+                kept.path.display(), pinning.path.display()
+            )));
         }
     }
-    let pinned = files.iter().find_map(|kept| Some((kept, kept.evidence.keys.as_ref()?)));
     if let Some((kept, pinned)) = pinned {
-        failures.extend(check_signers(kept, pinned, &today).err());
+        failures.extend(today.chains().filter_map(|chain| check_signers(kept, pinned, chain).err()));
         report.keys_from = Some(kept.path.display().to_string());
         match today.keys.as_ref().and_then(|keys| pinned.change_to(keys)) {
             Some(change) => report.members = Some(Members::of(&change)),
             // The node may lack a key that is pinned.
-            None => today.keys = Some(pinned.clone()),
+            None => {
+                today.keys = Some(pinned.clone());
+                for other in &mut today.others {
+                    other.keys = Some(pinned.clone());
+                }
+            }
         }
     }
     let is_broken = |failure: &Failure| matches!(failure, Failure::Broken(_));
@@ -145,7 +174,7 @@ async fn online(connection: &Connection, files: &[Kept], target: Option<Target>)
             report.not_replaced = Some(target.path().display().to_string());
         }
         Some(target) => {
-            fetch::add_anchor(connection, &mut today).await?;
+            fetch::add_anchors(connection, &mut today).await?;
             target.write(&today)?;
             report.saved = Some(target.path().display().to_string());
         }
@@ -154,15 +183,44 @@ async fn online(connection: &Connection, files: &[Kept], target: Option<Target>)
     Ok(report)
 }
 
-/// How many of a file's entries today's history is proved to begin with: all, or those up to its anchor if the node has pruned the rest.
-async fn proved_entries(connection: &Connection, kept: &Kept, today: &Checkpoint) -> Result<u64, Failure> {
-    let broken = |why| contradicts(kept, &why);
-    kept.evidence.admits(today).map_err(broken)?;
-    let Checkpoint { size, root, .. } = kept.evidence.checkpoint();
+/// Holds each chain of a file against today's, as far as those could be had.
+async fn compare(connection: &Connection, kept: &Kept, today: &Evidence, failures: &mut Vec<Failure>) -> Compared {
+    let pairs = kept.evidence.chains().filter_map(|chain| {
+        let today = today.chains().find(|today| group_of(today) == group_of(chain))?;
+        Some((chain, today.checkpoint()))
+    });
+    let proofs =
+        fetch::each(pairs, async |(chain, today)| (proved_entries(connection, kept, chain, today).await, today.size));
+    let (mut proved, mut today_size) = (0u64, 0u64);
+    for (proof, size) in proofs.await {
+        today_size = today_size.saturating_add(size);
+        match proof {
+            Ok(entries) => proved = proved.saturating_add(entries),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    Compared::of(kept, proved, today_size)
+}
+
+/// How many entries of a file's chain today's history is proved to begin with: all, or those up to its anchor if the node has pruned the rest.
+async fn proved_entries(
+    connection: &Connection,
+    kept: &Kept,
+    chain: &Evidence,
+    today: &Checkpoint,
+) -> Result<u64, Failure> {
+    let broken = |why| match contradicts(kept, &why) {
+        Failure::Broken(why) if !kept.evidence.others.is_empty() => {
+            Failure::Broken(format!("partition {}: {why}", group_of(chain)))
+        }
+        failure => failure,
+    };
+    chain.admits(today).map_err(broken)?;
+    let Checkpoint { size, root, .. } = chain.checkpoint();
     if *size == today.size {
         return Ok(*size);
     }
-    let anchor = kept.evidence.anchor.as_ref().filter(|anchor| anchor.size > 0);
+    let anchor = chain.anchor.as_ref().filter(|anchor| anchor.size > 0);
     let anchor = anchor.map(|anchor| (anchor.size, &anchor.root));
     for (size, root) in [(*size, root)].into_iter().chain(anchor) {
         match fetch::prefix(connection, size, today).await {

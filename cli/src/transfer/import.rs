@@ -136,8 +136,10 @@ impl Writing<'_> {
 
     /// Writes entries of different keys.
     async fn write(&mut self, mut left: &[Entry]) -> Result<(), Failure> {
+        // Fewer before a border, and more again behind it.
+        let mut within = BATCH_PUTS;
         while !left.is_empty() {
-            let (now, rest) = left.split_at(left.len().min(self.at_once));
+            let (now, rest) = left.split_at(left.len().min(self.at_once).min(within));
             self.line = now[0].line;
             let success: Vec<v1::Op> = now.iter().filter_map(put_of).collect();
             let puts = success.len() as u64;
@@ -147,8 +149,12 @@ impl Writing<'_> {
             };
             match done {
                 Ok(()) => {
+                    within = BATCH_PUTS.min(within * 2);
                     (left, self.written, self.expired) =
                         (rest, self.written + puts, self.expired + now.len() as u64 - puts)
+                }
+                Err(error) if now.len() > 1 && error.code() == Some(ErrorCode::TxnSpansPartitions) => {
+                    within = now.len() / 2
                 }
                 // The node takes fewer at once, or one of them not at all.
                 Err(error) if now.len() > 1 && is_refusal(&error) => self.at_once = now.len() / 2,
@@ -253,7 +259,9 @@ impl Import {
         match format {
             Format::Json => output::json(&serde_json::json!({ "read": all, "imported": written, "expired": expired })),
             Format::Table if self.dry_run => output::line(&format!("{all} keys can be read; nothing was imported")),
-            Format::Table if expired > 0 => output::line(&format!("imported {written} keys; {expired} had expired")),
+            Format::Table if expired > 0 => output::line(&format!(
+                "imported {written} keys; {expired} had expired, or have a lease and no time of its end"
+            )),
             Format::Table => output::line(&format!("imported {written} keys")),
         }
     }

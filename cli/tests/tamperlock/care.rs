@@ -108,7 +108,7 @@ node2  differs      1,200    AAAAAAAAAAAA
 node3  quarantined  1,200    AAAAAAAAAAAA
 Last seal: none that this node knows of
 No majority agrees from leaf 7 on: node1, node2
-  Nobody is touched. Decide whom you trust: maree-db-cli tamperlock rebuild NODE --from NODE
+  Nobody is touched. Decide whom you trust: maree-db-cli tamperlock rebuild NODE --group 1 --from NODE
 node3 is in quarantine since 1970-01-01T00:00:00Z: its files are damaged
   it is waiting
 ";

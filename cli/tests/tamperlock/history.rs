@@ -44,6 +44,23 @@ fn the_group_is_that_of_the_file() {
 }
 
 #[test]
+fn a_file_grows_with_the_partitions_and_each_one_is_compared() {
+    let bed = pinned();
+    bed.ledger().second_size = Some(400);
+    bed.says(VERIFY, 0, &["Partitions that are new since: 1."]);
+    bed.says(MOVE_ON, 0, &["600 entries, and 1 more with 400 entries"]);
+    bed.ledger().second_size = Some(500);
+    bed.says(VERIFY, 0, &["History begins with the 1,000 entries of c."]);
+    bed.ledger().second_size = Some(399);
+    bed.says(MOVE_ON, 12, &["partition 2: ", "had 400 entries, and now has 399"]);
+    // Put back to before the split.
+    bed.ledger().second_size = None;
+    bed.says(MOVE_ON, 1, &["there is no group 2"]);
+    bed.ledger().entries.truncate(350);
+    bed.says(MOVE_ON, 12, &["partition 1: "]);
+}
+
+#[test]
 fn each_lie_is_a_broken_proof_and_leaves_the_file() {
     type Lie = fn(&mut Ledger);
     let lies: [(Lie, &str); 9] = [

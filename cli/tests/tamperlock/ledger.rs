@@ -26,6 +26,8 @@ pub struct Ledger {
     pub members: Vec<u8>,
     /// The number of voters that it tells.
     pub voters: u32,
+    /// The size of a second partition, whose entries are the first ones of the other; `None`: there is none.
+    pub second_size: Option<u64>,
     /// The nodes that sign.
     pub signers: Vec<u8>,
     /// It proves nothing that needs an earlier leaf.
@@ -49,6 +51,7 @@ impl Default for Ledger {
             entries: Vec::new(),
             members: vec![1, 2, 3],
             voters: 3,
+            second_size: None,
             signers: vec![1, 2, 3],
             oldest_leaf: 0,
             refusal: None,
@@ -119,7 +122,11 @@ impl Ledger {
     /// Today's checkpoint.
     pub fn checkpoint(&self, group: Option<u64>) -> Result<v1::Checkpoint, ApiError> {
         self.check_leaf(self.size())?;
-        Ok(self.checkpoint_at(group.unwrap_or(1), self.size()))
+        let size = self.second_size.filter(|_| group == Some(2));
+        if group == Some(2) && size.is_none() {
+            return Err(ApiError::new(ErrorCode::NotFound, "there is no group 2"));
+        }
+        Ok(self.checkpoint_at(group.unwrap_or(1), size.unwrap_or(self.size())))
     }
 
     fn checkpoint_at(&self, group: u64, size: u64) -> v1::Checkpoint {
@@ -130,6 +137,7 @@ impl Ledger {
             checkpoint: signed(Checkpoint { origin, size, root }, &self.signers),
             keys: keys.collect(),
             voters: self.voters,
+            partitions: self.second_size.map_or(vec![1], |_| vec![1, 2]),
         }
     }
 
@@ -137,7 +145,7 @@ impl Ledger {
     pub fn receipt(&self, revision: u64) -> Result<v1::Receipt, ApiError> {
         let leaf = revision - FIRST_REVISION;
         let v1::InclusionProof { data, path, .. } = self.proof(leaf, leaf + 1)?;
-        let v1::Checkpoint { checkpoint, keys, voters } = self.checkpoint_at(1, leaf + 1);
+        let v1::Checkpoint { checkpoint, keys, voters, .. } = self.checkpoint_at(1, leaf + 1);
         Ok(v1::Receipt { checkpoint, keys, voters, leaf, data, path })
     }
 

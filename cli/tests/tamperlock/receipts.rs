@@ -128,6 +128,18 @@ fn a_later_receipt_outlasts_pruning() {
 }
 
 #[test]
+fn a_pruned_receipt_needs_the_signatures_of_the_pinned_keys() {
+    let bed = with_receipt();
+    bed.ledger().grow(300);
+    bed.ledger().oldest_leaf = 768;
+    bed.run("tamperlock checkpoint c", 0);
+    bed.run(&format!("{VERIFY} --since c"), 10);
+    bed.ledger().set_members(&[7, 8, 9]);
+    bed.run("tamperlock checkpoint others", 0);
+    bed.says(&format!("{VERIFY} --since others"), 13, &["It is forged"]);
+}
+
+#[test]
 fn the_keys_of_since_count_for_a_receipt() {
     let bed = with_receipt();
     bed.run("tamperlock checkpoint c", 0);

@@ -150,6 +150,11 @@ impl Author {
         }
     }
 
+    /// Whether a block of this time would end an open bundle.
+    pub(super) fn has_outdated(&self, time_ms: u64) -> bool {
+        self.open.iter().any(|open| open.bundle.signed.head.until_ms < time_ms)
+    }
+
     /// To be called when blocks were passed over, or no more will come: any of them may have an open bundle.
     pub(super) fn lose_track(&mut self) {
         self.give_up(|_| true, &ConsensusError::Uncertain);

@@ -89,14 +89,14 @@ impl BundleHead {
     }
 
     /// Signs it with this node's key.
-    pub fn signed(self, keys: &Keys) -> SignedHead {
-        SignedHead { head: self, signature: keys.sign(Purpose::Bundle, &self) }
+    pub fn signed(self, keys: &Keys) -> SignedBundleHead {
+        SignedBundleHead { head: self, signature: keys.sign(Purpose::Bundle, &self) }
     }
 }
 
 /// A bundle's head with its author's signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SignedHead {
+pub struct SignedBundleHead {
     /// What is signed.
     pub head: BundleHead,
     /// The signature.
@@ -107,7 +107,7 @@ pub struct SignedHead {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bundle {
     /// What its author has signed.
-    pub signed: SignedHead,
+    pub signed: SignedBundleHead,
     /// The commands.
     pub body: Body,
 }
@@ -133,7 +133,7 @@ pub struct Header {
     /// Its time, in milliseconds since 1970. Revisions and logged time follow from it.
     pub time_ms: u64,
     /// Its bundles, in the order in which they are applied.
-    pub bundles: Vec<SignedHead>,
+    pub bundles: Vec<SignedBundleHead>,
     /// Whether TamperLock seals the state after it.
     pub seals: bool,
     /// A proof that a validator has lied.
@@ -165,13 +165,13 @@ pub struct Block {
 
 impl Block {
     /// Its bundles.
-    pub fn bundles(&self) -> impl Iterator<Item = (&SignedHead, &Body)> {
+    pub fn bundles(&self) -> impl Iterator<Item = (&SignedBundleHead, &Body)> {
         self.header.bundles.iter().zip(&self.bodies)
     }
 
     /// Whether the bodies are those that the header names. If not, that says nothing of the block: whoever has passed it on may have changed
     /// them. `is_known`: the bundle was checked before.
-    pub fn is_whole(&self, is_known: impl Fn(&SignedHead, &Body) -> bool) -> bool {
+    pub fn is_whole(&self, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> bool {
         let mut bundles = self.bundles();
         self.header.bundles.len() == self.bodies.len()
             && bundles.all(|(signed, body)| is_known(signed, body) || body.hash() == signed.head.body)

@@ -4,7 +4,7 @@
 //! is sent instead. What its commands write begins with [`INVENTED`], so that a test can look for it.
 
 use super::To;
-use super::block::{Block, Body, Bundle, BundleHead, Header, SignedHead};
+use super::block::{Block, Body, Bundle, BundleHead, Header, SignedBundleHead};
 use super::keys::Signature;
 use super::messages::{Message, Offered, Status};
 use super::tip::Tip;
@@ -345,7 +345,7 @@ impl Liar {
         let others = block.bundles().filter(|(signed, _)| signed.head.author != author);
         let all =
             [(bundle.signed, bundle.body)].into_iter().chain(others.map(|(signed, body)| (*signed, body.clone())));
-        let (bundles, bodies): (Vec<SignedHead>, Vec<Body>) = all.unzip();
+        let (bundles, bodies): (Vec<SignedBundleHead>, Vec<Body>) = all.unzip();
         Block { header: Header { bundles, ..block.header }, bodies }
     }
 

@@ -1,6 +1,6 @@
 //! The pool: bundles that are checked and wait for a block. Each author sends its own to all, so that whoever proposes has them.
 
-use super::block::{BUNDLES_MAX, Body, Bundle, BundleHead, COMMANDS_MAX, SignedHead};
+use super::block::{BUNDLES_MAX, Body, Bundle, BundleHead, COMMANDS_MAX, SignedBundleHead};
 use super::tip::Tip;
 use super::validate::is_due;
 use crate::failpoint::{Failpoint, failpoint};
@@ -33,12 +33,12 @@ impl Pool {
     }
 
     /// Whether it has this bundle.
-    pub(super) fn has(&self, signed: &SignedHead, body: &Body) -> bool {
+    pub(super) fn has(&self, signed: &SignedBundleHead, body: &Body) -> bool {
         self.bundles().any(|bundle| bundle.signed == *signed && bundle.body == *body)
     }
 
     /// Whether a bundle is worth checking: it is new, and its author has room.
-    pub(super) fn wants(&self, signed: &SignedHead, tip: &Tip) -> bool {
+    pub(super) fn wants(&self, signed: &SignedBundleHead, tip: &Tip) -> bool {
         let (head, own) = (&signed.head, self.of(signed.head.author));
         let bytes: usize = own.clone().map(|bundle| bundle.body.0.len()).sum();
         let has_room = own.clone().count() < AUTHOR_BUNDLES_MAX && bytes < AUTHOR_BYTES_MAX;

@@ -1,6 +1,8 @@
 //! What an honest validator votes for. Nothing that a proposer or an author claims reaches the state machine unchecked.
 
-use super::block::{BUNDLE_COMMANDS_MAX, BUNDLES_MAX, Block, Body, BundleHead, COMMANDS_MAX, Header, SignedHead, room};
+use super::block::{
+    BUNDLE_COMMANDS_MAX, BUNDLES_MAX, Block, Body, BundleHead, COMMANDS_MAX, Header, SignedBundleHead, room,
+};
 use super::config::ClusterConfig;
 use super::guards;
 use super::keys::{Keys, Purpose};
@@ -108,7 +110,7 @@ impl Judge<'_> {
     ///
     /// # Errors
     /// Why it gets into no block.
-    pub fn bundle(&self, signed: &SignedHead, body: &Body) -> Result<(), Refusal> {
+    pub fn bundle(&self, signed: &SignedBundleHead, body: &Body) -> Result<(), Refusal> {
         let head = &signed.head;
         require(self.config.is_validator(head.author), "a bundle of a node that is no validator")?;
         let is_small = head.commands as usize <= BUNDLE_COMMANDS_MAX && head.bytes(body) <= room(self.config);
@@ -128,7 +130,7 @@ impl Judge<'_> {
     ///
     /// # Errors
     /// Why it is invalid.
-    pub fn block(&self, block: &Block, is_known: impl Fn(&SignedHead, &Body) -> bool) -> Result<(), Refusal> {
+    pub fn block(&self, block: &Block, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> Result<(), Refusal> {
         let header = &block.header;
         self.header(header)?;
         let bytes: usize = block.bundles().map(|(signed, body)| signed.head.bytes(body)).sum();

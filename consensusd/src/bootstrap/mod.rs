@@ -17,8 +17,8 @@ pub mod recovery;
 pub use key::{KEY, NodeKey, decode_identity, encode_identity, incarnation_of};
 pub use mode::{BFT_MODE, modes_differ};
 pub use records::{
-    ACCEPTED, Facts, IDENTITY, Identity, InitialCluster, MEMBERS, Member, RECOVERED_WITHOUT, REJECTED, REMOVED,
-    record_damaged, recovered_without, removed,
+    ACCEPTED, Facts, IDENTITY, Identity, InitialCluster, MEMBERS, Member, PARTITIONS, RECOVERED_WITHOUT, REJECTED,
+    REMOVED, record_damaged, recovered_without, removed,
 };
 
 use crate::members::Rows;

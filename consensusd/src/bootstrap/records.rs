@@ -20,6 +20,8 @@ pub const RECOVERED_WITHOUT: &str = "recovered-without";
 
 /// Name of the record with the REST addresses of the members, whom `maree-db-server recover` asks whether they serve. Since release 0.2.
 pub const MEMBERS: &str = "members";
+/// Name of the record with the groups of all partitions, of which `maree-db-server recover` needs each. Since level 4.
+pub const PARTITIONS: &str = "partitions";
 
 /// Why this node's cluster goes on without it. `by`: the address of a node that says so.
 pub fn recovered_without(by: &str) -> Reason {

@@ -6,6 +6,7 @@ use crate::gateway_replies::Call;
 use crate::members::plan::{next_level, who_has_not_saved};
 use crate::members::requests::{self, Add, Newcomer};
 use crate::members::{AllSeen, NodeState, Rows, Seen, voters};
+use crate::partitions::requests::Answer;
 
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::NodeId;
@@ -107,7 +108,9 @@ impl Host {
         let requests = std::mem::take(&mut self.requests);
         let mut left = Vec::new();
         for mut waiting in requests {
-            let found = if waiting.is_written {
+            // A split is done when its partition has a leader.
+            let is_partition = matches!(waiting.request.action, MembersAction::Partition(_));
+            let found = if waiting.is_written && !is_partition {
                 Found::Reply(Ok(()))
             } else if changes.is_some() {
                 Found::Wait
@@ -166,7 +169,10 @@ impl Host {
         let voters = self.voters();
         let action = &waiting.request.action;
         // A new cluster does so in its first second; nobody has to finish an upgrade.
-        let waits = matches!(action, MembersAction::Add { .. } | MembersAction::Remove { force: false, .. });
+        let waits = matches!(
+            action,
+            MembersAction::Add { .. } | MembersAction::Remove { force: false, .. } | MembersAction::Partition(_)
+        );
         if waits && rows.cluster.level < next_level(rows, seen) {
             if now < waiting.until {
                 return Found::Wait;
@@ -175,6 +181,19 @@ impl Host {
         }
         let changed = match action {
             MembersAction::Jobs => return Found::Reply(Ok(())),
+            MembersAction::Partition(action) => {
+                match self.look_at_partition_request(action, waiting.since, (rows, seen), now) {
+                    Ok(Answer::Wait(_)) if now < waiting.until => return Found::Wait,
+                    Ok(Answer::Wait(what)) => Err(MembersError::new(
+                        RefusalKind::NotReady,
+                        format!("it waits for {what}"),
+                        "maree-db-cli partition list shows what is under way. The same command can be repeated.",
+                    )),
+                    Ok(Answer::Write(next)) => Ok(Some(next)),
+                    Ok(Answer::Done) => Ok(None),
+                    Err(why) => Err(why),
+                }
+            }
             MembersAction::Add { addr, replaces, reads_only } => {
                 let newcomer = match self.newcomer(addr, rows, waiting.since) {
                     Ok(newcomer) => newcomer,
@@ -185,7 +204,9 @@ impl Host {
                 let Some(formed) = self.cluster.formed() else {
                     return Found::Wait;
                 };
-                let data_bytes = self.storage_board.get(Gauge::DataBytes);
+                // With spread partitions it gets what it has room for.
+                let needs_all = rows.placement.spread.is_none() || *reads_only;
+                let data_bytes = self.storage_board.get(Gauge::DataBytes) * u64::from(needs_all);
                 add.apply(rows, &newcomer, formed.cluster, data_bytes)
             }
             MembersAction::Remove { name, force } => requests::remove(rows, seen, &voters, name, *force),
@@ -202,6 +223,14 @@ impl Host {
                 Ok((rows.licence != *text).then(|| Rows { licence: text.clone(), ..rows.clone() }))
             }
         };
+        if let (Ok(Some(_)), MembersAction::Remove { name, .. } | MembersAction::Add { replaces: name, .. }) =
+            (&changed, action)
+        {
+            let reports = self.partitions.leaders().all_current(now);
+            if let Err(why) = requests::check_partitions(rows, name, |group| reports.contains_key(&group)) {
+                return if now < waiting.until { Found::Wait } else { Found::Reply(Err(why)) };
+            }
+        }
         match changed {
             Ok(Some(next)) => Found::Write(next),
             Ok(None) => Found::Reply(Ok(())),
@@ -286,7 +315,14 @@ impl Host {
     }
 
     fn jobs(&self, rows: &Rows, seen: &AllSeen) -> Vec<Job> {
-        let total_bytes = self.storage_board.get(Gauge::DataBytes);
+        let progress = |id: NodeId| match self.partitions_copied(rows, id, self.now()) {
+            (done, total, _) if self.groups.have_rows() => (done, total),
+            _ => (self.sent_bytes(id), self.storage_board.get(Gauge::DataBytes)),
+        };
+        let to_move = |id: NodeId| match rows.replicas_on(id) {
+            1 => "1 partition to be reassigned".to_owned(),
+            count => format!("{count} partitions to be reassigned"),
+        };
         // A voter stays until these can take its place.
         let voters = self.voters();
         let late = voters::catching_up(&voters, rows, seen);
@@ -295,7 +331,7 @@ impl Host {
             [] => String::new(),
             names => format!("{} to have all of the data", names.join(", ")),
         };
-        let lacks_room = |id: &NodeId, done: u64| {
+        let lacks_room = |id: &NodeId, (done, total_bytes): (u64, u64)| {
             let report = seen.get(id).and_then(|seen| seen.report.as_ref());
             let free = report.map_or(0, |report| report.free_bytes);
             let left = total_bytes.saturating_sub(done);
@@ -316,12 +352,16 @@ impl Host {
                 name: row.facts.name.clone(),
                 addr: row.facts.addr.clone(),
                 waits_for: match self.coordinator.waits_for() {
-                    "" if row.state == NodeState::Leaving && voters.contains(id) => late.clone(),
-                    "" if row.state == NodeState::Joining => lacks_room(id, self.sent_bytes(*id)).unwrap_or_default(),
+                    "" if row.state == NodeState::Leaving && voters.contains(id) && !late.is_empty() => late.clone(),
+                    "" if row.state == NodeState::Leaving && rows.replicas_on(*id) > 0 => to_move(*id),
+                    "" if row.state == NodeState::Joining => lacks_room(id, progress(*id)).unwrap_or_else(|| {
+                        let is_sealed = self.groups.common().any(|it| self.tamperlock.is_sealing(it.group()));
+                        if is_sealed { "a seal that confirms its copy".into() } else { String::new() }
+                    }),
                     other => other.to_owned(),
                 },
-                done_bytes: self.sent_bytes(*id).min(total_bytes),
-                total_bytes,
+                done_bytes: progress(*id).0.min(progress(*id).1),
+                total_bytes: progress(*id).1,
             })
             .collect();
         if rows.cluster.level < rows.cluster.next_level {

@@ -35,6 +35,8 @@ pub(super) struct Announcer {
     ping: Timer,
     view: Timer,
     build: Timer,
+    /// Until then nobody looks for changes of leadership.
+    batch: Timer,
     appends: Timer,
     sent_appends: Vec<(NodeId, Counted)>,
 }
@@ -49,9 +51,22 @@ impl Announcer {
             ping: Timer::default(),
             view: Timer::default(),
             build: Timer::default(),
+            batch: Timer::default(),
             appends: Timer::default(),
             sent_appends: Vec::new(),
         }
+    }
+
+    pub(super) fn run(&self) -> u64 {
+        self.run
+    }
+
+    pub(super) fn build_at_once(&mut self) {
+        self.build.expire();
+    }
+
+    pub(super) fn build_within(&mut self, now: u64, after_ms: u64) {
+        self.build.within(now, after_ms);
     }
 
     pub(super) fn ping_at_once(&mut self) {
@@ -82,7 +97,7 @@ impl Host {
         let meta = self.groups.get(META_GROUP);
         let leads_meta = meta.and_then(|replica| replica.raft().leading_term());
         let report =
-            leads_meta.map(|term| LeaderReport { term, lags: lags(self.groups.by_id(), self.groups.ages(), now) });
+            leads_meta.map(|term| LeaderReport { term, lags: lags(self.groups.common(), self.groups.ages(), now) });
         if let Some(report) = &report {
             self.peers.set_report(report.term, report.lags.clone(), now);
         }
@@ -128,7 +143,7 @@ impl Host {
 
     fn leadership(&self) -> Vec<GroupLeadership> {
         self.groups
-            .all()
+            .awake()
             .map(|replica| {
                 let known = replica.raft().leadership();
                 let (leader, term) = replica.latest_leader(&known);
@@ -139,6 +154,10 @@ impl Host {
 
     /// The view is not built in every turn: a turn takes some microseconds.
     pub(super) fn send_view(&mut self, now: u64) {
+        let batch_ms = self.batch_ms();
+        if !self.announcer.batch.fires(now, batch_ms) {
+            return;
+        }
         let leadership = self.leadership();
         if self.announcer.sent_view.is_some()
             && leadership == self.announcer.leadership
@@ -146,8 +165,12 @@ impl Host {
         {
             return;
         }
-        self.announcer.leadership = leadership;
-        self.announcer.build.start(now, BUILD_MS);
+        if std::mem::replace(&mut self.announcer.leadership, leadership) != self.announcer.leadership {
+            self.report_soon(now);
+        }
+        // Each partition takes some microseconds.
+        let partitions = self.cluster.rows().map_or(0, |rows| rows.partitions.len() as u64);
+        self.announcer.build.start(now, partitions.clamp(BUILD_MS, VIEW_MS));
         let mut rejected_by = self.peers.rejected_by();
         // Those of another cluster that discovery has found say nothing of this node.
         let (found, _) = self.reach.found();
@@ -175,6 +198,7 @@ impl Host {
             members: self.cluster.members(),
             refused: self.cluster.refused().or(rejected.as_ref()).or(apart.as_ref()),
             replicas: self.groups.by_id(),
+            leaders: self.partitions.leaders(),
             peers: &self.peers,
             ages: self.groups.ages(),
             ready: self.groups.are_complete() && !self.awaits_first_leaf(),
@@ -276,6 +300,9 @@ fn differs(before: &ClusterView, after: &ClusterView) -> bool {
         }
         for group in &mut view.groups {
             group.local = None;
+            if let Some(partition) = &mut group.partition {
+                (partition.bytes, partition.is_asleep) = (None, false);
+            }
         }
         if let Some(bft) = &mut view.bft {
             bft.votes = Votes::default();

@@ -4,7 +4,7 @@ use super::Host;
 use super::leadership::TransferReason;
 use super::timer::Timer;
 use crate::messages::Frame;
-use crate::offsets::{ClockEcho, Offsets, Standing};
+use crate::offsets::{ClockEcho, ClockState, Offsets};
 use crate::replica::Replica;
 use crate::round_trips::RoundTrips;
 use mareedb_ipc::Gauge;
@@ -111,11 +111,11 @@ impl Host {
         let limit = if known.is_some() { limit / 2 } else { limit };
         let standing = self.clocks.offsets.standing(others.iter().map(String::as_str), limit, now);
         let ahead = match standing {
-            Standing::Ahead(ms) => Some(ms),
-            Standing::Agrees if self.cluster.formed().is_some() => None,
+            ClockState::Ahead(ms) => Some(ms),
+            ClockState::Agrees if self.cluster.formed().is_some() => None,
             // Without members there is nothing to compare with.
-            Standing::Agrees => known,
-            Standing::Unknown => known,
+            ClockState::Agrees => known,
+            ClockState::Unknown => known,
         };
         match (known, ahead) {
             (None, Some(ms)) => tracing::warn!(

@@ -1,4 +1,4 @@
-//! Changes the members: the node that leads all groups brings rows and memberships together, one step at a time (see [`crate::members`]).
+//! Changes the members: the meta group's leader brings rows and memberships together, one step at a time (see [`crate::members`]).
 
 use super::Host;
 use super::events::Event;
@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const LOOK_MS: u64 = 100;
+
 /// A step that is not committed by then is given up, and looked at again.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
 
@@ -31,6 +32,8 @@ pub(super) struct Coordinator {
     heard_at: BTreeMap<NodeId, u64>,
     /// When each node was last online with a disk that writes, or else since when this node coordinates.
     able_at: BTreeMap<NodeId, u64>,
+    /// Since when each node is fit to lead.
+    fit_since: BTreeMap<NodeId, u64>,
     /// Groups with a step under way.
     changing: BTreeSet<GroupId>,
     /// The term and the level in which each group was last raised to it.
@@ -57,9 +60,9 @@ fn is_committed(status: &Status) -> bool {
 }
 
 impl Host {
-    /// Whether this node leads all groups, and knows the rows as they are now.
+    /// Whether this node leads all groups without a row, and knows the rows as they are now.
     pub(super) fn coordinates(&self) -> bool {
-        let mut groups = self.groups.all();
+        let mut groups = self.groups.common();
         let bootstrap = self.cluster.bootstrap();
         // The next start would make this node the only member again.
         let recovers = bootstrap.is_some_and(Bootstrap::is_recovering);
@@ -100,13 +103,14 @@ impl Host {
     /// What is known of a node.
     fn see(&self, id: NodeId, heard_at: u64, now: u64) -> Seen {
         let mut seen = Seen { is_close: true, follows: true, ..Seen::default() };
-        for replica in self.groups.all() {
+        for replica in self.groups.common() {
             let status = replica.status();
             let place = InitialCluster::replica(replica.group(), id);
             let matched = status.matched.get(&place).copied().flatten();
             let is_close = self.is_close(replica.group(), matched, status.last, now);
             let is_there = status.members.place(place).is_some();
-            seen.is_close &= is_close;
+            seen.is_close &=
+                is_close && (status.members.voters().contains(&place) || !self.awaits_seal(replica.group(), id));
             seen.follows &= is_close || !is_there;
             seen.has_replicas |= is_there || !is_committed(&status);
         }
@@ -157,12 +161,24 @@ impl Host {
                 *able_at = now;
             }
             seen.unable_ms = now.saturating_sub(*able_at);
+            let is_fit = match self.rpc.addresses().get(id) {
+                _ if Some(id) == self.cluster.my_id() => self.takes_leadership() && !self.clocks.is_ahead(),
+                addr => addr.is_some_and(|addr| self.peers.is_fit_to_lead(&addr, now)),
+            };
+            if is_fit {
+                seen.fit_ms = Some(now - *self.coordinator.fit_since.entry(id).or_insert(now));
+            } else {
+                self.coordinator.fit_since.remove(&id);
+            }
+            if rows.nodes[&id].state == NodeState::Joining {
+                seen.is_close &= self.partitions_copied(rows, id, now).2;
+            }
             all.insert(id, seen);
         }
         all
     }
 
-    /// The nodes that vote in all groups.
+    /// The nodes that vote in all groups without a row.
     pub(super) fn voters(&self) -> BTreeSet<NodeId> {
         let voters = |replica: &Replica| -> BTreeSet<NodeId> {
             let members = replica.raft().members();
@@ -170,7 +186,7 @@ impl Host {
             let places = members.all().filter(|(id, _)| voters.contains(id));
             places.map(|(_, place)| place.node).collect()
         };
-        let all = self.groups.all().map(voters);
+        let all = self.groups.common().map(voters);
         all.reduce(|all, more| &all & &more).unwrap_or_default()
     }
 
@@ -183,10 +199,11 @@ impl Host {
             return self.serve_approvals(now);
         }
         if !self.coordinates() {
-            let leads = self.groups.led().count() == self.groups.all().count();
+            let leads = self.groups.common().filter(|it| it.raft().is_leader()).count() == self.groups.common().count();
             if !leads {
                 self.coordinator.heard_at.clear();
                 self.coordinator.able_at.clear();
+                self.coordinator.fit_since.clear();
                 self.coordinator.levels.clear();
             }
             self.refuse_requests(now);
@@ -206,18 +223,30 @@ impl Host {
         if self.serve_requests(&rows, &seen, now) {
             return;
         }
-        if let Some(next) = plan::next(&rows, &seen, me) {
+        if self.is_sole_survivor() {
+            match self.surviving_rows(&rows, me) {
+                Some(next) if next != rows => return self.write_rows(next.change(&rows), None),
+                Some(_) => {}
+                None => return,
+            }
+        }
+        if let Some(next) = plan::next(&rows, &seen, me).or_else(|| self.plan_partitions(&rows, &seen, me, now)) {
             self.write_rows(next.change(&rows), None);
             return;
         }
         self.raise_levels(&rows);
         self.change_groups(&rows, &seen, me, now);
+        self.step_partitions(&rows, &seen, now);
+        if self.are_partitions_as_wanted(&rows, now) {
+            let pause_ms = self.calm_ms(LOOK_MS);
+            self.coordinator.look.start(now, pause_ms);
+        }
     }
 
     /// Logs the level of the rows in each group, once in each term: later entries may need it.
     fn raise_levels(&mut self, rows: &Rows) {
         let level = rows.cluster.level;
-        for replica in self.groups.led() {
+        for replica in self.groups.common().filter(|it| it.raft().is_leader()) {
             let (group, term) = (replica.group(), replica.status().term);
             let raised = Some((term, level));
             if level == 0 || self.coordinator.levels.get(&group).copied() == raised {
@@ -259,7 +288,7 @@ impl Host {
     /// none that can be ended.
     fn end_changes(&mut self, rows: &Rows, seen: &AllSeen, me: NodeId) -> bool {
         let mut steps = Vec::new();
-        for replica in self.groups.led() {
+        for replica in self.groups.common().filter(|it| it.raft().is_leader()) {
             let status = replica.status();
             let members = status.members.to_membership();
             let group = Group {
@@ -290,8 +319,9 @@ impl Host {
         let mut hands_over = false;
         // The meta group comes last: who leads it sees to the others.
         let (meta, data): (Vec<&Replica>, Vec<&Replica>) =
-            self.groups.led().partition(|replica| replica.group() == META_GROUP);
-        let mut needed_elsewhere = BTreeSet::new();
+            self.groups.common().filter(|it| it.raft().is_leader()).partition(|replica| replica.group() == META_GROUP);
+        let mut needed_elsewhere: BTreeSet<NodeId> =
+            rows.partitions.values().flat_map(|row| &row.replicas).map(|it| it.node).collect();
         for replica in data.into_iter().chain(meta) {
             let status = replica.status();
             if !is_committed(&status) {
@@ -359,9 +389,15 @@ impl Host {
         self.coordinator.look.expire();
     }
 
+    /// Makes it due after so many milliseconds at the latest.
+    pub(super) fn coordinator_looks_within(&mut self, now: u64, after_ms: u64) {
+        self.coordinator.look.within(now, after_ms);
+    }
+
     /// Bytes of snapshots that a node has got.
     pub(super) fn sent_bytes(&self, node: NodeId) -> u64 {
-        let data = self.groups.led().filter(|replica| replica.group() != META_GROUP);
+        let data =
+            self.groups.common().filter(|it| it.raft().is_leader()).filter(|replica| replica.group() != META_GROUP);
         let sent = data.map(|replica| {
             let id = InitialCluster::replica(replica.group(), node);
             replica.catching_up().sent_bytes(id)

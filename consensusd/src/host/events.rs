@@ -13,6 +13,11 @@ pub(super) enum Event {
     ReplicaStarted(Replica),
     /// A group that failed has shut down.
     ReplicaEnded(GroupId),
+    /// A replica is gone from storaged.
+    ReplicaDropped(GroupId),
+    /// A new replica has not got its first state.
+    CutFailed(GroupId),
+    Partition(super::partitions::PartitionEvent),
     /// The rows of the meta group, when it had applied so much.
     RowsRead {
         rows: Result<Option<Rows>, String>,

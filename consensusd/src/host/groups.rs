@@ -5,33 +5,48 @@ use super::bft::Bft;
 use super::events::Event;
 use super::timer::Timer;
 use crate::bft;
-use crate::bootstrap::{Bootstrap, InitialCluster};
 use crate::group::{ENTRIES_KEPT, ENTRIES_MAX, Group};
 use crate::peers::{EntryAges, SAMPLE_MS};
 use crate::replica::Replica;
 use crate::rt;
-use crate::start::{Start, start_replica};
 use mareedb_ipc::Gauge;
+use mareedb_ipc::wire::META_GROUP;
 use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Times `storage.log_retain_bytes`, see [`waiting_size_max`].
 const RETAIN_FOR_MEMBERS: u64 = 32;
 /// Entries up to which a log waits for members.
 const ENTRIES_FOR_MEMBERS_MAX: u64 = 2_000_000;
-/// The process ends when more groups fail within [`FAILURES_MS`].
+/// The process ends when a group fails more often within [`FAILURES_MS`].
 const FAILURES_MAX: usize = 5;
 /// Failures that are further apart have nothing to do with each other.
 const FAILURES_MS: u64 = 600_000;
+/// The logs of sleeping groups are bounded so often: they do not grow.
+const BOUND_SLEEPING_MS: u64 = 10_000;
 
 #[derive(Default)]
 pub(super) struct Groups {
     replicas: BTreeMap<GroupId, Replica>,
-    are_started: bool,
+    /// Those that were awake at the last [`Groups::sort_out_sleeping`]: most turns of the main loop look at these alone.
+    awake: Vec<Replica>,
+    has_any_woken: Arc<AtomicBool>,
+    /// Those that run, start or are being dropped.
+    begun: BTreeMap<GroupId, ReplicaId>,
+    /// Those that storaged has created, and whose cut has failed.
+    uncut: BTreeMap<GroupId, ReplicaId>,
+    /// Those that storaged held at the start.
+    needed: BTreeSet<GroupId>,
+    /// Since when a new replica waits for its parent.
+    waiting: BTreeMap<GroupId, u64>,
+    have_rows: bool,
+    bound_sleeping: Timer,
     /// Groups that met a storage error: their leadership is not restored in this run.
     doubtful: BTreeSet<GroupId>,
-    failures: Failures,
+    failures: BTreeMap<GroupId, Failures>,
     ages: EntryAges,
     sample: Timer,
 }
@@ -54,12 +69,111 @@ impl Groups {
         &self.replicas
     }
 
+    /// Whether the partitions have rows. Until then there is one, whose members are those of the meta group.
+    pub(super) fn have_rows(&self) -> bool {
+        self.have_rows
+    }
+
+    pub(super) fn set_have_rows(&mut self, have_rows: bool) {
+        self.have_rows = have_rows;
+    }
+
+    /// The first group that has a row.
+    fn first_with_row(&self) -> GroupId {
+        GroupId(FIRST_DATA_GROUP.0 + u32::from(!self.have_rows))
+    }
+
+    /// Whether a group is one of [`Groups::partitions`].
+    pub(super) fn has_row(&self, group: GroupId) -> bool {
+        group >= self.first_with_row()
+    }
+
+    /// The groups of which each member has a replica, and which one node leads: the meta group, and a partition without a row.
+    pub(super) fn common(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.range(..self.first_with_row()).map(|(_, replica)| replica)
+    }
+
+    /// All others.
+    pub(super) fn partitions(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.range(self.first_with_row()..).map(|(_, replica)| replica)
+    }
+
+    pub(super) fn awake(&self) -> impl Iterator<Item = &Replica> {
+        self.awake.iter()
+    }
+
+    /// Those of [`Groups::partitions`] that are awake.
+    pub(super) fn awake_partitions(&self) -> impl Iterator<Item = &Replica> {
+        self.awake().filter(|replica| self.has_row(replica.group()))
+    }
+
+    /// Notes which replicas are awake.
+    pub(super) fn sort_out_sleeping(&mut self) {
+        let awake = self.all().filter(|replica| !replica.raft().is_asleep());
+        self.awake = awake.cloned().collect();
+    }
+
+    /// The same, if any has woken.
+    pub(super) fn note_woken(&mut self) {
+        if self.has_any_woken.swap(false, Ordering::Relaxed) {
+            self.sort_out_sleeping();
+        }
+    }
+
+    /// Whether all replicas run that the node needs to be ready.
     pub(super) fn are_complete(&self) -> bool {
-        self.replicas.len() == InitialCluster::groups().len()
+        let runs = |group: &GroupId| self.replicas.contains_key(group);
+        let has_data = self.have_rows || runs(&FIRST_DATA_GROUP);
+        runs(&META_GROUP) && has_data && self.needed.iter().all(runs)
     }
 
     pub(super) fn are_starting(&self) -> bool {
-        self.are_started && !self.are_complete()
+        self.begun.len() > self.replicas.len()
+    }
+
+    /// The replica of a group that runs, starts or is being dropped.
+    pub(super) fn begun(&self, group: GroupId) -> Option<ReplicaId> {
+        self.begun.get(&group).copied()
+    }
+
+    pub(super) fn begin(&mut self, group: GroupId, replica: ReplicaId) {
+        self.begun.insert(group, replica);
+        self.waiting.remove(&group);
+        self.uncut.remove(&group);
+    }
+
+    /// The node is not ready without this replica.
+    pub(super) fn need(&mut self, group: GroupId) {
+        self.needed.insert(group);
+    }
+
+    /// No other replica of the group is begun until [`Groups::forget`].
+    pub(super) fn begin_to_drop(&mut self, group: GroupId, replica: ReplicaId) {
+        self.begin(group, replica);
+        self.needed.remove(&group);
+        self.ages.forget(group);
+    }
+
+    /// It may be begun again, and has to be dropped if it is not.
+    pub(super) fn note_uncut(&mut self, group: GroupId) {
+        self.uncut.extend(self.begun.remove_entry(&group));
+    }
+
+    pub(super) fn uncut(&self, group: GroupId) -> Option<ReplicaId> {
+        self.uncut.get(&group).copied()
+    }
+
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.begun.remove(&group);
+    }
+
+    /// Milliseconds since the first call for a group that is not begun.
+    pub(super) fn waited_ms(&mut self, group: GroupId, now: u64) -> u64 {
+        now - *self.waiting.entry(group).or_insert(now)
+    }
+
+    pub(super) fn is_doubtful(&self, group: GroupId) -> bool {
+        self.doubtful.contains(&group)
     }
 
     pub(super) fn ages(&self) -> &EntryAges {
@@ -71,14 +185,18 @@ impl Groups {
         for replica in std::mem::take(&mut self.replicas).into_values() {
             rt::spawn(async move { replica.shut_down().await });
         }
+        self.awake.clear();
     }
 
     pub(super) fn add(&mut self, replica: Replica) {
+        replica.raft().report_wakes_to(self.has_any_woken.clone());
         self.replicas.insert(replica.group(), replica);
+        self.sort_out_sleeping();
     }
 
     /// Takes a replica out. The caller ends it, and has it started again.
     pub(super) fn remove(&mut self, group: GroupId) -> Option<Replica> {
+        self.awake.retain(|replica| replica.group() != group);
         self.replicas.remove(&group)
     }
 }
@@ -145,15 +263,16 @@ impl Host {
     }
 
     /// The groups that this node has, or is about to start.
-    pub(super) fn group_ids(&self) -> impl Iterator<Item = GroupId> + use<> {
-        let is_bft = self.bft.is_some();
-        let all = InitialCluster::groups().into_iter().map(|(id, _)| id);
-        all.filter(move |id| !is_bft || *id == bft::GROUP)
+    pub(super) fn group_ids(&self) -> Vec<GroupId> {
+        match self.bft {
+            Some(_) => vec![bft::GROUP],
+            None => self.groups.begun.keys().copied().collect(),
+        }
     }
 
     /// Has a restarted storaged apply what its previous run had applied: readers wait for that, and not only until the next write.
     pub(super) fn apply_again(&self) {
-        for group in self.group_ids().filter_map(|id| self.group(id)) {
+        for group in self.group_ids().into_iter().filter_map(|id| self.group(id)) {
             group.apply_again();
         }
     }
@@ -165,8 +284,8 @@ impl Host {
             return;
         }
         let mut failed = Vec::new();
-        for (group, replica) in &self.groups.replicas {
-            let status = replica.status();
+        for replica in &self.groups.awake {
+            let (group, status) = (&replica.group(), replica.status());
             if let Some(ended) = &status.ended {
                 tracing::error!(%group, why = ended.why, "the group has failed; it restarts");
                 failed.push((*group, ended.by_storage));
@@ -187,15 +306,18 @@ impl Host {
         for (group, by_storage) in failed {
             // Repeated failures are no accident: the process ends with evidence, and its next run starts over.
             assert!(
-                self.groups.failures.add(now) <= FAILURES_MAX,
-                "{group} has ended, and groups did so {FAILURES_MAX} times within {FAILURES_MS} ms"
+                self.groups.failures.entry(group).or_default().add(now) <= FAILURES_MAX,
+                "{group} has ended, and did so {FAILURES_MAX} times within {FAILURES_MS} ms"
             );
             if by_storage {
                 self.groups.doubtful.insert(group);
             }
-            let Some(replica) = self.groups.replicas.remove(&group) else {
-                continue;
-            };
+            self.restart_group(group);
+        }
+    }
+
+    pub(super) fn restart_group(&mut self, group: GroupId) {
+        if let Some(replica) = self.groups.remove(group) {
             self.events.spawn(async move {
                 replica.shut_down().await;
                 Event::ReplicaEnded(group)
@@ -219,17 +341,22 @@ impl Host {
 
     /// Purges logs that are larger than their share of `storage.log_retain_bytes`, or have too many entries, once a snapshot covers those. The
     /// entries that members need to catch up stay, within bounds (ADR 21).
-    pub(super) fn bound_logs(&self) {
-        let groups = self.groups.replicas.len().max(1) as u64;
+    pub(super) fn bound_logs(&mut self, now: u64) {
+        let (all, awake) = (self.groups.replicas.len(), self.groups.awake().count());
+        let also_sleeping = self.groups.bound_sleeping.fires(now, BOUND_SLEEPING_MS);
         let retain = self.config.storage.log_retain_bytes;
         let files = self.storage_board.get(Gauge::LogFileBytes);
-        for replica in self.groups.all() {
+        let replicas: Vec<&Replica> = match also_sleeping {
+            true => self.groups.all().collect(),
+            false => self.groups.awake().collect(),
+        };
+        for replica in replicas {
             // TL-6: it applies nothing, and its next state needs the log.
             if self.tamperlock.quarantine(replica.group()).is_some() {
                 continue;
             }
             let log = replica.log();
-            let mut share = retain / groups;
+            let mut share = retain / if replica.raft().is_asleep() { all } else { awake } as u64;
             if files > retain {
                 // Small writes take whole blocks, and files are deleted as a whole: the share shrinks
                 // by as much as the files are too large. What a follower needs after a short absence stays in any case.
@@ -271,24 +398,6 @@ impl Host {
         }
     }
 
-    /// Starts all replicas, once the cluster is formed and storaged has reported its state.
-    pub(super) fn start_replicas(&mut self) {
-        if self.bft.is_some()
-            || self.cluster.my_id().is_none()
-            || !self.recovery.is_done()
-            || std::mem::replace(&mut self.groups.are_started, true)
-        {
-            return;
-        }
-        let is_first_member = self.cluster.bootstrap().is_some_and(Bootstrap::is_first_member);
-        if is_first_member && matches!(self.recovery.state_of(FIRST_DATA_GROUP), Some((_, None))) {
-            self.tamperlock.await_first_leaf(self.now());
-        }
-        for (group, _) in InitialCluster::groups() {
-            self.start_replica(group);
-        }
-    }
-
     /// The settings that this node logs when it leads.
     pub(super) fn rules(&self) -> Rules {
         let (limits, storage) = (&self.config.limits, &self.config.storage);
@@ -299,43 +408,6 @@ impl Host {
             session_ttl_ms: limits.session_ttl_ms,
             history_ms: storage.history_ms,
         }
-    }
-
-    pub(super) fn start_replica(&self, group: GroupId) {
-        let Some((generation, state)) = self.recovery.state_of(group) else {
-            return;
-        };
-        let Some(bootstrap) = self.cluster.bootstrap() else {
-            return;
-        };
-        let (Some(formed), Some(me)) = (bootstrap.formed(), bootstrap.my_id()) else {
-            return;
-        };
-        let Some((_, range)) = InitialCluster::groups().into_iter().find(|(known, _)| *known == group) else {
-            return;
-        };
-        let start = Start {
-            group,
-            range,
-            me,
-            formed: formed.clone(),
-            first_member: bootstrap.is_first_member(),
-            recovers: bootstrap.is_recovering(),
-            founder: bootstrap.is_founder(),
-            state,
-            generation,
-            sound: self.storage_board.get(Gauge::IoErrors) == 0 && !self.groups.doubtful.contains(&group),
-            config: self.config.clone(),
-            link: self.link.clone(),
-            rpc: self.rpc.clone(),
-        };
-        let (replies, clock, rules) = (self.replies.clone(), self.clock.clone(), self.rules());
-        self.events.spawn(async move {
-            match start_replica(start).await {
-                Ok(started) => Event::ReplicaStarted(Replica::new(started, replies, clock, me, rules)),
-                Err(why) => Event::StartFailed(why),
-            }
-        });
     }
 }
 

@@ -7,7 +7,7 @@ use crate::replica::{Candidacy, Replica};
 use crate::rt;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
+use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A transfer candidate may lack more entries than this only if they are new.
@@ -80,8 +80,8 @@ fn one_for_all<'a>(groups: impl Iterator<Item = &'a Candidates> + Clone) -> Opti
 fn begin_transfer(replica: &Replica, to: ReplicaId) {
     let replica = replica.clone();
     rt::spawn(async move {
-        let term = replica.status().term;
         replica.proposals().write_tick().await;
+        let term = replica.status().term;
         if let Err(error) = replica.raft().transfer_to(to).await {
             tracing::warn!(%error, "leadership transfer");
         }
@@ -165,7 +165,7 @@ impl Host {
             && self.disk.storage_serves()
             && !is_starting
             // With the meta group's replica alone in quarantine it may be the only node that can serve clients.
-            && self.tamperlock.quarantine(FIRST_DATA_GROUP).is_none()
+            && !self.tamperlock.has_data_in_quarantine()
     }
 
     /// Hands all groups that this node leads over to one transfer candidate, and returns its name.
@@ -210,7 +210,7 @@ impl Host {
                 let addr = self.rpc.addresses().of(place);
                 // A node with a replica in quarantine would hand over again. It is better than one that serves no client, or stops.
                 let is_better = !self.tamperlock.is_quarantined(place.node)
-                    || self.tamperlock.quarantine(FIRST_DATA_GROUP).is_some()
+                    || self.tamperlock.has_data_in_quarantine()
                     || self.candidacy() == Candidacy::No;
                 let takes_it = is_better && self.peers.takes_leadership(&addr, now);
                 let has_right_clock = !self.peers.is_clock_ahead(&addr);
@@ -230,9 +230,14 @@ impl Host {
     /// can.
     fn transfer(&self, to: Option<NodeId>, reason: TransferReason) -> Result<String, ConsensusError> {
         let now = self.now();
-        let led: Vec<(&Replica, Candidates)> =
-            self.groups.led().map(|replica| (replica, self.candidates(replica, to, reason, now))).collect();
-        if led.is_empty() {
+        let with_candidates = |replica| (replica, self.candidates(replica, to, reason, now));
+        let leads = |replica: &&Replica| replica.raft().is_leader();
+        let led: Vec<(&Replica, Candidates)> = self.groups.common().filter(leads).map(with_candidates).collect();
+        // Who leads those is said for each.
+        let partitions =
+            self.groups.partitions().filter(|replica| reason != TransferReason::Requested && leads(replica));
+        let partitions: Vec<(&Replica, Candidates)> = partitions.map(with_candidates).collect();
+        if led.is_empty() && partitions.is_empty() {
             return Err(ConsensusError::NotLeader { leader: None });
         }
         let one = one_for_all(led.iter().map(|(_, candidates)| candidates));
@@ -247,6 +252,17 @@ impl Host {
             names.insert(candidate.name.clone());
             begin_transfer(replica, candidate.replica);
         }
+        let mut handed: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for (replica, candidates) in &partitions {
+            let rank =
+                |(node, it): &(&NodeId, &Candidate)| (!it.is_close, !it.has_right_clock, handed.get(node).copied());
+            let Some((node, candidate)) = candidates.iter().min_by_key(rank) else {
+                continue;
+            };
+            *handed.entry(*node).or_default() += 1;
+            names.insert(candidate.name.clone());
+            begin_transfer(replica, candidate.replica);
+        }
         if names.is_empty() {
             let what = "online, with a disk that writes, a clock that is right and nearly all of the log, to take over leadership";
             return Err(ConsensusError::Refused(match to {
@@ -257,17 +273,28 @@ impl Host {
         Ok(names.into_iter().collect::<Vec<_>>().join(", "))
     }
 
+    /// Begins to hand one group to a node, if that can take it. Returns whether it did.
+    pub(super) fn hand_group_to(&self, replica: &Replica, node: NodeId, now: u64) -> bool {
+        let candidates = self.candidates(replica, Some(node), TransferReason::Unfit, now);
+        let Some(candidate) = candidates.get(&node).filter(|candidate| candidate.has_right_clock) else {
+            return false;
+        };
+        tracing::info!(group = %replica.group(), to = candidate.name, "leadership is handed over");
+        begin_transfer(replica, candidate.replica);
+        true
+    }
+
     /// Whether a replica of this node leads its group.
     pub fn leads(&self) -> bool {
         self.groups.led().next().is_some()
     }
 
-    /// Brings all groups to one leader, once no leader has changed for [`FOLLOW_AFTER`]: only that node can change the members. The data group goes to the
+    /// Brings the groups without a row to one leader, once no leader has changed for [`FOLLOW_AFTER`]: only that node can change the members. The data group goes to the
     /// node that leads the meta group. If that cannot take it, the meta group goes to the node that leads the data.
     pub(super) fn follow_meta(&mut self, now: u64) {
         let leaders: Vec<(GroupId, Option<NodeId>, u64)> = self
             .groups
-            .all()
+            .common()
             .map(|replica| {
                 let term = replica.status().term;
                 (replica.group(), replica.leader_node(), term)
@@ -295,7 +322,7 @@ impl Host {
             return;
         }
         self.leadership.unchanged_since = now;
-        for replica in self.groups.all() {
+        for replica in self.groups.common() {
             let status = replica.status();
             if replica.group() == META_GROUP || !status.leads() {
                 continue;
@@ -316,18 +343,12 @@ impl Host {
     }
 
     fn follow_data(&self, now: u64) {
-        let leaders = self.groups.all().map(Replica::leader_node);
-        let Some(other) = leaders.flatten().find(|node| Some(*node) != self.cluster.my_id()) else {
+        let mut leaders = self.groups.common().filter_map(Replica::leader_node);
+        let Some(other) = leaders.find(|node| Some(*node) != self.cluster.my_id()) else {
             return;
         };
-        for replica in self.groups.led() {
-            let candidates = self.candidates(replica, Some(other), TransferReason::Unfit, now);
-            let candidate = candidates.get(&other);
-            if let Some(candidate) = candidate.filter(|candidate| candidate.has_right_clock) {
-                let group = replica.group();
-                tracing::info!(%group, to = candidate.name, "leadership follows the data's: this node has not got that");
-                begin_transfer(replica, candidate.replica);
-            }
+        for replica in self.groups.common().filter(|replica| replica.raft().is_leader()) {
+            self.hand_group_to(replica, other, now);
         }
     }
 

@@ -3,14 +3,17 @@
 use super::Host;
 use super::events::Event;
 use crate::bootstrap::Bootstrap;
+use crate::bootstrap::PARTITIONS;
 use crate::gateway_replies::Call;
 use crate::log_link::LogLink;
 use crate::members::Rows;
 use crate::replica::Replica;
 use crate::rt::sleep;
 use bytes::Bytes;
+use mareedb_ipc::wire::encode;
 use mareedb_ipc::wire::lasting::command::Txn;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest};
+use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::lasting::members::POLICY_ROW;
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::{META_GROUP, NodeId};
@@ -113,7 +116,26 @@ impl Host {
                 // A node that was added applies the log from its beginning, when others were members, maybe at the same addresses.
                 let me = self.cluster.my_id();
                 let rows = rows.filter(|rows| me.is_none_or(|me| rows.nodes.contains_key(&me)));
+                let members = |rows: Option<&Rows>| rows.map(|rows| rows.nodes.clone());
+                let have_members_changed = members(rows.as_ref()) != members(self.cluster.rows());
+                self.groups.set_have_rows(rows.as_ref().is_some_and(|rows| !rows.partitions.is_empty()));
+                let groups = |rows: Option<&Rows>| -> Vec<_> {
+                    rows.iter()
+                        .flat_map(|rows| &rows.partitions)
+                        .filter(|(_, row)| !row.is_pending)
+                        .map(|(group, _)| *group)
+                        .collect()
+                };
+                let partitions = groups(rows.as_ref());
+                if partitions != groups(self.cluster.rows()) {
+                    self.save_record(NodeRecord { name: PARTITIONS.into(), value: encode(&partitions).into() });
+                }
                 if self.cluster.set_rows(rows) {
+                    self.maintenance.expire();
+                    self.announcer.build_at_once();
+                    self.partitions.look_at_once();
+                }
+                if have_members_changed {
                     self.save_members();
                     self.forget_addresses();
                     // All nodes show the new members with their lags at once.

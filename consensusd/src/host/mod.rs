@@ -15,7 +15,9 @@ mod gateway;
 mod groups;
 mod leadership;
 mod members;
+mod partitions;
 mod peers;
+mod placement;
 mod reach;
 mod recovery;
 mod rings;
@@ -85,6 +87,7 @@ pub struct Host {
     rows: RowWatch,
     reach: Reach,
     coordinator: Coordinator,
+    partitions: partitions::Partitions,
     /// Requests to change the members.
     requests: Vec<Waiting>,
     leadership: Leadership,
@@ -141,6 +144,7 @@ impl Host {
             rows: RowWatch::default(),
             reach: Reach::default(),
             coordinator: Coordinator::default(),
+            partitions: partitions::Partitions::default(),
             requests: Vec::new(),
             leadership: Leadership::default(),
             disk: DiskWatch::default(),
@@ -205,6 +209,12 @@ impl Host {
                     self.members_changed(group, has_changed);
                 }
                 Event::LevelRaised { group, is_raised } => self.level_raised(group, is_raised),
+                Event::CutFailed(group) => {
+                    self.groups.note_uncut(group);
+                    self.partitions.read_at_once();
+                }
+                Event::ReplicaDropped(group) => self.replica_dropped(group),
+                Event::Partition(event) => self.partition_event(event),
                 Event::Chain(group, event) => self.chain_event(group, event),
                 Event::Restored(restored) => self.validator_restored(*restored),
                 Event::StartFailed(why) => panic!("a replica cannot start: {why}"),
@@ -218,9 +228,14 @@ impl Host {
             replica.apply_again();
         }
         replica.set_candidacy(self.candidacy());
+        if self.groups.has_row(replica.group()) {
+            replica.raft().stop_timers();
+        }
         if self.tamperlock.quarantine(replica.group()).is_some() {
             replica.change_intake(|intake| intake.snapshots = Snapshots::None);
         }
+        self.tamperlock.poll_chain_at_once(replica.group());
+        self.partitions.read_at_once();
         self.groups.add(replica);
         if self.cluster.is_removed() {
             // It was told so while this one started.
@@ -229,7 +244,6 @@ impl Host {
         self.end_recovery();
         // A node that was added answers stale reads once it has read its row.
         self.maintenance.expire();
-        self.tamperlock.poll_at_once();
         // The others learn that this node takes leadership.
         self.announcer.ping_at_once();
     }
@@ -237,19 +251,21 @@ impl Host {
     /// The order matters: most of it may make a ping due, and all of it may change the view.
     fn do_what_is_due(&mut self) {
         let now = self.now();
+        self.groups.note_woken();
         if self.maintenance.fires(now, MAINTENANCE_MS) {
             self.tick_bootstrap(now);
             self.find_members(now);
             self.send_targets(now);
-            self.start_replicas();
+            self.start_replicas(now);
             self.watch_validator();
             self.watch_rows();
             self.greet_newcomers();
             self.watch_chains(now);
-            self.bound_logs();
+            self.bound_logs(now);
             self.follow_meta(now);
         }
         self.turn_validator(now);
+        self.watch_partitions(now);
         self.coordinate(now);
         self.watch_disk(now);
         self.watch_clock(now);

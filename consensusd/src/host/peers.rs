@@ -86,6 +86,7 @@ impl Host {
         self.rpc.peer_down(addr);
         if why == DownReason::Refused {
             self.rpc.gone_nodes().connection_refused(addr);
+            self.leader_ended(addr);
             for replica in self.groups.all() {
                 replica.suspect(addr);
             }
@@ -113,6 +114,7 @@ impl Host {
             | Frame::Clock { .. }
             | Frame::Limits { .. }
             | Frame::Chain(_)
+            | Frame::Leads(_)
             | Frame::Bft(_)
                 if !is_member => {}
             // SEC-4
@@ -143,6 +145,11 @@ impl Host {
                 Ok(_) => {}
                 Err(error) => tracing::warn!(addr, %error, "a report is dropped"),
             },
+            Frame::Leads(bytes) => {
+                if let Some(node) = from.identity.id.filter(|_| self.bft.is_none()) {
+                    self.leads_received(node, &bytes, now);
+                }
+            }
             Frame::Chain(bytes) => {
                 if let Some(node) = from.identity.id {
                     self.chain_reported((node, addr), &bytes, now);

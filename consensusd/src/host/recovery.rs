@@ -4,10 +4,11 @@ use super::{BATCH, Host};
 use crate::log_link::OnDurable;
 use crate::rt;
 use mareedb_ipc::RingError;
+use mareedb_ipc::wire::ReplicaId;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, ToStorage};
 use mareedb_ipc::wire::{GroupId, RandomId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub(super) struct Recovery {
@@ -17,11 +18,12 @@ pub(super) struct Recovery {
     /// Groups that have ended, with the number of the `Hello` whose report they restart from: earlier reports are from before they
     /// ended.
     ended: BTreeMap<GroupId, u64>,
+    dropped: BTreeSet<ReplicaId>,
 }
 
 struct Recovered {
     generation: RandomId,
-    replicas: Vec<ReplicaState>,
+    replicas: BTreeMap<GroupId, ReplicaState>,
 }
 
 impl Recovery {
@@ -29,12 +31,29 @@ impl Recovery {
         self.recovered.is_some()
     }
 
-    /// The ring's generation as storaged reports it, and the state of a group's replica, if there is one.
-    pub(super) fn state_of(&self, group: GroupId) -> Option<(RandomId, Option<ReplicaState>)> {
-        let recovered = self.recovered.as_ref()?;
-        let mut replicas = recovered.replicas.iter();
-        let state = replicas.find(|state| state.group == group).cloned();
-        Some((recovered.generation, state))
+    /// The ring's generation as storaged reports it.
+    pub(super) fn generation(&self) -> Option<RandomId> {
+        Some(self.recovered.as_ref()?.generation)
+    }
+
+    /// The replicas of the last report, unless they were dropped since.
+    pub(super) fn all_stored(&self) -> impl Iterator<Item = &ReplicaState> {
+        let replicas = self.recovered.iter().flat_map(|recovered| recovered.replicas.values());
+        replicas.filter(|state| !self.is_dropped(state.replica))
+    }
+
+    /// That of a group.
+    pub(super) fn stored(&self, group: GroupId) -> Option<&ReplicaState> {
+        self.recovered.as_ref()?.replicas.get(&group).filter(|state| !self.is_dropped(state.replica))
+    }
+
+    /// RAFT-5: such a replica is never made again, whatever old rows say.
+    pub(super) fn is_dropped(&self, replica: ReplicaId) -> bool {
+        self.dropped.contains(&replica)
+    }
+
+    pub(super) fn note_dropped(&mut self, replica: ReplicaId) {
+        self.dropped.insert(replica);
     }
 }
 
@@ -62,10 +81,14 @@ impl Host {
                 return Ok(true);
             };
             match self.link.receive(message) {
-                Some(FromStorage::Recovered { attachment, number, generation, replicas, records })
+                Some(FromStorage::Recovered { attachment, number, generation, replicas, dropped, records })
                     if attachment == self.link.attachment() =>
                 {
-                    let recovered = Recovered { generation, replicas };
+                    self.recovery.dropped.extend(dropped);
+                    let recovered = Recovered {
+                        generation,
+                        replicas: replicas.into_iter().map(|state| (state.group, state)).collect(),
+                    };
                     self.storage_recovered(number, recovered, &records);
                 }
                 Some(FromStorage::Up { .. }) => {
@@ -74,10 +97,12 @@ impl Host {
                         self.hello_to_storage();
                     }
                     self.apply_again();
+                    self.partitions.read_at_once();
                     self.tamperlock.poll_at_once();
                 }
-                Some(FromStorage::ChainNews) => {
-                    self.tamperlock.poll_at_once();
+                Some(FromStorage::PartitionNews) => self.partitions.read_at_once(),
+                Some(FromStorage::ChainNews(groups)) => {
+                    groups.into_iter().for_each(|group| self.tamperlock.poll_chain_at_once(group));
                     self.maintenance.expire();
                 }
                 _ => {}
@@ -96,7 +121,7 @@ impl Host {
         let waiting = &mut self.recovery.ended;
         let due: Vec<GroupId> = waiting.extract_if(.., |_, hello| *hello <= number).map(|(group, _)| group).collect();
         for group in due {
-            self.start_replica(group);
+            self.start_replica(group, None);
         }
     }
 }

@@ -70,6 +70,7 @@ async fn known_entries_are_applied_again_when_replicas_start() {
                         generation: receiver.generation(),
                         replicas: [META_GROUP, FIRST_DATA_GROUP].map(testing::state).into(),
                         records: vec![record.clone()],
+                        dropped: Vec::new(),
                     },
                     FromStorage::Up { attachment: sender.attachment() },
                 ],

@@ -22,6 +22,11 @@ impl Timer {
         self.0 = now + after_ms;
     }
 
+    /// Makes it due after `after_ms` at the latest.
+    pub(super) fn within(&mut self, now: u64, after_ms: u64) {
+        self.0 = self.0.min(now + after_ms);
+    }
+
     /// Makes it due at once.
     pub(super) fn expire(&mut self) {
         self.0 = 0;

@@ -1,6 +1,6 @@
 //! The members of the cluster: what their rows want, and the steps that lead there.
 //!
-//! Rows say what is wanted. The node that leads all groups, here called the coordinator, brings the groups' memberships to what the rows want,
+//! Rows say what is wanted. The meta group's leader, here called the coordinator, brings the groups' memberships to what the rows want,
 //! one step at a time, and the rows to what has become of it. Each step may be repeated: after a crash anywhere the next coordinator looks at
 //! rows and memberships, and goes on. Everything here is a function of what is known; [`crate::host`] carries the steps out.
 
@@ -34,6 +34,8 @@ pub struct Seen {
     pub report: Option<NodeReport>,
     /// Whether its disk writes.
     pub writes: bool,
+    /// For how long it has been fit to lead, in milliseconds; `None`: it is not.
+    pub fit_ms: Option<u64>,
     /// Whether it lacks next to nothing of any group's log.
     pub is_close: bool,
     /// Whether it lacks next to nothing of the logs that it still gets.

@@ -7,7 +7,7 @@ use crate::messages::report::NodeReport;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::PeerHello;
 use mareedb_ipc::wire::lasting::members::{MembersError, RefusalKind};
-use mareedb_ipc::wire::{NodeId, RandomId};
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use std::collections::BTreeSet;
 
 /// Groups need room for a copy of the data while they merge files.
@@ -31,11 +31,11 @@ pub struct Add<'a> {
     pub reads_only: bool,
 }
 
-fn refused(message: impl Into<String>, remedy: impl Into<String>) -> MembersError {
+pub(crate) fn refused(message: impl Into<String>, remedy: impl Into<String>) -> MembersError {
     MembersError::new(RefusalKind::Precondition, message, remedy)
 }
 
-fn unknown(name: &str) -> MembersError {
+pub(crate) fn unknown(name: &str) -> MembersError {
     MembersError::new(
         RefusalKind::NotFound,
         format!("no member is called '{name}'"),
@@ -262,6 +262,7 @@ pub fn remove(
             "Start them first. If most members are lost for good: maree-db-server recover, see docs/runbooks/lost-majority.md.",
         ));
     }
+
     let mut next = rows.clone();
     if let Some(row) = next.nodes.get_mut(&id) {
         // One that has never voted has nothing to hand over.
@@ -269,6 +270,22 @@ pub fn remove(
         row.state = NodeState::Leaving;
     }
     Ok(Some(next))
+}
+
+/// Checks that the partitions of a member have leaders, so that it can leave them.
+///
+/// # Errors
+/// One has none.
+pub fn check_partitions(rows: &Rows, name: &str, has_leader: impl Fn(GroupId) -> bool) -> Result<(), MembersError> {
+    let Some((&id, _)) = rows.there().find(|(_, row)| row.facts.name == name) else { return Ok(()) };
+    match rows.partitions.iter().find(|(group, row)| row.on(id).is_some() && !has_leader(**group)) {
+        None => Ok(()),
+        Some((group, _)) => Err(MembersError::new(
+            RefusalKind::NoQuorum,
+            format!("partition {} has no leader, so {name} cannot leave it", group.0),
+            "Start its nodes first: maree-db-cli partition list. If most of them are lost for good, restore a backup.",
+        )),
+    }
 }
 
 /// The rows without what is under way with a node.

@@ -4,9 +4,12 @@
 
 use crate::bootstrap::{Facts, InitialCluster, Member};
 use crate::failpoint::{Failpoint, failpoint};
+use crate::partitions::PartitionRow;
 use bytes::Bytes;
+use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Op, Txn};
 use mareedb_ipc::wire::lasting::members::{ACT_ROWS, Act, POLICY_ROW};
+use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{NodeId, RandomId, WireError, decode_first, encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -15,6 +18,8 @@ use std::collections::BTreeMap;
 const CLUSTER: &str = "cluster";
 const NODE: &str = "node/";
 const LICENCE: &str = "licence";
+const PARTITION: &str = "partition/";
+const PLACEMENT: &str = "placement";
 const VERSION: u8 = 1;
 /// An act is overwritten after so many changes.
 const ACTS: u64 = 10_000;
@@ -91,6 +96,10 @@ pub struct Rows {
     pub licence: String,
     /// The row `auth`: users and rights, which only gateways decode; empty: there are none.
     pub policy: Bytes,
+    /// The partitions; none while there is only one, of which each member has a replica.
+    pub partitions: BTreeMap<GroupId, PartitionRow>,
+    /// The row `placement`.
+    pub placement: PartitionSettings,
 }
 
 fn value<T: Serialize>(row: &T) -> Bytes {
@@ -105,7 +114,14 @@ fn parse<T: DeserializeOwned>(value: &[u8]) -> Result<T, WireError> {
 impl Rows {
     /// Rows with these nodes, and nothing else.
     pub fn new(cluster: ClusterRow, nodes: BTreeMap<NodeId, NodeRow>) -> Rows {
-        Rows { cluster, nodes, licence: String::new(), policy: Bytes::new() }
+        Rows {
+            cluster,
+            nodes,
+            licence: String::new(),
+            policy: Bytes::new(),
+            partitions: BTreeMap::new(),
+            placement: PartitionSettings::default(),
+        }
     }
 
     /// The rows of a cluster that has just formed, or that has formed before there were rows.
@@ -124,6 +140,8 @@ impl Rows {
             nodes: formed.members.iter().map(|member| (member.id, row(member))).collect(),
             licence: String::new(),
             policy: Bytes::new(),
+            partitions: BTreeMap::new(),
+            placement: PartitionSettings::default(),
         }
     }
 
@@ -134,6 +152,7 @@ impl Rows {
     pub fn read<'a>(items: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result<Option<Rows>, WireError> {
         let (mut cluster, mut policy) = (None, Bytes::new());
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
+        let (mut partitions, mut placement) = (BTreeMap::new(), PartitionSettings::default());
         for (key, value) in items {
             // Keys of later versions are passed over.
             let Ok(key) = std::str::from_utf8(key) else {
@@ -143,13 +162,17 @@ impl Rows {
                 cluster = Some(parse(value)?);
             } else if key == POLICY_ROW {
                 policy = parse(value)?;
+            } else if key == PLACEMENT {
+                placement = parse(value)?;
+            } else if let Some(id) = key.strip_prefix(PARTITION).and_then(|id| id.parse().ok()) {
+                partitions.insert(GroupId(id), parse(value)?);
             } else if key == LICENCE {
                 licence = parse(value).unwrap_or_default();
             } else if let Some(id) = key.strip_prefix(NODE).and_then(|id| id.parse().ok()) {
                 nodes.insert(NodeId(id), parse(value)?);
             }
         }
-        Ok(cluster.map(|cluster| Rows { cluster, nodes, licence, policy }))
+        Ok(cluster.map(|cluster| Rows { cluster, nodes, licence, policy, partitions, placement }))
     }
 
     /// The transaction that writes all rows, unless there are some.
@@ -167,6 +190,14 @@ impl Rows {
         if self.policy != before.policy {
             txn.success.push(Op::Put { key: POLICY_ROW.into(), value: value(&self.policy) });
         }
+        if self.placement != before.placement {
+            txn.success.push(Op::Put { key: PLACEMENT.into(), value: value(&self.placement) });
+        }
+        let key = |GroupId(id): &GroupId| Bytes::from(format!("{PARTITION}{id}"));
+        let changed = self.partitions.iter().filter(|(group, row)| before.partitions.get(group) != Some(row));
+        txn.success.extend(changed.map(|(group, row)| Op::Put { key: key(group), value: value(row) }));
+        let gone = before.partitions.keys().filter(|group| !self.partitions.contains_key(group));
+        txn.success.extend(gone.map(|group| Op::Delete { key: key(group) }));
         if failpoint(Failpoint::RowsUncompared) {
             txn.compare.clear();
         }

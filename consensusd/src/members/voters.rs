@@ -11,7 +11,7 @@ const VOTERS_MAX: usize = 7;
 const AWAY_MS: u64 = 30_000;
 
 /// The number of voters among so many nodes that could vote.
-fn voter_count(nodes: usize) -> usize {
+pub fn voter_count(nodes: usize) -> usize {
     match nodes.min(VOTERS_MAX) {
         2 => 2,
         count => count - usize::from(count % 2 == 0 && count > 0),

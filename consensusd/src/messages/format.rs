@@ -11,6 +11,7 @@ use mareedb_ipc::wire::lasting::hello::Reason;
 use mareedb_ipc::wire::lasting::tamperlock::{
     Difference, Head, Order, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, SignedHead, Standing,
 };
+use mareedb_ipc::wire::tamperlock::{Cosigned, Signer};
 use mareedb_ipc::wire::tamperlock::{Healing, Mismatch};
 use mareedb_ipc::wire::{Revision, decode, encode};
 use proptest::prelude::*;
@@ -49,6 +50,13 @@ fn signed_head() -> (SignedHead, String) {
 fn requests_and_responses_about_chains() {
     let (copy, from) = (RandomId(7), Some(NodeId(2)));
     let cursor = letter("c");
+    let countersign = ChainRequest::Countersign {
+        group: GroupId(2),
+        signed: Cosigned {
+            head: Head { size: 5, root: [0; 32] },
+            signers: vec![Signer { node: NodeId(2), public_key: letter("k"), signature: Some(letter("s")) }],
+        },
+    };
     let requests = [
         (ChainRequest::Root { size: 5 }, "09 00 05"),
         (ChainRequest::OpenCopy, "09 01"),
@@ -56,6 +64,7 @@ fn requests_and_responses_about_chains() {
         (ChainRequest::CloseCopy { copy }, "09 03 07"),
         (ChainRequest::Order(Order::Rebuild(RebuildOrder { from })), "09 04 00 01 02"),
         (ChainRequest::Order(Order::Release), "09 04 01"),
+        (countersign, &*format!("09 05 02 05 {} 01 02 016b 01 0173", "00".repeat(32))),
     ];
     are_encoded_as(requests.map(|(it, bytes)| (Request::Chain(it), bytes)).into());
     let (signed, signed_bytes) = signed_head();
@@ -68,6 +77,7 @@ fn requests_and_responses_about_chains() {
         (ChainResponse::Opened { copy, meta, size }, "0a 02 07 010209 00 05"),
         (ChainResponse::Part(SnapshotChunk::default()), "0a 03 00 00"),
         (ChainResponse::Done, "0a 04"),
+        (ChainResponse::Countersigned(letter("s")), "0a 05 0173"),
     ];
     are_encoded_as(responses.map(|(it, bytes)| (Response::Chain(it), bytes)).into());
     are_encoded_as(vec![(Frame::Chain(letter("r")), "08 0172")]);
@@ -107,6 +117,42 @@ fn reports_of_chains() {
     let later = [hex(&bytes), vec![1, 2]].concat();
     assert_eq!(ChainReport::decode(&later).unwrap(), report);
     are_encoded_as(vec![(report, &bytes)]);
+}
+
+#[test]
+fn reports_and_requests_about_partitions() {
+    use super::leads::{Leads, Report, ReportedReplica};
+    use mareedb_ipc::wire::lasting::partition::SplitRefusal;
+    use mareedb_ipc::wire::partition::PartitionSettings;
+
+    let report = Report {
+        group: GroupId(2),
+        term: 3,
+        since: AT,
+        is_committed: true,
+        voters: vec![vec![ReplicaId(7)]],
+        replicas: vec![ReportedReplica { id: ReplicaId(7), node: NodeId(1), is_close: true }],
+        bytes: 300,
+        last_split: Some((GroupId(4), Some(SplitRefusal::OnExpiry))),
+        is_splitting: false,
+        is_sweeping: true,
+        middle: Some(letter("m")),
+        committed: 9,
+        is_asleep: true,
+    };
+    let leads = Leads {
+        run: 5,
+        settings: PartitionSettings { spread: Some(3), split_bytes: 6 },
+        lags: vec![(NodeId(2), 8)],
+        partitions: vec![report],
+        behind: vec![GroupId(5)],
+    };
+    let bytes = hex("05 0103 06 010208 01  02 03 0209 01 010107 01070101 ac02 01040102 00 01 01016d 09 01  0105");
+    assert_eq!(leads.encode(), bytes);
+    let later = [&bytes[..], b"more"].concat();
+    assert_eq!(Leads::decode(&later).unwrap(), leads);
+    are_encoded_as(vec![(Frame::Leads(letter("l")), "0d 016c")]);
+    are_encoded_as(vec![(Request::Members { since: AT, to: None }, "0b 0209 00")]);
 }
 
 #[test]

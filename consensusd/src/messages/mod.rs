@@ -4,6 +4,7 @@
 
 #[cfg(test)]
 mod format;
+pub mod leads;
 pub mod raft;
 pub mod report;
 pub mod tamperlock;
@@ -85,6 +86,8 @@ pub enum Frame {
     },
     /// A message of a validator.
     Bft(Message),
+    /// An encoded [`leads::Leads`]. Since level 4.
+    Leads(Bytes),
 }
 
 /// The meta group's leader sends it to all others, so that each node can show the lags.
@@ -177,6 +180,13 @@ pub enum Request {
     Chain(ChainRequest),
     /// Asks a validator to attest a read.
     Attest(attest::Question),
+    /// Of the coordinator to a partition's leader, which answers `Taken`. Since level 4.
+    Members {
+        /// The entry of the membership that the coordinator has looked at. With any other one nothing is done.
+        since: LogPosition,
+        /// The next membership. `None`: the leader only confirms that this one is committed, and the last.
+        to: Option<raft::Membership>,
+    },
 }
 
 /// A response to a request.
@@ -190,7 +200,7 @@ pub enum Response {
     Vote(VoteResponse),
     /// To `Transfer`.
     Transfer(Result<(), TransferError>),
-    /// To a part of a `Snapshot` that is not the last.
+    /// To a part of a `Snapshot` that is not the last, and to `Members`.
     Taken,
     /// To the last part of a `Snapshot`: the receiver's vote.
     Installed(Vote),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::{Difference, Order, SignedHead, Standing};
-use mareedb_ipc::wire::tamperlock::{Healing, Mismatch};
+use mareedb_ipc::wire::tamperlock::{Cosigned, Healing, Mismatch};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};
 
@@ -77,6 +77,13 @@ pub enum ChainRequest {
     },
     /// Passes an operator's order on.
     Order(Order),
+    /// To the meta group's replica: asks to countersign a partition's head. Since level 4.
+    Countersign {
+        /// The partition.
+        group: GroupId,
+        /// The head, with the signatures of its replicas.
+        signed: Cosigned,
+    },
 }
 
 /// The response to a [`ChainRequest`].
@@ -104,4 +111,6 @@ pub enum ChainResponse {
     Part(SnapshotChunk),
     /// To `CloseCopy` and `Order`.
     Done,
+    /// To `Countersign`: its signature.
+    Countersigned(Bytes),
 }

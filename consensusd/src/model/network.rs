@@ -270,7 +270,10 @@ fn take_client(node: usize, port: &mut Port, shared: &Shared) {
                 port.targets.clone_from(targets);
                 continue;
             }
-            FromConsensus::Appends(_) | FromConsensus::Chain { .. } | FromConsensus::Chains(_) => {
+            FromConsensus::Appends(_)
+            | FromConsensus::Chain { .. }
+            | FromConsensus::Chains(_)
+            | FromConsensus::ChainsKept(_) => {
                 continue;
             }
             FromConsensus::Proposed { call, .. }

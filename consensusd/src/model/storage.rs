@@ -328,6 +328,8 @@ impl Running<'_> {
                 }
             },
             StorageRequest::ChainStatus { .. } => StorageAnswer::ChainStatus(sealed_chain().into()),
+            StorageRequest::Partitions => StorageAnswer::Partitions(Vec::new()),
+            StorageRequest::Cut { .. } | StorageRequest::Measure { .. } => failed("the model is not split"),
             StorageRequest::Chain { .. }
             | StorageRequest::ChangeStanding { .. }
             | StorageRequest::BeginRebuild { .. }
@@ -398,6 +400,7 @@ fn recovered(content: &Content, attachment: u64, number: u64, generation: Random
         generation,
         replicas,
         records: content.records.values().cloned().collect(),
+        dropped: Vec::new(),
     }
 }
 
@@ -440,9 +443,15 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
                     }
                     Command::OpenSession { .. } => Outcome::SessionOpen,
                     Command::Tick => Outcome::Ticked,
-                    Command::Split { .. } | Command::Seal | Command::Signed { .. } | Command::WriteBy { .. } => {
-                        Outcome::Unsupported
-                    }
+                    Command::Split { .. }
+                    | Command::Seal
+                    | Command::Signed { .. }
+                    | Command::BeginSplit(_)
+                    | Command::EndSplit { .. }
+                    | Command::Sweep
+                    | Command::Advance { .. }
+                    | Command::WriteAfter { .. }
+                    | Command::WriteBy { .. } => Outcome::Unsupported,
                     Command::Lead { .. } => Outcome::Led,
                     Command::Raise { level } => {
                         state.level = level;

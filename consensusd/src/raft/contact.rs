@@ -50,7 +50,8 @@ pub struct Contact(Arc<Shared>);
 struct Shared {
     me: ReplicaId,
     patience: Duration,
-    started: Instant,
+    /// Since when responses are expected; `None`: heartbeats are paused.
+    started: Mutex<Option<Instant>>,
     metrics: OnceLock<WatchReceiverOf<C, RaftMetrics<C>>>,
     responded: Mutex<BTreeMap<ReplicaId, Instant>>,
     /// Replicas that have responded on no stream of appends since.
@@ -64,7 +65,7 @@ impl Contact {
         Contact(Arc::new(Shared {
             me,
             patience,
-            started: rt::now(),
+            started: Mutex::new(Some(rt::now())),
             metrics: OnceLock::new(),
             responded: Mutex::default(),
             breaks: Mutex::default(),
@@ -81,6 +82,31 @@ impl Contact {
     /// How long a response counts: the shortest election timeout.
     pub fn patience(&self) -> Duration {
         self.0.patience
+    }
+
+    /// Expects no responses from now on, if a majority has responded lately. Returns whether none are expected.
+    pub fn pause(&self) -> bool {
+        let pauses = self.is_paused() || self.has_majority_without(|_| false);
+        if pauses {
+            *self.0.started.lock() = None;
+        }
+        pauses
+    }
+
+    /// Whether no responses are expected.
+    pub fn is_paused(&self) -> bool {
+        self.0.started.lock().is_none()
+    }
+
+    /// Expects responses again.
+    pub fn resume(&self) {
+        self.0.started.lock().get_or_insert_with(rt::now);
+    }
+
+    /// Whether no responses are expected, or there has been no time for them yet.
+    pub fn is_new(&self) -> bool {
+        let started = *self.0.started.lock();
+        started.is_none_or(|at| rt::now().saturating_duration_since(at) < self.0.patience)
     }
 
     /// Notes a response of a replica.
@@ -111,11 +137,13 @@ impl Contact {
 
     /// [`Contact::has_quorum`], where some replicas do not count.
     fn has_quorum_without(&self, some: impl Fn(ReplicaId) -> bool) -> bool {
+        self.is_new() || failpoint(Failpoint::LeadsUnheard) || self.has_majority_without(some)
+    }
+
+    /// Whether a majority has responded lately, of which these replicas are no part.
+    fn has_majority_without(&self, some: impl Fn(ReplicaId) -> bool) -> bool {
         let now = rt::now();
         let lately = |at: Instant| now.saturating_duration_since(at) < self.0.patience;
-        if lately(self.0.started) || failpoint(Failpoint::LeadsUnheard) {
-            return true;
-        }
         let Some(metrics) = self.0.metrics.get() else {
             return true;
         };

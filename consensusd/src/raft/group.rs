@@ -29,6 +29,7 @@ use openraft::raft::{AppendEntriesRequest, Precondition, TransferLeaderRequest, 
 use openraft::{EntryPayload, ReadPolicy, SnapshotPolicy};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 /// A snapshot is built after so many entries.
@@ -41,7 +42,10 @@ const BACKOFF: &str = "5ms 10ms 20ms 40ms 80ms 160ms 200ms";
 /// A handle of a group's raft instance. Cloning it gives another one.
 #[derive(Clone)]
 pub struct Raft {
-    inner: openraft::Raft<C, StateMachine>,
+    pub(super) inner: openraft::Raft<C, StateMachine>,
+    pub(super) sleep: Arc<super::sleep::Sleep>,
+    pub(super) has_timers: Arc<AtomicBool>,
+    pub(super) contact: super::contact::Contact,
     restored: Option<Restored>,
     own: ReplicaId,
     timeline: Timeline,
@@ -171,7 +175,15 @@ impl Raft {
         let raft = openraft::Raft::new(own.0, Arc::new(settings), network, log, machine).await;
         let inner = raft.map_err(|error| text(&error))?;
         contact.set_metrics(inner.metrics());
-        Ok(Raft { inner, restored, own, timeline })
+        Ok(Raft {
+            inner,
+            sleep: Arc::default(),
+            has_timers: Arc::new(AtomicBool::new(true)),
+            contact,
+            restored,
+            own,
+            timeline,
+        })
     }
 
     /// When entries of the log came how far.
@@ -219,7 +231,7 @@ impl Raft {
         (found.state == State::Leader).then_some(found.term)
     }
 
-    /// Whether this replica leads and may write: a restored leader may not at once.
+    /// Whether this replica leads.
     pub fn is_leader(&self) -> bool {
         self.inner.is_leader()
     }
@@ -236,6 +248,7 @@ impl Raft {
     /// # Errors
     /// It was refused, or its outcome is unknown.
     pub async fn propose(&self, command: Bytes) -> Result<(), String> {
+        self.renew_lease().await;
         let written = self.inner.client_write(Payload(command)).await;
         written.map(drop).map_err(|error| text(&error))
     }
@@ -249,6 +262,7 @@ impl Raft {
         commands: impl Iterator<Item = Bytes>,
     ) -> Result<BoxStream<'static, Proposed>, String> {
         let commands: Vec<Payload> = commands.map(Payload).collect();
+        self.renew_lease().await;
         let written = self.inner.client_write_many(commands).await;
         let results = written.map_err(|fatal| text(&fatal))?;
         Ok(results.map(proposed).boxed())
@@ -260,6 +274,7 @@ impl Raft {
     /// # Errors
     /// This replica does not lead, or no majority has responded lately.
     pub async fn read_index(&self) -> Result<LogPosition, ConsensusError> {
+        self.renew_lease().await;
         match self.inner.get_read_linearizer(linearizer_option()).await {
             Ok(linearizer) => Ok(self.not_before_restart(position(linearizer.read_log_id().log_id()))),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(elsewhere))) => {
@@ -373,6 +388,7 @@ impl Raft {
     /// node in common with each majority of the new ones.
     pub async fn change_members(&self, before: &Members, after: Membership) -> Result<(), String> {
         let after = to_membership(after).map_err(|error| text(&error))?;
+        self.renew_lease().await;
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *before.0.log_id() };
         let changed = self.inner.append_membership(after, EntryPayload::Blank, [unchanged]).await;
         changed.map(drop).map_err(|error| text(&error))
@@ -388,6 +404,7 @@ impl Raft {
     /// # Errors
     /// The group has ended.
     pub async fn campaign(&self) -> Result<(), String> {
+        self.wake();
         let begun = self.inner.trigger().elect(false).await;
         begun.map_err(|fatal| text(&fatal))
     }
@@ -399,6 +416,7 @@ impl Raft {
     /// # Errors
     /// The group has ended.
     pub async fn transfer_to(&self, replica: ReplicaId) -> Result<(), String> {
+        self.renew_lease().await;
         let begun = self.inner.trigger().transfer_leader(replica.0).await;
         begun.map_err(|fatal| text(&fatal))
     }

@@ -15,12 +15,14 @@ mod marks;
 pub mod network;
 mod overlap;
 mod runtime;
+mod sleep;
 pub mod state_machine;
 mod status;
 #[cfg(test)]
 #[expect(clippy::disallowed_methods, reason = "its time is the machine's")]
 mod suite;
 pub mod timeline;
+mod timers;
 
 pub use group::{Append, ProposalResult, Proposed, Raft, Restored};
 pub use status::{Ended, Leadership, Members, State, Status};

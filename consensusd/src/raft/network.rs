@@ -266,6 +266,7 @@ impl Connection {
             let way = self.rpc.bulk_way(&addr);
             self.rpc.call(way, &addr, self.route, request.clone()).await
         };
+        let is_first = matches!(request, Request::Snapshot { number: 0, .. });
         let began = rt::now();
         let mut wait = PART_PATIENCE.max(*took * 4);
         let answered = async {
@@ -276,6 +277,10 @@ impl Connection {
                 match rt::timeout(wait, calls.next()).await {
                     Ok(Some(Ok(response))) => return Ok(response),
                     Ok(Some(Err(error @ (RpcError::Refused(_) | RpcError::TooLarge(_))))) => {
+                        return Err(error);
+                    }
+                    // Nothing is lost yet, and the log is not to wait for a dead member (ADR 21).
+                    Ok(Some(Err(error @ RpcError::Disconnected(_)))) if is_first => {
                         return Err(error);
                     }
                     Ok(_) => rt::sleep(PART_PAUSE).await,
@@ -310,7 +315,8 @@ impl Connection {
             let bytes: usize = pairs.map(|(key, value)| key.len() + value.len()).sum();
             if next.is_none() {
                 // LIVE-5: the installation renews the lease.
-                self.contact.wait_for_quorum().await;
+                let no_quorum = |_| StreamingError::Network(NetworkError::from_string("no majority responds"));
+                rt::timeout(PART_TIMEOUT, self.contact.wait_for_quorum()).await.map_err(no_quorum)?;
             }
             let request = Request::Snapshot {
                 install,
@@ -435,12 +441,15 @@ impl RaftNetworkV2<C> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
+        let permits = self.rpc.snapshot_permits(&self.addr()).map_err(from_rpc_error)?;
         // The snapshot that is opened is newer, but openraft sends the entries after this one.
         let last = snapshot.meta.last_log_id.map_or(0, |at| at.index);
         let sending = self.catching_up.begin_snapshot(self.route.to, last);
-        tokio::select! {
-            biased;
-            sent = self.send_snapshot(vote) => {
+        let send = async {
+            let _permit = if self.route.group.is_meta() { None } else { permits.acquire().await.ok() };
+            self.send_snapshot(vote).await
+        };
+        tokio::select! { biased; sent = send => {
                 if sent.is_ok() {
                     sending.delivered();
                 }

@@ -139,6 +139,11 @@ impl Members {
         self.0.voter_ids().map(ReplicaId).collect()
     }
 
+    /// The voters; two sets while they change.
+    pub fn voter_sets(&self) -> Vec<Vec<ReplicaId>> {
+        self.0.get_joint_config().iter().map(|voters| voters.iter().copied().map(ReplicaId).collect()).collect()
+    }
+
     /// Voters and nodes, as entries have them.
     pub fn to_membership(&self) -> Membership {
         from_membership(self.0.membership())

@@ -3,6 +3,7 @@
 use super::{Candidacy, Intake, Replica, Snapshots};
 use crate::incoming::IncomingStream;
 use crate::messages::raft::AppendRequest;
+use crate::messages::raft::Membership;
 use crate::messages::{Frame, Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::wire::lasting::command::Cause;
@@ -43,6 +44,10 @@ impl Replica {
         if let Request::Snapshot { .. } = &request {
             self.0.leader_hint.lock().part_received(route.from);
         }
+        if self.is_against_leader(route.from, &request) {
+            return self.respond(addr, route, call, Response::Refused("its leader is there".into()));
+        }
+        self.0.raft.wake();
         if let Some(why) = self.refusal(route.from, &request) {
             self.respond(addr, route, call, Response::Refused(why.into()));
             return;
@@ -69,6 +74,48 @@ impl Replica {
                     replica.respond(&addr, route, call, response);
                 });
             }
+        }
+    }
+
+    /// LIVE-8: whether a request is a campaign against a partition's leader that is heard. raft would grant it, since no heartbeats renew the lease.
+    fn is_against_leader(&self, from: ReplicaId, request: &Request) -> bool {
+        let raft = &self.0.raft;
+        // One without a log is a leader's question for the term.
+        let is_campaign = matches!(request, Request::PreVote(vote) if vote.last.is_some());
+        if raft.has_timers() || !is_campaign {
+            return false;
+        }
+        if raft.leading_term().is_none() {
+            let (_, lease) = raft.election_timeout();
+            return self.0.leader_hint.lock().is_led_by_other(from, lease);
+        }
+        // LIVE-5: the candidate may be right. This leader finds out whether it has a majority.
+        raft.wake();
+        raft.resume_heartbeats();
+        raft.expects_no_responses()
+    }
+
+    /// Gives the group these members, if the last ones are still those of the entry `since`. Without any it only confirms that (PART-5).
+    ///
+    /// # Errors
+    /// This replica does not lead, or the members are others.
+    pub async fn change_members(&self, since: LogPosition, to: Option<Membership>) -> Result<(), String> {
+        let index = self.confirmed_index().await.map_err(|error| error.to_string())?;
+        let members = self.0.raft.members();
+        if members.since() != Some(since) || index < since.index {
+            return Err("the members have changed meanwhile".into());
+        }
+        match to {
+            Some(mut to) => {
+                // A node may have moved. Raft refuses another place for a member, and the address in force is the row's anyway.
+                for (id, place) in &mut to.places {
+                    if let Some(known) = members.place(*id) {
+                        place.clone_from(known);
+                    }
+                }
+                self.0.raft.change_members(&members, to).await
+            }
+            None => Ok(()),
         }
     }
 
@@ -155,6 +202,7 @@ impl Replica {
                 self.take_snapshot(install, number, chunk, finish).await
             }
             Request::Stream { .. } | Request::Progress { .. } => Err("it belongs to a stream".into()),
+            Request::Members { since, to } => self.change_members(since, to).await.map(|()| Response::Taken),
             Request::Chain(_) | Request::Attest(_) => Err("it is not for raft".into()),
         }
     }

@@ -1,34 +1,112 @@
 //! Has the voters sign a head of the chain, for a client. Each computes the root itself, from the entries that it has applied.
+//!
+//! Clients pin the keys of the cluster's voters, and a spread partition moves between the nodes. So those voters countersign what a majority of the
+//! partition's own has signed.
 
-use super::{Group, Member, Tree, majority};
+use super::{Group, Member, ROOT_LIMIT, Tree, majority, unexpected};
+use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::rt;
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use mareedb_ipc::wire::lasting::tamperlock::Head;
+use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::tamperlock::{ChainError, Cosigned, Signer};
 use std::time::Duration;
+
+/// Who signs for a partition whose voters are not the cluster's.
+pub struct Signatories {
+    /// The partition, with the voters that its row names: those are what the cluster's voters can check.
+    pub placed: Group,
+    /// The meta group.
+    pub meta: Group,
+}
 
 /// Collects signatures until a majority has signed, and then those that come within `patience`.
 ///
 /// # Errors
 /// No majority has this root.
-pub async fn cosign(group: &Group, head: Head, patience: Duration) -> Result<Cosigned, ChainError> {
-    let voters = group.members.iter().filter(|member| member.is_voter);
-    let signer = |member: &Member| Signer { node: member.node, public_key: member.public_key.clone(), signature: None };
-    let mut signers: Vec<Signer> = voters.clone().map(signer).collect();
-    let ask = async |(at, member): (usize, &Member)| {
-        let signature = if member.node == group.me {
-            Ok(group.sign(Tree::Chain, head).signature)
-        } else {
-            match group.root_of(member, head.size).await {
-                Ok(root) if root.signed.head == head => Ok(root.signed.signature),
-                Ok(_) => Err(format!("{}: it has another root", member.name)),
-                Err(why) => Err(format!("{}: {why}", member.name)),
-            }
-        };
-        (at, signature)
+pub async fn cosign(
+    group: &Group,
+    signatories: Option<&Signatories>,
+    head: Head,
+    patience: Duration,
+) -> Result<Cosigned, ChainError> {
+    let nodes = |group: &Group| Vec::from_iter(voters(group).map(|member| member.node));
+    let Some(Signatories { placed, meta }) = signatories.filter(|it| nodes(&it.meta) != nodes(group)) else {
+        return collect(group, head, patience, |member| own_root(group, member, head)).await;
     };
-    let mut asked: FuturesUnordered<_> = voters.enumerate().map(ask).collect();
+    let signed = &collect(placed, head, Duration::ZERO, |member| own_root(placed, member, head)).await?;
+    let countersignature = |member: Member| async move {
+        if member.node == group.me {
+            return Ok(group.sign(Tree::Chain, head).signature);
+        }
+        let request = ChainRequest::Countersign { group: group.id, signed: signed.clone() };
+        match meta.ask(member.node, request, ROOT_LIMIT).await? {
+            ChainResponse::Countersigned(signature) => {
+                let signed = SignedHead { head, signature };
+                let is_valid = group.is_signed(Tree::Chain, &signed, &member.public_key);
+                (is_valid.then_some(signed.signature)).ok_or("its signature is not valid".into())
+            }
+            other => Err(unexpected(&other)),
+        }
+    };
+    collect(meta, head, patience, countersignature).await
+}
+
+/// A replica's signature of a root that it has computed itself.
+async fn own_root(group: &Group, member: Member, head: Head) -> Result<Bytes, String> {
+    if member.node == group.me {
+        return Ok(group.sign(Tree::Chain, head).signature);
+    }
+    match group.root_of(&member, head.size).await {
+        Ok(root) if root.signed.head == head => Ok(root.signed.signature),
+        Ok(_) => Err("it has another root".to_owned()),
+        Err(why) => Err(why.to_string()),
+    }
+}
+
+/// TL-7: this node's signature of a head that a majority of a partition's voters has signed. `partition` has the replicas and keys of this node's own rows.
+///
+/// # Errors
+/// Too few of them have.
+pub fn countersign(partition: &Group, signed: &Cosigned) -> Result<Bytes, String> {
+    let head = signed.head;
+    let is_valid = |signature: &Bytes, key: &[u8]| {
+        let signature = signature.clone();
+        partition.is_signed(Tree::Chain, &SignedHead { head, signature }, key)
+    };
+    if !has_majority(&partition.members, &signed.signers, is_valid) {
+        return Err("too few voters that it knows of have signed".into());
+    }
+    Ok(partition.sign(Tree::Chain, head).signature)
+}
+
+fn has_majority(replicas: &[Member], signers: &[Signer], is_valid: impl Fn(&Bytes, &[u8]) -> bool) -> bool {
+    let has_signed = |replica: &&Member| {
+        let signer = signers.iter().find(|signer| signer.node == replica.node);
+        let signature = signer.and_then(|signer| signer.signature.as_ref());
+        signature.is_some_and(|signature| is_valid(signature, &replica.public_key))
+    };
+    replicas.iter().filter(|it| it.is_voter).filter(has_signed).count() >= majority(replicas)
+}
+
+fn voters(group: &Group) -> impl Iterator<Item = &Member> + Clone {
+    group.members.iter().filter(|member| member.is_voter)
+}
+
+/// Asks all voters of a group at once.
+async fn collect<F: Future<Output = Result<Bytes, String>>>(
+    group: &Group,
+    head: Head,
+    patience: Duration,
+    signature_of: impl Fn(Member) -> F,
+) -> Result<Cosigned, ChainError> {
+    let (mut signers, mut asked) = (Vec::new(), FuturesUnordered::new());
+    for (at, member) in voters(group).enumerate() {
+        signers.push(Signer { node: member.node, public_key: member.public_key.clone(), signature: None });
+        let (name, signature) = (&member.name, signature_of(member.clone()));
+        asked.push(async move { (at, signature.await.map_err(|why| format!("{name}: {why}"))) });
+    }
     let (mut missing, mut refusals) = (majority(&group.members), Vec::new());
     while missing > 0 {
         match asked.next().await {
@@ -52,4 +130,37 @@ pub async fn cosign(group: &Group, head: Head, patience: Duration) -> Result<Cos
         let _ = rt::timeout(patience, rest).await;
     }
     Ok(Cosigned { head, signers })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_ipc::wire::NodeId;
+
+    /// TL-7. Here a signature is valid if it is the key.
+    #[test]
+    fn only_the_replicas_and_keys_of_the_own_rows_count() {
+        let key = |node: u64| Bytes::from(node.to_string());
+        let replicas = [(1, false), (2, true), (3, true), (4, true)].map(|(node, is_voter)| Member {
+            node: NodeId(node),
+            name: String::new(),
+            addr: String::new(),
+            is_voter,
+            public_key: key(node),
+            report: None,
+        });
+        let is_enough = |signed: &[(u64, u64)]| {
+            let signers = Vec::from_iter(signed.iter().map(|&(node, with)| Signer {
+                node: NodeId(node),
+                public_key: key(with),
+                signature: Some(key(with)),
+            }));
+            has_majority(&replicas, &signers, |signature, key| signature == key)
+        };
+        assert!(is_enough(&[(2, 2), (4, 4)]));
+        assert!(!is_enough(&[(1, 1), (3, 3)]), "a replica without a vote");
+        assert!(!is_enough(&[(2, 2), (2, 2)]), "one replica twice");
+        assert!(!is_enough(&[(2, 2), (5, 5)]), "a node without a replica");
+        assert!(!is_enough(&[(2, 2), (3, 2)]), "a key that the sender names");
+    }
 }

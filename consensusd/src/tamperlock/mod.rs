@@ -96,6 +96,8 @@ pub struct Group {
     pub key: Arc<SigningKey>,
     /// All replicas, this node's too.
     pub members: Vec<Member>,
+    /// The ids of their replicas, where those do not follow from the nodes.
+    pub replicas: std::collections::BTreeMap<NodeId, mareedb_ipc::wire::ReplicaId>,
     /// How many of them may lie; 0 in Raft mode.
     pub liars: usize,
     /// The log lane.
@@ -134,6 +136,10 @@ fn unexpected<T>(_answer: &T) -> String {
 }
 
 impl Group {
+    fn replica_on(&self, node: NodeId) -> mareedb_ipc::wire::ReplicaId {
+        self.replicas.get(&node).copied().unwrap_or_else(|| InitialCluster::replica(self.id, node))
+    }
+
     /// The replica on a node.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.node == node)
@@ -153,12 +159,7 @@ impl Group {
 
     /// The route from this node's replica to another node's.
     pub fn route_to(&self, node: NodeId) -> Route {
-        Route {
-            cluster: self.cluster,
-            group: self.id,
-            from: InitialCluster::replica(self.id, self.me),
-            to: InitialCluster::replica(self.id, node),
-        }
+        Route { cluster: self.cluster, group: self.id, from: self.replica_on(self.me), to: self.replica_on(node) }
     }
 
     fn checkpoint(&self, tree: Tree, Head { size, root }: Head) -> Checkpoint {

@@ -108,6 +108,8 @@ impl Pull {
 
     /// Returns the head of the copy's chain, to which storaged has held its pairs.
     async fn receive(&self, group: &Group, copy: RandomId) -> Result<Head, String> {
+        // Its replica may have been dropped, and another one made.
+        self.check_wanted()?;
         let install = self.install;
         let begin = StorageRequest::BeginRebuild { group: group.id, install };
         group.storage(begin).await?;

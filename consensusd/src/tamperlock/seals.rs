@@ -46,6 +46,21 @@ pub fn is_confirmed(members: &[Member], seal: SealMark, node: NodeId) -> bool {
         || voters.all(|voter| root_of(voter.node) == Some(own))
 }
 
+/// TL-3: whether a new replica has to wait for a seal before it votes. Otherwise two moves would leave only copies of one replica, which may be
+/// wrong. It does not wait while too few voters are there to judge it: the group needs it then.
+pub fn is_awaited(members: &[Member], node: NodeId) -> bool {
+    let is_witness =
+        |member: &&Member| member.sound_report().is_some_and(|it| it.head.is_some() && !it.standing.is_unconfirmed);
+    if members.iter().filter(is_witness).any(|member| member.node == node) {
+        return false;
+    }
+    let voters = || members.iter().filter(|member| member.is_voter);
+    let is_disputed = |member: &Member| member.sound_report().is_some_and(|it| it.mismatch.is_some());
+    voters().filter(is_witness).count() >= majority(members)
+        || voters().all(|it| it.sound_report().is_some())
+        || voters().any(is_disputed)
+}
+
 /// The age of a group's last seal, by this process's monotonic clock: the wall clock may jump, and revisions need not follow it.
 #[derive(Default)]
 pub struct SealAge {
@@ -129,6 +144,20 @@ mod tests {
         assert_eq!(mismatch(&members, SEAL), None);
         change(&mut members, 3, |it| it.is_sealing = false);
         assert!(!mismatch(&members, SEAL).unwrap().has_majority);
+    }
+
+    /// TL-3
+    #[test]
+    fn a_new_replica_votes_once_it_is_confirmed_or_cannot_be() {
+        let (mut members, new) = (members(4), NodeId(4));
+        members[3].is_voter = false;
+        assert!(!is_awaited(&members, new));
+        change(&mut members, 4, |it| it.standing.is_unconfirmed = true);
+        assert!(is_awaited(&members, new));
+        members[2].report = None;
+        assert!(is_awaited(&members, new), "two witnesses judge it");
+        change(&mut members, 2, |it| it.standing.is_unconfirmed = true);
+        assert!(!is_awaited(&members, new), "nobody can");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Answers this node's gateway, and the requests of other nodes.
 
-use super::cosign::cosign;
+use super::cosign::{Signatories, cosign, countersign};
 use super::{Group, Member, NoRoot, unexpected};
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::raft::network::part_bytes;
@@ -19,15 +19,15 @@ const ORDER_LIMIT: Duration = Duration::from_secs(4);
 ///
 /// # Errors
 /// See [`ChainError`].
-pub async fn call(group: &Group, call: ChainCall) -> Result<ChainReply, ChainError> {
+pub async fn call(group: &Group, signatories: Option<&Signatories>, call: ChainCall) -> Result<ChainReply, ChainError> {
     match call {
         ChainCall::Query(query) => group.query(query).await.map(ChainReply::Answer),
         ChainCall::Checkpoint { min_index } => {
             let head = group.head(ChainQuery::Newest { min_index }).await?;
-            let cosigned = cosign(group, head, ALL_SIGNATURES).await?;
+            let cosigned = cosign(group, signatories, head, ALL_SIGNATURES).await?;
             Ok(ChainReply::Checkpoint(cosigned))
         }
-        ChainCall::Receipt { revision } => receipt(group, revision).await,
+        ChainCall::Receipt { revision } => receipt(group, signatories, revision).await,
         ChainCall::Order { node, order } => {
             check_order(group, node, order)?;
             let done = if node == group.me {
@@ -43,7 +43,11 @@ pub async fn call(group: &Group, call: ChainCall) -> Result<ChainReply, ChainErr
 }
 
 /// The receipt is for the tree that ends with the write's leaf: the replicas that have made its quorum can sign that first.
-async fn receipt(group: &Group, revision: Revision) -> Result<ChainReply, ChainError> {
+async fn receipt(
+    group: &Group,
+    signatories: Option<&Signatories>,
+    revision: Revision,
+) -> Result<ChainReply, ChainError> {
     let other = |answer| ChainError::NotReady(unexpected(&answer));
     let leaf = match group.query(ChainQuery::Find { revision }).await? {
         ChainAnswer::Found(leaf) => leaf,
@@ -54,7 +58,7 @@ async fn receipt(group: &Group, revision: Revision) -> Result<ChainReply, ChainE
         ChainAnswer::Inclusion(inclusion) => inclusion,
         answer => return Err(other(answer)),
     };
-    let cosigned = cosign(group, inclusion.head, Duration::ZERO).await?;
+    let cosigned = cosign(group, signatories, inclusion.head, Duration::ZERO).await?;
     Ok(ChainReply::Receipt(inclusion, cosigned))
 }
 
@@ -116,6 +120,9 @@ pub async fn request(group: &Group, request: ChainRequest) -> Result<ChainRespon
         }
         ChainRequest::Order(order) => {
             return carry_out(group, order).await.map(|()| ChainResponse::Done);
+        }
+        ChainRequest::Countersign { signed, .. } => {
+            return countersign(group, &signed).map(ChainResponse::Countersigned);
         }
         ChainRequest::OpenCopy => StorageRequest::OpenSnapshot { group: group.id },
         ChainRequest::ReadCopy { copy, cursor } => {

@@ -241,6 +241,23 @@ impl Core {
         }
     }
 
+    /// Leaves the borders out of a status for who may not list the partitions: they are beginnings of keys.
+    pub(crate) async fn hide_borders(&self, who: &Who, status: &mut mareedb_api::v1::ClusterStatusResponse) {
+        let has_borders = status.groups.iter().any(|group| !group.start.is_empty());
+        if !has_borders || matches!(who.client.transport, Transport::Itself | Transport::Socket) {
+            return;
+        }
+        if let Some(policy) = self.access.policy(Fresh::Local)
+            && self.grant_of(who, &policy, false).await.is_ok_and(|grant| grant.lacks(Need::AnyPower).is_none())
+        {
+            return;
+        }
+        // An empty range, so that clients look for no leader.
+        for group in status.groups.iter_mut().filter(|group| group.id != 0) {
+            (group.start, group.end) = ("?".into(), "?".into());
+        }
+    }
+
     /// The error for a caller who may not do `what`.
     pub(crate) fn deny(&self, who: &Who, grant: &Grant, call: &str, what: &str) -> ApiError {
         let error = match grant.user.as_str() {

@@ -65,6 +65,8 @@ pub(crate) enum Need<'a> {
     /// The right to some key. Which ones, is checked when it is decoded.
     AnyKey,
     Power(Power),
+    /// Any power at all.
+    AnyPower,
     /// The power monitor, or the certificate of a member.
     Vitals,
     Read(Keys<'a>),
@@ -91,9 +93,14 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
         }
         Op::Retain { prefix, .. } => ((Keys::Prefix(prefix), true), None),
         // Whose a lease is, crate::lease checks. Restores need a power.
-        Op::Grant { .. } | Op::Renew { .. } | Op::Revoke { .. } | Op::EndDue | Op::Restore(_) | Op::AbandonRestore => {
-            return [None, None];
-        }
+        Op::Grant { .. }
+        | Op::Renew { .. }
+        | Op::Revoke { .. }
+        | Op::EndDue
+        | Op::Restore(_)
+        | Op::AdoptLease { .. }
+        | Op::ExpireLeases { .. }
+        | Op::AbandonRestore => return [None, None],
     };
     [Some(own), second.map(|keys| (keys, true))]
 }
@@ -110,7 +117,7 @@ impl<'a> Need<'a> {
 
     /// Whether it shows how the cluster is, and no more.
     pub(super) fn is_status(self) -> bool {
-        matches!(self, Need::AnyRight | Need::Vitals | Need::Power(Power::Monitor | Power::Proofs))
+        matches!(self, Need::AnyRight | Need::AnyPower | Need::Vitals | Need::Power(Power::Monitor))
     }
 
     /// All keys, of both branches and of comparisons, each with whether they are written.
@@ -231,7 +238,8 @@ impl Grant {
             Need::Nothing => return None,
             Need::Power(needed) => return power(needed),
             Need::Vitals => return power(Power::Monitor),
-            Need::AnyRight if !self.powers.is_empty() => return None,
+            Need::AnyRight | Need::AnyPower if !self.powers.is_empty() => return None,
+            Need::AnyPower => return power(Power::Monitor),
             Need::Txn(txn) => txn.success.first(),
             _ => None,
         };

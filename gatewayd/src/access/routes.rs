@@ -22,6 +22,8 @@ pub(crate) enum Rule {
 const KEYS: Rule = Rule::Needs("keys", Need::AnyKey, Fresh::Linearizable);
 /// Clients find the members by it.
 const STATUS: Rule = Rule::Needs("status", Need::AnyRight, Fresh::Local);
+/// Borders are beginnings of keys, which not every user may read.
+const PARTITIONS: Rule = Rule::Needs("partitions", Need::AnyPower, Fresh::Local);
 const PROOF: Rule = Rule::Needs("proof", Need::Power(Power::Proofs), Fresh::Local);
 const MONITOR: Rule = Rule::Needs("monitor", Need::Power(Power::Monitor), Fresh::Local);
 const OPERATOR: Rule = Rule::Needs("operator", Need::Power(Power::Operator), Fresh::Linearizable);
@@ -46,11 +48,13 @@ pub(crate) fn of_call(path: &str) -> Rule {
         | ("Locks", "Lock" | "Holders")
         | ("Trust", "Attest") => KEYS,
         ("Cluster", "Status" | "Bft") | ("Trust", "Status") => STATUS,
+        ("Partitioning", "List") => PARTITIONS,
         ("Trust", "Checkpoint" | "Receipt" | "Proof" | "Consistency" | "Tile") => PROOF,
         ("Cluster", "Overview" | "History" | "Elections" | "Jobs") | ("Node", "Status") => MONITOR,
         ("Vitals", "Read") => Rule::Needs("monitor", Need::Vitals, Fresh::Local),
         ("Cluster", "TransferLeadership" | "AddNode" | "RemoveNode" | "CancelJob" | "Finalize") => OPERATOR,
         ("Cluster", "InstallLicence" | "DrainNode" | "SetGuard") | ("Trust", "Seal") => OPERATOR,
+        ("Partitioning", "Split" | "Move") => OPERATOR,
         ("Trust", "Rebuild" | "Release") => ORDER,
         ("Backups", "Begin" | "Read" | "Restore" | "AbandonRestore") => BACKUP,
         ("Auth", "Get" | "Change" | "Acts") => ADMIN,
@@ -71,7 +75,10 @@ pub(crate) fn of_route(method: &Method, path: &str) -> Rule {
         ["" | "openapi.json"] | ["docs", ..] | ["v1", "auth", "whoami"] => Rule::Open,
         ["v1", "txn" | "watch" | "retention"] | ["v1", "leases" | "locks", ..] => KEYS,
         ["v1", "cluster" | "bft" | "tamperlock"] => STATUS,
-        ["v1", "tamperlock", _, "checkpoint" | "receipt" | "proof" | "consistency" | "tile", ..] => PROOF,
+        ["v1", "cluster", "partitions"] => PARTITIONS,
+        ["v1", "cluster", "partitions", "split" | "move"] => OPERATOR,
+        ["v1", "tamperlock", _, "checkpoint" | "receipt" | "proof" | "consistency" | "tile", ..]
+        | ["v1", "tamperlock", "receipt"] => PROOF,
         ["cluster" | "metrics"]
         | ["v1", "node"]
         | ["v1", "cluster", "overview" | "history" | "events" | "elections" | "jobs"] => MONITOR,

@@ -28,6 +28,11 @@ pub(super) fn events(
         outages.iter().any(is_near)
     };
     let mut events: Vec<Ranked> = outages.iter().map(|outage| (0, outage.event(leaders))).collect();
+    let is_split = changes.iter().any(|change| change.group > 1);
+    let leads = |change: &v1::LeaderChange| match is_split {
+        true => format!("{} leads partition {} since then", change.to, change.group),
+        false => format!("{} leads since then", change.to),
+    };
     let mut told = BTreeSet::new();
     for mark in marks.iter().filter(|mark| mark.kind == "down") {
         let at = mark.from_unix_ms;
@@ -39,7 +44,7 @@ pub(super) fn events(
         let change = changes.iter().find(|change| change.at_unix_ms.abs_diff(at) < NEAR_MS && change.from == mark.node);
         let led = change.map_or_else(String::new, |change| {
             told.insert(change.at_unix_ms);
-            format!(" {} leads since then{}.", change.to, waited(change))
+            format!(" {}{}.", leads(change), waited(change))
         });
         let end = if failed(at, until.unwrap_or(at)) { "" } else { " No request failed." };
         events.push((1, event(at, was + &led + end)));
@@ -47,7 +52,7 @@ pub(super) fn events(
     for change in changes {
         let is_shown = change.at_unix_ms >= from && !change.from.is_empty();
         if is_shown && !told.contains(&change.at_unix_ms) {
-            let text = format!("{} leads since then: {}{}.", change.to, change.reason, waited(change));
+            let text = format!("{}: {}{}.", leads(change), change.reason, waited(change));
             events.push((2, event(change.at_unix_ms, text)));
         }
     }

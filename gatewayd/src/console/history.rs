@@ -168,7 +168,7 @@ fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64,
         let id = leader.map_or(0, |(id, _)| id);
         let node = match id {
             0 => String::new(),
-            id => names.get(&id).cloned().unwrap_or_else(|| format!("node {id}")),
+            id => names.get(&id).cloned().unwrap_or_else(|| crate::elections::removed_node(id)),
         };
         let begins = at.saturating_sub(span_ms).max(from);
         match spans.last_mut() {

@@ -6,6 +6,7 @@ mod events;
 mod history;
 mod marks;
 mod overview;
+mod partitions;
 mod since;
 mod slow;
 mod stream;
@@ -136,6 +137,7 @@ impl Console {
             unreachable: self.core.peers().unreachable(),
             told,
             restarts: self.vitals.restarts(now_ms),
+            missed_ms: self.vitals.missed_ms(),
             chains: tamperlock::chains(&self.core, view),
             is_bft: self.core.is_bft(),
             requires_tls: self.core.config.tls.mode == mareedb_config::TlsMode::Required,
@@ -200,6 +202,12 @@ impl Console {
         let headline = judge::headline(&scene, &view, &judgement);
         let mut overview = overview::overview(&scene, &view, &judgement, headline);
         overview.title = title;
+        if !self.core.config.server.show_keys {
+            let items = overview.partitions.iter_mut().flat_map(|all| &mut all.items);
+            for border in items.flat_map(|it| [&mut it.start, &mut it.end]).filter(|border| !border.is_empty()) {
+                *border = "…".into();
+            }
+        }
         overview.jobs = overview::jobs(&self.jobs.lock());
         overview
     }

@@ -1,5 +1,6 @@
 //! The cluster as it is now: one document of what the judge says and of what the nodes tell.
 
+use super::partitions::partitions;
 use crate::judge::words::{bytes, duration, list, micros};
 use crate::judge::{CHAIN_MISMATCH, Headline, Judgement, SILENT_MS, Scene, member_status, spare, tamperlock};
 use crate::vitals::{DISK, STEPS, load};
@@ -7,7 +8,7 @@ use mareedb_api::values::MemberStatus;
 use mareedb_api::{SCHEMA_VERSION, v1};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::peer::DownReason;
-use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
+use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
 /// A step stands out when it takes so many times the usual, and so much more.
 const STANDS_OUT_FACTOR: u64 = 3;
@@ -96,7 +97,7 @@ fn told(number: u64) -> Option<u64> {
 }
 
 fn leads(view: &ClusterView, id: NodeId) -> bool {
-    view.groups.iter().any(|group| group.leader == Some(id))
+    view.groups.iter().any(|group| group.leader == Some(id) && group.partition.is_none())
 }
 
 fn node(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgement, member: &MemberView) -> v1::NodeOverview {
@@ -323,101 +324,6 @@ fn slower(step: usize, node: &str, us: u64, usual_us: u64) -> String {
     format!("{what} takes {}, {} times the usual.", micros(us), us / usual_us.max(1))
 }
 
-fn partitions(scene: &Scene<'_>, view: &ClusterView) -> v1::Partitions {
-    let data = || view.groups.iter().filter(|group| !group.id.is_meta());
-    let is_whole = |group: &GroupView| {
-        let copies = group.replicas.iter();
-        copies.filter_map(|(_, node, _)| view.member(*node)).all(|member| member.online && !member.joining)
-    };
-    let number = data().count();
-    let leaderless = data().filter(|group| group.leader.is_none() && view.bft.is_none()).count();
-    let whole = data().filter(|group| is_whole(group)).count();
-    let keys = match number {
-        0 => "This node knows no partition yet.".to_owned(),
-        1 => "All keys are in one partition.".to_owned(),
-        some => format!("There are {some} partitions."),
-    };
-    let copies = || data().flat_map(|group| &group.replicas);
-    let online = copies().filter(|(_, node, _)| {
-        let member = view.member(*node);
-        member.is_some_and(|member| member.online && !member.joining)
-    });
-    let state = if number == 0 {
-        String::new()
-    } else if number == 1 && leaderless == 0 && whole == 0 {
-        let (online, all) = (online.count(), copies().count());
-        format!(" {online} of its {all} copies are online.")
-    } else if leaderless > 0 {
-        format!(" {} no leader.", has(leaderless))
-    } else if whole == number {
-        let copies = data().map(|group| group.replicas.len()).max().unwrap_or(0);
-        match copies {
-            0 | 1 => " It has no copy on another node.".to_owned(),
-            some => format!(" All {some} copies are online."),
-        }
-    } else {
-        format!(" {} copies that are not online.", has(number - whole))
-    };
-    v1::Partitions { text: keys + &state, items: data().map(|group| partition(scene, view, group)).collect() }
-}
-
-fn has(partitions: usize) -> String {
-    match partitions {
-        1 => "One has".to_owned(),
-        some => format!("{some} have"),
-    }
-}
-
-fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Partition {
-    let copies = group.replicas.iter().filter_map(|(_, node, _)| {
-        let member = view.member(*node)?;
-        let vitals = scene.told.get(&member.name);
-        let status = vitals.and_then(|told| told.vitals.status.as_ref());
-        let data = status.and_then(|status| status.disk.as_ref());
-        let size = data.map_or_else(String::new, |disk| format!(", {}", bytes(disk.data_bytes)));
-        let (state, word) = match member_status(member) {
-            MemberStatus::Down => ("down", "down"),
-            _ if is_quarantined(scene, group, &member.name) => ("behind", "is in quarantine"),
-            MemberStatus::Syncing => ("joining", "gets its copy"),
-            MemberStatus::Lagging => ("behind", "is behind"),
-            _ if group.leader == Some(*node) => ("leads", "leads it"),
-            _ => ("follows", "copy"),
-        };
-        Some(v1::Copy { node: member.name.clone(), state: state.into(), text: format!("{word}{size}") })
-    });
-    let leader = group.leader.and_then(|leader| view.member(leader));
-    let leader = leader.map(|member| member.name.clone());
-    let told = leader.as_ref().and_then(|name| scene.told.get(name));
-    let disk = told.and_then(|told| told.vitals.status.as_ref()?.disk.as_ref());
-    v1::Partition {
-        id: group.id.0.into(),
-        start: key(&group.range.start),
-        end: key(&group.range.end),
-        leader,
-        // A node has one partition in this version, so that its data is that.
-        bytes: disk.map(|disk| disk.data_bytes),
-        writes_per_s: None,
-        copies: copies.collect(),
-    }
-}
-
-fn is_quarantined(scene: &Scene<'_>, group: &GroupView, node: &str) -> bool {
-    let chains = scene.chains.iter();
-    let chains = chains.filter(|chain| chain.group == u64::from(group.id.0));
-    let mut copies = chains.flat_map(|chain| &chain.nodes);
-    copies.any(|copy| copy.node == node && copy.quarantine.is_some())
-}
-
-/// The beginning of a key, for people.
-fn key(key: &[u8]) -> String {
-    const SHOWN: usize = 40;
-    let text = String::from_utf8_lossy(key);
-    match text.char_indices().nth(SHOWN) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.into_owned(),
-    }
-}
-
 /// Who hears whom, by what each tells.
 fn links(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Hearing> {
     let names = || view.members.iter().map(|member| &member.name);
@@ -491,6 +397,7 @@ mod tests {
             unreachable: BTreeMap::new(),
             told: &told,
             restarts: BTreeMap::new(),
+            missed_ms: BTreeMap::new(),
             chains: Vec::new(),
             is_bft: false,
             is_restoring: false,

@@ -48,7 +48,7 @@ fn request(
     let shown = |of: &str, step: &v1::PartStep, began_us: u64| {
         let at = match step.node {
             0 => of.to_owned(),
-            id => names.get(&id).cloned().unwrap_or_else(|| format!("node {id}")),
+            id => names.get(&id).cloned().unwrap_or_else(|| crate::elections::removed_node(id)),
         };
         v1::SlowStep {
             node: at,

@@ -3,18 +3,25 @@
 use super::errors::{chain_error, consensus_error, quarantined, refusal};
 use super::{AttemptError, BUSY_RETRY_DELAY, Core};
 use crate::peer::CallError;
+use crate::peer::frame::{Call, Reply};
 use crate::tamperlock::is_quarantined;
 use bytes::Bytes;
+use futures::future::join_all;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::lasting::command::{Command, Outcome, encode_command};
-use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainQuery, ChainReply};
+use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainQuery, ChainReply, ChainView, ReplicaChain};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
+use std::collections::BTreeMap;
 use std::pin::pin;
+use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// The most requests about chains at once. They take no slots of reads and writes.
 pub(super) const CHAIN_REQUESTS_MAX: usize = 256;
+
+/// How long other nodes may take to tell their chains.
+const VIEWS_LIMIT: Duration = Duration::from_secs(1);
 
 /// What a request does. One that only reads is never uncertain.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,11 +40,11 @@ impl Core {
         deadline: Instant,
     ) -> Result<ChainReply, ApiError> {
         let attempt = || async move {
-            let mut reply = self.calls.chain(group, call).await;
+            let mut reply = self.call_chain(group, call).await;
             if let Err(ChainError::NotReached { .. } | ChainError::NoSuchWrite) = reply {
                 let newest = |min_index| ChainCall::Query(ChainQuery::Newest { min_index });
                 self.call_by_read_index(group, newest).await?;
-                reply = self.calls.chain(group, call).await;
+                reply = self.call_chain(group, call).await;
             }
             reply.map_err(|error| self.chain_error(error))
         };
@@ -76,7 +83,7 @@ impl Core {
         let connected_at = self.pauses.connection();
         let attempt = || async move {
             self.permit(connected_at, deadline)?;
-            match self.calls.chain(group, order).await {
+            match self.call_chain(group, order).await {
                 Err(ChainError::Invalid(why)) => Err(AttemptError::Final(
                     ApiError::new(ErrorCode::PreconditionFailed, why)
                         .with_remedy("maree-db-cli tamperlock status shows each node's copy."),
@@ -103,6 +110,17 @@ impl Core {
         self.repeat(attempt, Effect::Changes, deadline).await
     }
 
+    /// Asks this node's consensusd, or that of the leader if this node has no replica.
+    async fn call_chain(&self, group: GroupId, call: ChainCall) -> Result<ChainReply, ChainError> {
+        let (false, Ok(super::Leader::At(_, addr))) = (self.is_here(group), self.leader_of(group)) else {
+            return self.calls.chain(group, call).await;
+        };
+        match self.forward(&addr, Instant::now() + super::FORWARD_LIMIT, Call::Chain { group, call }).await {
+            Ok(Reply::Chain(reply)) => reply.map(|reply| *reply),
+            _ => Err(ChainError::NotReady("the partition's leader does not answer".into())),
+        }
+    }
+
     /// Gets a read index from the group's leader, and makes a call with it.
     async fn call_by_read_index(
         &self,
@@ -112,7 +130,7 @@ impl Core {
         let leader = self.leader_of(group)?;
         if !self.can_ask(&leader) {
             // Its release is older than chains, or this node has no connection to it.
-            if self.has_chain(group) {
+            if self.has_chain(group) || !self.is_here(group) {
                 return Err(CallError::NotSent.into());
             }
             return Err(self.chain_error(ChainError::Off));
@@ -121,13 +139,48 @@ impl Core {
         let index = self.unless_leader_changes(group, &leader, index).await?;
         // LIN-1
         let min_index = index.map_err(consensus_error)?;
-        match self.calls.chain(group, call(min_index)).await {
+        match self.call_chain(group, call(min_index)).await {
             Err(ChainError::NotReached { .. }) => Err(AttemptError::NotProposed(
                 ErrorCode::NotReady,
                 "this node has not applied all acknowledged writes yet".into(),
             )),
             reply => reply.map_err(|error| self.chain_error(error)),
         }
+    }
+
+    /// The chains of all groups, in their order. A partition that is not here is shown as a node that has it sees it: its leader, if that is online.
+    pub(crate) async fn all_chains(&self) -> Vec<ChainView> {
+        let own = self.calls.chains();
+        let mut all = BTreeMap::from_iter(own.iter().map(|chain| (chain.group, chain.clone())));
+        let Some(view) = self.view() else {
+            return all.into_values().collect();
+        };
+        let mut asked: BTreeMap<&str, Vec<GroupId>> = BTreeMap::new();
+        for group in view.partitions().iter().filter(|group| !group.is_here()) {
+            let nodes = group.replicas.iter().map(|(_, node, _)| *node);
+            let mut members = group.leader.into_iter().chain(nodes).filter_map(|node| view.member(node));
+            if let Some(member) = members.find(|member| member.online && Some(member.id) != view.me.id) {
+                asked.entry(&member.addr).or_default().push(group.id);
+            }
+            let replicas = group.replicas.iter().map(|(_, node, votes)| ReplicaChain::unheard(*node, *votes));
+            all.entry(group.id).or_insert_with(|| ChainView {
+                group: group.id,
+                chain: None,
+                replicas: replicas.collect(),
+                mismatch: None,
+            });
+        }
+        let deadline = Instant::now() + VIEWS_LIMIT;
+        let asked = asked
+            .into_iter()
+            .map(|(addr, groups)| timeout_at(deadline, self.forward(addr, deadline, Call::Chains(groups))));
+        for reply in join_all(asked).await {
+            if let Ok(Ok(Reply::Chains(chains))) = reply {
+                let chains = chains.into_iter().filter(|chain| !self.is_here(chain.group));
+                all.extend(chains.map(|chain| (chain.group, chain)));
+            }
+        }
+        all.into_values().collect()
     }
 
     /// Whether consensusd has reported a chain of this group.

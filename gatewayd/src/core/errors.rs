@@ -3,10 +3,10 @@
 use super::AttemptError;
 use crate::judge::words::bounded;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::inquiry::InquiryError;
 use mareedb_ipc::wire::lasting::command::Outcome;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
+use mareedb_ipc::wire::lasting::inquiry::InquiryError;
 use mareedb_ipc::wire::tamperlock::ChainError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 
@@ -95,7 +95,7 @@ pub(crate) fn restoring() -> ApiError {
 }
 
 fn not_empty() -> ApiError {
-    let why = "the cluster is not empty: it has or had keys or leases; nothing was restored";
+    let why = "the cluster is not empty: it has or had keys or leases, or was split; nothing was restored";
     let remedy = "Restore into a new cluster: stop all nodes, empty their data directories, and start them. To add the backup's keys to this one: \
                   maree-db-cli backup cat FILE | maree-db-cli import -";
     ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)
@@ -129,9 +129,10 @@ pub(super) fn chain_error(error: ChainError) -> AttemptError {
             ErrorCode::NotFound,
             "Ask for no more than a checkpoint of this cluster covers. If one has covered it, history is lost: see docs/tamperlock.md.",
         ),
-        ChainError::NoSuchWrite => {
-            (ErrorCode::NotFound, "Give the revision that the write was answered with, and the group of its key.")
-        }
+        ChainError::NoSuchWrite => (
+            ErrorCode::NotFound,
+            "Give the revision that the write was answered with. If the keys are split, name one that it wrote, too.",
+        ),
         ChainError::Pruned { .. } => (
             ErrorCode::RevisionCompacted,
             "Use the receipt or checkpoint that was kept then. storage.proofs_bytes says how many leaves a node keeps; sizes that are multiples of 256 can be compared for ever.",

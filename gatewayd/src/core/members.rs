@@ -3,18 +3,19 @@
 use super::{AttemptError, Core, FORWARD_LIMIT, Leader, RETRY_DELAY};
 use crate::access::Who;
 use crate::judge::LAGGING_MS;
+use crate::partitions::able_voters;
 use crate::peer::frame::{Call, Reply};
 use http::uri::Authority;
 use mareedb_api::values::JobKind;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::META_GROUP;
+use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::gateway::AdminRequest;
 use mareedb_ipc::wire::lasting::hello::is_release;
 use mareedb_ipc::wire::lasting::members::{
     self, Job, MembersAction, MembersError, MembersReply, MembersRequest, RefusalKind,
 };
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
-use mareedb_ipc::wire::{NodeId, ReplicaId};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -170,7 +171,7 @@ impl Core {
     }
 
     /// A node of release 0.1 would end the stream over a call that it does not know, and with it all that others wait for.
-    fn check_release(&self, addr: &str) -> Result<(), AttemptError> {
+    pub(super) fn check_release(&self, addr: &str) -> Result<(), AttemptError> {
         let view = self.view();
         let mut members = view.iter().flat_map(|view| &view.members);
         match members.find(|member| member.addr == addr) {
@@ -203,7 +204,7 @@ impl Core {
             let why = format!("{} does not know yet who votes", view.me.name);
             return Err(ApiError::new(ErrorCode::NotReady, why).with_remedy("Ask another node."));
         }
-        if drains && let Some(why) = self.why_needed(&view, id) {
+        if drains && let Some(why) = self.why_needed(&view, id, LAGGING_MS) {
             return Err(
                 ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(
                     "Start the members that are down first, undrain those that are drained, and wait for those that catch up or are rebuilt.",
@@ -266,7 +267,8 @@ impl Core {
     /// other one.
     async fn stay_drained(&self, view: &ClusterView, member: &MemberView, deadline: Instant) -> Result<(), ApiError> {
         tokio::time::sleep(REPORTED).await;
-        let Some(why) = self.view().and_then(|now| self.why_needed(&now, member.id)) else {
+        // Lag does not count any more: a node that takes a partition over has some for a moment.
+        let Some(why) = self.view().and_then(|now| self.why_needed(&now, member.id, u64::MAX)) else {
             return Ok(());
         };
         let taken_back = self.set_drained(view, member, false, deadline).await;
@@ -279,34 +281,33 @@ impl Core {
         Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy))
     }
 
-    /// Why the others cannot go on without a member; `None`: they can.
-    fn why_needed(&self, view: &ClusterView, id: NodeId) -> Option<String> {
-        let able = |node: &NodeId| {
-            let member = view.member(*node).filter(|_| *node != id);
-            member.is_some_and(|member| {
-                let has_data = member.lag_ms.is_none_or(|lag| lag <= LAGGING_MS);
-                let is_sound = view
-                    .bft
-                    .as_ref()
-                    .is_none_or(|bft| bft.validator(member.id).is_some_and(crate::judge::bft::is_sound));
-                member.online
-                    && !member.disk_stalled
-                    && !member.draining
-                    && has_data
-                    && is_sound
-                    && !self.is_quarantined(member.id)
+    /// Why the others cannot go on without a member; `None`: they can. One that lags by more than `lag_ms_max` does not count.
+    fn why_needed(&self, view: &ClusterView, id: NodeId, lag_ms_max: u64) -> Option<String> {
+        let hindrance = |member: &MemberView| {
+            let is_sound =
+                view.bft.as_ref().is_none_or(|bft| bft.validator(member.id).is_some_and(crate::judge::bft::is_sound));
+            Some(match member {
+                _ if !member.online => "is down",
+                _ if member.disk_stalled => "has a stalled disk",
+                _ if member.draining => "is drained",
+                _ if self.is_quarantined(member.id) => "is in quarantine",
+                _ if !is_sound || member.lag_ms.is_some_and(|lag| lag > lag_ms_max) => "is behind",
+                _ => return None,
             })
         };
-        let needs = |group: &&GroupView| {
-            let voters = group.replicas.iter().filter(|(.., votes)| *votes);
-            let (there, total): (Vec<&(ReplicaId, NodeId, bool)>, usize) =
-                (voters.clone().filter(|(_, node, _)| able(node)).collect(), voters.count());
-            there.len() < view.bft.as_ref().map_or(total / 2 + 1, |bft| bft.quorum)
-        };
-        view.groups.iter().find(needs).map(|group| {
-            let name = view.member(id).map_or("it", |member| member.name.as_str());
-            format!("without {name} too few members could acknowledge writes ({})", group.id)
-        })
+        let group = view.groups.iter().find(|group| {
+            let (able, quorum) = able_voters(view, group, |member| member.id != id && hindrance(member).is_none());
+            able < quorum
+        })?;
+        let mut details = vec![match group.id.0 {
+            0 => "the meta group".to_owned(),
+            id => format!("partition {id}"),
+        }];
+        let others = group.replicas.iter().filter(|(_, node, votes)| *votes && *node != id);
+        let others = others.filter_map(|(_, node, _)| view.member(*node));
+        details.extend(others.filter_map(|member| Some(format!("{} {}", member.name, hindrance(member)?))));
+        let name = view.member(id).map_or("it", |member| member.name.as_str());
+        Some(format!("without {name} too few members could acknowledge writes ({})", details.join("; ")))
     }
 }
 

@@ -5,9 +5,11 @@ mod chain;
 mod errors;
 mod inquiry;
 mod members;
+mod parts;
 mod policy;
 mod read;
 mod read_index;
+mod scan;
 mod staleness;
 pub(crate) mod trace;
 mod transfer;
@@ -29,8 +31,9 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
 use mareedb_ipc::wire::gateway::Until;
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, Revision};
+use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 pub(crate) use members::no_member;
+pub(crate) use parts::{Part, is_outdated, outdated};
 use read_index::ReadIndexes;
 pub use staleness::Freshness;
 use std::pin::Pin;
@@ -97,7 +100,9 @@ pub struct Core {
     /// Whether a restore was under way when this node has last looked.
     pub(crate) is_restoring: std::sync::atomic::AtomicBool,
     /// The watches of this node.
-    pub(crate) feed: crate::watch::Feed,
+    pub(crate) feeds: crate::watch::Feeds,
+    /// The highest revision that a partition has told this node.
+    highest_seen: std::sync::atomic::AtomicU64,
     /// Renewals of leases that wait for their entry.
     pub(crate) renewals: crate::lease::Renewals,
 }
@@ -176,7 +181,8 @@ impl Core {
             access: crate::access::Access::default(),
             audit: crate::audit::Audit::new(&config),
             is_restoring: false.into(),
-            feed: crate::watch::Feed::default(),
+            feeds: crate::watch::Feeds::default(),
+            highest_seen: 0.into(),
             renewals: crate::lease::Renewals::default(),
             config,
             metrics: crate::metrics::Metrics::default(),
@@ -258,14 +264,16 @@ impl Core {
         groups.filter_map(|group| group.leader).fold(0, |sum, leader| sum.rotate_left(7) ^ leader.0)
     }
 
-    fn group_of(&self, key: &[u8]) -> Result<(GroupId, u64), AttemptError> {
+    /// The partition of a key, and whether this node has a replica of it that can be read.
+    fn group_of(&self, key: &[u8]) -> Result<(Part, bool), AttemptError> {
         let view = self.view();
-        let group =
-            view.iter().flat_map(|view| &view.groups).find(|group| group.id != META_GROUP && group.range.contains(key));
-        match group {
-            Some(group) => Ok((group.id, group.range.epoch)),
-            None => Err(self.no_group()),
-        }
+        let group = view.as_ref().and_then(|view| view.partition_of(key));
+        group.map(|group| (Part::of(group), group.is_here())).ok_or_else(|| self.no_group())
+    }
+
+    /// Whether this node's replica of a group can be read, as far as the view knows.
+    pub(crate) fn is_here(&self, group: GroupId) -> bool {
+        self.view().is_none_or(|view| view.group(group).is_none_or(|group| group.is_here()))
     }
 
     /// The error while this node does not serve: no report of consensusd yet, a cluster that is forming, a quarantine, or groups that are not up.
@@ -394,7 +402,7 @@ impl Core {
     }
 
     /// Waits for a new view, but no longer than `delay`.
-    async fn wait_to_retry(&self, delay: Duration, deadline: Instant) {
+    pub(crate) async fn wait_to_retry(&self, delay: Duration, deadline: Instant) {
         let mut view = self.calls.watch_view();
         let delay = sleep(delay.min(deadline.saturating_duration_since(Instant::now())));
         tokio::select! {

@@ -74,7 +74,7 @@ impl Core {
                 return Ok(policy);
             }
             // The error that the request itself would meet.
-            let why = match (fresh, self.leader_of(FIRST_DATA_GROUP)) {
+            let why = match (fresh, self.leader_of(if self.is_partitioned() { META_GROUP } else { FIRST_DATA_GROUP })) {
                 (Fresh::Local, _) if self.lacks_data() || self.is_refused() => {
                     return Err(self.not_ready());
                 }

@@ -100,7 +100,12 @@ impl Core {
         let fresh = if freshness == Freshness::Stale { Fresh::Local } else { Fresh::Linearizable };
         let (_, entry) = self.allow_keys(who, operation(&query), Need::of_query(&query), fresh, deadline).await?;
         let (began, asked) = (Instant::now(), self.access.may_change_elsewhere().then(|| query.clone()));
-        let mut found = self.read_allowed(kind, key, query, freshness, deadline).await;
+        let mut found = match self.read_in_one(kind, key, &query, freshness, deadline).await {
+            // Boxed, since it is rare, and would take most of a read's memory.
+            Err(error) if super::is_outdated(&error) => Box::pin(self.scan(kind, &query, deadline)).await,
+            found => found,
+        };
+
         // ACCESS-2: its rights may have ended while it waited.
         if let Some(query) = asked.filter(|_| found.is_ok() && began.elapsed() > LONG_WAIT) {
             let allowed = Box::pin(self.allow(who, operation(&query), Need::of_query(&query), fresh, deadline)).await;
@@ -112,15 +117,16 @@ impl Core {
         found
     }
 
-    async fn read_allowed(
+    /// Reads in the partition of `key`. A range that goes beyond it is [`super::outdated`].
+    pub(crate) async fn read_in_one(
         &self,
         kind: Kind,
         key: &[u8],
-        query: Query,
+        query: &Query,
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
-        let trace = Trace::begin(self, operation(&query), key);
+        let trace = Trace::begin(self, operation(query), key);
         let mut slot = Some(self.admit(kind)?);
         let mut revision_slot = None;
         loop {
@@ -138,6 +144,8 @@ impl Core {
                     if let Some(slot) = slot {
                         slot.on_served();
                     }
+                    // PART-6: only what a replica has answered, never a revision that a client has made up.
+                    self.see(response.revision);
                     return Ok(response);
                 }
                 Ok(Err(AttemptError::Final(error))) => return Err(error),
@@ -175,11 +183,17 @@ impl Core {
         awaits_revision: bool,
         deadline: Instant,
     ) -> Result<ReadResponse, AttemptError> {
-        let stale = freshness == Freshness::Stale;
-        if stale && self.lacks_data() {
+        if freshness == Freshness::Stale && self.lacks_data() {
             return Err(AttemptError::Final(self.no_copy()));
         }
-        let (group, epoch) = self.group_of(key)?;
+        let (part, is_here) = self.group_of(key)?;
+        if super::scan::bounds(&query).is_some_and(|(start, end)| !part.range.covers(start, end)) {
+            return Err(AttemptError::Final(super::outdated()));
+        }
+        let (group, epoch, revision) = (part.group, part.range.epoch, query.revision());
+        // Without a replica on this node the leader reads.
+        let freshness = if is_here { freshness } else { Freshness::Linearizable };
+        let (stale, awaits_revision) = (freshness == Freshness::Stale, awaits_revision && is_here);
         trace.routed(group, None);
         let read = ReadRequest { group, epoch, min_index: 0, query };
         let result = if awaits_revision {
@@ -215,6 +229,27 @@ impl Core {
                 (answer, _) => answer?,
             }
         };
+        if let (Ok(Err(ReadError::FutureRevision { newest })), Some(revision), true) =
+            (&result, revision, self.is_partitioned())
+        {
+            // PART-6: another partition may have given it out. Boxed, since it is rare.
+            let advance = async {
+                let is_given_out = self.is_given_out(revision, deadline).await?;
+                if is_given_out {
+                    self.advance(group, revision, deadline).await?;
+                }
+                Ok(is_given_out)
+            };
+            if Box::pin(advance)
+                .await
+                .map_err(|error: ApiError| AttemptError::NotProposed(error.code, error.message))?
+            {
+                return Err(AttemptError::NotProposed(
+                    ErrorCode::NotReady,
+                    format!("the partition has applied nothing newer than revision {newest}"),
+                ));
+            }
+        }
         match result {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(read_error(error, stale)),
@@ -284,7 +319,7 @@ impl Core {
         leader: &Leader,
         read: &ReadRequest,
     ) -> Result<Option<ReadResponse>, AttemptError> {
-        if self.lacks_data() {
+        if self.lacks_data() || !self.is_here(read.group) {
             return Ok(None);
         }
         let node = match leader {

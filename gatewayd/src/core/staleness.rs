@@ -78,18 +78,27 @@ impl Core {
     /// Asks for a read index once a second, for ever: when no leader answers any more, it is too late to find out how old the copy is.
     pub(crate) async fn measure_age(self: Arc<Self>) {
         loop {
-            if let Ok(leader) = self.leader_of(FIRST_DATA_GROUP)
-                && self.can_ask(&leader)
-            {
-                self.read_indexes.refresh(FIRST_DATA_GROUP, leader);
-            }
+            self.refresh_index(FIRST_DATA_GROUP);
             tokio::time::sleep(AGE_INTERVAL).await;
+        }
+    }
+
+    fn refresh_index(&self, group: GroupId) {
+        if let Ok(leader) = self.leader_of(group)
+            && self.can_ask(&leader)
+        {
+            self.read_indexes.refresh(group, leader);
         }
     }
 
     /// How old a copy is at most that has applied this index (LIN-4). `None`: that is not known.
     pub(crate) fn age(&self, group: GroupId, applied_index: u64) -> Option<Duration> {
         let now_us = self.pauses.check();
+        // The other partitions are asked only while somebody wants to know: they may sleep.
+        let lately_us = now_us.saturating_sub(AGE_INTERVAL.as_secs() * 1_000_000);
+        if group != FIRST_DATA_GROUP && self.read_indexes.known.since(group, lately_us).is_none() {
+            self.refresh_index(group);
+        }
         let began_us = self.read_indexes.known.last_upto(group, applied_index)?;
         (began_us >= self.pauses.last_end_us()).then(|| Duration::from_micros(now_us.saturating_sub(began_us)))
     }
@@ -101,11 +110,8 @@ impl Core {
         // LIN-4. After a pause that only other nodes' clocks have shown, this one's says nothing of what was before.
         let since_us = before(max_age).max(self.pauses.last_end_us());
         let known = self.read_indexes.known.since(group, since_us)?;
-        if known.last_us < before(max_age / 2)
-            && let Ok(leader) = self.leader_of(group)
-            && self.can_ask(&leader)
-        {
-            self.read_indexes.refresh(group, leader);
+        if known.last_us < before(max_age / 2) {
+            self.refresh_index(group);
         }
         Some(known.index)
     }

@@ -9,6 +9,7 @@ use crate::vitals::Vitals;
 use bytes::Bytes;
 use mareedb_api::v1;
 use mareedb_ipc::testing::NodeInProcess;
+use mareedb_ipc::wire::META_GROUP;
 use mareedb_ipc::wire::gateway::{DiskTime, FromConsensus, ToConsensus, WriteSteps};
 use mareedb_ipc::wire::lasting::command::{Command, Op, Outcome, Txn};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
@@ -138,6 +139,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         quorum_ok: true,
         term: 1,
         local: None,
+        partition: None,
     };
     ClusterView {
         me: NodeIdentity {
@@ -163,6 +165,8 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         bft: None,
         level: mareedb_ipc::wire::lasting::command::LEVEL,
         access: None,
+        partition_settings: Default::default(),
+        other_settings: Vec::new(),
     }
 }
 
@@ -208,6 +212,30 @@ async fn once_1_a_write_is_proposed_again_at_once_when_the_leader_changes() {
     let (second, again) = node.next_proposal(write.as_mut()).await;
     assert_ne!(second, first);
     assert_eq!(again, command);
+}
+
+/// The answer is lost, and the key goes to another partition meanwhile: proposed there, it would take effect twice.
+#[tokio::test]
+async fn part_4_a_write_stays_with_its_partition_until_that_has_refused_it() {
+    let mut node = TestNode::new(Config::default());
+    node.set_leaders(1, 1);
+    let core = node.core.clone();
+    let write = core.write(Who::itself(), "put", put(), None, None, later());
+    tokio::pin!(write);
+    let (call, first) = node.first_proposal(write.as_mut()).await;
+    let mut split = view(1, 1);
+    let mut child = GroupView { id: GroupId(2), ..split.groups[1].clone() };
+    (split.groups[1].range.end, child.range.start) = ("b".into(), "b".into());
+    split.groups.push(child);
+    node.consensus_sends(&FromConsensus::View(Box::new(split)));
+    node.answer_proposal(call, Err(ConsensusError::Uncertain));
+    let ToConsensus::Propose { call, group, command, .. } = node.next_call(write.as_mut()).await else {
+        panic!("no proposal")
+    };
+    assert_eq!((group, command), (FIRST_DATA_GROUP, first));
+    node.answer_proposal(call, Ok(&Outcome::WrongEpoch { epoch: 2 }));
+    let next = node.next_call(write.as_mut()).await;
+    assert!(matches!(next, ToConsensus::Propose { group: GroupId(2), .. }), "{next:?}");
 }
 
 /// A write to this node, the leader, whose steps consensusd tells. Returns its part.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 impl Core {
-    /// Transfers leadership of all groups to the member with this name; empty: of the groups of the meta group's leader, to a member that
+    /// Transfers leadership of all groups without a row to the member with this name; empty: of the groups of the meta group's leader, to a member that
     /// it chooses. Returns the new leader's name once this node's view shows it.
     ///
     /// # Errors
@@ -31,7 +31,8 @@ impl Core {
         let view = view.ok_or_else(|| self.not_ready())?;
         if !name.is_empty() {
             let to = view.member_named(name).ok_or_else(|| no_member(name))?;
-            let all: Vec<GroupId> = view.groups.iter().map(|group| group.id).collect();
+            let all: Vec<GroupId> =
+                view.groups.iter().filter(|group| group.partition.is_none()).map(|group| group.id).collect();
             if !led_elsewhere(&view, &all, to.id).is_empty()
                 && let Some((why, remedy)) = why_never(&view, to).or_else(|| self.in_quarantine(to))
             {
@@ -50,7 +51,7 @@ impl Core {
         }
         let (view, leader, successor) = self.hand_over_to_any(deadline).await?;
         let led = view.groups.iter();
-        let led = led.filter(|group| group.leader == Some(leader));
+        let led = led.filter(|group| group.leader == Some(leader) && group.partition.is_none());
         let led = led.map(|group| group.id).collect();
         let to = view.member_named(&successor).ok_or_else(|| {
             let what = format!("leadership goes to '{successor}', whom this node does not know");

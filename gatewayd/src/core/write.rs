@@ -1,9 +1,11 @@
 //! Writes: proposed, and proposed again, until their outcome is known.
 
+use super::Part;
 use super::errors::{consensus_error, refusal};
 use super::trace::Trace;
 use super::{AttemptError, Core, FORWARD_LIMIT, Fresh, Leader, RETRY_DELAY};
 use crate::access::{Need, Who};
+use crate::kv::display_key;
 use crate::metrics::Hop;
 use crate::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Reply};
@@ -14,9 +16,24 @@ use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::wire::lasting::command::{
     ClientSignature, Command, IdempotencyKey, Outcome, Txn, TxnResult, encode_command,
 };
+use mareedb_ipc::wire::lasting::command::{Op, OpResult, SessionRef};
 use mareedb_ipc::wire::{GroupId, decode};
 use std::pin::pin;
 use tokio::time::{Instant, timeout_at};
+
+/// A transaction, with who asks for it.
+struct Write<'a> {
+    who: &'a Who,
+    /// The user, who is allowed to; empty: none.
+    by: &'a str,
+    /// Its name in metrics.
+    operation: &'static str,
+    txn: &'a Txn,
+    idempotency: Option<IdempotencyKey>,
+    signature: Option<Box<ClientSignature>>,
+    /// `None`: the partition of its first key.
+    part: Option<&'a Part>,
+}
 
 impl Core {
     /// Applies a transaction once, however often it has to be proposed. `operation`: its name in metrics.
@@ -33,62 +50,115 @@ impl Core {
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
         let (grant, entry) = self.allow_keys(who, operation, Need::Txn(&txn), Fresh::Linearizable, deadline).await?;
-        let done = self.write_by((who, &grant.user), operation, txn, idempotency, signature, deadline).await;
+        let write = Write { who, by: &grant.user, operation, txn: &txn, idempotency, signature, part: None };
+        let mut may_adopt = true;
+        let done = loop {
+            match self.write_by(&write, deadline).await {
+                // Its partition may not have heard of its lease yet. Boxed, since it is rare.
+                Err(error) if error.code == ErrorCode::NotFound && std::mem::take(&mut may_adopt) => {
+                    match Box::pin(self.adopt_leases(&first_key(&txn), &txn, deadline)).await {
+                        Ok(true) => {}
+                        Ok(false) => break Err(error),
+                        Err(error) => break Err(error),
+                    }
+                }
+                done => break done,
+            }
+        };
         if let Some(mut entry) = entry {
             entry.end(done.as_ref().map(|done| done.revision.0));
         }
         done
     }
 
-    /// `by`: the user, who is allowed to; empty: none.
-    async fn write_by(
+    /// Carries out an operation about a whole partition for this node itself, unless that is [`super::outdated`].
+    pub(crate) async fn write_in(
         &self,
-        (who, by): (&Who, &str),
+        part: &Part,
         operation: &'static str,
-        txn: Txn,
-        idempotency: Option<IdempotencyKey>,
-        signature: Option<Box<ClientSignature>>,
+        op: Op,
         deadline: Instant,
-    ) -> Result<TxnResult, ApiError> {
+    ) -> Result<Option<OpResult>, ApiError> {
+        let write = Write {
+            who: Who::itself(),
+            by: "",
+            operation,
+            txn: &op.into(),
+            idempotency: None,
+            signature: None,
+            part: Some(part),
+        };
+        Ok(self.write_by(&write, deadline).await?.results.pop())
+    }
+
+    /// The partition that a write goes to first. One whose keys are in several is refused, unless an earlier request may have left its outcome there.
+    fn route(&self, write: &Write<'_>, key: &[u8], was_refused: bool) -> Result<Part, AttemptError> {
+        let part = match write.part {
+            Some(_) if was_refused => return Err(AttemptError::Final(super::outdated())),
+            Some(part) => part.clone(),
+            None => self.group_of(key)?.0,
+        };
+        if (write.idempotency.is_none() || was_refused) && !write.txn.is_within(&part.range) {
+            let why = format!(
+                "the keys of the transaction are in more than one partition: {} is in partition {}, and not all others are; nothing was done",
+                display_key(key),
+                part.group.0
+            );
+            return Err(AttemptError::Final(ApiError::new(ErrorCode::TxnSpansPartitions, why)));
+        }
+        Ok(part)
+    }
+
+    fn command(&self, write: &Write<'_>, origin: SessionRef, epoch: u64) -> Command {
+        let (txn, by) = (write.txn.clone(), write.by.to_owned());
+        match (write.idempotency.clone(), write.signature.clone()) {
+            (Some(IdempotencyKey { key, .. }), Some(signature)) => {
+                Command::Signed { origin, epoch, idempotency_key: key, txn, signature }
+            }
+            (idempotency, _) if self.is_partitioned() => {
+                Command::WriteAfter { origin, epoch, idempotency, txn, by, after: self.highest_seen() }
+            }
+            (idempotency, _) if !by.is_empty() => Command::WriteBy { origin, epoch, idempotency, txn, by },
+            (idempotency, _) => Command::Write { origin, epoch, idempotency, txn },
+        }
+    }
+
+    async fn write_by(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
+        let Write { who, by, operation, txn, .. } = *write;
         let connected_at = self.pauses.connection();
         let needs_level = txn.needs_watch_level() || !by.is_empty();
         if needs_level {
             // MEM-6: a node that does not know the operation would end on it.
             self.await_watch_level(deadline).await?;
         }
-        let key = first_key(&txn);
+        let key = first_key(txn);
         let trace = Trace::begin(self, operation, &key);
-        let (mut uncertain, mut is_repeat) = (false, false);
+        let (mut uncertain, mut is_repeat, mut was_refused) = (false, false, false);
         let mut request: Option<(GroupId, Request, Bytes)> = None;
         loop {
             // ACCESS-2: its rights may have ended while it waited.
             let allowed = match std::mem::replace(&mut is_repeat, true) {
                 true => {
-                    Box::pin(self.allow(who, operation, Need::Txn(&txn), Fresh::Linearizable, deadline)).await.map(drop)
+                    Box::pin(self.allow(who, operation, Need::Txn(txn), Fresh::Linearizable, deadline)).await.map(drop)
                 }
                 false => Ok(()),
             };
             let attempt = async {
                 allowed.map_err(AttemptError::Final)?;
-                let (group, epoch) = self.group_of(&key)?;
-                self.open_session(group, connected_at).await?;
-                if request.as_ref().is_none_or(|(of, ..)| *of != group) {
-                    let open = self.sessions.begin(group);
-                    let (origin, txn) = (open.origin, txn.clone());
-                    let command = encode_command(&match (idempotency.clone(), signature.clone()) {
-                        (Some(IdempotencyKey { key, .. }), Some(signature)) => {
-                            Command::Signed { origin, epoch, idempotency_key: key, txn, signature }
-                        }
-                        (idempotency, _) if !by.is_empty() => {
-                            Command::WriteBy { origin, epoch, idempotency, txn, by: by.into() }
-                        }
-                        (idempotency, _) => Command::Write { origin, epoch, idempotency, txn },
-                    });
-                    self.check_command(&command)?;
-                    trace.routed(group, Some(open.origin.into()));
-                    request = Some((group, open, command));
-                }
-                let command = request.as_ref().map(|(.., command)| command.clone()).unwrap_or_default();
+                // PART-4: it stays with its group until that has said what became of it, wherever its key is by now.
+                let (group, command) = match &request {
+                    Some((group, _, command)) => (*group, command.clone()),
+                    None => {
+                        let Part { group, range } = self.route(write, &key, was_refused)?;
+                        self.open_session(group, connected_at).await?;
+                        let open = self.sessions.begin(group);
+                        let command = encode_command(&self.command(write, open.origin, range.epoch));
+                        self.check_command(&command)?;
+                        trace.routed(group, Some(open.origin.into()));
+                        request = Some((group, open, command.clone()));
+                        (group, command)
+                    }
+                };
                 let outcome = self.propose(Some(&trace), group, command, connected_at, deadline).await?;
                 Ok::<_, AttemptError>(outcome)
             };
@@ -104,7 +174,13 @@ impl Core {
             };
             let why = match result {
                 Ok(outcome) => match outcome {
-                    Outcome::Done(result) => return Ok(result),
+                    Outcome::Done(result) => {
+                        self.see(result.revision);
+                        if let (Some((group, ..)), None, true) = (&request, write.part, self.is_partitioned()) {
+                            self.metrics.partition_writes.count(*group);
+                        }
+                        return Ok(result);
+                    }
                     // This attempt applied nothing. Whether an earlier one did was forgotten with the session (ONCE-1).
                     Outcome::SessionUnknown => {
                         if let Some((of, lost, _)) = request.take() {
@@ -118,10 +194,10 @@ impl Core {
                         }
                         rerouted("the gateway's session had expired")
                     }
-                    // The range was split or moved, and nothing was applied: routed again, with a new number.
+                    // No attempt of this number has applied anything, or ever will: routed again, with a new one.
                     Outcome::WrongEpoch { .. } => {
-                        request = None;
-                        rerouted("the range of the key was split or moved")
+                        (request, uncertain, was_refused) = (None, false, true);
+                        rerouted("the partition of the key takes no writes until its split has ended")
                     }
                     // All members have the level, and the group logs it in a moment.
                     Outcome::Unsupported if needs_level => {
@@ -171,7 +247,7 @@ impl Core {
         if self.sessions.session_to_open(group).is_none() {
             return Ok(());
         }
-        let _one = self.sessions.opening.lock().await;
+        let _one = self.sessions.opening(group).lock_owned().await;
         let Some(session) = self.sessions.session_to_open(group) else {
             return Ok(());
         };

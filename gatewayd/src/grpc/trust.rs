@@ -1,66 +1,60 @@
 //! The gRPC service of TamperLock.
 
-use super::{Services, who_of, with_timeout};
+use super::{Answer, Services, with_timeout};
 use crate::tamperlock;
 use mareedb_api::v1;
 use mareedb_api::v1::trust_server::Trust;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 #[tonic::async_trait]
 impl Trust for Services {
-    async fn status(&self, _request: Request<v1::TrustStatusRequest>) -> Result<Response<v1::TrustStatus>, Status> {
-        Ok(Response::new(tamperlock::status(&self.core)?))
+    async fn status(&self, _request: Request<v1::TrustStatusRequest>) -> Answer<v1::TrustStatus> {
+        Ok(Response::new(tamperlock::status(&self.core).await?))
     }
 
-    async fn checkpoint(&self, request: Request<v1::CheckpointRequest>) -> Result<Response<v1::Checkpoint>, Status> {
+    async fn checkpoint(&self, request: Request<v1::CheckpointRequest>) -> Answer<v1::Checkpoint> {
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         Ok(Response::new(tamperlock::checkpoint(&self.core, request).await?))
     }
 
-    async fn receipt(&self, request: Request<v1::ReceiptRequest>) -> Result<Response<v1::Receipt>, Status> {
+    async fn receipt(&self, request: Request<v1::ReceiptRequest>) -> Answer<v1::Receipt> {
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         Ok(Response::new(tamperlock::receipt(&self.core, request).await?))
     }
 
-    async fn proof(&self, request: Request<v1::ProofRequest>) -> Result<Response<v1::InclusionProof>, Status> {
+    async fn proof(&self, request: Request<v1::ProofRequest>) -> Answer<v1::InclusionProof> {
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         Ok(Response::new(tamperlock::proof(&self.core, request).await?))
     }
 
-    async fn consistency(
-        &self,
-        request: Request<v1::ConsistencyRequest>,
-    ) -> Result<Response<v1::ConsistencyProof>, Status> {
+    async fn consistency(&self, request: Request<v1::ConsistencyRequest>) -> Answer<v1::ConsistencyProof> {
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         Ok(Response::new(tamperlock::consistency(&self.core, request).await?))
     }
 
-    async fn tile(&self, request: Request<v1::TileRequest>) -> Result<Response<v1::Tile>, Status> {
+    async fn tile(&self, request: Request<v1::TileRequest>) -> Answer<v1::Tile> {
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         Ok(Response::new(tamperlock::tile(&self.core, request).await?))
     }
 
-    async fn attest(&self, request: Request<v1::AttestRequest>) -> Result<Response<v1::Attestation>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn attest(&self, request: Request<v1::AttestRequest>) -> Answer<v1::Attestation> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         self.measure("get", crate::bft::attest(&self.core, &who, request)).await
     }
 
-    async fn seal(&self, request: Request<v1::SealRequest>) -> Result<Response<v1::SealResponse>, Status> {
+    async fn seal(&self, request: Request<v1::SealRequest>) -> Answer<v1::SealResponse> {
         let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
         Ok(Response::new(tamperlock::seal(&self.core, request).await?))
     }
 
-    async fn rebuild(&self, request: Request<v1::RebuildRequest>) -> Result<Response<v1::OrderResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn rebuild(&self, request: Request<v1::RebuildRequest>) -> Answer<v1::OrderResponse> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         who.does(format_args!("rebuild '{}' from '{}'", request.node, request.from));
         Ok(Response::new(tamperlock::rebuild(&self.core, request).await?))
     }
 
-    async fn release(&self, request: Request<v1::ReleaseRequest>) -> Result<Response<v1::OrderResponse>, Status> {
-        let who = who_of(&request);
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
+    async fn release(&self, request: Request<v1::ReleaseRequest>) -> Answer<v1::OrderResponse> {
+        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         who.does(format_args!("release '{}'", request.node));
         Ok(Response::new(tamperlock::release(&self.core, request).await?))
     }

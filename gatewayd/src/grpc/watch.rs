@@ -3,6 +3,7 @@
 
 use super::Services;
 use crate::access::Who;
+use crate::counted::{self, Counted};
 use crate::watch::Watch;
 use axum::body::Body;
 use axum::extract::Request;
@@ -17,7 +18,6 @@ use prost::Message;
 use std::convert::Infallible;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Status, Streaming};
-use tonic_prost::ProstDecoder;
 
 pub(super) const PATH: &str = "/mareedb.v1.Kv/Watch";
 
@@ -41,7 +41,7 @@ fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
 }
 
 async fn open(services: &Services, request: Request) -> Result<Watch, Status> {
-    let (core, decoder) = (&services.core, ProstDecoder::default());
+    let (core, decoder) = (&services.core, Counted::<(), v1::WatchRequest>::new(counted::OF_REQUEST));
     let who: Who = request.extensions().get().cloned().expect("each request passes the gate");
     let mut messages = Streaming::new_request(decoder, request.into_body(), None, Some(core.body_bytes_max()));
     let request = messages.message().await?.ok_or_else(|| ApiError::bad_request("the request has no message"))?;

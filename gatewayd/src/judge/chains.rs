@@ -79,9 +79,13 @@ fn about_chain(message: String) -> v1::Reason {
     finding(CHAIN_MISMATCH, message).run("See what differs, and since when:", status).see(RUNBOOK)
 }
 
-/// What follows the word "copy". Nothing for the data, which is what people expect.
-fn of_group(chain: &v1::Chain) -> &'static str {
-    if chain.kind == GroupKind::Meta.as_str() { " of the meta group" } else { "" }
+/// What follows the word "copy". Nothing for the first partition: most clusters have no other.
+fn of_group(chain: &v1::Chain) -> String {
+    match chain.group {
+        _ if chain.kind == GroupKind::Meta.as_str() => " of the meta group".into(),
+        1 => String::new(),
+        group => format!(" of partition {group}"),
+    }
 }
 
 /// A node's name in a command; a placeholder if a shell would take it for something else.
@@ -107,12 +111,17 @@ fn none_serves(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> {
     let found = about_chain(format!("{what}, and nothing can be served: {TAMPERLOCK} status"))
         .level(level::BAD)
         .says(format!("Nothing can be served: {what}"), means)
-        .run("Let the copy that you trust serve as it is:", format!("{TAMPERLOCK} release TRUSTED"));
-    Some(rebuild_from_trusted(found, "NODE"))
+        .run("Let the copy that you trust serve as it is:", order(chain, "release", "TRUSTED"));
+    Some(rebuild_from_trusted(found, chain, "NODE"))
 }
 
-fn rebuild_from_trusted(found: v1::Reason, node: &str) -> v1::Reason {
-    found.run("Replace a wrong copy by one that you trust:", format!("{TAMPERLOCK} rebuild {node}{FROM_TRUSTED}"))
+/// An order for this group alone: in another one, another node may have the right copy.
+fn order(chain: &v1::Chain, what: &str, node: &str) -> String {
+    format!("{TAMPERLOCK} {what} {node} --group {}", chain.group)
+}
+
+fn rebuild_from_trusted(found: v1::Reason, chain: &v1::Chain, node: &str) -> v1::Reason {
+    found.run("Replace a wrong copy by one that you trust:", order(chain, "rebuild", node) + FROM_TRUSTED)
 }
 
 /// Copies that differ, and still serve.
@@ -132,7 +141,7 @@ fn mismatch(chain: &v1::Chain, mismatch: &v1::Mismatch) -> Vec<v1::Reason> {
         let found = about_chain(message)
             .says(format!("The copies{of} differ, and no majority agrees"), means)
             .run("Have all nodes compare all their data:", format!("{TAMPERLOCK} seal"));
-        return vec![rebuild_from_trusted(found, "NODE")];
+        return vec![rebuild_from_trusted(found, chain, "NODE")];
     }
     let serves = |node: &&String| {
         let mut copies = chain.nodes.iter();
@@ -154,7 +163,7 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
     let (of, name) = (of_group(chain), argument(node));
     let (cause, healing) = (&quarantine.cause_text, &quarantine.healing_text);
     let needs_operator = quarantine.healing == Healing::NeedsOperator.as_str();
-    let rebuild = format!("{TAMPERLOCK} rebuild {name}");
+    let rebuild = order(chain, "rebuild", name);
     let next = match (needs_operator, has_sound_majority(chain)) {
         (false, _) => format!("{TAMPERLOCK} status"),
         (true, true) => rebuild.clone(),
@@ -177,11 +186,11 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
     if has_sound_majority(chain) {
         found = found.run("Replace its copy by that of a majority that agrees:", rebuild);
     }
-    let found = rebuild_from_trusted(found, name);
+    let found = rebuild_from_trusted(found, chain, name);
     if quarantine.cause == QuarantineCause::Damaged.as_str() {
         return found;
     }
-    let release = format!("{TAMPERLOCK} release {name}");
+    let release = order(chain, "release", name);
     found.run("Only if its copy is the right one:", release)
 }
 

@@ -93,9 +93,10 @@ pub(crate) fn verdict(scene: &Scene<'_>, view: &ClusterView) -> (Verdict, Vec<v1
         None => no_leadership(scene, view, &voters),
     };
     if let Some(why) = halted {
+        let lacks_voters = why.code == "NO_QUORUM";
         reasons.push(why);
         reasons.extend(view.members.iter().filter_map(|member| super::bft::problem(view, member)));
-        if voters.online < voters.quorum() || view.bft.is_some() {
+        if lacks_voters || view.bft.is_some() {
             // The way out is to start them, which is quickest where the machine answers.
             let offline = view.members.iter().filter(|member| !member.online);
             let mut offline: Vec<&MemberView> = offline.collect();
@@ -131,7 +132,7 @@ fn starting() -> v1::Reason {
     let what = "the replicas of this node are starting";
     finding("STARTING", what)
         .level(level::BAD)
-        .says("This node is starting", "Its replicas are restored. Another node may serve meanwhile.")
+        .says("This node is starting", "It reads its data. Another node may serve meanwhile.")
 }
 
 /// Why this node takes part in no cluster, as consensusd says it.
@@ -161,6 +162,25 @@ fn refused(scene: &Scene<'_>, me: &NodeIdentity, why: &Reason) -> v1::Reason {
     found
 }
 
+/// The finding for partitions of whose voters too few are online.
+fn partition_without_quorum(view: &ClusterView) -> Option<v1::Reason> {
+    let mut lost = view.partitions().iter().filter(|group| {
+        let (online, quorum) = crate::partitions::able_voters(view, group, |member| member.online);
+        group.partition.is_some() && group.leader.is_none() && online < quorum
+    });
+    let (first, more) = (lost.next()?.id.0, lost.count());
+    let which = if more == 0 { format!("partition {first}") } else { format!("partition {first} and {more} more") };
+    let means = "Their keys can be neither read nor written; those of other partitions can. No acknowledged write is lost meanwhile.";
+    let found = finding("NO_QUORUM", format!("too few voters of {which} are online: start the nodes that are down"))
+        .level(level::BAD);
+    Some(
+        found
+            .says(format!("Too few copies of {which} are online"), means)
+            .run("See which nodes have them:", "maree-db-cli partition list")
+            .see(LOST_MAJORITY),
+    )
+}
+
 /// Why there is no quorum or leader.
 fn no_leadership(scene: &Scene<'_>, view: &ClusterView, voters: &Voters) -> Option<v1::Reason> {
     let (online, total, quorum) = (voters.online, voters.total, voters.quorum());
@@ -174,6 +194,8 @@ fn no_leadership(scene: &Scene<'_>, view: &ClusterView, voters: &Voters) -> Opti
     let meta_leader = meta.and_then(|meta| meta.leader);
     if view.members.is_empty() || meta.is_none() {
         Some(starting())
+    } else if let Some(found) = meta_leader.and_then(|_| partition_without_quorum(view)) {
+        Some(found)
     } else if online < quorum {
         let what = format!(
             "{online} of {total} voters are online, {quorum} are needed: start the others. Only if too few can ever come back: maree-db-server recover \
@@ -305,7 +327,7 @@ fn behind(scene: &Scene<'_>, view: &ClusterView, member: &MemberView, status: Me
     let leader = view.groups.iter().find_map(|group| group.leader);
     let leader = leader.and_then(|leader| view.member(leader));
     if let Some(leader) = leader
-        && scene.hears(name, &leader.name) == Some(false)
+        && scene.is_cut_from(member, leader)
     {
         return link_cut(name, &leader.name, &view.me.name, host(&leader.addr));
     }

@@ -43,26 +43,20 @@ pub(crate) fn starting() -> Headline {
 pub(crate) fn headline(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgement) -> Headline {
     let first = judgement.reasons.first();
     let has = |code: &str| judgement.reasons.iter().any(|reason| reason.code == code);
+    let of_first =
+        |level| Headline::new(level, first.map_or("", |why| &why.headline), first.map_or("", |why| &why.means));
+    let voters = Voters::of(view);
     match judgement.verdict {
         // It may wait for something else than others.
-        Verdict::Forming if view.refused.is_some() => {
-            let title = first.map_or("", |reason| &reason.headline);
-            let text = first.map_or("", |reason| &reason.means);
-            Headline::new(level::WARN, title, text).alone()
-        }
+        Verdict::Forming if view.refused.is_some() => of_first(level::WARN).alone(),
         Verdict::Forming => forming(view),
-        Verdict::NoQuorum if has("NO_QUORUM") && view.bft.is_some() => {
-            let title = first.map_or("", |reason| &reason.headline);
-            let text = first.map_or("", |reason| &reason.means);
-            Headline::new(level::BAD, title, text)
+        // With enough voters online it is some partitions that lack theirs.
+        Verdict::NoQuorum if has("NO_QUORUM") && (view.bft.is_some() || voters.online >= voters.quorum()) => {
+            of_first(level::BAD)
         }
         Verdict::NoQuorum if has("NO_QUORUM") => no_quorum(scene, view),
         // Others may well work.
-        Verdict::NoQuorum if has("NO_LEADER") && first.is_some_and(|why| why.node.is_some()) => {
-            let title = first.map_or("", |reason| &reason.headline);
-            let text = first.map_or("", |reason| &reason.means);
-            Headline::new(level::BAD, title, text)
-        }
+        Verdict::NoQuorum if has("NO_LEADER") && first.is_some_and(|why| why.node.is_some()) => of_first(level::BAD),
         Verdict::NoQuorum if has("NO_LEADER") => Headline::new(
             level::BAD,
             "Reads and writes wait for an election",
@@ -73,12 +67,7 @@ pub(crate) fn headline(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgem
             let text = "Reads and writes wait until a copy serves again.";
             Headline::new(level::BAD, title, text)
         }
-        Verdict::NoQuorum => {
-            let level = if has("STARTING") { UNKNOWN } else { level::BAD };
-            let title = first.map_or("", |reason| &reason.headline);
-            let text = first.map_or("", |reason| &reason.means);
-            Headline::new(level, title, text).alone()
-        }
+        Verdict::NoQuorum => of_first(if has("STARTING") { UNKNOWN } else { level::BAD }).alone(),
         Verdict::Degraded if has("RESTORING") => {
             let text = "Reads and writes are refused until it is whole.";
             Headline::new(level::BAD, "A restore is under way", text)
@@ -158,6 +147,15 @@ fn works(view: &ClusterView, judgement: &Judgement) -> Headline {
         ([one], _) => format!("{one} is down"),
         (some, _) => format!("{} are down", list(some)),
     };
+    if judgement.writes_wait {
+        let disk = wrong.iter().find(|reason| ["DISK_FULL", "DISK_STALL"].contains(&&*reason.code));
+        let what = disk.map_or(what, |disk| lower(&disk.headline));
+        return Headline::new(
+            level::BAD,
+            format!("Writes wait: {what}"),
+            "Too few nodes can write to their disks. No acknowledged write is lost.",
+        );
+    }
     let and = if is_tight && !down.is_empty() { " and nothing is to spare" } else { "" };
     let text = match judgement.to_spare {
         _ if view.members.len() < 2 => "Reads and writes work.".to_owned(),
@@ -208,12 +206,15 @@ fn lower(sentence: &str) -> String {
 /// How many nodes may still fail.
 pub(crate) fn spare(view: &ClusterView, judgement: &Judgement) -> v1::Spare {
     let voters = Voters::of(view);
-    let mut needed = judgement.quorum;
+    let is_unsteady = |member: &MemberView| member.disk_stalled || judgement.unsteady.contains(&member.name);
     let marks = view.members.iter().filter(|member| votes(view, member));
+    let steady = marks.clone().filter(|member| member.online && !is_unsteady(member));
+    // More than the quorum if a partition is weaker than the cluster.
+    let mut needed = steady.count().saturating_sub(judgement.to_spare).max(judgement.quorum);
     let marks = marks.map(|member| {
         let mark = if !member.online {
             "down"
-        } else if member.disk_stalled || judgement.unsteady.contains(&member.name) {
+        } else if is_unsteady(member) {
             "unsteady"
         } else if needed > 0 {
             needed -= 1;
@@ -231,8 +232,11 @@ pub(crate) fn spare(view: &ClusterView, judgement: &Judgement) -> v1::Spare {
         some => count(some, "node"),
     };
     let (quorum, total, online) = (judgement.quorum, voters.total, voters.online);
+    let spread = view.partition_settings.spread.map(|factor| factor as usize);
     let text = if total == 1 {
         "This cluster has one node".to_owned()
+    } else if let Some(factor) = spread.filter(|&factor| factor < total && online >= quorum) {
+        format!("Each partition needs {} of its {factor} nodes", factor / 2 + 1)
     } else if online == total {
         format!("{quorum} of {total} are needed")
     } else {

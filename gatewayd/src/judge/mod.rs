@@ -36,6 +36,8 @@ pub(crate) struct Scene<'a> {
     pub(crate) told: &'a BTreeMap<String, Told>,
     /// How often the daemons of members were started again in the last ten minutes, in the order of [`mareedb_ipc::Role::DAEMONS`].
     pub(crate) restarts: BTreeMap<String, [u32; 3]>,
+    /// When this node has last missed each member, or has begun to look. It has heard those that are online ever since.
+    pub(crate) missed_ms: BTreeMap<String, u64>,
     /// The groups that have a chain.
     pub(crate) chains: Vec<v1::Chain>,
     /// Whether this node is in BFT mode.
@@ -65,6 +67,18 @@ impl Scene<'_> {
         Some(heard.last_contact_ms.is_some_and(|ms| ms < SILENT_MS))
     }
 
+    fn missed_ms(&self, member: &MemberView) -> u64 {
+        self.missed_ms.get(&member.name).copied().unwrap_or(0)
+    }
+
+    /// Whether a member does not hear another one, though this node has heard both for long enough: what it told while one of them was away, or had
+    /// just come back, says nothing of the link between them.
+    fn is_cut_from(&self, member: &MemberView, other: &MemberView) -> bool {
+        let settled_ms = self.missed_ms(member).max(self.missed_ms(other)) + 2 * SILENT_MS;
+        let is_news = self.told.get(&member.name).is_some_and(|told| told.at_ms > settled_ms);
+        member.online && other.online && is_news && self.hears(&member.name, &other.name) == Some(false)
+    }
+
     /// Whether a member that this node hears has heard another one since that fell silent here: then only the way between them is cut.
     fn still_hears(&self, third: &MemberView, other: &MemberView) -> bool {
         let told = self.told.get(&third.name).filter(|_| third.online);
@@ -73,8 +87,11 @@ impl Scene<'_> {
             let heard = heard.find(|heard| heard.node == other.name)?;
             told.at_ms.checked_sub(heard.last_contact_ms?)
         });
-        let silent_since = self.now_ms.saturating_sub(other.last_contact_ms.unwrap_or(u64::MAX));
+        // Its silence says nothing of the time in which this node missed the third one, too.
+        let silent_since =
+            self.now_ms.saturating_sub(other.last_contact_ms.unwrap_or(u64::MAX)).max(self.missed_ms(third));
         heard_at.is_some_and(|at| at > silent_since.saturating_add(SILENT_MS))
+            && self.hears(&third.name, &other.name) == Some(true)
     }
 
     /// A third member that hears this node and another one, which this one does not hear.
@@ -120,6 +137,8 @@ pub(crate) struct Judgement {
     pub(crate) quorum: usize,
     /// How many more members may fail before the quorum is lost.
     pub(crate) to_spare: usize,
+    /// Whether a group has too few voters whose disks take writes.
+    pub(crate) writes_wait: bool,
     /// Members that are online and no spare: they may be gone at the next moment, or their copy is wrong.
     pub(crate) unsteady: Vec<String>,
     /// Members that have a copy in quarantine.
@@ -166,6 +185,16 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
         reasons.retain(|found| found.code != "STARTING");
     }
     let voters = Voters::of(view);
+    let writes = |member: &MemberView| {
+        member.online && !member.disk_stalled && !full.iter().any(|found| found.node.as_ref() == Some(&member.name))
+    };
+    let partitions = || view.partitions().iter().filter(|group| group.partition.is_some());
+    let writers = view.members.iter().filter(|member| votes(view, member) && writes(member)).count();
+    let mut of_groups = partitions()
+        .map(|group| crate::partitions::able_voters(view, group, writes))
+        .chain([(writers, voters.quorum())]);
+    let writes_wait = view.members.iter().any(|member| member.online && !writes(member))
+        && of_groups.any(|(able, quorum)| able < quorum);
     let dying = by_vitals.iter().filter(|found| found.code == "CRASH_LOOP");
     let mut unsteady: Vec<String> = dying.filter_map(|found| found.node.clone()).collect();
     let failed = of_chains.iter().chain(&full);
@@ -179,11 +208,13 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
         0
     } else {
         // A disk stands still, too, while the storaged of its node starts again: that node fails once.
-        let steady = view.members.iter().filter(|member| {
-            let acknowledges = member.online && !member.disk_stalled;
-            votes(view, member) && acknowledges && !unsteady.contains(&member.name)
-        });
-        steady.count().saturating_sub(voters.quorum())
+        let is_steady = |member: &MemberView| member.online && !member.disk_stalled && !unsteady.contains(&member.name);
+        let steady = view.members.iter().filter(|member| votes(view, member) && is_steady(member));
+        // The weakest partition counts.
+        let spares = partitions()
+            .map(|group| crate::partitions::able_voters(view, group, is_steady))
+            .map(|(able, quorum)| able.saturating_sub(quorum));
+        spares.fold(steady.count().saturating_sub(voters.quorum()), usize::min)
     };
     let mut notices = findings::notices(view, verdict != Verdict::NoQuorum);
     notices.extend(by_vitals);
@@ -194,6 +225,7 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
         notices,
         quorum: voters.quorum(),
         to_spare,
+        writes_wait,
         unsteady,
         quarantined: chains::quarantined_nodes(view, &scene.chains),
     }

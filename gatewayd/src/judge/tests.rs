@@ -11,6 +11,7 @@ struct World {
     unreachable: BTreeMap<String, DownReason>,
     told: BTreeMap<String, Told>,
     restarts: BTreeMap<String, [u32; 3]>,
+    missed_ms: BTreeMap<String, u64>,
     chains: Vec<ChainView>,
 }
 
@@ -22,6 +23,7 @@ impl World {
             unreachable: BTreeMap::new(),
             told: BTreeMap::new(),
             restarts: BTreeMap::new(),
+            missed_ms: BTreeMap::new(),
             chains: Vec::new(),
         }
     }
@@ -41,6 +43,7 @@ impl World {
             unreachable: self.unreachable.clone(),
             told: &self.told,
             restarts: self.restarts.clone(),
+            missed_ms: self.missed_ms.clone(),
             chains: self.chains.iter().map(document).collect(),
             is_bft: self.view.bft.is_some(),
             is_restoring: false,
@@ -87,6 +90,20 @@ fn each_state_has_its_headline() {
     let mut stalled = World::well();
     stalled.view.members[1].disk_stalled = true;
     assert_eq!(title(stalled), "warn: Works, but the disk of node2 stands still");
+    let mut stalled = World::well().without(3, refused);
+    stalled.view.members[1].disk_stalled = true;
+    assert_eq!(title(stalled), "bad: Writes wait: the disk of node2 stands still");
+}
+
+#[test]
+fn a_partition_without_a_quorum_is_told_as_that_with_the_nodes_to_start() {
+    let mut world = World::well().without(3, DownReason::Refused);
+    let data = &mut world.view.groups[1];
+    data.replicas.retain(|(_, node, _)| *node == NodeId(3));
+    (data.leader, data.partition) = (None, Some(Default::default()));
+    let (judgement, headline) = world.judge();
+    assert_eq!(headline.title, "Too few copies of partition 1 are online");
+    assert_eq!(Vec::from_iter(judgement.reasons.iter().map(|reason| &*reason.code)), ["NO_QUORUM", "MEMBER_DOWN"]);
 }
 
 #[test]
@@ -232,6 +249,39 @@ fn a_cut_link_is_told_as_one_from_every_side() {
     world.view.members[0].lag_ms = Some(9_000);
     world.told.insert("node1".into(), hears(&[("node2", 60_000), ("node3", 40)], 0));
     assert_eq!(world.title(), "Works, but node1 and node2 do not hear each other");
+}
+
+#[test]
+fn no_link_is_cut_because_a_node_is_or_was_away() {
+    let now_ms = 1_700_000_000_000;
+    let is_cut = |world: &World| world.judge().0.wrong().iter().any(|reason| reason.code == "LINK_CUT");
+    // node3 is back, and both were asked before they had heard each other.
+    let mut world = World::well();
+    world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 60_000)], 1));
+    world.told.insert("node3".into(), hears(&[("node1", 40), ("node2", 60_000)], 1));
+    world.missed_ms.insert("node3".into(), now_ms - 500);
+    assert!(!is_cut(&world));
+    world.missed_ms.insert("node3".into(), now_ms - 10_000);
+    assert!(is_cut(&world));
+    // This node has started after the death of node3, which it has never heard.
+    let mut world = World::well().without(3, DownReason::Refused);
+    world.view.members[2].last_contact_ms = None;
+    world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 60_000)], 1));
+    assert!(!is_cut(&world));
+    // node3 lives, and this node has only just begun to listen.
+    world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 40)], 1));
+    world.missed_ms.insert("node2".into(), now_ms - 500);
+    assert!(!is_cut(&world));
+    world.missed_ms.insert("node2".into(), now_ms - 10_000);
+    assert!(is_cut(&world));
+    // node2 is behind, since its leader is dead.
+    let mut world = World::well().without(3, DownReason::Refused);
+    for group in &mut world.view.groups {
+        group.leader = Some(NodeId(3));
+    }
+    world.view.members[1].lag_ms = Some(9_000);
+    world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 300_000)], 0));
+    assert!(!is_cut(&world));
 }
 
 /// What a node told before it died, of another one that died with it, is no news.

@@ -3,7 +3,7 @@
 use super::Scene;
 use super::explain::{Explain, finding};
 use super::findings::{disk_full, host, link_cut, member_status};
-use super::words::{micros, sentence};
+use super::words::{bounded, micros, sentence};
 use crate::vitals::DISK;
 use mareedb_api::v1;
 use mareedb_api::values::MemberStatus;
@@ -62,11 +62,8 @@ fn cut_links(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason> {
     let others: Vec<&MemberView> = others.collect();
     let pairs = others.iter().enumerate();
     let pairs = pairs.flat_map(|(at, one)| others[at + 1..].iter().map(move |other| (*one, *other)));
-    let is_cut = |one: &MemberView, other: &MemberView| {
-        scene.hears(&one.name, &other.name) == Some(false) && scene.hears(&other.name, &one.name) == Some(false)
-    };
     pairs
-        .filter(|(one, other)| is_cut(one, other))
+        .filter(|(one, other)| scene.is_cut_from(one, other) && scene.is_cut_from(other, one))
         .map(|(one, other)| link_cut(&one.name, &other.name, &view.me.name, host(&other.addr)))
         .collect()
 }
@@ -81,7 +78,7 @@ fn has_died_lately(told: &v1::VitalsResponse, daemon: &str) -> bool {
 fn keeps_dying(node: &str, daemon: &str, restarts: u32, told: &v1::VitalsResponse) -> v1::Reason {
     let status = told.status.iter().flat_map(|status| &status.daemons);
     let exit = status.filter(|status| status.name == daemon).find_map(|status| status.last_exit.as_ref());
-    let why = exit.map_or_else(String::new, |exit| format!(" {}", sentence(&exit.reason)));
+    let why = exit.map_or_else(String::new, |exit| format!(" {}", sentence(&bounded(&exit.reason))));
     let found = finding(
         "CRASH_LOOP",
         format!("{daemon} of {node} was started again {restarts} times in the last 10 min"),

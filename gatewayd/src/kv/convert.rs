@@ -4,9 +4,9 @@ use crate::core::Core;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
-use mareedb_ipc::wire::inquiry::Change;
 use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult, Order};
 use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
+use mareedb_ipc::wire::lasting::inquiry::Change;
 use std::fmt::Arguments;
 
 /// What a request says of a key's end.

@@ -6,8 +6,8 @@ use crate::admission::Kind;
 use crate::core::{Core, Fresh, unexpected_answer};
 use mareedb_api::{ApiError, time, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::inquiry::{Answer, Question};
 use mareedb_ipc::wire::lasting::command::{Op, Txn};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
 use mareedb_ipc::world::wall_ms;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -75,17 +75,23 @@ impl Core {
         let need = Need::Read(Keys::One(&request.key));
         let (_, entry) = self.allow_keys(who, "history", need, Fresh::Linearizable, deadline).await?;
         let _slot = self.admit(Kind::Other)?;
+        let key = [(request.key.clone(), mareedb_api::keys::next_key(&request.key))];
         let question = Question::Versions {
             key: request.key,
             before: Revision(if request.before_revision == 0 { u64::MAX } else { request.before_revision }),
             limit: self.page_items(request.limit),
         };
-        let answer = self.inquire(question, Fresh::Linearizable, deadline).await;
+        let question = &question;
+        let answer = self
+            .in_each(&key, deadline, |part| async move {
+                self.inquire_in(&part, question.clone(), Fresh::Linearizable, deadline).await
+            })
+            .await;
         if let Some(mut entry) = entry {
             entry.end(answer.as_ref().map(|_| 0));
         }
-        match answer? {
-            Answer::Versions(changes, more) => {
+        match answer?.pop() {
+            Some(Answer::Versions(changes, more)) => {
                 Ok(v1::VersionsResponse { changes: changes.into_iter().map(to_change).collect(), more })
             }
             _ => Err(unexpected_answer()),
@@ -100,9 +106,39 @@ impl Core {
         let deadline = self.deadline(request.timeout_ms)?;
         let (grant, _) = self.allow_keys(who, "retention", Need::AnyKey, Fresh::Linearizable, deadline).await?;
         if let Some(v1::RetainedPrefix { prefix, history_ms, .. }) = request.set {
-            self.write_one(who, "retention", Op::Retain { prefix, history_ms }, "", deadline).await?;
+            // A child has inherited its parent's prefixes, also those of which it has no key.
+            let keys = [match history_ms {
+                0 => Default::default(),
+                _ => (prefix.clone(), mareedb_api::keys::after_prefix(&prefix)),
+            }];
+            let op = &Op::Retain { prefix, history_ms };
+            // The first partition has all prefixes, and so checks the limits.
+            self.write_one(who, "retention", op.clone(), "", deadline).await?;
+            let retain = |part: crate::core::Part| async move {
+                if part.is_first() {
+                    self.status_of(&part, Fresh::Linearizable, deadline).await.map(drop)
+                } else {
+                    self.write_in(&part, "retention", op.clone(), deadline).await.map(drop)
+                }
+            };
+            self.in_each(&keys, deadline, retain).await?;
         }
-        let status = self.replica_status(Fresh::Linearizable, deadline).await?;
+        let mut status = self.replica_status(Fresh::Linearizable, deadline).await?;
+        if self.is_partitioned() {
+            // What all partitions can read.
+            let ask = |part: crate::core::Part| async move {
+                Ok((self.status_of(&part, Fresh::Local, deadline).await?, part.range))
+            };
+            for (other, range) in self.in_each(&[Default::default()], deadline, ask).await? {
+                status.oldest = status.oldest.max(other.oldest);
+                for (prefix, _, oldest) in &mut status.retained {
+                    if range.contains(prefix) || range.start.starts_with(prefix) {
+                        let there = other.retained.iter().find(|it| it.0 == *prefix);
+                        *oldest = (*oldest).max(there.map_or(other.oldest, |it| it.2));
+                    }
+                }
+            }
+        }
         let prefixes = status.retained.into_iter().filter(|(prefix, ..)| grant.reads(Keys::Prefix(prefix)));
         Ok(v1::RetentionResponse {
             oldest_revision: status.oldest.0,

@@ -141,7 +141,7 @@ impl Core {
             next: last.map(|last| next_after(last, order)),
             items: response.items.into_iter().map(to_item).collect(),
             revision: response.revision.0,
-            age_ms: self.age_ms(freshness, response.applied_index),
+            age_ms: self.age_ms(freshness, &start, response.applied_index),
         })
     }
 

@@ -65,8 +65,17 @@ impl Core {
             ));
         }
         // Before the write, so that an error means that nothing was done. Boxed, since it is rare.
-        let [success, failure] =
-            if has_past { Box::pin(self.read_past(who, past, deadline)).await? } else { Default::default() };
+        let [success, failure] = if has_past {
+            let past = Box::pin(self.read_past(who, past, deadline)).await;
+            past.map_err(|mut error| {
+                if !identity.idempotency_key.is_empty() {
+                    error.message.push_str("; an earlier attempt with this idempotency key may have been applied");
+                }
+                error
+            })?
+        } else {
+            Default::default()
+        };
         let done = self.transact(who, txn, identity, deadline).await?;
         let mut results: Vec<_> = done.results.into_iter().map(to_result).collect();
         for (at, result) in if done.succeeded { success } else { failure } {

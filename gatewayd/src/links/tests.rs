@@ -5,7 +5,9 @@ use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::encode;
 use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::peer::PeerIn;
 use mareedb_ipc::{Inheritance, Lane, Role};
+use mareedb_ipc::{Receiver, Sender};
 use std::time::Duration;
 
 /// A proposal with this limit is never late.

@@ -12,13 +12,14 @@ use crate::pauses::ConnectedAt;
 use crate::slow::{Part, WriteId};
 use crate::tls::{PlainKind, Renewals, Socket};
 use bytes::Bytes;
-use futures::{FutureExt, SinkExt, StreamExt};
+use futures::{SinkExt, StreamExt};
 use mareedb_ipc::wire::gateway::{AdminRequest, Until, WriteSteps};
 use mareedb_ipc::wire::lasting::command::Command;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PeerHello};
 use mareedb_ipc::wire::lasting::members::{MembersAction, MembersError, MembersRequest, RefusalKind};
 use mareedb_ipc::wire::peer::{PeerIn, Way};
+use mareedb_ipc::wire::tamperlock::ChainError;
 use mareedb_ipc::wire::{GroupId, NodeId, decode_record};
 use std::io;
 use std::sync::Arc;
@@ -47,7 +48,7 @@ pub(crate) async fn serve(
     renewals: Renewals,
 ) -> io::Result<()> {
     let from = client.address.ok_or(io::ErrorKind::NotConnected)?;
-    let mut framed = Framed::new(stream, Codec);
+    let mut framed = Framed::new(stream, Codec::HELLOS);
     let first = timeout(HELLO_LIMIT, framed.next()).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
     let Some(Frame::Open(open)) = first.transpose()? else {
         return Err(io::Error::other("a peer stream begins with a hello"));
@@ -95,7 +96,7 @@ pub(crate) async fn serve(
         match purpose.way() {
             Some(way) => serve_frames(&peers, hello, way, framed).await,
             // BFT-10: what another node asks for would be signed by this one.
-            None if core.is_bft() => framed.for_each(async |_| {}).map(Ok).await,
+            None if core.is_bft() => tokio::io::copy(framed.get_mut(), &mut tokio::io::sink()).await.map(drop),
             None => serve_calls(core, connected_at, (&hello.identity, certificate.is_some()), framed).await,
         }
     };
@@ -108,6 +109,7 @@ pub(crate) async fn serve(
 }
 
 async fn serve_frames(peers: &Peers, hello: PeerHello, way: Way, mut framed: Framed<Socket, Codec>) -> io::Result<()> {
+    *framed.codec_mut() = Codec::PEER_FRAMES;
     // Moved into each message and back, not copied.
     let mut from = Box::new(hello);
     while let Some(frame) = framed.next().await {
@@ -170,6 +172,9 @@ fn refusal(core: &Core, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -
         }
         Call::Read(_) => Reply::Read(Err(ConsensusError::NotReady)),
         Call::ReadIndex { .. } => Reply::Index(Err(ConsensusError::NotReady)),
+        Call::Inquire { .. } => Reply::Answer(Err(ConsensusError::NotReady)),
+        Call::Chain { .. } => Reply::Chain(Err(ChainError::NotReady("it does not take this node for a member".into()))),
+        Call::Chains(_) => Reply::Chains(Vec::new()),
         Call::Transfer { .. } | Call::Drain(_) => Reply::Transferred(Err(ConsensusError::NotReady)),
         Call::Members(_) => Reply::Members(Err(MembersError::new(
             RefusalKind::NotReady,
@@ -188,7 +193,7 @@ async fn serve_calls(
 ) -> io::Result<()> {
     let pauses = core.pauses.clone();
     let (read, write) = tokio::io::split(framed.into_inner());
-    let (mut source, mut sink) = (FramedRead::new(read, Codec), FramedWrite::new(write, Codec));
+    let (mut source, mut sink) = (FramedRead::new(read, Codec::default()), FramedWrite::new(write, Codec::default()));
     let (replies, mut queue) = mpsc::channel::<Frame>(CALLS_MAX);
     let backlog = ReplyBacklog::default();
     let writer = async {
@@ -286,6 +291,9 @@ async fn serve_call(core: &Core, backlog: &ReplyBacklog, call: Call, until: Inst
     if matches!(call, Call::Read(_)) && backlog.is_full() {
         return Reply::Read(Err(ConsensusError::Overloaded));
     }
+    if matches!(call, Call::Inquire { .. }) && backlog.is_full() {
+        return Reply::Answer(Err(ConsensusError::Overloaded));
+    }
     carry_out(core, call, until).await
 }
 
@@ -310,6 +318,17 @@ async fn carry_out(core: &Core, call: Call, until: Instant) -> Reply {
         }
         Call::Read(read) => Reply::Read(core.read_as_leader(read, until).await).cut_to_frame(),
         Call::ReadIndex { group } => Reply::Index(core.calls().read_index(group).await),
+        Call::Inquire { inquiry, waits } => {
+            // A wait that finds nothing is answered, too, while its caller is still there.
+            let left = until.saturating_duration_since(Instant::now());
+            Reply::Answer(core.calls().inquire(*inquiry, until - left / 5, waits).await)
+        }
+        Call::Chain { group, call } => Reply::Chain(core.calls().chain(group, call).await.map(Box::new)),
+        Call::Chains(groups) => {
+            let mut chains = core.calls().chains().to_vec();
+            chains.retain(|chain| groups.contains(&chain.group));
+            Reply::Chains(chains)
+        }
         Call::Members(request) => Reply::Members(core.calls().members(request).await),
         Call::Drain(drains) => {
             // It takes effect at once, and is shown by the view.
@@ -347,8 +366,10 @@ fn check(core: &Core, group: GroupId, command: &Bytes) -> Result<Option<WriteId>
             Err(ConsensusError::Refused(why.into()))
         }
         // All replicas apply what is in the log: only commands that decode, and that gateways send, get there.
-        Ok(Command::Write { origin, .. } | Command::WriteBy { origin, .. }) => Ok(Some(origin.into())),
-        Ok(Command::OpenSession { .. }) => Ok(None),
+        Ok(Command::Write { origin, .. } | Command::WriteBy { origin, .. } | Command::WriteAfter { origin, .. }) => {
+            Ok(Some(origin.into()))
+        }
+        Ok(Command::OpenSession { .. } | Command::Advance { .. }) => Ok(None),
         Ok(_) => Err(ConsensusError::Refused("no command of a gateway".into())),
         Err(error) => Err(ConsensusError::Refused(error.to_string())),
     }

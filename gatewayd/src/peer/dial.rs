@@ -178,7 +178,7 @@ impl Dial {
             (Box::new(stream), None)
         };
         let me = mine.identity.clone();
-        let mut framed = Framed::new(stream, Codec);
+        let mut framed = Framed::new(stream, Codec::HELLOS);
         // In one write with the hello: a second one would meet the reset of a node that refuses the certificate, and hide why.
         framed.write_buffer_mut().extend_from_slice(MAGIC);
         framed.send(Frame::Open(Box::new((self.purpose, mine)))).await?;
@@ -206,6 +206,8 @@ impl Dial {
         {
             return Err(io::Error::other(format!("{TLS}{why}")));
         }
+        // BFT-14: only calls have replies, and in BFT mode there are none.
+        *framed.codec_mut() = if self.purpose == Purpose::Client { Codec::default() } else { Codec::NOTHING };
         if !self.has_clock(&hello) {
             // The node may be back at an older release.
             *self.clock.lock() = Clock::default();

@@ -8,8 +8,10 @@ use mareedb_config::{MESSAGE_EXTRA_BYTES, bounds};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::hello::PeerHello;
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, InquiryError};
 use mareedb_ipc::wire::lasting::members::{MembersReply, MembersRequest};
 use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::{Encoded, GroupId, decode, decode_record};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -119,6 +121,22 @@ pub enum Call {
         /// The group, which the other node leads.
         group: GroupId,
     },
+    /// Ask the other node's replica. Since level 4.
+    Inquire {
+        /// The question.
+        inquiry: Box<Inquiry>,
+        /// Whether to wait for a change, if there is none yet.
+        waits: bool,
+    },
+    /// Ask the other node about a chain. Since level 4.
+    Chain {
+        /// The group, of which the other node has a replica.
+        group: GroupId,
+        /// What is asked.
+        call: ChainCall,
+    },
+    /// Ask how the other node sees the chains of these groups. Since level 4.
+    Chains(Vec<GroupId>),
 }
 
 /// The reply to a [`Call`]. Sent between nodes: variants are only added at the end.
@@ -138,6 +156,12 @@ pub enum Reply {
     Drained,
     /// Of a question for a read index.
     Index(Result<u64, ConsensusError>),
+    /// Of an inquiry: the inner error is the reader's.
+    Answer(Result<Result<Answer, InquiryError>, ConsensusError>),
+    /// Of a question about a chain.
+    Chain(Result<Box<ChainReply>, ChainError>),
+    /// Of a question for chains: those that the node has.
+    Chains(Vec<ChainView>),
 }
 
 impl Reply {
@@ -170,6 +194,9 @@ impl Reply {
             Reply::Transferred(_) => Reply::Transferred(Err(ConsensusError::Uncertain)),
             Reply::Clock(us) => Reply::Clock(*us),
             Reply::Drained => Reply::Drained,
+            Reply::Answer(_) => Reply::Answer(Err(ConsensusError::NotReady)),
+            Reply::Chain(_) => Reply::Chain(Err(ChainError::Overloaded)),
+            Reply::Chains(_) => Reply::Chains(Vec::new()),
             Reply::Index(_) => Reply::Index(Err(ConsensusError::NotReady)),
             Reply::Members(_) => Reply::Members(Ok(Vec::new())),
             Reply::Read(_) => Reply::Read(Err(ConsensusError::TooLarge(format!(
@@ -180,8 +207,28 @@ impl Reply {
 }
 
 /// Encodes and decodes frames.
-#[derive(Debug, Default)]
-pub struct Codec;
+#[derive(Debug)]
+pub struct Codec {
+    /// The kinds that may come. Another one is refused by its head: decoded it may take fifty times its bytes.
+    kinds: &'static [u8],
+    bytes_max: usize,
+}
+
+impl Codec {
+    /// Before it is known who the other side is.
+    pub(super) const HELLOS: Codec = Codec { kinds: &[1, 2, 3], bytes_max: 64 << 10 };
+    /// For a stream of consensusd's frames.
+    pub(super) const PEER_FRAMES: Codec = Codec { kinds: &[4], bytes_max: FRAME_BYTES_MAX };
+    /// For the side of a stream that is told nothing.
+    pub(super) const NOTHING: Codec = Codec { kinds: &[], bytes_max: FRAME_BYTES_MAX };
+}
+
+impl Default for Codec {
+    /// For frames of all kinds.
+    fn default() -> Codec {
+        Codec { kinds: &[1, 2, 3, 4, 5, 6], bytes_max: FRAME_BYTES_MAX }
+    }
+}
 
 fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("peer stream: {what}"))
@@ -235,8 +282,11 @@ impl Decoder for Codec {
             return Ok(None);
         };
         let len = u32::from_le_bytes(*head) as usize;
-        if len == 0 || len > FRAME_BYTES_MAX {
+        if len == 0 || len > self.bytes_max {
             return Err(invalid("a length outside of the limits"));
+        }
+        if let Some(kind) = bytes.get(4).filter(|kind| !self.kinds.contains(kind)) {
+            return Err(invalid(&format!("frame kind {kind}")));
         }
         if bytes.len() < 4 + len {
             bytes.reserve(4 + len - bytes.len());
@@ -272,6 +322,16 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
+    fn a_stranger_gets_nothing_but_a_short_hello_decoded() {
+        let decode = |len: u32, kind: u8| {
+            let mut codec = Codec::HELLOS;
+            codec.decode(&mut BytesMut::from(&[&len.to_le_bytes()[..], &[kind]].concat()[..]))
+        };
+        assert!(matches!(decode(1_000, 1), Ok(None)));
+        assert!(decode(1 << 20, 1).is_err() && decode(1_000, 6).is_err());
+    }
+
+    #[test]
     fn frames_come_back_in_any_pieces() {
         let frames = [
             Frame::Reject("no".into()),
@@ -281,13 +341,13 @@ mod tests {
         ];
         let mut wire = BytesMut::new();
         for frame in frames.clone() {
-            Codec.encode(frame, &mut wire).unwrap();
+            Codec::default().encode(frame, &mut wire).unwrap();
         }
         let mut arrived = BytesMut::new();
         let mut decoded = Vec::new();
         for byte in wire {
             arrived.extend_from_slice(&[byte]);
-            decoded.extend(Codec.decode(&mut arrived).unwrap());
+            decoded.extend(Codec::default().decode(&mut arrived).unwrap());
         }
         assert_eq!(decoded, frames);
     }
@@ -317,10 +377,10 @@ mod tests {
         let mut wire = BytesMut::new();
         let next = Frame::Peer(Bytes::from_static(b"next"));
         for frame in [Frame::Reply(7, Box::new(reply)), next.clone()] {
-            Codec.encode(frame, &mut wire).unwrap();
+            Codec::default().encode(frame, &mut wire).unwrap();
         }
-        let first = Codec.decode(&mut wire).unwrap();
-        assert_eq!(Codec.decode(&mut wire).unwrap(), Some(next));
+        let first = Codec::default().decode(&mut wire).unwrap();
+        assert_eq!(Codec::default().decode(&mut wire).unwrap(), Some(next));
         match first {
             Some(Frame::Reply(7, reply)) => *reply,
             other => panic!("{other:?}"),
@@ -359,7 +419,7 @@ mod tests {
         #[test]
         fn hostile_streams_are_errors(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let mut bytes = BytesMut::from(&bytes[..]);
-            while let Ok(Some(_)) = Codec.decode(&mut bytes) {}
+            while let Ok(Some(_)) = Codec::default().decode(&mut bytes) {}
         }
     }
 }

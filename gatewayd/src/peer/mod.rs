@@ -18,6 +18,8 @@ use mareedb_ipc::wire::gateway::Target;
 use mareedb_ipc::wire::lasting::command::Item;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Change};
+use mareedb_ipc::wire::lasting::restore::Record;
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, Way};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_tls::Certificate;
@@ -443,6 +445,8 @@ pub(crate) fn approximate_bytes(frame: &Frame) -> usize {
         },
         Frame::Reply(_, reply) => match &**reply {
             Reply::Proposed(Ok(outcome)) => bytes(outcome),
+            Reply::Answer(Ok(Ok(Answer::Changes(page)))) => page.changes.iter().map(Change::bytes).sum(),
+            Reply::Answer(Ok(Ok(Answer::Backup(records, _)))) => records.iter().map(Record::bytes).sum(),
             Reply::Read(Ok(Ok(response))) => {
                 let items = response.items.iter();
                 items.map(|item| size_of::<Item>() + item.key.len() + item.value.len()).sum::<usize>()

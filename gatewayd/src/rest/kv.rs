@@ -97,7 +97,7 @@ pub(super) async fn put(
         let done = app.core.put_if(&who, request, &condition).await?;
         Ok(json(&PutAnswer { key, revision: Decimal(done.revision) }))
     };
-    app.core.metrics.measure("put", answer, Failure::code).await
+    app.measure("put", answer).await
 }
 
 pub(super) async fn get(
@@ -154,7 +154,7 @@ pub(super) async fn get(
         let kind = [(header::CONTENT_TYPE, "application/octet-stream")];
         Ok((headers, more, kind, item.value).into_response())
     };
-    app.core.metrics.measure("get", answer, Failure::code).await
+    app.measure("get", answer).await
 }
 
 /// `GET /v1/kv/{key}?history=N`
@@ -206,7 +206,7 @@ pub(super) async fn delete_range(
         }
         Ok(json(&DeleteRangeAnswer::from(app.core.delete_range(&who, request).await?)))
     };
-    app.core.metrics.measure("delete", answer, Failure::code).await
+    app.measure("delete", answer).await
 }
 
 /// Reads how far back the past can be read; PUT and DELETE set that for a prefix first.
@@ -231,7 +231,7 @@ pub(super) async fn retention(
         let kept = app.core.retention(&who, v1::RetentionRequest { set, timeout_ms: params.timeout_ms() }).await?;
         Ok(json(&Retention::from_proto(&kept, params.encoding()).map_err(not_text)?))
     };
-    app.core.metrics.measure("retention", answer, Failure::code).await
+    app.measure("retention", answer).await
 }
 
 /// The header with a revision.
@@ -260,7 +260,7 @@ pub(super) async fn delete(
         let done = app.core.delete_if(&who, request, &condition).await?;
         Ok(json(&DeleteAnswer::from(&done)))
     };
-    app.core.metrics.measure("delete", answer, Failure::code).await
+    app.measure("delete", answer).await
 }
 
 pub(super) async fn list(
@@ -311,7 +311,7 @@ pub(super) async fn list(
         let document = document.await?.map_err(not_text)?;
         Ok(([revision_header(revision)], number_headers([(AGE_HEADER, age_ms)]), document).into_response())
     };
-    app.core.metrics.measure("range", answer, Failure::code).await
+    app.measure("range", answer).await
 }
 
 pub(super) async fn txn(
@@ -331,6 +331,7 @@ pub(super) async fn txn(
         let (body, _) = read_body(&app.core, body, deadline).await?;
         let encoding = params.encoding();
         let request = convert(body.len(), move || {
+            crate::counted::check_json(&body, crate::counted::OF_JSON_REQUEST)?;
             let body = TxnBody::from_json(&body)
                 .map_err(|error| ApiError::bad_request(format!("the body is no transaction: {error}")))?;
             let request = body.to_proto(encoding);
@@ -347,7 +348,7 @@ pub(super) async fn txn(
         });
         Ok(document.await?.into_response())
     };
-    app.core.metrics.measure("txn", answer, Failure::code).await
+    app.measure("txn", answer).await
 }
 
 /// The error for results that the encoding cannot show. If the transaction wrote, an error that says that nothing was done would be false.

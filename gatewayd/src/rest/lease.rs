@@ -61,7 +61,7 @@ async fn grant(
         };
         Ok(json(&document(&app.core.grant(&who, request).await?, &params)?))
     };
-    app.core.metrics.measure("grant", answer, Failure::code).await
+    app.measure("grant", answer).await
 }
 
 async fn renew(
@@ -75,7 +75,7 @@ async fn renew(
         let lease = app.core.renew(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
-    app.core.metrics.measure("renew", answer, Failure::code).await
+    app.measure("renew", answer).await
 }
 
 async fn revoke(
@@ -89,7 +89,7 @@ async fn revoke(
         let done = app.core.revoke(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&RevokeAnswer { revision: Decimal(done.revision) }))
     };
-    app.core.metrics.measure("revoke", answer, Failure::code).await
+    app.measure("revoke", answer).await
 }
 
 async fn look(
@@ -103,7 +103,7 @@ async fn look(
         let lease = app.core.look_at_lease(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
-    app.core.metrics.measure("leases", answer, Failure::code).await
+    app.measure("leases", answer).await
 }
 
 async fn list(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
@@ -118,7 +118,7 @@ async fn list(State(app): State<App>, Extension(who): Extension<Who>, params: Pa
         let leases = found.iter().map(|lease| document(lease, &params));
         Ok(json(&Leases { leases: leases.collect::<Result<_, _>>()? }))
     };
-    app.core.metrics.measure("leases", answer, Failure::code).await
+    app.measure("leases", answer).await
 }
 
 fn name_of(uri: &Uri) -> Result<Bytes, ApiError> {
@@ -153,7 +153,7 @@ async fn lock(
         let key = params.encoding().write(&held.key).map_err(not_text)?;
         Ok(json(&LockAnswer { key, lease: Decimal(held.lease), token: Decimal(held.token) }))
     };
-    app.core.metrics.measure("lock", answer, Failure::code).await
+    app.measure("lock", answer).await
 }
 
 async fn holders(
@@ -170,5 +170,5 @@ async fn holders(
             .await?;
         Ok(json(&Holders::from_proto(&found, params.encoding()).map_err(not_text)?))
     };
-    app.core.metrics.measure("range", answer, Failure::code).await
+    app.measure("range", answer).await
 }

@@ -12,6 +12,7 @@ mod members;
 mod metrics_page;
 mod origin;
 pub(crate) mod pages;
+mod partitions;
 pub mod query;
 mod reply;
 mod tamperlock;
@@ -44,6 +45,17 @@ pub struct App {
     pub console: Arc<Console>,
 }
 
+impl App {
+    /// Awaits an answer, and counts it as this operation.
+    async fn measure<T>(
+        &self,
+        what: &'static str,
+        answer: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        self.core.metrics.measure(what, answer, Failure::code).await
+    }
+}
+
 /// Path of ranges; with a slash and a key, of one key.
 pub(crate) const KEYS: &str = "/v1/kv";
 /// Path of transactions.
@@ -55,7 +67,7 @@ pub(crate) const LEASES: &str = "/v1/leases";
 /// With a name, the path of a lock.
 pub(crate) const LOCKS: &str = "/v1/locks/";
 /// Paths below `/v1/cluster/` that change nothing.
-const READS: [&str; 5] = ["overview", "history", "events", "elections", "jobs"];
+const READS: [&str; 6] = ["partitions", "overview", "history", "events", "elections", "jobs"];
 
 /// Whether requests to this path change the cluster.
 pub(crate) fn changes_cluster(path: &str) -> bool {
@@ -87,6 +99,9 @@ pub fn router(app: App) -> Router {
         .route("/v1/cluster/nodes/{name}/drain", post(members::drain))
         .route("/v1/cluster/nodes/{name}/undrain", post(members::undrain))
         .route("/v1/cluster/finalize", post(members::finalize))
+        .route("/v1/cluster/partitions", get(partitions::list))
+        .route("/v1/cluster/partitions/split", post(partitions::split))
+        .route("/v1/cluster/partitions/move", post(partitions::move_one))
         .route("/v1/cluster/licence", put(members::install_licence))
         .route("/v1/cluster/guards", put(bft::set_guard).delete(bft::end_guard))
         .route("/v1/bft", get(bft::status))
@@ -134,9 +149,14 @@ async fn no_store(mut response: Response) -> Response {
     response
 }
 
-async fn cluster(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+async fn cluster(
+    State(app): State<App>,
+    who: axum::Extension<crate::access::Who>,
+    params: Params,
+) -> Result<Response, Failure> {
     params.finish()?;
-    let status = app.console.status();
+    let mut status = app.console.status();
+    app.core.hide_borders(&who, &mut status).await;
     let document = ClusterStatus::from_proto(&status, params.encoding())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(json(&document))

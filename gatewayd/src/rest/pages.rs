@@ -78,6 +78,7 @@ mod tests {
             "/v1/cluster/finalize",
             "/v1/cluster/licence",
             "/v1/tamperlock",
+            "/v1/tamperlock/receipt",
             "/v1/tamperlock/{group}/checkpoint",
             "/v1/tamperlock/{group}/receipt",
             "/v1/tamperlock/{group}/proof",

@@ -76,10 +76,12 @@ impl Params {
 
     /// Adds the fields of a body that is a JSON object of strings, numbers and booleans, or is empty.
     pub fn add_body(&mut self, body: &[u8]) -> Result<(), ApiError> {
+        const FIELDS_MAX: usize = 256;
         let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
         if body.trim_ascii().is_empty() {
             return Ok(());
         }
+        crate::counted::check_json(body, FIELDS_MAX)?;
         let fields: serde_json::Map<_, _> = serde_json::from_slice(body)
             .map_err(|error| ApiError::bad_request(format!("the body is no JSON object of parameters: {error}")))?;
         // `finish` would take them for read.

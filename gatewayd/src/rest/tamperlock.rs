@@ -26,6 +26,7 @@ pub(super) const ORDERS: [&str; 3] = [SEAL, REBUILD, RELEASE];
 pub(super) fn routes() -> Router<App> {
     Router::new()
         .route("/v1/tamperlock", get(status))
+        .route("/v1/tamperlock/receipt", get(receipt_by_key))
         .route("/v1/tamperlock/{group}/checkpoint", get(checkpoint))
         .route("/v1/tamperlock/{group}/receipt", get(receipt))
         .route("/v1/tamperlock/{group}/proof", get(proof))
@@ -52,7 +53,7 @@ impl FromRequestParts<App> for Named {
         let Path(named) = named.map_err(|_| {
             let what = format!("there is nothing at {}", parts.uri.path());
             ApiError::new(ErrorCode::NotFound, what)
-                .with_remedy("A group is named by its number: 1 has the keys, 0 the members.")
+                .with_remedy("A group is named by its number: 0 has the members, 1 the keys or their first partition.")
         })?;
         Ok(named)
     }
@@ -66,7 +67,7 @@ fn required(params: &Params, name: &'static str) -> Result<u64, ApiError> {
 
 async fn status(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    Ok(json(&tamperlock::status(&app.core)?))
+    Ok(json(&tamperlock::status(&app.core).await?))
 }
 
 /// Whether a checkpoint is wanted as a document with the keys, and not as a bare note.
@@ -101,11 +102,19 @@ async fn checkpoint(
 }
 
 async fn receipt(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
-    let request = v1::ReceiptRequest {
-        group: Some(named.group),
-        revision: required(&params, "revision")?,
-        timeout_ms: params.timeout_ms(),
-    };
+    let request = v1::ReceiptRequest { group: Some(named.group), ..v1::ReceiptRequest::default() };
+    answer_receipt(&app, request, params).await
+}
+
+async fn receipt_by_key(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+    let missing = || ApiError::bad_request("parameter key is missing: one that the write has put or deleted");
+    let request = v1::ReceiptRequest { key: params.bytes("key").ok_or_else(missing)?, ..v1::ReceiptRequest::default() };
+    answer_receipt(&app, request, params).await
+}
+
+async fn answer_receipt(app: &App, mut request: v1::ReceiptRequest, params: Params) -> Result<Response, Failure> {
+    request.revision = required(&params, "revision")?;
+    request.timeout_ms = params.timeout_ms();
     params.finish()?;
     Ok(json(&tamperlock::receipt(&app.core, request).await?))
 }

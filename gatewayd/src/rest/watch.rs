@@ -99,7 +99,7 @@ fn add_events(
 ) -> Result<(), ApiError> {
     let (more, stale) = (message.more, message.stale);
     if message.changes.is_empty() {
-        let progress = Changes { revision: Decimal(message.revision), changes: Vec::new(), more: false, stale };
+        let progress = Changes { revision: Decimal(message.revision), changes: Vec::new(), more, stale };
         add_event(out, "progress", Some((message.revision, cluster)), &progress);
     }
     for changes in message.changes.chunk_by(|one, next| one.revision == next.revision) {

@@ -35,7 +35,7 @@ fn group_of(view: &ClusterView, number: Option<u64>) -> Result<GroupId, ApiError
     let group = group.filter(|group| view.group(*group).is_some());
     group.ok_or_else(|| {
         ApiError::new(ErrorCode::NotFound, format!("there is no group {number}"))
-            .with_remedy("Group 1 has the keys, and group 0 the members.")
+            .with_remedy("Group 0 has the members, and the others have the keys: maree-db-cli partition list.")
     })
 }
 

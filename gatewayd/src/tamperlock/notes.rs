@@ -57,5 +57,6 @@ pub(super) fn cosigned(view: &ClusterView, group: GroupId, signed: &Cosigned) ->
         checkpoint: note.to_string(),
         keys,
         voters: u32::try_from(signed.signers.len()).unwrap_or(u32::MAX),
+        partitions: view.partitions().iter().map(|partition| partition.id.0.into()).collect(),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{formed_view, group_of};
 use crate::core::{Core, no_member};
-use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::lasting::tamperlock::{Order, RebuildOrder};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainView};
@@ -10,20 +10,19 @@ use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use tokio::time::Instant;
 
+/// Seals that are proposed at once.
+const SEALS_AT_ONCE: usize = 64;
+
 /// Begins a seal in each group that has a chain.
 pub(crate) async fn seal(core: &Core, request: v1::SealRequest) -> Result<v1::SealResponse, ApiError> {
     let deadline = core.deadline(request.timeout_ms)?;
-    let chains = core.calls().chains();
-    if chains.is_empty() {
-        return Err(core.no_chain());
-    }
-    let groups: Vec<GroupId> = chains.iter().map(|chain| chain.group).collect();
+    let groups = groups_where(&all_chains(core).await?, |_| true);
     let seals = groups.into_iter().map(|group| async move {
         let size = core.propose_seal(group, deadline).await?;
         let group = group.0.into();
         Ok::<_, ApiError>(v1::SealBegun { group, size })
     });
-    let seals = try_join_all(seals).await?;
+    let seals = stream::iter(seals).buffered(SEALS_AT_ONCE).try_collect().await?;
     Ok(v1::SealResponse { seals })
 }
 
@@ -42,9 +41,24 @@ pub(crate) async fn rebuild(core: &Core, request: v1::RebuildRequest) -> Result<
             .with_remedy("Name another node as the source. To keep its copy as it is, release it."));
     }
     let is_odd = |chain: &ChainView| is_quarantined(chain, node) || differs(chain, node);
-    let mut groups = groups_where(core, is_odd)?;
+    let has_keys = |chain: &ChainView| !chain.group.is_meta() && has_copy(chain, node);
+    let chains = chains_of(core, node, request.group).await?;
+    let mut groups = groups_where(&chains, is_odd);
+    if groups.is_empty() {
+        groups = groups_where(&chains, has_keys);
+    }
     if request.group.is_some() || groups.is_empty() {
         groups = vec![group_of(&view, request.group)?];
+    }
+    // Before any order is given.
+    let lacks_source = |chain: &&ChainView| {
+        from.is_some_and(|from| !chain.group.is_meta() && groups.contains(&chain.group) && !has_copy(chain, from))
+    };
+    if let Some(chain) = chains.iter().find(lacks_source) {
+        let what = format!("{} has no copy of partition {}, and nothing was done", request.from, chain.group.0);
+        return Err(ApiError::new(ErrorCode::PreconditionFailed, what).with_remedy(
+            "Rebuild one group after the other, each from a node that has it: maree-db-cli partition list.",
+        ));
     }
     let order = Order::Rebuild(RebuildOrder { from });
     give(core, &groups, ChainCall::Order { node, order }, deadline).await?;
@@ -56,7 +70,7 @@ pub(crate) async fn release(core: &Core, request: v1::ReleaseRequest) -> Result<
     let deadline = core.deadline(request.timeout_ms)?;
     let view = formed_view(core)?;
     let node = node_named(&view, &request.node)?;
-    let mut groups = groups_where(core, |chain| is_quarantined(chain, node))?;
+    let mut groups = groups_where(&chains_of(core, node, request.group).await?, |chain| is_quarantined(chain, node));
     if request.group.is_some() {
         let named = group_of(&view, request.group)?;
         groups.retain(|group| *group == named);
@@ -79,14 +93,35 @@ fn node_named(view: &ClusterView, name: &str) -> Result<NodeId, ApiError> {
     Ok(member.id)
 }
 
-/// The groups of whose chains this holds. An error if there is no chain at all.
-fn groups_where(core: &Core, holds: impl Fn(&ChainView) -> bool) -> Result<Vec<GroupId>, ApiError> {
-    let chains = core.calls().chains();
-    if chains.is_empty() {
+/// An error if there is no chain at all.
+async fn all_chains(core: &Core) -> Result<Vec<ChainView>, ApiError> {
+    if core.calls().chains().is_empty() {
         return Err(core.no_chain());
     }
+    Ok(core.all_chains().await)
+}
+
+/// [`all_chains`] for an order to a node. An error if nobody has told of a copy that it may concern: that could be the one in quarantine.
+async fn chains_of(core: &Core, node: NodeId, group: Option<u64>) -> Result<Vec<ChainView>, ApiError> {
+    let chains = all_chains(core).await?;
+    let is_unknown = |chain: &&ChainView| {
+        chain.is_unheard() && has_copy(chain, node) && group.is_none_or(|group| group == u64::from(chain.group.0))
+    };
+    if let Some(chain) = chains.iter().find(is_unknown) {
+        let what = format!("no node has told of partition {}, and nothing was done", chain.group.0);
+        return Err(ApiError::new(ErrorCode::NotReady, what)
+            .with_remedy("Ask again, ask a node that has it, or name another group."));
+    }
+    Ok(chains)
+}
+
+fn has_copy(chain: &ChainView, node: NodeId) -> bool {
+    chain.replicas.iter().any(|replica| replica.node == node)
+}
+
+fn groups_where(chains: &[ChainView], holds: impl Fn(&ChainView) -> bool) -> Vec<GroupId> {
     let chains = chains.iter().filter(|chain| holds(chain));
-    Ok(chains.map(|chain| chain.group).collect())
+    chains.map(|chain| chain.group).collect()
 }
 
 /// Whether a node's copy is in quarantine, as it has told last.

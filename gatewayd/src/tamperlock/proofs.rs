@@ -28,7 +28,11 @@ pub(crate) async fn receipt(core: &Core, request: v1::ReceiptRequest) -> Result<
     }
     let deadline = core.deadline(request.timeout_ms)?;
     let view = formed_view(core)?;
-    let group = group_of(&view, request.group)?;
+    let group = match view.partition_of(&request.key) {
+        // A child has its parent's chain, so that this holds for a write from before a split, too.
+        Some(partition) if request.group.is_none() => partition.id,
+        _ => group_of(&view, request.group)?,
+    };
     let revision = Revision(request.revision);
     let reply = core.ask_chain(group, ChainCall::Receipt { revision }, deadline);
     let ChainReply::Receipt(inclusion, signed) = reply.await? else {

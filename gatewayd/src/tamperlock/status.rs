@@ -16,9 +16,10 @@ use mareedb_ipc::wire::view::ClusterView;
 use std::collections::BTreeMap;
 
 /// The answer to `GET /v1/tamperlock`. NOT_READY until consensusd has reported.
-pub(crate) fn status(core: &Core) -> Result<v1::TrustStatus, ApiError> {
+pub(crate) async fn status(core: &Core) -> Result<v1::TrustStatus, ApiError> {
     let view = core.view().ok_or_else(|| core.not_ready())?;
-    let groups = chains(core, &view);
+    let all = core.all_chains().await;
+    let groups = Vec::from_iter(all.iter().map(|one| chain(&view, one)));
     let v1::Feature { state, text } = judge::tamperlock(&view, &groups);
     Ok(v1::TrustStatus {
         schema_version: SCHEMA_VERSION,
@@ -30,7 +31,7 @@ pub(crate) fn status(core: &Core) -> Result<v1::TrustStatus, ApiError> {
     })
 }
 
-/// The chains of all groups that have one.
+/// The chains that this node has.
 pub(crate) fn chains(core: &Core, view: &ClusterView) -> Vec<v1::Chain> {
     let chains = core.calls().chains();
     chains.iter().map(|one| chain(view, one)).collect()

@@ -10,7 +10,7 @@ use mareedb_ipc::posted::Certificates;
 use mareedb_tls::rustls::CommonState;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::server::Acceptor;
-use mareedb_tls::{Bundle, Certificate, Kind, NodeTls, PEER_PROTOCOL, Unfit};
+use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemFile, Unfit};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
@@ -103,7 +103,7 @@ impl Tls {
             state if (&state.files.own, &state.files.public) == (&files.own, &files.public) => None,
             state => {
                 let (own, public) =
-                    (Bundle::parse(&files.own)?, files.public.as_deref().map(Bundle::parse).transpose()?);
+                    (PemFile::parse(&files.own)?, files.public.as_deref().map(PemFile::parse).transpose()?);
                 Some(NodeTls::new(&own, public.as_ref(), &state.cluster, &files.node, files.checked_unix_s)?)
             }
         };

@@ -64,7 +64,7 @@ pub async fn carry_out(core: Arc<Core>, who: Who, head: Head, body: Bytes) -> Re
     let what = head.method.operation();
     macro_rules! carry_out {
         ($request:ty, $answer:path, $call:ident) => {{
-            let mut request: $request = decode(message)?;
+            let mut request: $request = crate::counted::OF_REQUEST.decode(message)?;
             grpc::fill_timeout(&core, head.timeout_ms, &mut request.timeout_ms);
             let answer = core.metrics.measure(what, core.$call(&who, request), code).await;
             answer.map($answer)
@@ -126,10 +126,6 @@ fn message(mut body: Bytes, max: usize) -> Result<Bytes, Unreadable> {
 fn cut_short() -> ApiError {
     ApiError::bad_request("the request's body broke off, nothing was done: its end is missing")
         .with_remedy("Send the whole request again.")
-}
-
-fn decode<M: Message + Default>(message: Bytes) -> Result<M, ApiError> {
-    M::decode(message).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
 #[cfg(test)]

@@ -563,6 +563,11 @@ impl Connection {
         (!self.held.is_empty()).then_some(self.held_since)
     }
 
+    /// No more calls begin, whatever GOAWAY has said.
+    pub fn take_no_more(&mut self) {
+        self.last_allowed = self.last_allowed.min(self.last_taken);
+    }
+
     /// Whether calls are open.
     pub fn has_calls(&self) -> bool {
         !self.streams.is_empty()

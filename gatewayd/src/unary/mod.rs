@@ -273,6 +273,7 @@ impl ClientSocket {
             has_moved = true;
             if bytes? == 0 {
                 self.hyper = None;
+                connection.take_no_more();
                 break;
             }
             connection.pass_on();

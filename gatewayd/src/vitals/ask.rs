@@ -2,10 +2,11 @@
 
 use super::{Told, Vitals};
 use crate::core::Core;
+use crate::counted::{Counted, Parts};
 use crate::tls::Socket;
 use hyper_util::rt::TokioIo;
 use mareedb_api::v1;
-use mareedb_api::v1::vitals_client::VitalsClient;
+
 use mareedb_ipc::wire::view::MemberView;
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{BOUNDS_US, SAMPLE_BYTES_MAX, Series};
@@ -15,6 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 
 /// How often each member is asked while nobody looks at the cluster.
@@ -27,8 +30,16 @@ const ANSWER_LIMIT: Duration = Duration::from_millis(900);
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 const _: () = assert!(2_160 * SAMPLE_BYTES_MAX * 4 < ANSWER_BYTES_MAX);
 
+/// BFT-14: in BFT mode nobody is asked for what it remembers of others, and an answer has so many bytes and parts at most.
+const BFT_ANSWER_BYTES_MAX: usize = 3 << 20;
+const BFT_PARTS_MAX: usize = 100_000;
+/// Deeper than any message of an answer.
+const DEPTH: u32 = 6;
+const _: () = assert!(2_160 * SAMPLE_BYTES_MAX + REST_BYTES_MAX < BFT_ANSWER_BYTES_MAX);
+
 /// The longest part of a slow request: its key has 400 bytes at most, and each step some thirty.
 const SLOW_PART_BYTES_MAX: usize = 2 << 10;
+const SLOW_STEPS_MAX: usize = 64;
 /// The rest of an answer has daemons, rings and replicas.
 const REST_BYTES_MAX: usize = 256 << 10;
 
@@ -38,9 +49,15 @@ pub(super) struct Asker {
     members: BTreeMap<String, Asked>,
 }
 
+#[derive(Clone)]
+struct Client {
+    grpc: Grpc<Channel>,
+    parts: Parts,
+}
+
 struct Asked {
     addr: String,
-    client: VitalsClient<Channel>,
+    client: Client,
     is_plain: bool,
     next: Instant,
     /// Whether it has told what it remembers of others.
@@ -64,7 +81,7 @@ impl Asker {
                 from: me.clone().unwrap_or_default(),
                 since_unix_ms,
                 step_s: 10,
-                others: !asked.has_told_others,
+                others: !asked.has_told_others && !core.is_bft(),
                 anonymous: false,
                 slow_since_unix_ms,
             };
@@ -134,7 +151,7 @@ impl Asker {
 }
 
 /// A client of a member. It connects when it is used, with this node's certificate unless `is_plain`.
-fn client(core: &Core, member: &MemberView, is_plain: bool) -> Option<VitalsClient<Channel>> {
+fn client(core: &Core, member: &MemberView, is_plain: bool) -> Option<Client> {
     let (peers, member) = (core.shared_peers(), Arc::new(member.clone()));
     let endpoint = Endpoint::from_shared(format!("http://{}", member.addr)).ok()?;
     let connect = tower::service_fn(move |_| {
@@ -153,7 +170,12 @@ fn client(core: &Core, member: &MemberView, is_plain: bool) -> Option<VitalsClie
         }
     });
     let channel = endpoint.connect_timeout(ANSWER_LIMIT).connect_with_connector_lazy(connect);
-    Some(VitalsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))
+    let (bytes_max, parts_max) =
+        if core.is_bft() { (BFT_ANSWER_BYTES_MAX, BFT_PARTS_MAX) } else { (ANSWER_BYTES_MAX, usize::MAX) };
+    Some(Client {
+        grpc: Grpc::new(channel).max_decoding_message_size(bytes_max),
+        parts: Parts { max: parts_max, depth: DEPTH },
+    })
 }
 
 /// Asks all other members now. Returns their names, each with its answer if it gave one.
@@ -183,11 +205,20 @@ enum Silence {
     NoAnswer,
 }
 
-async fn ask(client: &mut VitalsClient<Channel>, request: v1::VitalsRequest) -> Result<Told, Silence> {
+async fn ask(client: &mut Client, request: v1::VitalsRequest) -> Result<Told, Silence> {
     let began = Instant::now();
-    match timeout(ANSWER_LIMIT, client.read(request)).await {
+    let takes_others = request.others;
+    let read = async {
+        client.grpc.ready().await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
+        let path = PathAndQuery::from_static("/mareedb.v1.Vitals/Read");
+        let mut answer: v1::VitalsResponse =
+            client.grpc.unary(tonic::Request::new(request), path, Counted::new(client.parts)).await?.into_inner();
+        answer.others.retain(|_| takes_others);
+        Ok::<_, tonic::Status>(answer)
+    };
+    match timeout(ANSWER_LIMIT, read).await {
         Ok(Ok(answer)) => Ok(Told {
-            vitals: bounded(answer.into_inner()).ok_or(Silence::NoAnswer)?,
+            vitals: bounded(answer).ok_or(Silence::NoAnswer)?,
             at_ms: wall_ms(),
             round_trip_us: u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
         }),
@@ -204,7 +235,7 @@ fn bounded(mut vitals: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
         return None;
     }
     samples.retain(is_sound);
-    slow.retain(|part| part.encoded_len() <= SLOW_PART_BYTES_MAX);
+    slow.retain(|part| part.encoded_len() <= SLOW_PART_BYTES_MAX && part.steps.len() <= SLOW_STEPS_MAX);
     for node in &mut others {
         node.samples.retain(is_sound);
     }

@@ -5,9 +5,13 @@
 //! node did before it died. Nothing here is on disk, and nothing that serves clients depends on it.
 
 mod ask;
+
 mod counters;
 pub(crate) mod load;
+mod partition_writes;
 mod record;
+
+pub use partition_writes::PartitionWrites;
 
 use crate::core::Core;
 use crate::status::{self, Boards};
@@ -66,6 +70,8 @@ pub struct Vitals {
 #[derive(Default)]
 struct Others {
     told: BTreeMap<String, Told>,
+    /// When each member was last seen offline, or first seen at all.
+    missed_ms: BTreeMap<String, u64>,
     /// Samples of ten seconds by node and time: of this one, too, and of nodes that do not answer.
     hours: BTreeMap<String, BTreeMap<u64, v1::Sample>>,
     /// Parts of slow requests by the node that told them.
@@ -121,6 +127,15 @@ impl Vitals {
 
     /// Takes the samples that are due, and keeps them beside those of the others.
     fn look(&self, now_ms: u64) {
+        self.core.metrics.partition_writes.turn(now_ms);
+        if let Some(view) = self.core.view() {
+            let missed_ms = &mut self.others.lock().missed_ms;
+            let members = view.members.iter().map(|member| {
+                let before = missed_ms.get(&member.name).filter(|_| member.online);
+                (member.name.clone(), before.map_or(now_ms, |before| now_ms.min(*before)))
+            });
+            *missed_ms = members.collect();
+        }
         let me = self.name();
         let newest = self.others.lock().newest_sample(&me, now_ms);
         let hour_ago = now_ms.saturating_sub(HOUR_MS);
@@ -132,6 +147,11 @@ impl Vitals {
         if !me.is_empty() && !samples.is_empty() {
             self.others.lock().keep(&me, samples);
         }
+    }
+
+    /// When each member was last seen offline, or first seen at all.
+    pub(crate) fn missed_ms(&self) -> BTreeMap<String, u64> {
+        self.others.lock().missed_ms.clone()
     }
 
     /// How often the daemons of each node were started again in the last ten minutes.
@@ -217,6 +237,7 @@ impl Vitals {
             heard: heard.collect(),
             full_in_s,
             lately: Some(lately),
+            partitions: self.core.metrics.partition_writes.rates(),
             ..v1::VitalsResponse::default()
         }
     }
@@ -384,7 +405,8 @@ impl Others {
     fn keep_slow(&mut self, node: &str, parts: Vec<v1::SlowPart>) {
         let key = |part: &v1::SlowPart| (part.at_unix_ms, part.took_us, part.number);
         let kept = self.slow.entry(node.to_owned()).or_default();
-        kept.extend(parts.into_iter().map(|part| (key(&part), part)));
+        let parts = parts.into_iter().filter(|part| part.at_unix_ms <= wall_ms() + AHEAD_MS);
+        kept.extend(parts.map(|part| (key(&part), part)));
         while kept.len() > SLOW_PARTS_MAX {
             kept.pop_first();
         }

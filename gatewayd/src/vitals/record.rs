@@ -203,7 +203,12 @@ fn full_in_s(free: &[(u64, u64)]) -> Option<u64> {
 fn describe(sample: &mut v1::Sample, core: &Core, boards: &Boards) {
     let gauge = |gauge| boards.storage.get(gauge);
     let view = core.view();
-    let data = view.as_ref().and_then(|view| view.group(FIRST_DATA_GROUP));
+    // With rows each partition has a leader of its own, and the meta group's counts.
+    let data = view.as_ref().and_then(|view| {
+        view.groups
+            .iter()
+            .rfind(|group| group.partition.is_none() && (group.id == FIRST_DATA_GROUP || view.groups.len() > 1))
+    });
     sample.leader = data.and_then(|group| group.leader).map_or(0, |id| id.0);
     let restarts = Role::DAEMONS.map(|role| {
         let status: Option<DaemonStatus> = boards.supervisor.read(Cell::Daemon(role));

@@ -1,26 +1,29 @@
-//! The feed: while anybody watches, one call waits at a reader for all. It gets the keys that have changed; the items are read only of those that
+//! A feed: while anybody watches a partition, one call waits at a reader for all. It gets the keys that have changed; the items are read only of those that
 //! somebody wants.
 
 use super::behind::Behind;
+use super::pages::Aged;
 use super::watchers::{BUFFER_BYTES, Watchers, Wish};
 use crate::core::{Core, Fresh, about_to_stop, inquiry_error};
 use crate::shutdown::Phase;
+use bytes::Bytes;
+use mareedb_api::ApiError;
 use mareedb_api::keys::next_key;
-use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::inquiry::{
-    Answer, Change, ChangesPage, ChangesQuestion, Detail, Filter, Inquiry, InquiryError, Position, Question,
-};
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
+use mareedb_ipc::wire::lasting::inquiry::{
+    Change, ChangesPage, ChangesQuestion, Detail, Filter, InquiryError, Position,
+};
+use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 /// How long a call waits for a change, before the next one.
-const WAIT: Duration = Duration::from_secs(1);
+pub(super) const WAIT: Duration = Duration::from_secs(1);
 /// Delay after a call that has failed.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// A node that is not known to have been up to date for so long says so.
@@ -32,86 +35,130 @@ const WAKE_AT_ONCE: usize = 128;
 
 /// The watches of a node.
 #[derive(Default)]
-pub(crate) struct Feed {
-    pub(super) watchers: Mutex<Watchers>,
+pub(crate) struct Feeds {
+    /// Those that a task reads for, by their ranges. Locked before the watchers of any.
+    running: Mutex<HashMap<Ranges, Arc<Feed>>>,
+    pub(super) watches: AtomicUsize,
     pub(super) behind: Behind,
-    /// Whether a task reads for them. It changes under the lock of `watchers`.
-    is_running: AtomicBool,
+    /// The last rebuild of each replica that was read, and how often one of those has changed.
+    rebuilds: Mutex<(HashMap<Source, Option<u64>>, u64)>,
 }
 
-impl Feed {
+type Ranges = Vec<(Bytes, Bytes)>;
+/// A group's replica on a node.
+type Source = (GroupId, NodeId);
+
+/// The watches within one partition, or those of the same ranges in several.
+pub(super) struct Feed {
+    filter: Filter,
+    pub(super) watchers: Mutex<Watchers>,
+    /// Whether its partition was split: its watches look for other feeds.
+    pub(super) is_outdated: AtomicBool,
+}
+
+impl Feeds {
     /// How many watches there are.
     pub(crate) fn watches(&self) -> usize {
-        self.watchers.lock().len()
+        self.watches.load(Ordering::Relaxed)
     }
 
-    /// Adds a watch for the changes after `from`. The last argument is the replica's newest revision and last rebuild.
+    /// Takes what a page says of its replica's last rebuild. Returns a number that changes whenever any replica was rebuilt (WATCH-6).
+    pub(super) fn count_rebuilds(&self, source: Source, rebuild: Option<u64>) -> Option<u64> {
+        let (known, count) = &mut *self.rebuilds.lock();
+        *count += u64::from(
+            known
+                .insert(source, rebuild)
+                // A new replica on the same node has had none.
+                .is_some_and(|before| before != rebuild && rebuild.is_some()),
+        );
+        Some(*count)
+    }
+
+    /// Adds a watch for the changes after `from`. All its partitions have reached `newest`. Returns its feed, and its id there.
     pub(super) fn add(
         core: &Arc<Core>,
         wish: Arc<Wish>,
         from: Revision,
         wake: Arc<Notify>,
-        (newest, rebuild): (Revision, Option<u64>),
-    ) -> Result<u64, ApiError> {
-        let mut watchers = core.feed.watchers.lock();
+        newest: Revision,
+    ) -> Result<(Arc<Feed>, u64), ApiError> {
+        let parts = core.parts_of(wish.filter.ranges());
+        let ranges = match &parts[..] {
+            [part] => vec![(part.range.start.clone(), part.range.end.clone())],
+            _ => wish.filter.ranges().to_vec(),
+        };
+        let rebuild = Some(core.feeds.rebuilds.lock().1);
+        let mut running = core.feeds.running.lock();
         if core.shutdown.has_begun() {
             return Err(about_to_stop());
         }
-        let max = core.config.limits.watches_max;
-        if watchers.len() as u64 >= max {
-            let why = format!("this node has {max} watches (limits.watches_max)");
-            return Err(ApiError::new(ErrorCode::Overloaded, why)
-                .with_remedy("Watch at another node, or put several ranges into one watch."));
-        }
-        if !core.feed.is_running.swap(true, Ordering::Relaxed) {
-            watchers.begin(newest, rebuild);
-            tokio::spawn(run(core.clone()));
-        }
+        let feed = running.entry(ranges.clone()).or_insert_with(|| {
+            let feed = Arc::new(Feed {
+                filter: Filter::new(ranges, None),
+                watchers: Mutex::default(),
+                is_outdated: false.into(),
+            });
+            feed.watchers.lock().begin(newest, rebuild);
+            tokio::spawn(run(core.clone(), feed.clone(), parts.len()));
+            feed
+        });
+        let mut watchers = feed.watchers.lock();
         watchers.check_rebuild(rebuild);
-        Ok(watchers.add(wish, from, wake))
+        Ok((feed.clone(), watchers.add(wish, from, wake)))
     }
 }
 
-/// Feeds the watches until there is none, and ends them when the node stops.
-async fn run(core: Arc<Core>) {
+/// Feeds the watches until there is none, and ends them when the node stops. `parts`: how many partitions the feed has at first.
+async fn run(core: Arc<Core>, feed: Arc<Feed>, parts: usize) {
     let mut phase = core.shutdown.watch();
     tokio::select! {
-    () = feed(&core) => {}
-    () = async { drop(phase.wait_for(|phase| *phase > Phase::Running).await) } => core.feed.watchers.lock().end_all(&about_to_stop()),
+        () = read_for(&core, &feed, parts) => {}
+        () = async { drop(phase.wait_for(|phase| *phase > Phase::Running).await) } => feed.watchers.lock().end_all(&about_to_stop()),
     }
 }
 
-async fn feed(core: &Core) {
-    let (began, mut applied_index) = (Instant::now(), None);
+async fn read_for(core: &Core, feed: &Feed, parts: usize) {
+    // How old the replicas were, and when that was.
+    let mut known = (Duration::ZERO, Instant::now());
     loop {
-        let age = applied_index.and_then(|index| core.age(FIRST_DATA_GROUP, index));
+        let is_split = parts == 1 && core.parts_of(feed.filter.ranges()).len() > 1;
         let after = {
-            let mut watchers = core.feed.watchers.lock();
-            if watchers.len() == 0 {
-                watchers.begin(Revision(0), None);
-                return core.feed.is_running.store(false, Ordering::Relaxed);
+            let mut running = core.feeds.running.lock();
+            let mut watchers = feed.watchers.lock();
+            let is_unused = watchers.len() == 0;
+            if (is_unused || is_split) && !feed.is_outdated.swap(true, Ordering::Relaxed) {
+                running.remove(feed.filter.ranges());
+                watchers.wake_all();
+            }
+            if is_unused {
+                return;
             }
             // Silence must not look like peace.
-            watchers.set_stale(age.unwrap_or_else(|| began.elapsed()) > STALE_AFTER);
+            watchers.set_stale(known.0 + known.1.elapsed() > STALE_AFTER);
             watchers.published()
         };
-        let error = match read_index(core, after).await {
-            Ok(page) => {
-                applied_index = Some(page.applied_index);
-                publish(core, page).await;
+        let error = match read_index(core, feed, after).await {
+            Ok((page, age)) => {
+                known = age.map_or(known, |age| (age, Instant::now()));
+                publish(core, feed, page).await;
                 continue;
             }
             Err(error) => error,
         };
         match error {
-            InquiryError::Quarantined(_) => core.feed.watchers.lock().distrust(),
+            InquiryError::Quarantined(_) => feed.watchers.lock().distrust(),
             InquiryError::Read(ReadError::Compacted { .. }) => {
-                if let Ok(status) = core.replica_status(Fresh::Local, Instant::now() + WAIT).await {
-                    core.feed.watchers.lock().skip_to(status.revision);
+                let (ranges, until) = (feed.filter.ranges(), Instant::now() + WAIT);
+                if let Ok(Some(newest)) =
+                    core.clocks(ranges, Fresh::Local, until).await.map(|clocks| clocks.into_iter().max())
+                {
+                    feed.watchers.lock().skip_to(newest);
                 }
             }
-            InquiryError::Read(ReadError::Restoring | ReadError::NoReplica(_)) => {
-                core.feed.watchers.lock().end_all(&inquiry_error(error))
+            InquiryError::Read(ReadError::Restoring) => feed.watchers.lock().end_all(&inquiry_error(error)),
+            // A replica that has moved is found on another node.
+            InquiryError::Read(ReadError::NoReplica(_)) if core.view().is_none_or(|view| view.refused.is_some()) => {
+                feed.watchers.lock().end_all(&inquiry_error(error));
             }
             _ => {}
         }
@@ -120,44 +167,37 @@ async fn feed(core: &Core) {
 }
 
 /// Waits for the next changes, and reads whole revisions of them without their items.
-async fn read_index(core: &Core, after: Revision) -> Result<ChangesPage, InquiryError> {
+async fn read_index(core: &Core, feed: &Feed, after: Revision) -> Result<Aged, InquiryError> {
     let (mut after, mut changes) = (Position::after(after), Vec::new());
     loop {
         let question = ChangesQuestion {
             after,
             until: Revision(u64::MAX),
-            filter: Filter::all(),
+            filter: feed.filter.clone(),
             detail: Detail::Index,
             enough_bytes: INDEX_BYTES,
         };
-        let inquiry = Inquiry { group: FIRST_DATA_GROUP, min_index: 0, question: Question::Changes(question) };
-        let until = Instant::now() + WAIT;
-        let Ok(Ok(answer)) = timeout_at(until + WAIT, core.calls().inquire(inquiry, until, true)).await else {
-            return Err(ReadError::NotApplied.into());
-        };
-        let Answer::Changes(mut page) = answer? else {
-            return Err(ReadError::NotApplied.into());
-        };
+        let (mut page, age) = core.try_changes(&question, true, Instant::now() + WAIT).await?;
         changes.append(&mut page.changes);
         if page.upto.key.is_none() {
-            return Ok(ChangesPage { changes, ..page });
+            return Ok((ChangesPage { changes, ..page }, age));
         }
         after = page.upto;
     }
 }
 
 /// Reads the items of the changes that somebody wants, and gives them to the watches.
-async fn publish(core: &Core, index: ChangesPage) {
+async fn publish(core: &Core, feed: &Feed, index: ChangesPage) {
     let (mut wanted, upto) = (index.changes, index.upto.revision);
     let previous = {
-        let mut watchers = core.feed.watchers.lock();
+        let mut watchers = feed.watchers.lock();
         watchers.check_rebuild(index.rebuild);
         watchers.keep_wanted(&mut wanted, upto)
     };
     let (read, read_upto) = read_items(core, &wanted, previous).await;
     let unread = &wanted[wanted.partition_point(|change| change.revision <= read_upto)..];
     let wakes = {
-        let mut watchers = core.feed.watchers.lock();
+        let mut watchers = feed.watchers.lock();
         watchers.publish(read, unread, upto);
         watchers.take_wakes()
     };

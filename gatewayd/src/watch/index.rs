@@ -41,9 +41,19 @@ impl RangeIndex {
         }
     }
 
-    /// All watches that have the key, and some others. One may come more than once.
-    pub(super) fn candidates<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = u64> + 'a {
-        let lengths = self.lengths.range(..=key.len());
-        lengths.filter_map(|(length, _)| self.by_prefix.get(&key[..*length])).flatten().copied()
+    /// All watches that have one of the keys, and some others: sets of them, each with the numbers of its keys in order. One may be in several.
+    pub(super) fn candidates<'a>(
+        &'a self,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> impl Iterator<Item = (&'a BTreeSet<u64>, Vec<usize>)> {
+        let mut found = BTreeMap::new();
+        for (number, key) in keys.enumerate() {
+            for (prefix, ids) in
+                self.lengths.range(..=key.len()).filter_map(|(length, _)| self.by_prefix.get_key_value(&key[..*length]))
+            {
+                found.entry(prefix).or_insert((ids, Vec::new())).1.push(number);
+            }
+        }
+        found.into_values()
     }
 }

@@ -4,26 +4,25 @@
 mod behind;
 mod feed;
 mod index;
+mod pages;
 #[cfg(test)]
 mod tests;
 mod watchers;
 
-pub(crate) use feed::Feed;
+pub(crate) use feed::Feeds;
 
 use crate::access::{Need, Who};
 use crate::answers;
-use crate::core::{Core, Fresh, unexpected_answer};
+use crate::core::{Core, Fresh};
 use crate::kv::convert::to_change;
 use crate::kv::key_range;
 use behind::{Behind, Wanted};
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::inquiry::{
-    Answer, Change, ChangesPage, ChangesQuestion, Detail, Filter, Only, Position, Question,
-};
-use mareedb_ipc::wire::lasting::forwarded::Query;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::inquiry::{Change, ChangesQuestion, Detail, Filter, Only, Position};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep};
@@ -66,24 +65,6 @@ impl Core {
             }
         }
     }
-
-    /// Reads a page of changes from this node's replica.
-    async fn changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<ChangesPage, ApiError> {
-        let Answer::Changes(mut page) = self.inquire(Question::Changes(question), Fresh::Local, deadline).await? else {
-            return Err(unexpected_answer());
-        };
-        if let Some(change) = page.changes.first_mut().filter(|_| page.lacks_previous) {
-            let query = Query::Get { key: change.key.clone(), revision: Some(Revision(change.revision.0 - 1)) };
-            let mut previous = self.read_local(FIRST_DATA_GROUP, query, deadline).await?.items.pop();
-            // As in other changes: the end of a lease is not a part of the past.
-            let expiry = previous.as_mut().and_then(|item| item.expiry.as_mut());
-            if let Some(expiry) = expiry.filter(|expiry| expiry.lease != 0) {
-                expiry.unix_ms = 0;
-            }
-            change.previous = previous;
-        }
-        Ok(page)
-    }
 }
 
 fn wish(request: &v1::WatchRequest) -> Result<Wish, ApiError> {
@@ -115,6 +96,7 @@ fn wish(request: &v1::WatchRequest) -> Result<Wish, ApiError> {
 pub(crate) struct Watch {
     core: Arc<Core>,
     who: Who,
+    feed: Arc<feed::Feed>,
     id: u64,
     wish: Arc<Wish>,
     wake: Arc<Notify>,
@@ -129,32 +111,51 @@ pub(crate) struct Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.core.feed.watchers.lock().remove(self.id);
+        self.feed.watchers.lock().remove(self.id);
+        self.core.feeds.watches.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// The revision after which a watch begins, and the newest one of this node.
+/// WATCH-5: the error for a revision that no partition has reached. The watch would wait, and miss all changes until then.
+fn unknown_revision(from: Revision, newest: Revision) -> ApiError {
+    let why = format!("revision {from} is none of this cluster, whose newest is {newest}");
+    ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW)
+}
+
+/// The revision after which a watch of these ranges begins, and one that all their partitions have reached.
 async fn beginning(
     core: &Core,
     who: &Who,
     request: &v1::WatchRequest,
+    filter: &Filter,
     deadline: Instant,
 ) -> Result<(Revision, Revision), ApiError> {
-    let Some(from) = core.revision_for(who, request.from_revision, request.from_unix_ms, deadline).await? else {
-        let newest = core.status_at_watch_level(Fresh::Linearizable, deadline).await?.revision;
+    let (from, ranges) =
+        (core.revision_for(who, request.from_revision, request.from_unix_ms, deadline).await?, filter.ranges());
+    if !core.is_partitioned() {
+        core.status_at_watch_level(if from.is_some() { Fresh::Local } else { Fresh::Linearizable }, deadline).await?;
+    }
+    let Some(from) = from else {
+        let newest = core.common_revision(ranges, deadline).await?;
         return Ok((newest, newest));
     };
-    let newest = core.status_at_watch_level(Fresh::Local, deadline).await?.revision;
+    let newest = core.clocks(ranges, Fresh::Local, deadline).await?.into_iter().min().unwrap_or_default();
     core.check_cluster(&request.cluster_id)?;
-    if from > newest
-        && let Ok(status) = core.replica_status(Fresh::Linearizable, deadline.min(Instant::now() + FUTURE_LIMIT)).await
-        && from > status.revision
-    {
-        // WATCH-5: it would wait, and miss all changes until then.
-        let why = format!("revision {from} is none of this cluster, whose newest is {}", status.revision);
-        return Err(ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW));
+    if from <= newest {
+        return Ok((from, newest));
     }
-    Ok((from, newest))
+    if core.is_partitioned() {
+        if !core.is_given_out(from, deadline).await? {
+            return Err(unknown_revision(from, core.highest_seen()));
+        }
+        // WATCH-7: else a later write could get an earlier revision.
+        core.reach_all(ranges, from, deadline).await?;
+        return Ok((from, from));
+    }
+    match core.replica_status(Fresh::Linearizable, deadline.min(Instant::now() + FUTURE_LIMIT)).await {
+        Ok(status) if from > status.revision => Err(unknown_revision(from, status.revision)),
+        _ => Ok((from, newest)),
+    }
 }
 
 impl Watch {
@@ -167,7 +168,7 @@ impl Watch {
         }
         let (_, entry) =
             core.allow_keys(who, "watch", Need::Ranges(wish.filter.ranges()), Fresh::Local, deadline).await?;
-        let begun = beginning(core, who, &request, deadline).await;
+        let begun = beginning(core, who, &request, &wish.filter, deadline).await;
         if let Some(mut entry) = entry {
             entry.end(begun.as_ref().map(|(from, _)| from.0));
         }
@@ -180,10 +181,19 @@ impl Watch {
             detail: Detail::Index,
             enough_bytes: 0,
         };
-        let rebuild = core.changes(first, deadline).await.map_err(with_remedy)?.rebuild;
+        core.changes(first, deadline).await.map_err(with_remedy)?;
+        let max = core.config.limits.watches_max;
+        if core.feeds.watches() as u64 >= max {
+            let why = format!("this node has {max} watches (limits.watches_max)");
+            return Err(ApiError::new(ErrorCode::Overloaded, why)
+                .with_remedy("Watch at another node, or put several ranges into one watch."));
+        }
         let wake = Arc::new(Notify::new());
+        let (feed, id) = Feeds::add(core, wish.clone(), from, wake.clone(), newest)?;
+        core.feeds.watches.fetch_add(1, Ordering::Relaxed);
         Ok(Watch {
-            id: Feed::add(core, wish.clone(), from, wake.clone(), (newest, rebuild))?,
+            feed,
+            id,
             core: core.clone(),
             who: who.clone(),
             wish,
@@ -198,7 +208,7 @@ impl Watch {
     /// Waits for the next message. After an error there is none.
     pub(crate) async fn next(&mut self) -> Result<v1::WatchResponse, ApiError> {
         if let Some(from) = self.first.take() {
-            let is_stale = self.core.feed.watchers.lock().is_stale;
+            let is_stale = self.feed.watchers.lock().is_stale;
             let first = self.message(Vec::new(), &Position::after(from), is_stale);
             return Ok(v1::WatchResponse { cluster_id: self.core.cluster_id(), ..first });
         }
@@ -206,7 +216,7 @@ impl Watch {
         loop {
             let fits = |bytes| answers::has_capacity_for_stream(&self.core.answer_bytes, bytes);
             let (next, is_stale) = {
-                let mut watchers = self.core.feed.watchers.lock();
+                let mut watchers = self.feed.watchers.lock();
                 (watchers.next(self.id, ENOUGH_BYTES as usize, fits)?, watchers.is_stale)
             };
             let (changes, cursor) = match next {
@@ -221,6 +231,13 @@ impl Watch {
                     continue;
                 }
             };
+            if cursor.key.is_none() && self.feed.is_outdated.load(Ordering::Relaxed) {
+                // Its feed has several partitions now, and would hold it up for each of them.
+                let (feed, id) =
+                    Feeds::add(&self.core, self.wish.clone(), cursor.revision, self.wake.clone(), cursor.revision)?;
+                self.feed.watchers.lock().remove(self.id);
+                (self.feed, self.id) = (feed, id);
+            }
             // WATCH-3: progress is the cursor of this very watch.
             if !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at {
                 // ACCESS-1: after the changes were read. Boxed like the above.
@@ -228,7 +245,7 @@ impl Watch {
                 Box::pin(self.core.allow(&self.who, "watch", need, Fresh::Local, progress_at)).await?;
                 return Ok(self.message(changes, &cursor, is_stale));
             }
-            if self.core.feed.watchers.lock().is_idle(self.id) {
+            if self.feed.watchers.lock().is_idle(self.id) {
                 tokio::select! {
                     () = self.wake.notified() => {}
                     () = &mut self.timer => self.timer.as_mut().reset(progress_at),
@@ -260,7 +277,7 @@ impl Watch {
             }
             return Ok(None);
         }
-        let has_moved = self.core.feed.watchers.lock().advance(self.id, &page.upto, page.rebuild)?;
+        let has_moved = self.feed.watchers.lock().advance(self.id, &page.upto, page.rebuild)?;
         if !has_moved {
             // storaged has restarted, and applies again what it had.
             sleep(feed::RETRY_DELAY).await;

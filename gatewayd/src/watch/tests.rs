@@ -4,7 +4,7 @@ use super::watchers::{Next, Watchers, Wish};
 use bytes::Bytes;
 use mareedb_api::ErrorCode;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::inquiry::{Change, ChangeKind, Filter, Only, Position};
+use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, Filter, Only, Position};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -4,7 +4,7 @@ use super::READ_ANEW;
 use super::index::RangeIndex;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::inquiry::{Change, Filter, Position};
+use mareedb_ipc::wire::lasting::inquiry::{Change, Filter, Position};
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,6 +27,13 @@ impl Wish {
     pub(super) fn size(&self) -> (usize, usize) {
         let ranges = self.filter.ranges();
         (ranges.len(), ranges.iter().map(|(start, end)| start.len() + end.len()).sum())
+    }
+
+    /// The first and the last of the changes with these numbers that it is for.
+    fn wanted(&self, changes: &[Change], numbers: &[usize]) -> Option<(usize, usize)> {
+        let mut wanted = numbers.iter().copied().filter(|at| self.filter.matches(&changes[*at].key, changes[*at].kind));
+        let first = wanted.next()?;
+        Some((first, wanted.next_back().unwrap_or(first)))
     }
 
     /// A change that was read for several, without what is not wanted.
@@ -137,34 +144,31 @@ impl Watchers {
     /// Keeps of all changes up to a revision those that some watch wants. Returns whether one of those wants previous items.
     pub(super) fn keep_wanted(&mut self, changes: &mut Vec<Change>, upto: Revision) -> bool {
         self.matched = self.matched.max(upto);
-        let mut previous = false;
-        changes.retain(|change| {
-            let wishes = self.index.candidates(&change.key).map(|id| &self.all[&id].wish);
-            let mut is_wanted = false;
-            for wish in wishes {
-                if (!is_wanted || (wish.previous && !previous)) && wish.filter.matches(&change.key, change.kind) {
-                    (is_wanted, previous) = (true, previous || wish.previous);
-                }
+        let (mut are_wanted, mut previous) = (vec![false; changes.len()], false);
+        for (ids, numbers) in self.index.candidates(changes.iter().map(|change| &change.key[..])) {
+            let wishes: Vec<&Wish> = ids.iter().map(|id| &*self.all[id].wish).collect();
+            for (at, change) in numbers.iter().map(|at| (*at, &changes[*at])) {
+                are_wanted[at] =
+                    are_wanted[at] || wishes.iter().any(|wish| wish.filter.matches(&change.key, change.kind));
             }
-            is_wanted
-        });
+            previous = previous || wishes.iter().any(|wish| wish.previous && wish.wanted(changes, &numbers).is_some());
+        }
+        let mut are_wanted = are_wanted.into_iter();
+        changes.retain(|_| are_wanted.next() == Some(true));
         previous
     }
 
     /// Publishes all that is wanted up to a revision: whole revisions with their items, then others that were too large to be read for all.
     pub(super) fn publish(&mut self, read: Vec<Change>, unread: &[Change], upto: Revision) {
-        for change in read {
-            let number = self.first + self.buffer.len() as u64;
-            self.notify(&change, |watcher| {
-                let start = if watcher.pending.is_empty() { number } else { watcher.pending.start };
-                watcher.pending = start..number + 1;
-            });
-            self.bytes += change.bytes();
-            self.buffer.push_back(change);
-        }
-        for change in unread {
-            self.notify(change, |watcher| watcher.unbuffered = watcher.unbuffered.max(change.revision));
-        }
+        let next = self.first + self.buffer.len() as u64;
+        self.notify(&read, |watcher, first, last| {
+            let (start, end) = (next + first as u64, next + last as u64 + 1);
+            let before = if watcher.pending.is_empty() { start..end } else { watcher.pending.clone() };
+            watcher.pending = before.start.min(start)..before.end.max(end);
+        });
+        self.bytes += read.iter().map(Change::bytes).sum::<usize>();
+        self.buffer.extend(read);
+        self.notify(unread, |watcher, _, last| watcher.unbuffered = watcher.unbuffered.max(unread[last].revision));
         while self.bytes > BUFFER_BYTES
             && let Some(oldest) = self.buffer.pop_front()
         {
@@ -173,15 +177,17 @@ impl Watchers {
         self.published = self.published.max(upto);
     }
 
-    fn notify(&mut self, change: &Change, mark: impl Fn(&mut Watcher)) {
-        for id in self.index.candidates(&change.key) {
-            let watcher = self.all.get_mut(&id).filter(|it| it.wish.filter.matches(&change.key, change.kind));
-            if let Some(watcher) = watcher {
+    /// Marks each watch with the numbers of the first and the last change that it wants; several times if it has several ranges.
+    fn notify(&mut self, changes: &[Change], mark: impl Fn(&mut Watcher, usize, usize)) {
+        for (ids, numbers) in self.index.candidates(changes.iter().map(|change| &change.key[..])) {
+            for id in ids {
+                let Some(watcher) = self.all.get_mut(id) else { continue };
+                let Some((first, last)) = watcher.wish.wanted(changes, &numbers) else { continue };
                 watcher.catch_up(self.published);
                 if watcher.is_idle() {
                     self.wakes.push(watcher.wake.clone());
                 }
-                mark(watcher);
+                mark(watcher, first, last);
             }
         }
     }
@@ -224,8 +230,12 @@ impl Watchers {
 
     pub(super) fn set_stale(&mut self, is_stale: bool) {
         if std::mem::replace(&mut self.is_stale, is_stale) != is_stale {
-            self.all.values().for_each(|watcher| watcher.wake.notify_one());
+            self.wake_all();
         }
+    }
+
+    pub(super) fn wake_all(&self) {
+        self.all.values().for_each(|watcher| watcher.wake.notify_one());
     }
 
     /// Whether a watch is woken when it has something to do.

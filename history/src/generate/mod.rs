@@ -6,13 +6,12 @@
 
 mod anomaly;
 mod calls;
-mod random;
 mod store;
 
 pub use anomaly::Anomaly;
 
+use crate::Random;
 use crate::{Answer, Operation, Outcome};
-use random::Random;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use store::Store;

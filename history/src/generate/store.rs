@@ -1,7 +1,7 @@
 //! The model of the store: it applies one call at a time, each write with a new revision.
 
 use super::Anomaly;
-use super::random::Random;
+use crate::Random;
 use crate::{Answer, Call, Consistency, Micro};
 use std::collections::{BTreeMap, HashMap};
 

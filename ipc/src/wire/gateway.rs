@@ -200,8 +200,10 @@ pub enum FromConsensus {
         /// What was asked for.
         result: Result<Box<ChainReply>, ChainError>,
     },
-    /// The groups that have a chain, at each change. Replaces the previous list.
+    /// The chains that have changed. Each replaces that of its group.
     Chains(Vec<ChainView>),
+    /// The groups whose chains are still this node's.
+    ChainsKept(Vec<GroupId>),
     /// The answer to [`ToConsensus::Attest`].
     Attested {
         /// Number of the call that is answered.

@@ -19,9 +19,9 @@
 pub mod bft;
 pub mod gateway;
 pub mod ids;
-pub mod inquiry;
 pub mod large;
 pub mod lasting;
+pub mod partition;
 pub mod peer;
 pub mod read;
 pub mod storage;

@@ -1,7 +1,7 @@
 //! Reads of a replica's state machine: gatewayd asks a reader thread of storaged.
 
-use super::inquiry::{Answer, Inquiry, InquiryError};
 use super::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
+use super::lasting::inquiry::{Answer, Inquiry, InquiryError};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

@@ -235,6 +235,25 @@ pub enum StorageRequest {
         /// What `HashSnapshot` has given on nodes that are believed.
         seal: Head,
     },
+    /// Reports the data groups that have a state.
+    Partitions,
+    /// Gives an empty replica the first state of its group, from this node's replica of the group that was split. Durable when answered. To be
+    /// sent while the group does not run.
+    Cut {
+        /// The child.
+        group: GroupId,
+        /// The group that was split.
+        parent: GroupId,
+    },
+    /// Steps over the keys of a partition, for some megabytes at most.
+    Measure {
+        /// The partition.
+        group: GroupId,
+        /// The first key.
+        from: Bytes,
+        /// After so many bytes of keys and values it stops.
+        bytes: u64,
+    },
 }
 
 /// What storaged sends to consensusd.
@@ -255,6 +274,8 @@ pub enum FromStorage {
         generation: RandomId,
         /// The shard's replicas.
         replicas: Vec<ReplicaState>,
+        /// The replicas that were dropped, which never come back.
+        dropped: Vec<ReplicaId>,
         /// All node records (shard 0 only).
         records: Vec<NodeRecord>,
     },
@@ -265,8 +286,10 @@ pub enum FromStorage {
         /// Its result.
         body: StorageAnswer,
     },
-    /// [`StorageRequest::ChainStatus`] would tell something new: a chain has begun, a seal is computed, or a quarantine has begun or ended.
-    ChainNews,
+    /// [`StorageRequest::ChainStatus`] would tell something new of these groups: a chain has begun, a seal is computed, or a quarantine has begun or ended.
+    ChainNews(Vec<GroupId>),
+    /// [`StorageRequest::Partitions`] would tell something new: a split has begun or ended, or a sweep has ended.
+    PartitionNews,
 }
 
 /// The durable state of a replica, and what its state machine has applied.
@@ -309,7 +332,7 @@ pub enum StorageAnswer {
     },
     /// Of `Read`.
     Read(Result<ReadResponse, ReadError>),
-    /// Of `BuildSnapshot`, `FinishInstall` and `FinishRebuild`.
+    /// Of `BuildSnapshot`, `FinishInstall`, `FinishRebuild` and `Cut`.
     Snapshot(SnapshotMeta),
     /// Of `CurrentSnapshot`.
     MaybeSnapshot(Option<SnapshotMeta>),
@@ -337,4 +360,8 @@ pub enum StorageAnswer {
     Head(Head),
     /// Of `HashSnapshot`: the root, and the bytes that it covers. `None`: there are more pairs.
     Hashed(Option<(Head, u64)>),
+    /// Of `Partitions`.
+    Partitions(Vec<super::partition::PartitionState>),
+    /// Of `Measure`: the bytes that it has stepped over, and the shortest key that lies behind them and not behind the next one. `None`: no key is left.
+    Measured(Option<(u64, Bytes)>),
 }

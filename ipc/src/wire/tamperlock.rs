@@ -1,4 +1,6 @@
 //! TamperLock between the daemons of a node: gatewayd asks consensusd, which asks storaged and the other nodes.
+//!
+//! Since level 4 [`ChainCall`], [`ChainReply`], [`ChainError`] and [`ChainView`] also go between the nodes: they are [`lasting`](super::lasting).
 
 use super::lasting::tamperlock::{Hash, Head, Order, QuarantineCause, SealMark, SignedHead, Standing};
 pub use super::lasting::tamperlock::{Healing, Mismatch};
@@ -269,6 +271,23 @@ pub struct ReplicaChain {
     pub healing: Option<Healing>,
 }
 
+impl ReplicaChain {
+    /// One of which nothing is known.
+    pub fn unheard(node: NodeId, is_voter: bool) -> ReplicaChain {
+        ReplicaChain {
+            node,
+            is_voter,
+            public_key: Bytes::new(),
+            agreement: Agreement::Unknown,
+            head: None,
+            seal: None,
+            is_sealing: false,
+            standing: Standing::default(),
+            healing: None,
+        }
+    }
+}
+
 /// A group's chain, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChainView {
@@ -280,4 +299,12 @@ pub struct ChainView {
     pub replicas: Vec<ReplicaChain>,
     /// `None`: those that serve agree.
     pub mismatch: Option<Mismatch>,
+}
+
+impl ChainView {
+    /// Whether nothing is known of any replica.
+    pub fn is_unheard(&self) -> bool {
+        let mut replicas = self.replicas.iter();
+        self.chain.is_none() && replicas.all(|it| *it == ReplicaChain::unheard(it.node, it.is_voter))
+    }
 }

@@ -3,6 +3,7 @@
 use super::bft::BftView;
 use super::lasting::hello::{NodeIdentity, Reason};
 use super::lasting::log::KeyRange;
+use super::partition::{PartitionSettings, PartitionView};
 use super::{GroupId, LogPosition, NodeId, ReplicaId};
 use serde::{Deserialize, Serialize};
 
@@ -23,8 +24,12 @@ pub struct ClusterView {
     pub lacks_data: bool,
     /// Why a replica of this node is in quarantine; `None`: none is. The node is not ready then.
     pub quarantine: Option<String>,
-    /// Replication groups that this node knows.
+    /// Replication groups that this node knows: the meta group, then the others in the order of their keys.
     pub groups: Vec<GroupView>,
+    /// What the cluster does with its partitions.
+    pub partition_settings: PartitionSettings,
+    /// Members whose files want other settings for partitions than those.
+    pub other_settings: Vec<(NodeId, PartitionSettings)>,
     /// Nodes that have asked for this cluster lately and are no members: name and `ip:port` for peers.
     pub waiting: Vec<(String, String)>,
     /// Members that run at an address where the others do not look for them: name and that address.
@@ -50,6 +55,26 @@ impl ClusterView {
     /// The member with this name.
     pub fn member_named(&self, name: &str) -> Option<&MemberView> {
         self.members.iter().find(|member| member.name == name)
+    }
+
+    /// The data groups, in the order of their keys.
+    pub fn partitions(&self) -> &[GroupView] {
+        let has_meta = self.groups.first().is_some_and(|group| group.id.is_meta());
+        &self.groups[usize::from(has_meta)..]
+    }
+
+    /// The data groups that have keys of `[start, end)`; at least that of `start`.
+    pub fn partitions_of(&self, start: &[u8], end: &[u8]) -> &[GroupView] {
+        let all = self.partitions();
+        let first = all.partition_point(|group| group.range.start[..] <= *start).saturating_sub(1);
+        let beyond = all.partition_point(|group| end.is_empty() || group.range.start[..] < *end);
+        &all[first..beyond.max(first + 1).min(all.len())]
+    }
+
+    /// The data group of a key.
+    pub fn partition_of(&self, key: &[u8]) -> Option<&GroupView> {
+        let all = self.partitions();
+        all[..all.partition_point(|group| group.range.start[..] <= *key)].last()
     }
 
     /// The group with this id.
@@ -119,6 +144,8 @@ pub struct GroupView {
     pub term: u64,
     /// This node's replica; `None`: it has none.
     pub local: Option<LocalReplica>,
+    /// `None`: the group has no row, and each member has a replica.
+    pub partition: Option<PartitionView>,
 }
 
 /// This node's replica of a group.
@@ -134,4 +161,11 @@ pub struct LocalReplica {
     pub committed: Option<LogPosition>,
     /// Last entry that the state machine has applied.
     pub applied: Option<LogPosition>,
+}
+
+impl GroupView {
+    /// Whether this node has a replica that can be read.
+    pub fn is_here(&self) -> bool {
+        self.partition.as_ref().is_none_or(|partition| partition.is_here)
+    }
 }

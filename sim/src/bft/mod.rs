@@ -11,8 +11,8 @@ pub use old_disk::strike as put_disk_back;
 pub use operator::run as operate;
 
 use crate::plan::{Kind, Plan};
-use crate::rng::Rng;
 use mareedb_consensusd::bft::liar::Lie;
+use mareedb_history::Random;
 
 /// The validators of a new cluster.
 const NODES: usize = 7;
@@ -33,14 +33,14 @@ impl Faulty {
     }
 
     /// One of them.
-    pub fn any(&self, rng: &mut Rng) -> usize {
+    pub fn any(&self, rng: &mut Random) -> usize {
         rng.pick(&self.0).0
     }
 }
 
 /// Draws the plan of a seed in BFT mode. Its runs are short: seven nodes have seven times the links of three.
 pub fn plan(seed: u64) -> Plan {
-    let mut rng = Rng::new(seed, 20);
+    let mut rng = Random::of(seed, 20);
     let raft = Plan::of(seed);
     let first = rng.index(NODES);
     let second = (first + 1 + rng.index(NODES - 1)) % NODES;

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, copy_dir};
 use crate::disk::LogDisk;
-use crate::rng::Rng;
+use mareedb_history::Random;
 use mareedb_ipc::world::Timer;
 use std::path::Path;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use std::time::Duration;
 const SLOW: Duration = Duration::from_millis(700);
 
 /// Copies a node's disk now, and puts the copy back a moment later. `false`: that is under way already.
-pub fn strike(cluster: &Rc<Cluster>, number: usize, rng: &mut Rng) -> bool {
+pub fn strike(cluster: &Rc<Cluster>, number: usize, rng: &mut Random) -> bool {
     let node = &cluster.nodes[number];
     let dir = Path::new(&node.first_config.server.data_dir).to_owned();
     let kept = dir.with_extension("old");

@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::gateway;
-use crate::rng::Rng;
+use mareedb_history::Random;
 use mareedb_ipc::wire::gateway::ToConsensus;
 use mareedb_ipc::wire::lasting::members::{MembersAction, MembersRequest};
 use mareedb_ipc::world::Timer;
@@ -14,7 +14,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     let (Some(faulty), true) = (&cluster.plan.bft, cluster.plan.spares > 0) else {
         return;
     };
-    let (mut rng, spare) = (Rng::new(seed, 21), cluster.plan.nodes);
+    let (mut rng, spare) = (Random::of(seed, 21), cluster.plan.nodes);
     let replaced = rng.chance(500).then(|| cluster.nodes[faulty.any(&mut rng)].name());
     let action = MembersAction::Add {
         addr: cluster.nodes[spare].addr(),

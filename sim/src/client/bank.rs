@@ -2,11 +2,11 @@
 //! them; a read gets all accounts at one revision.
 
 use super::request::WriteResult;
+use super::routes::range;
 use super::{Client, EPOCH};
 use bytes::Bytes;
 use mareedb_history::{Answer, Call, Consistency, Outcome};
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Item, Op, OpResult, Txn, TxnResult};
-use mareedb_ipc::wire::lasting::forwarded::Query;
 use std::collections::BTreeMap;
 
 /// Name of the bank in the history.
@@ -36,15 +36,9 @@ fn balance(item: &Item) -> i64 {
     text.and_then(|text| text.parse().ok()).expect("only numbers are written")
 }
 
-fn all() -> Query {
-    Query::Range {
-        start: Bytes::from_static(KEYS.0.as_bytes()),
-        end: Bytes::from_static(KEYS.1.as_bytes()),
-        limit: 100,
-        max_bytes: 1 << 20,
-        revision: None,
-        keys_only: false,
-    }
+/// The bounds of the accounts' keys.
+fn bounds() -> (Bytes, Bytes) {
+    (KEYS.0.into(), KEYS.1.into())
 }
 
 /// A transfer between two accounts as they were read.
@@ -135,7 +129,8 @@ impl Client {
 
     /// Makes one attempt. Returns the outcome, and whether to try again.
     async fn try_transfer(&mut self, names: (&str, &str), amount: i64) -> (Outcome, bool) {
-        let items = match self.read(&all()).await {
+        let (start, end) = bounds();
+        let items = match self.scan(start, end).await {
             Ok(items) => items,
             // Nothing was written.
             Err(why) => return (Outcome::Failed(why), false),
@@ -167,14 +162,21 @@ impl Client {
     /// Reads all accounts at one revision.
     pub(super) async fn accounts(&mut self, consistency: Consistency) {
         let start_ns = self.cluster.world.now_ns();
-        let read = if consistency == Consistency::Stale { self.read_anywhere(&all()) } else { self.read(&all()).await };
+        let (start, end) = bounds();
+        let read = if consistency == Consistency::Stale {
+            self.read_anywhere(&range(start, end, None))
+        } else {
+            self.scan(start, end).await
+        };
         let outcome = match read {
             Ok(items) => {
                 let named = |item: &Item| {
                     let name = String::from_utf8_lossy(&item.key[KEYS.0.len()..]).into_owned();
                     (name, balance(item))
                 };
-                let balances: BTreeMap<String, i64> = items.iter().map(named).collect();
+                // A probe may have written between them.
+                let is_account = |item: &&Item| ACCOUNTS.iter().any(|name| item.key == key(name));
+                let balances: BTreeMap<String, i64> = items.iter().filter(is_account).map(named).collect();
                 Outcome::Ok(Answer::Accounts { balances })
             }
             Err(why) => Outcome::Unknown(why),

@@ -1,6 +1,6 @@
 //! Reads all keys at the end, when all replicas are equal: a write that was lost or applied twice late in the run would not show otherwise.
 
-use super::{COUNTER, Client, Clients, LAST, ONCE, STRAY, get, value_and_revision};
+use super::{AT_BORDER, COUNTER, Client, Clients, LAST, ONCE, STRAY, get, value_and_revision};
 use crate::cluster::Cluster;
 use mareedb_consensusd::bft::liar::INVENTED;
 use mareedb_history::{Answer, Call, Consistency, Object, Outcome};
@@ -21,6 +21,9 @@ pub async fn read_all(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64) {
     for key in keys {
         client.read_finally(&key).await;
     }
+    if client.is_partitioned() {
+        client.learn_borders();
+    }
     if clients.opened.get() {
         client.accounts(Consistency::Linearizable).await;
     }
@@ -37,7 +40,7 @@ fn violation(key: &str, item: &Item) -> Option<(&'static str, String)> {
         return Some(("INVENTED", "a liar has written in the name of another node".into()));
     }
     // Such a key is written once, and never deleted.
-    if key.starts_with(ONCE) && item.version != 1 {
+    if key.starts_with(ONCE) && !key.ends_with(AT_BORDER) && item.version != 1 {
         let what = format!("the write of {key} with an idempotency key took effect {} times", item.version);
         return Some(("ONCE-1", what));
     }

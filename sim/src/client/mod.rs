@@ -7,20 +7,22 @@ mod bank;
 mod final_reads;
 mod paused_gateway;
 mod request;
+mod routes;
 mod session;
 mod txn;
 
 pub use final_reads::read_all;
 
 use crate::cluster::Cluster;
-use crate::rng::Rng;
 use bytes::Bytes;
+use mareedb_history::Random;
 use mareedb_history::{Answer, Call, Consistency, Operation, Outcome};
 use mareedb_ipc::wire::lasting::command::{IdempotencyKey, Item, Op, Txn};
 use mareedb_ipc::wire::lasting::forwarded::Query;
-use mareedb_ipc::wire::{NodeId, Revision};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId, Revision};
 use mareedb_ipc::world::Timer;
 use request::WriteResult;
+use routes::Routes;
 use session::Session;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -37,6 +39,8 @@ const ONCE: &str = "once.";
 const COUNTER: &str = "counter";
 /// The key that only commands with a stale epoch write.
 const STRAY: &str = "stray";
+/// Follows a border in the key that probes its partition: no other key is between them.
+const AT_BORDER: char = ' ';
 /// Number of the client that writes after the faults.
 pub const PROBE: usize = 99;
 /// Number of the client that writes while no node can connect to the leader.
@@ -49,13 +53,13 @@ const READER: usize = 95;
 const TEMPORARY: u64 = 1_000;
 /// Number of the client that reads everything at the end.
 const LAST: usize = 98;
-/// The epoch of the only range.
+/// The epoch of a range that was never split. Of the others only the keys count.
 const EPOCH: u64 = 1;
 /// Revisions that a client remembers, to read the past.
 const REVISIONS_MAX: usize = 32;
 
-/// Some clients, and in BFT mode the node that they talk to.
-type Sharers = (usize, Option<NodeId>);
+/// Some clients, in BFT mode the node that they talk to, and a partition.
+type Sharers = (usize, Option<NodeId>, GroupId);
 
 /// State that the clients share.
 #[derive(Default)]
@@ -94,8 +98,9 @@ struct Client {
     number: usize,
     /// Its number in the history, where two operations of one process never overlap.
     process: u64,
-    rng: Rng,
+    rng: Random,
     session: Rc<Session>,
+    routes: Routes,
     /// The node that it takes for the leader.
     leader: usize,
     /// Whether it stays with that node, whose session it uses.
@@ -154,18 +159,18 @@ pub async fn read_at(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, node
     clients.busy.set(clients.busy.get() - 1);
 }
 
-/// Writes again and again until a write is acknowledged.
+/// Writes again and again until a write is acknowledged, in each partition.
 pub async fn probe(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number: usize) {
     let mut client = Client::new(cluster, clients.clone(), seed, number);
-    while clients.probed_ns.get().is_none() {
-        let call = Call::Put { key: "probe".into(), value: client.value() };
-        let start_ns = client.cluster.world.now_ns();
-        let outcome = client.change(&call).await;
-        if matches!(outcome, Outcome::Ok(_)) {
-            clients.probed_ns.set(Some(client.cluster.world.now_ns()));
+    client.write_until_acknowledged("probe").await;
+    if client.is_partitioned() {
+        client.learn_borders();
+        for border in client.borders() {
+            let key = format!("{}{AT_BORDER}", String::from_utf8_lossy(&border));
+            client.write_until_acknowledged(&key).await;
         }
-        client.record(start_ns, call, outcome);
     }
+    clients.probed_ns.set(Some(client.cluster.world.now_ns()));
 }
 
 /// This node, or the next one that does not lie: a plain client trusts the node that it talks to.
@@ -188,13 +193,14 @@ fn value_and_revision(items: Vec<Item>) -> (Option<String>, Option<u64>) {
 
 impl Client {
     fn new(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number: usize) -> Client {
-        let session = clients.session((number / cluster.plan.clients_per_session, None));
+        let session = clients.session((number / cluster.plan.clients_per_session, None, FIRST_DATA_GROUP));
         let leader = trusted_node(&cluster, number % cluster.nodes.len());
         Client {
-            rng: Rng::new(seed, 100 + number as u64),
+            rng: Random::of(seed, 100 + number as u64),
             number,
             process: number as u64,
             session,
+            routes: Routes::default(),
             leader,
             is_pinned: false,
             values: 0,
@@ -215,6 +221,7 @@ impl Client {
         }
         let which = self.rng.index(self.cluster.plan.keys);
         match self.rng.below(100) {
+            0..2 if self.is_partitioned() => self.learn_borders(),
             0..2 => self.write_with_stale_epoch().await,
             2..10 => self.increment().await,
             10..14 => self.repeat_write().await,
@@ -240,6 +247,19 @@ impl Client {
         let start_ns = self.cluster.world.now_ns();
         let outcome = self.change(&call).await;
         self.record(start_ns, call, outcome);
+    }
+
+    async fn write_until_acknowledged(&mut self, key: &str) {
+        loop {
+            let call = Call::Put { key: key.into(), value: self.value() };
+            let start_ns = self.cluster.world.now_ns();
+            let outcome = self.change(&call).await;
+            let is_acknowledged = matches!(outcome, Outcome::Ok(_));
+            self.record(start_ns, call, outcome);
+            if is_acknowledged {
+                return;
+            }
+        }
     }
 
     async fn change(&mut self, call: &Call) -> Outcome {
@@ -370,6 +390,10 @@ impl Client {
             }
             let pause = self.rng.below(REPEAT_PAUSE_MS);
             Timer::after(Duration::from_millis(pause)).await;
+            // Else the partition that it asked before would answer, also after a split.
+            if self.is_partitioned() && self.rng.chance(700) {
+                self.learn_borders();
+            }
         }
         if first.is_none() {
             self.record(start_ns, call, unanswered);

@@ -4,7 +4,7 @@ use super::request::{GOOD_FOR, Reply};
 use super::session::Session;
 use super::{Client, EPOCH, txn_of};
 use mareedb_history::{Call, Outcome};
-use mareedb_ipc::wire::FIRST_DATA_GROUP;
+
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus, Until};
 use mareedb_ipc::wire::lasting::command::{Command, encode_command};
 use mareedb_ipc::world::Timer;
@@ -18,6 +18,7 @@ const ATTEMPTS: usize = 3;
 impl Client {
     /// Writes a key through a gateway that pauses.
     pub(super) async fn write_through_paused_gateway(&mut self, which: usize) {
+        self.route(format!("k{which}").as_bytes());
         // In a session of its own: by the next request of a shared one the group would know that this request was given up.
         let own = Session::new(self.pin());
         let shared = std::mem::replace(&mut self.session, own);
@@ -45,8 +46,8 @@ impl Client {
         Timer::after(pause).await;
         for _ in 0..ATTEMPTS {
             let until = Until::after(clocks[self.leader], GOOD_FOR);
-            let propose =
-                |call| ToConsensus::Propose { call, group: FIRST_DATA_GROUP, command: command.clone(), until };
+            let group = self.routes.group;
+            let propose = |call| ToConsensus::Propose { call, group, command: command.clone(), until };
             match self.call(propose).await {
                 Reply::Received(FromConsensus::Proposed { result: Err(error), .. }) => self.follow_error(&error),
                 Reply::Received(_) => return,

@@ -7,8 +7,8 @@ use futures::future::{Either, select};
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus, Until};
 use mareedb_ipc::wire::lasting::command::{Command, IdempotencyKey, Item, Outcome, Txn, TxnResult, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest};
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, decode};
+use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::{NodeId, decode};
 use mareedb_ipc::world::Timer;
 use std::time::Duration;
 
@@ -23,6 +23,20 @@ pub(super) const GOOD_FOR: Duration = Duration::from_secs(1);
 const LONG_MS: std::ops::Range<u64> = 2_000..15_000;
 /// The same for one that gives up soon.
 const SOON_MS: std::ops::Range<u64> = 10..1_000;
+
+/// Attempts of a write that partitions refuse, since they are being split.
+const ROUTES_MAX: usize = 20;
+/// Why a partition has refused a write that does not belong there, or not now.
+const WRONG_EPOCH: &str = "another epoch";
+
+/// The first key that a query is about.
+fn first_key(query: &Query) -> &[u8] {
+    match query {
+        Query::Get { key, .. } => key,
+        Query::Range { start, .. } => start,
+        Query::Sorted(_) | Query::Elections => b"",
+    }
+}
 
 /// The result of a command.
 pub(super) enum WriteResult {
@@ -81,6 +95,9 @@ fn is_certain(error: &ConsensusError) -> bool {
 impl Client {
     /// Sends a transaction, which takes effect at most once.
     pub(super) async fn send(&mut self, txn: Txn, epoch: u64, key: Option<&IdempotencyKey>) -> WriteResult {
+        if self.is_partitioned() {
+            return self.send_to_partition(txn, key).await;
+        }
         if self.pin().is_none() {
             return self.send_in_session(txn, epoch, key).await;
         }
@@ -93,11 +110,30 @@ impl Client {
         result
     }
 
+    /// PART-4: a write goes to another partition only when the first one has refused it.
+    async fn send_to_partition(&mut self, txn: Txn, key: Option<&IdempotencyKey>) -> WriteResult {
+        let first = txn.ops().find_map(|op| Some(op.keys()?.0.clone())).unwrap_or_default();
+        for _ in 0..ROUTES_MAX {
+            if !txn.is_within(&self.route(&first)) {
+                return WriteResult::Refused("it spans partitions".into());
+            }
+            match self.send_in_session(txn.clone(), EPOCH, key).await {
+                WriteResult::Refused(why) if why == WRONG_EPOCH => {
+                    self.pause().await;
+                    self.learn_borders();
+                }
+                result => return result,
+            }
+        }
+        WriteResult::Refused(WRONG_EPOCH.into())
+    }
+
     /// In BFT mode: stays with its present node, and takes a session of that one. Returns the node.
     pub(super) fn pin(&mut self) -> Option<NodeId> {
         self.cluster.plan.bft.as_ref()?;
         let node = Some(NodeId(self.leader as u64 + 1));
-        self.session = self.clients.session((self.number / self.cluster.plan.clients_per_session, node));
+        self.session =
+            self.clients.session((self.number / self.cluster.plan.clients_per_session, node, self.routes.group));
         self.is_pinned = true;
         node
     }
@@ -113,7 +149,7 @@ impl Client {
         session.settle(origin);
         match outcome {
             Ok(Outcome::Done(result)) => WriteResult::Done(result),
-            Ok(Outcome::WrongEpoch { .. }) => WriteResult::Refused("another epoch".into()),
+            Ok(Outcome::WrongEpoch { .. }) => WriteResult::Refused(WRONG_EPOCH.into()),
             Ok(Outcome::SessionUnknown) => {
                 // A run is shorter than the time after which an unused session expires.
                 session.forgotten(origin.session);
@@ -152,14 +188,15 @@ impl Client {
     }
 
     /// Proposes a command until there is an outcome, or the client gives up: then it counts as refused only if each attempt was.
-    async fn propose(&mut self, command: Bytes) -> Result<Outcome, WriteResult> {
+    pub(super) async fn propose(&mut self, command: Bytes) -> Result<Outcome, WriteResult> {
         let limit = self.limit();
         let mut attempts = Attempts::default();
         loop {
             let now_us = self.cluster.world.up_us_of(self.leader);
+            let group = self.routes.group;
             let propose = |call| ToConsensus::Propose {
                 call,
-                group: FIRST_DATA_GROUP,
+                group,
                 command: command.clone(),
                 until: Until::after(now_us, GOOD_FOR),
             };
@@ -189,8 +226,14 @@ impl Client {
 
     /// Reads linearizably.
     pub(super) async fn read(&mut self, query: &Query) -> Result<Vec<Item>, String> {
+        Ok(self.read_page(query).await?.items)
+    }
+
+    /// The same, with the partition's clock.
+    pub(super) async fn read_page(&mut self, query: &Query) -> Result<ReadResponse, String> {
         let limit = self.limit();
         loop {
+            self.route(first_key(query));
             let node = self.leader;
             match self.read_index().await {
                 Reply::Received(FromConsensus::ReadIndex { result: Ok(index), .. }) => {
@@ -209,15 +252,25 @@ impl Client {
     }
 
     async fn read_index(&mut self) -> Reply {
-        let group = FIRST_DATA_GROUP;
+        let group = self.routes.group;
         self.call(|call| ToConsensus::ReadIndex { call, group }).await
     }
 
     /// Reads at a node once an index is applied there. `None`: that takes too long.
-    async fn read_from(&mut self, node: usize, query: &Query, min_index: u64) -> Option<Result<Vec<Item>, String>> {
+    async fn read_from(&mut self, node: usize, query: &Query, min_index: u64) -> Option<Result<ReadResponse, String>> {
         for _ in 0..200 {
             match self.read_now(node, query, min_index)? {
-                Ok(items) => return Some(Ok(items)),
+                Ok(page) => return Some(Ok(page)),
+                Err(error @ ReadError::WrongEpoch { .. }) if self.is_partitioned() => {
+                    self.learn_borders();
+                    // A range may have more parts now.
+                    return matches!(query, Query::Range { .. }).then(|| Err(error.to_string()));
+                }
+                // Another partition has given it out.
+                Err(ReadError::FutureRevision { .. }) if self.is_partitioned() => {
+                    self.advance(query.revision()?).await;
+                    return None;
+                }
                 Err(error) if self.is_too_old(&error) => return Some(Err(error.to_string())),
                 Err(ReadError::NotApplied) => {}
                 Err(ReadError::NoReplica(_)) => return None,
@@ -235,9 +288,11 @@ impl Client {
     /// Makes one attempt to read linearizably.
     pub(super) async fn read_once(&mut self, query: &Query) -> Option<Vec<Item>> {
         let node = self.leader;
+        self.route(first_key(query));
+        self.leader = node;
         match self.read_index().await {
             Reply::Received(FromConsensus::ReadIndex { result: Ok(index), .. }) => {
-                self.read_from(node, query, index).await?.ok()
+                Some(self.read_from(node, query, index).await?.ok()?.items)
             }
             _ => None,
         }
@@ -245,10 +300,12 @@ impl Client {
 
     /// Reads at any node what it has applied.
     pub(super) fn read_anywhere(&mut self, query: &Query) -> Result<Vec<Item>, String> {
+        self.route(first_key(query));
         let node = self.rng.index(self.cluster.nodes.len());
         match self.read_now(node, query, 0) {
             None => Err("the replica does not serve".into()),
-            Some(Ok(items)) => Ok(items),
+            Some(Ok(page)) => Ok(page.items),
+            Some(Err(error @ ReadError::WrongEpoch { .. })) if self.is_partitioned() => Err(error.to_string()),
             // That replica lags behind.
             Some(Err(error @ (ReadError::NoReplica(_) | ReadError::FutureRevision { .. }))) => Err(error.to_string()),
             Some(Err(error)) if self.is_too_old(&error) => Err(error.to_string()),
@@ -260,12 +317,12 @@ impl Client {
     }
 
     /// Reads at a node without waiting. `None`: its storaged does not run, or its replica is in quarantine.
-    fn read_now(&self, node: usize, query: &Query, min_index: u64) -> Option<Result<Vec<Item>, ReadError>> {
-        let request = ReadRequest { group: FIRST_DATA_GROUP, epoch: EPOCH, min_index, query: query.clone() };
+    fn read_now(&self, node: usize, query: &Query, min_index: u64) -> Option<Result<ReadResponse, ReadError>> {
+        let request = ReadRequest { group: self.routes.group, epoch: EPOCH, min_index, query: query.clone() };
         let store = self.cluster.nodes[node].store()?;
         match store.read(&request) {
             Err(ReadError::Storage(_)) if store.is_quarantined(request.group) => None,
-            read => Some(read.map(|response| response.items)),
+            read => Some(read),
         }
     }
 

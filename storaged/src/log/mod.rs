@@ -129,6 +129,8 @@ pub struct Log {
     sizes: BTreeMap<u64, u64>,
     /// Files to be used again, oldest first.
     spare: VecDeque<u64>,
+    /// Those of them that have not the size of a segment. They are deleted first: on a full disk they would stand before those that can be used.
+    misfits: BTreeSet<u64>,
     next: NextSegment,
     next_bytes: u64,
     next_number: u64,
@@ -262,14 +264,16 @@ impl Log {
         }
     }
 
-    /// Deletes a file when too many wait to be used again.
+    /// Deletes a file when too many wait to be used again, or the oldest one cannot be.
     pub fn surplus(&mut self) -> Option<FileWork> {
         let oldest = *self.spare.front()?;
         // An older one comes back if the work fails.
         let in_use = matches!(self.next, NextSegment::Requested(_, Some(_)));
-        if in_use || self.spare.len() <= SPARES_MAX || self.pins.holds(oldest) {
+        let is_wanted = self.spare.len() <= SPARES_MAX && !self.misfits.contains(&oldest);
+        if in_use || is_wanted || self.pins.holds(oldest) {
             return None;
         }
+        self.misfits.retain(|misfit| *misfit > oldest);
         self.spare.pop_front();
         Some(FileWork::Delete { number: oldest })
     }
@@ -371,7 +375,9 @@ impl Log {
                 return;
             }
             self.segments.remove(0);
-            self.sizes.remove(&oldest);
+            if self.sizes.remove(&oldest) != Some(self.segment_bytes) {
+                self.misfits.insert(oldest);
+            }
             self.spare.push_back(oldest);
         }
     }

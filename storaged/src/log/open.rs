@@ -93,6 +93,10 @@ impl Unsealed {
         for segment in &recovered.segments {
             sizes.insert(*segment, disk.bytes(*segment)?);
         }
+        let mut misfits = BTreeSet::new();
+        for spare in &recovered.spare {
+            misfits.extend((disk.bytes(*spare)? != options.segment_bytes).then_some(*spare));
+        }
         let mut log = Log {
             next_number: numbers.into_iter().max().map_or(1, |last| last + 1),
             index: recovered.index,
@@ -102,6 +106,7 @@ impl Unsealed {
             segments: recovered.segments,
             sizes,
             spare: recovered.spare.into(),
+            misfits,
             next: NextSegment::Missing,
             next_bytes: 0,
             offset: 0,

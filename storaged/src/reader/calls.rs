@@ -4,8 +4,8 @@
 //! `has_parked`. Non-goals: no order among calls, no wait without a deadline.
 
 use crate::state::Store;
-use mareedb_ipc::wire::inquiry::{Answer, InquiryError, Question};
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadResponse};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, InquiryError, Question};
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::{Encoded, GroupId, Revision};
 use mareedb_ipc::{Backlog, Receiver, RingError, Sender};

@@ -10,8 +10,8 @@ mod calls;
 
 use crate::state::Store;
 use calls::{Call, Calls, Found};
-use mareedb_ipc::wire::inquiry::{ChangesQuestion, Detail, Question};
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError};
+use mareedb_ipc::wire::lasting::inquiry::{ChangesQuestion, Detail, Question};
 use mareedb_ipc::wire::read::Read;
 use mareedb_ipc::{Bell, Receiver, RingError, Sender};
 use nix::sys::time::TimeSpec;

@@ -4,11 +4,11 @@ use super::*;
 use crate::state::StoreOptions;
 use bytes::Bytes;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::inquiry::{Answer, ChangesPage, Filter, Inquiry, Position};
 use mareedb_ipc::wire::lasting::command::{
     Command, Op, Outcome, Rules, SessionRef, Stamp, Txn, WATCH_LEVEL, encode_command,
 };
 use mareedb_ipc::wire::lasting::forwarded::{ReadRequest, ReadResponse};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, ChangesPage, Filter, Inquiry, Position};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
@@ -229,7 +229,7 @@ fn an_inquiry_for_changes_waits_until_an_entry_is_applied() {
             detail: Detail::Index,
             enough_bytes: u32::MAX,
         });
-        let inquiry = Inquiry { group: FIRST_DATA_GROUP, min_index: 0, question };
+        let inquiry = Inquiry { group: FIRST_DATA_GROUP, min_index: 0, question, epoch: 0 };
         let call =
             ReadCall { awaits_revision, read: Read::Inquiry(Box::new(inquiry)), ..scene.range_call(call, 0, 2 * LONG) };
         scene.send(&SentReadCall::now(call));
@@ -376,7 +376,7 @@ fn an_answer_that_no_message_holds_is_refused_and_the_reader_goes_on() {
         detail: Detail::Items { values: true, previous: false },
         enough_bytes: 0,
     });
-    let read = Read::Inquiry(Box::new(Inquiry { group: FIRST_DATA_GROUP, min_index: 0, question }));
+    let read = Read::Inquiry(Box::new(Inquiry { group: FIRST_DATA_GROUP, min_index: 0, question, epoch: 0 }));
     scene.send(&SentReadCall::now(ReadCall { read, ..scene.range_call(1, 0, LONG) }));
     assert!(matches!(scene.reply(), ReadReply::Answer { call: 1, result: Err(_) }));
     scene.call(2, 0, LONG);

@@ -1,7 +1,7 @@
 //! The thread that applies entries to the state machines, and installs received snapshots.
 
 use super::full_disk::is_full;
-use super::maintenance::flush_all;
+
 use super::threads::{ApplyJob, Installed, Request, Shared};
 use crate::ended::Ended;
 use crate::state::StoreError;
@@ -65,6 +65,9 @@ fn carry_out(shared: &Shared, request: Request) -> Result<(), Ended> {
             let rebuilt = check_log_follows(shared, group, &meta)
                 .and_then(|()| shared.store.finish_rebuild(group, install, &meta, from));
             report_install(shared, request, group, rebuilt.map(|()| meta))?;
+        }
+        StorageRequest::Cut { group, parent } => {
+            report_install(shared, request, group, shared.store.cut(group, parent))?
         }
         _ => return Err(Ended::broken("a request that applies nothing")),
     }
@@ -150,11 +153,14 @@ fn apply_entries(
         if shared.store.unflushed_bytes() > UNFLUSHED_FACTOR * shared.unflushed_bytes_max {
             // Backpressure: the flushing thread does not keep up. Applying does not wait for room on a full disk, which would not help:
             // what is not flushed is bounded by the log, which gets no room then either, and the data that it supersedes.
-            if let Err(error) = flush_all(&shared.store)
+            if let Err(error) = shared.store.flush_all()
                 && !is_full(&error)
             {
                 return Err(error.into());
             }
+        }
+        if shared.store.has_partition_news() {
+            shared.bell.ring();
         }
         let new = from.saturating_sub(next).min(entries.len() as u64);
         shared.board.add(Gauge::Applied, new);

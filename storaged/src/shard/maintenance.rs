@@ -4,7 +4,6 @@
 use super::full_disk::{FullDisk, is_full};
 use super::threads::{Installed, MaintenanceJob, Never, Request, Shared};
 use crate::ended::Ended;
-use crate::state::{Store, StoreError};
 use flume::{Receiver, RecvTimeoutError};
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::world::now;
@@ -61,7 +60,7 @@ impl Maintainer {
                 }
             }
             MaintenanceJob::Finish => {
-                match flush_all(&shared.store) {
+                match shared.store.flush_all() {
                     // The next start applies it from the log.
                     Err(error) if is_full(&error) => {
                         self.flush_full.report(true, format_args!("the last flush: {error}"));
@@ -97,7 +96,7 @@ impl Maintainer {
         let due = passed > FLUSH_INTERVAL && unflushed > shared.unflushed_bytes_max / 8;
         if due || unflushed > shared.unflushed_bytes_max {
             self.last_flush = now();
-            match flush_all(&shared.store) {
+            match shared.store.flush_all() {
                 // The board shows the free bytes, and the next call tries again.
                 Err(error) if is_full(&error) => {
                     self.flush_full.report(true, format_args!("flush: {error}"));
@@ -110,18 +109,6 @@ impl Maintainer {
         }
         Ok(())
     }
-}
-
-/// Flushes all trees. One that there is no room for does not keep the others from it.
-pub(super) fn flush_all(store: &Store) -> Result<(), StoreError> {
-    let mut flushed = Ok(());
-    for (group, ..) in store.replicas() {
-        match store.flush(group) {
-            Err(error) if is_full(&error) => flushed = Err(error),
-            done => drop(done?),
-        }
-    }
-    flushed
 }
 
 /// Lowers this thread's priority: a merge takes a processor for seconds, and a write that is under way needs one for microseconds in each daemon. Where all

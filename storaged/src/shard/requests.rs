@@ -73,6 +73,7 @@ impl<W: BatchWriter> ShardLoop<W> {
             number,
             generation: self.receiver.generation(),
             replicas,
+            dropped: log.index.dropped.iter().map(|(_, replica)| *replica).collect(),
             records: log.index.records.values().cloned().collect(),
         };
         drop(log);
@@ -85,12 +86,14 @@ impl<W: BatchWriter> ShardLoop<W> {
         match request.body {
             StorageRequest::Apply { .. }
             | StorageRequest::FinishInstall { .. }
-            | StorageRequest::FinishRebuild { .. } => {
+            | StorageRequest::FinishRebuild { .. }
+            | StorageRequest::Cut { .. } => {
                 self.applies_sent += 1;
                 enqueue(&self.threads.apply, ApplyJob::Request(request))
             }
             StorageRequest::ReadLog { .. }
             | StorageRequest::Read(_)
+            | StorageRequest::Partitions
             | StorageRequest::ChainStatus { .. }
             | StorageRequest::Chain { .. } => enqueue(&self.threads.read, ReadJob::Request(request)),
             StorageRequest::BuildSnapshot { .. } => {

@@ -164,6 +164,7 @@ impl SimShard {
         let data_dir = Path::new(&config.server.data_dir);
         let log = open_log(&mut *disk(), options, &store, data_dir, &|| (), &|_| false)?;
         consistency::check_orphans(&store, std::iter::once(&log), data_dir)?;
+        consistency::drop_unlogged(&store, &std::iter::once(&log))?;
         let shared = Shared {
             store,
             log: Arc::new(Mutex::new(log)),
@@ -256,7 +257,11 @@ impl SimShard {
                 Err(_) => return Ok(Did::Nothing),
             },
             Thread::Create => match self.jobs.create.try_recv() {
-                Ok(job) => threads::create_one(shared, job)?,
+                Ok(job) => {
+                    if !threads::create_one(shared, &job, &mut FullDisk::default())? {
+                        return Err(Ended::broken("the folder of the trees is full"));
+                    }
+                }
                 Err(_) => return Ok(Did::Nothing),
             },
             Thread::Files => match self.jobs.files.try_recv() {

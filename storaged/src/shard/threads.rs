@@ -6,6 +6,7 @@
 //! took a sixth of a put's CPU.
 
 use super::answers::Answers;
+use super::full_disk::{FullDisk, is_full};
 use super::{apply, audit, files, maintenance};
 use crate::ended::Ended;
 use crate::io::Disk;
@@ -166,13 +167,27 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
 }
 
 fn create(shared: &Shared, jobs: &Receiver<CreateReplica>) -> Result<(), Ended> {
-    jobs.iter().try_for_each(|job| create_one(shared, job))
+    let mut full = FullDisk::default();
+    for job in jobs {
+        // Nothing after it is taken meanwhile, and the board shows a stalled disk.
+        while !create_one(shared, &job, &mut full)? {
+            std::thread::sleep(files::FULL_DISK_RETRY);
+        }
+    }
+    Ok(())
 }
 
-pub(super) fn create_one(shared: &Shared, job: CreateReplica) -> Result<(), Ended> {
-    shared.store.create_replica(job.group, job.replica, job.range)?;
+/// `Ok(false)`: the disk is full.
+pub(super) fn create_one(shared: &Shared, job: &CreateReplica, full: &mut FullDisk) -> Result<bool, Ended> {
+    let created = shared.store.create_replica(job.group, job.replica, job.range.clone());
+    let has_no_room = created.as_ref().is_err_and(is_full);
+    full.report(has_no_room, format_args!("a new replica of {}", job.group));
+    if has_no_room {
+        return Ok(false);
+    }
+    created?;
     shared.report(|reports| reports.replica_created = true);
-    Ok(())
+    Ok(true)
 }
 
 fn read(shared: &Shared, jobs: &Receiver<ReadJob>) -> Result<(), Ended> {
@@ -197,6 +212,7 @@ pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result
                     StorageAnswer::Log { entries }
                 }
                 StorageRequest::Read(request) => StorageAnswer::Read(shared.store.read(&request)),
+                StorageRequest::Partitions => StorageAnswer::Partitions(shared.store.partitions()),
                 StorageRequest::Chain { group, query } => StorageAnswer::Chain(shared.store.ask_chain(group, query)),
                 StorageRequest::ChainStatus { group, has_peers } => {
                     let status = shared.store.chain_status(group, has_peers).map(Box::new);
@@ -264,7 +280,10 @@ fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageAnswer, StoreE
             store.change_standing(group, tree, change)?;
             StorageAnswer::Done
         }
+        StorageRequest::Measure { group, from, bytes } => StorageAnswer::Measured(store.measure(group, &from, bytes)?),
         StorageRequest::Apply { .. }
+        | StorageRequest::Partitions
+        | StorageRequest::Cut { .. }
         | StorageRequest::ChainStatus { .. }
         | StorageRequest::Chain { .. }
         | StorageRequest::FinishRebuild { .. }

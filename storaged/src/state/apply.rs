@@ -4,8 +4,12 @@
 use super::StoreError;
 use super::batch::Batch;
 use super::chain::Chain;
+use super::records::StateRecord;
+use super::split;
 use super::{elections, expiry, once, retention};
 use bytes::Bytes;
+use mareedb_config::bounds::TTL_MS_MAX;
+use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::command::{
     Command, IdempotencyKey, LEVEL, Outcome, Rules, Stamp, WATCH_LEVEL, is_newer, unstamp,
 };
@@ -52,6 +56,20 @@ fn read(entry: &LogEntry, payload: &Bytes) -> Result<(Stamp, Command), StoreErro
     }
 }
 
+/// PART-6: the revision that a command asks for at least. One that no cluster can have given out is cut, so that revisions never run out.
+fn least_revision(state: &StateRecord, command: &Command, stamp: Stamp) -> Revision {
+    let wanted = match command {
+        _ if state.level < PARTITION_LEVEL => 0,
+        Command::Advance { to: Revision(0) } => {
+            return Revision(state.clock.0.saturating_add(Revision::from_unix_ms(1_000).0));
+        }
+        Command::Advance { to } => to.0,
+        Command::WriteAfter { after, .. } => after.0.saturating_add(1),
+        _ => 0,
+    };
+    Revision(wanted.min(stamp.revision.0.saturating_add(Revision::from_unix_ms(2 * TTL_MS_MAX).0)))
+}
+
 /// Applies an entry. Returns the outcome if it is a command.
 pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Result<Option<Bytes>, StoreError> {
     let outcome = match &entry.body {
@@ -77,8 +95,15 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
                 .0
                 .checked_add(1)
                 .ok_or_else(|| StoreError::Damaged(format!("entry {}: no revision is left", entry.position)))?;
-            // LIN-3: above all revisions before it, whatever clock the leader has.
-            let mut revision = Revision(stamp.revision.0.max(next));
+            let least = least_revision(&batch.state, &command, stamp);
+            let mut revision = least.max(match command {
+                // No further than asked: clocks that follow each other would never meet.
+                Command::Advance { .. } if batch.state.level >= PARTITION_LEVEL => batch.state.clock,
+                // LIN-3: above all revisions before it, whatever clock the leader has.
+                _ => Revision(stamp.revision.0.max(next)),
+            });
+            let narrowed = batch.state.partition.range.clone();
+            let range = narrowed.as_ref().unwrap_or(range);
             if failpoint(Failpoint::ClockInApply) {
                 revision = revision.max(Revision::from_unix_ms(wall_ms()));
             }
@@ -107,13 +132,20 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
                 batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
                 batch.state.extension.changes_since = revision;
             }
-            once::expire_keys(batch, &context)?;
+            if !batch.state.partition.is_frozen() {
+                once::expire_keys(batch, &context)?;
+            }
             let kind = match command {
-                Command::Write { .. } | Command::Signed { .. } | Command::WriteBy { .. } => Kind::Write,
+                Command::Write { .. }
+                | Command::Signed { .. }
+                | Command::WriteBy { .. }
+                | Command::WriteAfter { .. } => Kind::Write,
                 _ => Kind::Other,
             };
             let outcome = run(batch, command, &context)?;
-            retention::advance(&mut batch.state, before);
+            if !batch.state.partition.is_frozen() {
+                retention::advance(&mut batch.state, before);
+            }
             batch.add_leaf(kind, &outcome);
             Some(outcome)
         }
@@ -130,14 +162,19 @@ pub(super) fn repeated_outcome(batch: &Batch, entry: &LogEntry) -> Result<Option
     let (_, command) = read(entry, payload)?;
     let outcome = match command {
         Command::OpenSession { .. } => encode(&Outcome::SessionOpen).into(),
-        Command::Tick => encode(&Outcome::Ticked).into(),
+        Command::Tick
+        | Command::BeginSplit(_)
+        | Command::EndSplit { .. }
+        | Command::Sweep
+        | Command::Advance { .. } => encode(&Outcome::Ticked).into(),
         Command::Split { .. } => encode(&Outcome::Unsupported).into(),
         Command::Lead { .. } => encode(&Outcome::Led).into(),
         Command::Raise { .. } => raised(batch),
         Command::Seal => sealed(batch),
-        Command::Write { origin, .. } | Command::Signed { origin, .. } | Command::WriteBy { origin, .. } => {
-            once::repeated_outcome(batch, origin)?
-        }
+        Command::Write { origin, .. }
+        | Command::Signed { origin, .. }
+        | Command::WriteBy { origin, .. }
+        | Command::WriteAfter { origin, .. } => once::repeated_outcome(batch, origin)?,
     };
     Ok(Some(outcome))
 }
@@ -157,6 +194,28 @@ fn sealed(batch: &Batch) -> Bytes {
 
 fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<Bytes, StoreError> {
     Ok(match command {
+        Command::BeginSplit(_)
+        | Command::EndSplit { .. }
+        | Command::Sweep
+        | Command::Advance { .. }
+        | Command::WriteAfter { .. }
+            if batch.state.level < PARTITION_LEVEL =>
+        {
+            encode(&Outcome::Unsupported).into()
+        }
+        Command::BeginSplit(begun) => {
+            split::begin(batch, *begun, context.range)?;
+            encode(&Outcome::Ticked).into()
+        }
+        Command::EndSplit { child } => {
+            split::end(&mut batch.state, child);
+            encode(&Outcome::Ticked).into()
+        }
+        Command::Sweep => {
+            split::sweep(batch, context.range)?;
+            encode(&Outcome::Ticked).into()
+        }
+        Command::Advance { .. } => encode(&Outcome::Ticked).into(),
         Command::OpenSession { session, node } => {
             once::expire_sessions(batch, context);
             once::open_session(batch, session, node, context);
@@ -174,6 +233,9 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
             encode(&Outcome::Led).into()
         }
         Command::Raise { level } => {
+            if level >= PARTITION_LEVEL && batch.state.level < PARTITION_LEVEL {
+                batch.state.partition.has_on_expiry = batch.state.extension.due_pairs > 0;
+            }
             // From here on the state record is written anew. A level never falls.
             batch.state.level = batch.state.level.max(level);
             if level >= CHAIN_LEVEL && batch.state.chain.is_none() {
@@ -194,7 +256,8 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         Command::Write { origin, epoch, idempotency, txn } => {
             once::write(batch, origin, epoch, idempotency, false, &txn, context)?
         }
-        Command::WriteBy { origin, epoch, idempotency, txn, by } => {
+        Command::WriteBy { origin, epoch, idempotency, txn, by }
+        | Command::WriteAfter { origin, epoch, idempotency, txn, by, .. } => {
             batch.by = by;
             let outcome = once::write(batch, origin, epoch, idempotency, false, &txn, context);
             batch.by.clear();

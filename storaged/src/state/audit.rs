@@ -3,7 +3,11 @@
 use super::replica::Replica;
 use super::seal::Sealed;
 use super::{Store, StoreError};
-use mareedb_ipc::wire::lasting::tamperlock::CHAIN_LEVEL;
+use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Standing};
+use std::sync::atomic::Ordering;
+
+/// Replicas whose files one round looks at. More of them take turns.
+const SCRUBBED_MAX: usize = 32;
 
 impl Store {
     /// Takes one step of each seal that is being computed. Returns whether more are left. Blocks for the disk.
@@ -25,11 +29,11 @@ impl Store {
         // Before its root shows: the root of a state that is known to be wrong outvotes nobody.
         let checked = flaw.map_or(Ok(()), |what| Err(StoreError::Damaged(what)));
         self.audited(replica, checked)?;
-        let keep = |standing: &mut super::Standing| standing.seal = Some(head);
+        let keep = |standing: &mut Standing| standing.seal = Some(head);
         replica.standing.change(keep);
         tracing::info!(group = %replica.group, size = head.size, "the seal is computed");
         let saved = self.save_standings();
-        self.announce_chain_news();
+        self.announce_chain_news(replica.group);
         saved
     }
 
@@ -40,7 +44,13 @@ impl Store {
     pub fn scrub(&self) -> Result<(), StoreError> {
         #[cfg(feature = "faults")]
         self.take_odd_request();
-        for replica in self.all_replicas() {
+        let mut replicas = self.all_replicas();
+        if replicas.len() > SCRUBBED_MAX {
+            let first = self.0.scrubbed.fetch_add(SCRUBBED_MAX, Ordering::Relaxed) % replicas.len();
+            replicas.rotate_left(first);
+            replicas.truncate(SCRUBBED_MAX);
+        }
+        for replica in replicas {
             if replica.standing.is_quarantined() || replica.level() < CHAIN_LEVEL {
                 continue;
             }

@@ -10,9 +10,9 @@ use super::query::{self, View};
 use super::tree::{self, after_prefix};
 use super::{StoreError, records};
 use bytes::Bytes;
-use mareedb_ipc::wire::inquiry::{Change, ChangeKind, ChangesPage, ChangesQuestion, Detail, Position};
 use mareedb_ipc::wire::lasting::command::Item;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
+use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, ChangesPage, ChangesQuestion, Detail, Position};
 use mareedb_ipc::wire::{Revision, decode_first, encode_into};
 use std::ops::{Bound, ControlFlow};
 
@@ -194,12 +194,18 @@ pub(super) fn page(
     bytes_max: usize,
     rebuild: Option<u64>,
 ) -> Result<Result<ChangesPage, ReadError>, StoreError> {
+    if let Err(elsewhere) =
+        view.check_range(|range| question.filter.ranges().iter().all(|(start, end)| range.covers(start, end)))
+    {
+        return Ok(Err(elsewhere));
+    }
     let (after, newest) = (&question.after, view.state.clock.min(question.until));
     let mut page = ChangesPage {
         changes: Vec::new(),
         upto: Position::after(newest),
         lacks_previous: false,
         applied_index: view.state.applied_index,
+        newest: view.state.clock,
         rebuild,
     };
     if after.whole() >= newest {

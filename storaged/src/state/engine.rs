@@ -73,7 +73,7 @@ pub(super) trait Engine: Send + Sync {
     /// Writes a new list of the same files. That removes the lists that are older than the newest one below `watermark`, and the files that
     /// only they name.
     fn renew_list(&self, watermark: u64) -> Result<(), StoreError>;
-    /// Whether there are files that only older lists name.
+    /// Whether there are files that only older lists name, or large memtables that only they hold.
     fn has_replaced(&self) -> bool;
     /// From here on merges may drop what is behind this horizon (SM-6).
     fn set_horizon(&self, horizon: Horizon);
@@ -83,6 +83,25 @@ pub(super) trait Engine: Send + Sync {
     fn disk_bytes(&self) -> u64;
     /// The number of the present list of files, and its tables, each with the checksum of its file.
     fn list(&self) -> (u64, Vec<(PathBuf, u128)>);
+    /// Links the present tables into another tree's directory, with their list.
+    fn link_into(&self, dir: &Path) -> Result<(), StoreError>;
+    /// Merges all tables if many of their pairs are deletions, and that takes seconds and finds room. Returns whether it did.
+    fn rewrite(&self, watermark: u64) -> Result<bool, StoreError>;
+}
+
+/// Gives a file a second name, or copies it durably where the file system allows none.
+pub(super) fn link(file: &Path, dir: &Path) -> io::Result<()> {
+    let to = dir.join(file.file_name().unwrap_or_default());
+    std::fs::hard_link(file, &to).or_else(|error| {
+        tracing::warn!(%error, file = %file.display(), "a file cannot be linked, and is copied: writes wait meanwhile");
+        write_file(&to, &mut std::fs::File::open(file)?)
+    })
+}
+
+fn write_file(path: &Path, content: &mut impl io::Read) -> io::Result<()> {
+    let mut file = std::fs::File::create_new(path)?;
+    io::copy(content, &mut file)?;
+    file.sync_all()
 }
 
 /// Keeps other merges out, and counts them.
@@ -101,6 +120,10 @@ pub(super) struct Lsm {
     horizon: SharedHorizon,
     /// Merges would drop nothing of tables of the last level that are numbered below this.
     renewed: AtomicU64,
+    /// Whether an older list holds a large memtable that is in a file by now.
+    holds_flushed: AtomicBool,
+    /// Bytes of the open memtable at the last look.
+    last_active: AtomicU64,
     /// Gives the free bytes of the directory's disk.
     free_bytes: fn(&Path) -> io::Result<u64>,
     /// The first damage that was found.
@@ -153,6 +176,8 @@ impl Lsm {
             replaced: ReplacedFiles::default(),
             horizon,
             renewed: AtomicU64::new(0),
+            holds_flushed: AtomicBool::new(false),
+            last_active: AtomicU64::new(u64::MAX),
             free_bytes,
             damage: Arc::default(),
         })
@@ -244,9 +269,17 @@ impl Lsm {
         strategy: Arc<dyn CompactionStrategy>,
         watermark: u64,
     ) -> Result<bool, StoreError> {
+        self.merge_with(merges, |tree| tree.compact(strategy, watermark))
+    }
+
+    fn merge_with(
+        &self,
+        merges: &mut Merges<'_>,
+        merge: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>,
+    ) -> Result<bool, StoreError> {
         **merges += 1;
         let first = self.tree.next_table_id();
-        let merge = || self.write(|tree| tree.compact(strategy, watermark));
+        let merge = || self.write(merge);
         let merged = self.replaced.keep_during(&self.tree, merge);
         if merged.is_err() {
             let _no_flush = self.tree.get_flush_lock();
@@ -364,7 +397,9 @@ impl Engine for Lsm {
     }
 
     fn rotate(&self) {
-        self.tree.rotate_memtable();
+        const LARGE_BYTES: u64 = 256 << 10;
+        let sealed = self.tree.rotate_memtable();
+        self.holds_flushed.fetch_or(sealed.is_some_and(|it| it.size() > LARGE_BYTES), Ordering::Relaxed);
     }
 
     fn check_flush(&self, more: u64) -> Result<(), StoreError> {
@@ -418,6 +453,7 @@ impl Engine for Lsm {
         // Moves an empty level to itself: that changes nothing and writes a list. Without an empty level the next flush writes one. Not
         // level 0: flushes may fill it before it is moved, with tables that overlap, which a move does not allow. To the levels below
         // only merges add tables, and the lock keeps those out.
+        self.holds_flushed.fetch_and(self.tree.sealed_memtable_count() > 0, Ordering::Relaxed);
         let _one = self.merging.lock();
         let version = self.tree.current_version();
         let mut levels = (0u8..).zip(version.iter_levels()).skip(1);
@@ -430,7 +466,11 @@ impl Engine for Lsm {
     }
 
     fn has_replaced(&self) -> bool {
+        // Only once nothing is written: the next flush frees it anyway, and a new list holds writes up.
+        let active = self.tree.active_memtable().size();
+        let is_idle = self.last_active.swap(active, Ordering::Relaxed) == active;
         !self.replaced.is_empty()
+            || is_idle && self.holds_flushed.load(Ordering::Relaxed) && self.tree.sealed_memtable_count() == 0
     }
 
     fn set_horizon(&self, horizon: Horizon) {
@@ -452,128 +492,48 @@ impl Engine for Lsm {
     fn list(&self) -> (u64, Vec<(PathBuf, u128)>) {
         damage::tables_of(&self.tree)
     }
+
+    fn link_into(&self, dir: &Path) -> Result<(), StoreError> {
+        // A merge may take minutes, and is not waited for. It replaces the list in a moment, and no table goes while `version` names it.
+        let read = || -> Result<_, StoreError> {
+            let version = self.tree.current_version();
+            let name = format!("v{}", version.id());
+            let (current, list) = (std::fs::read(self.dir.join("current"))?, std::fs::read(self.dir.join(&name)).ok());
+            Ok(list
+                .filter(|_| current.starts_with(&version.id().to_le_bytes()))
+                .map(|list| (version, [(name, list), ("current".into(), current)])))
+        };
+        let (version, lists) = match read()? {
+            Some(read) => read,
+            None => {
+                let _no_merge = self.merging.lock();
+                read()?.ok_or_else(|| {
+                    StoreError::Refused(format!("{}: its list of files is not the present one", self.dir.display()))
+                })?
+            }
+        };
+        for table in version.iter_tables() {
+            link(&table.path, &dir.join("tables"))?;
+        }
+        for (name, bytes) in lists {
+            write_file(&dir.join(name), &mut &bytes[..])?;
+        }
+        Ok(())
+    }
+
+    fn rewrite(&self, watermark: u64) -> Result<bool, StoreError> {
+        /// Bytes of each table, as the engine's own merges make them.
+        const TABLE_BYTES: u64 = 64 << 20;
+        /// No other merge runs meanwhile, and when too many flushes wait for one, the writes of all groups do.
+        const BYTES_MAX: u64 = if cfg!(test) { 4 << 20 } else { 1 << 30 };
+        let merges = &mut self.merging.lock();
+        let has_few_deletions = self.tree.tombstone_count() * 16 < self.tree.approximate_len() as u64;
+        if has_few_deletions || self.disk_bytes() > BYTES_MAX || self.check_room(self.disk_bytes()).is_err() {
+            return Ok(false);
+        }
+        self.merge_with(merges, |tree| tree.major_compact(TABLE_BYTES, watermark))
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::merges::L0_TABLES;
-    use super::*;
-    use std::os::unix::fs::FileExt;
-
-    const MIB: u64 = 1 << 20;
-
-    /// DUR-2
-    #[test]
-    fn a_flipped_bit_anywhere_in_a_table_is_named_or_changes_no_answer() {
-        let dir = tempfile::tempdir().unwrap();
-        let open = || Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(MIB)));
-        let tree = open().unwrap();
-        tree.insert(b"key".to_vec(), b"value", tree.take_number());
-        tree.rotate();
-        tree.flush(0).unwrap();
-        let (path, _) = tree.list().1.remove(0);
-        drop(tree);
-        let sound = std::fs::read(&path).unwrap();
-        let file = std::fs::File::options().write(true).open(&path).unwrap();
-        for (at, byte) in (0..).zip(sound) {
-            file.write_all_at(&[byte ^ 0x80], at).unwrap();
-            match open().and_then(|tree| tree.get(b"key", tree.next_number())) {
-                Ok(value) => assert_eq!(value.as_deref(), Some(&b"value"[..]), "byte {at}"),
-                Err(StoreError::Damaged(what)) => assert!(what.contains("tables/"), "{what}"),
-                Err(other) => panic!("byte {at}: {other}"),
-            }
-            file.write_all_at(&[byte], at).unwrap();
-        }
-    }
-
-    /// lsm-tree would remove them under the lock that each read and write takes, and a disk may need seconds for that.
-    #[test]
-    fn files_that_a_merge_replaced_are_not_removed_by_the_tree() {
-        let dir = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(1 << 20))).unwrap();
-        let files = || std::fs::read_dir(dir.path().join("tables")).unwrap().count();
-        for _ in 0..L0_TABLES {
-            lsm.insert(b"key".to_vec(), b"value", lsm.take_number());
-            lsm.rotate();
-            lsm.flush(lsm.next_number()).unwrap();
-        }
-        let snapshot = lsm.hold(lsm.next_number());
-        assert!(lsm.compact(lsm.next_number()).unwrap());
-        let merged = L0_TABLES + 1;
-        assert_eq!(files(), merged);
-        // Until the tree has no list of them any more.
-        for _ in 0..2 {
-            lsm.take_number();
-            let nothing = Arc::new(MoveDown(1, 1));
-            lsm.tree.compact(nothing, lsm.next_number()).unwrap();
-        }
-        assert_eq!(lsm.tree.version_free_list_len(), 1);
-        lsm.replaced.remove_unlisted(&lsm.tree);
-        assert!(!lsm.has_replaced());
-        // consensusd waits for who closes a snapshot.
-        drop(snapshot);
-        assert_eq!(files(), merged);
-        lsm.replaced.remove_unlisted(&lsm.tree);
-        assert_eq!(files(), 1);
-    }
-
-    #[test]
-    fn a_merge_waits_for_more_while_the_disk_has_room_for_that() {
-        let merged = |free_bytes| {
-            let dir = tempfile::tempdir().unwrap();
-            let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
-            let lsm = Lsm::open(dir.path(), cache).unwrap();
-            let write = |bytes: usize| {
-                lsm.insert(b"key".to_vec(), &vec![7; bytes], lsm.take_number());
-                lsm.rotate();
-                lsm.flush(0).unwrap();
-            };
-            for _ in 0..L0_TABLES {
-                write(250_000);
-            }
-            assert!(lsm.compact(0).unwrap());
-            for _ in 0..L0_TABLES {
-                write(10);
-            }
-            lsm.with_free_bytes(free_bytes).compact(0).unwrap()
-        };
-        // The merge writes a megabyte.
-        assert!(!merged(|_| Ok(RESERVE_BYTES + 100 * MIB)));
-        assert!(merged(|_| Ok(RESERVE_BYTES + 1_500_000)));
-        assert!(!merged(|_| Ok(RESERVE_BYTES + 500_000)));
-    }
-
-    /// Writes wait for the flush, which need not wait for a second merge.
-    #[test]
-    fn a_flush_that_waited_for_a_merge_does_not_merge_again() {
-        let dir = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(1 << 20))).unwrap();
-        let write = || {
-            lsm.insert(b"key".to_vec(), b"value", lsm.take_number());
-            lsm.rotate();
-        };
-        for _ in 0..RUNS_MAX {
-            write();
-            lsm.flush(0).unwrap();
-        }
-        write();
-        let mut merges = lsm.merging.lock();
-        let (sender, receiver) = std::sync::mpsc::channel();
-        std::thread::scope(|scope| {
-            let flush = scope.spawn(|| {
-                sender.send(nix::unistd::gettid()).unwrap();
-                lsm.flush(0)
-            });
-            let stat = format!("/proc/self/task/{}/stat", receiver.recv().unwrap());
-            // It sleeps when it waits for the lock.
-            while !std::fs::read_to_string(&stat).unwrap().contains(") S ") {
-                std::thread::yield_now();
-            }
-            assert!(lsm.merge(&mut merges, 0).unwrap());
-            drop(merges);
-            flush.join().unwrap().unwrap();
-        });
-        assert_eq!(*lsm.merging.lock(), 1);
-        assert_eq!(lsm.tree.l0_run_count(), 1);
-    }
-}
+mod tests;

@@ -7,11 +7,13 @@ use super::apply::ApplyContext;
 use super::batch::Batch;
 use super::failpoint::{Failpoint, failpoint};
 use super::keys::{self, Due};
+use super::records::NEVER;
 use super::records::{self, Lease, StateRecord};
 use super::tree::after_prefix;
 use super::txn::Stop;
 use super::write::{self, Cause};
 use bytes::Bytes;
+use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::command::{Item, OpResult, Outcome, WATCH_LEVEL};
 use mareedb_ipc::wire::lasting::expiry::{Expiry, Life, OnExpiry};
 use std::ops::Bound;
@@ -31,9 +33,9 @@ const LOOK_AHEAD_MS: u64 = 5_000;
 /// Keys of a lease that are listed before they are ended.
 const END_AT_ONCE: usize = 64;
 
-/// Advances the expiry clock by what an entry's stamp counts. Between two leaders no time counts (ADR 20), and none during a restore.
+/// Advances the expiry clock by what an entry's stamp counts. Between two leaders no time counts (ADR 20), and none during a restore or a split.
 pub(super) fn advance_clock(state: &mut StateRecord, elapsed_ms: u32) {
-    if state.level >= WATCH_LEVEL && !state.extension.is_restoring() {
+    if state.level >= WATCH_LEVEL && !state.extension.is_restoring() && !state.partition.is_frozen() {
         let clock_ms = &mut state.extension.clock_ms;
         *clock_ms = clock_ms.saturating_add(u64::from(elapsed_ms).min(STEP_MS_MAX));
     }
@@ -116,6 +118,8 @@ fn remove_due(batch: &mut Batch, at_ms: u64, what: Due<'_>) {
 
 /// To be called when a key gets a version with this expiry.
 pub(super) fn attach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
+    let writes_another = expiry.on_expiry.as_ref().is_some_and(|put| put.key != key);
+    batch.state.partition.has_on_expiry |= writes_another && batch.state.level >= PARTITION_LEVEL;
     match expiry.lease {
         0 => add_due(batch, expiry.due_ms, Due::Key(key)),
         lease => batch.replace(keys::leased(lease, key), None, Some(Bytes::new())),
@@ -130,10 +134,48 @@ pub(super) fn detach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
     }
 }
 
-pub(super) fn grant(batch: &mut Batch, ttl_ms: u64, context: &ApplyContext) -> Result<OpResult, Stop> {
+fn check_room(batch: &Batch) -> Result<(), Stop> {
     if batch.state.extension.leases >= LEASES_MAX {
         return Err(Stop::invalid(format!("there are {LEASES_MAX} leases, and no more can be: revoke some")));
     }
+    Ok(())
+}
+
+/// Adds a lease of the first partition. LEASE-6: it has no end of its own here.
+pub(super) fn adopt(batch: &mut Batch, id: u64) -> Result<OpResult, Stop> {
+    match batch.read::<Lease>(&keys::lease(id))? {
+        Some(Lease { has_expired: Some(_), .. }) => return Err(Stop::Refused(Outcome::LeaseUnknown { lease: id })),
+        Some(_) => return Ok(OpResult::Done),
+        None => check_room(batch)?,
+    }
+    let lease = Lease { ttl_ms: 0, due_ms: NEVER, unix_ms: 0, look_ms: NEVER, has_expired: None, by: String::new() };
+    batch.put(keys::lease(id), &lease)?;
+    batch.state.extension.leases += 1;
+    Ok(OpResult::Done)
+}
+
+/// Ends adopted leases. Their keys are due at once.
+pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResult, StoreError> {
+    for id in leases {
+        if let Some(mut lease) = living_lease(batch, *id)? {
+            forget_look(batch, *id, &lease);
+            (lease.has_expired, lease.look_ms) = (Some(true), batch.state.extension.clock_ms);
+            add_due(batch, lease.look_ms, Due::Lease(*id));
+            batch.put(keys::lease(*id), &lease)?;
+        }
+    }
+    Ok(OpResult::Done)
+}
+
+/// Removes the `x` pair of a lease, if it has one.
+fn forget_look(batch: &mut Batch, id: u64, lease: &Lease) {
+    if lease.look_ms != NEVER {
+        remove_due(batch, lease.look_ms, Due::Lease(id));
+    }
+}
+
+pub(super) fn grant(batch: &mut Batch, ttl_ms: u64, context: &ApplyContext) -> Result<OpResult, Stop> {
+    check_room(batch)?;
     let by = batch.by.clone();
     add_lease(batch, context.revision.0, ttl_ms, ttl_ms, by, context)?;
     Ok(OpResult::Done)
@@ -186,6 +228,13 @@ fn end_key(
     cause: Cause,
     is_meant: impl Fn(&Expiry) -> bool,
 ) -> Result<bool, StoreError> {
+    if !batch.state.partition.holds(key) {
+        // It ends in the partition that has it now.
+        if let Some(raw) = batch.get(&keys::current(key))? {
+            write::forget(batch, key, &raw)?;
+        }
+        return Ok(true);
+    }
     let version = write::current(batch, key)?;
     let parts = version.and_then(|version| version.value.zip(version.expiry));
     let Some((value, expiry)) = parts.filter(|(_, expiry)| is_meant(expiry)) else {
@@ -212,7 +261,7 @@ fn end_key(
 /// Ends the keys of a lease that has ended, and removes it. `false`: some are left for the next entry.
 fn end_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
     let cause = if lease.has_expired == Some(true) { Cause::Expiry } else { Cause::Request };
-    remove_due(batch, lease.look_ms, Due::Lease(id));
+    forget_look(batch, id, &lease);
     let mut from = keys::leased(id, b"");
     let to = after_prefix(&from);
     loop {
@@ -241,6 +290,13 @@ fn look_at_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
     let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))? else {
         return Ok(true);
     };
+    if lease.has_expired.is_none() && !batch.state.partition.has_leases() {
+        // LEASE-6: a split has brought it here, and its renewals go elsewhere.
+        forget_look(batch, id, &lease);
+        lease.look_ms = NEVER;
+        batch.put(keys::lease(id), &lease)?;
+        return Ok(true);
+    }
     // LEASE-1
     let is_renewed = lease.due_ms > batch.state.extension.clock_ms && !failpoint(Failpoint::RenewalsIgnored);
     if lease.has_expired.is_none() && is_renewed {

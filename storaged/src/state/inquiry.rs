@@ -1,4 +1,4 @@
-//! Answers what gatewayd asks only its own node: changes, leases, what is due, the parts of a backup.
+//! Answers what gatewayd asks besides keys: changes, leases, what is due, the parts of a backup.
 
 use super::keys::{self, KEY_BYTES_MAX};
 use super::query::View;
@@ -7,9 +7,9 @@ use super::replica::{Replica, check_length};
 use super::tree::after_prefix;
 use super::{Store, StoreError, changes};
 use bytes::Bytes;
-use mareedb_ipc::wire::inquiry::{Answer, Inquiry, InquiryError, LeaseStatus, Question, ReplicaStatus};
 use mareedb_ipc::wire::lasting::command::WATCH_LEVEL;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, InquiryError, LeaseStatus, Question, ReplicaStatus};
 use std::ops::Bound;
 
 /// The most bytes of an answer, unless it has only one item.
@@ -24,7 +24,26 @@ impl Store {
     /// # Errors
     /// See [`InquiryError`].
     pub fn inquire(&self, inquiry: &Inquiry, message_bytes: usize) -> Result<Answer, InquiryError> {
-        let replica = self.replica(inquiry.group).map_err(|_| ReadError::NoReplica(inquiry.group))?;
+        match inquiry.question {
+            Question::Expiring => return Ok(self.expiring()),
+            Question::KeepBackup { backup } => {
+                self.keep_backup(backup);
+                return Ok(Answer::Done);
+            }
+            _ => {}
+        }
+        // A backup's pin outlives a replica that has moved away.
+        let pinned = || match &inquiry.question {
+            Question::Backup { moment, .. } => Some(self.use_snapshot(moment.pin).ok()?.replica.clone()),
+            _ => None,
+        };
+        let replica = match self.replica(inquiry.group) {
+            // One that has moved back is empty at first.
+            Ok(replica) if replica.applied().last_applied.is_some() => Some(replica),
+            other => pinned().or(other.ok()),
+        };
+        let replica =
+            replica.filter(|replica| replica.group == inquiry.group).ok_or(ReadError::NoReplica(inquiry.group))?;
         if let Some(damage) = self.damage() {
             return Err(ReadError::Storage(damage.to_string()).into());
         }
@@ -33,6 +52,18 @@ impl Store {
             StoreError::Quarantined(cause) => Err(InquiryError::Quarantined(cause)),
             error => Err(ReadError::Storage(error.to_string()).into()),
         })
+    }
+
+    fn expiring(&self) -> Answer {
+        let replicas = self.all_replicas().into_iter();
+        let expiring = replicas.filter(|replica| {
+            !replica.standing.is_quarantined()
+                && replica.with_state(|state| state.extension.due_pairs + state.extension.leases > 0)
+        });
+        // Who asks needs no prefixes, and there may be a thousand groups.
+        let status =
+            |replica: &Replica| Some(ReplicaStatus { retained: Vec::new(), ..status(replica, &replica.view(0).ok()?) });
+        Answer::Expiring(expiring.filter_map(|replica| Some((replica.group, status(&replica)?))).collect())
     }
 
     /// The inner error is the caller's.
@@ -49,7 +80,19 @@ impl Store {
             Ok(view) => view,
             Err(refused) => return Ok(Err(refused.into())),
         };
+        let fits = view.check_range(|range| match &inquiry.question {
+            Question::Versions { key, .. } => range.contains(key),
+            // Its pin has the range of its time.
+            Question::Backup { .. } => true,
+            _ => inquiry.epoch == 0 || inquiry.epoch == range.epoch,
+        });
+        // A replica that has not applied a split yet does not know the epoch that it has brought.
+        let is_behind = view.state.range.is_none() && inquiry.epoch > replica.range.epoch;
+        if let Err(elsewhere) = fits.and(if is_behind { Err(ReadError::NotApplied) } else { Ok(()) }) {
+            return Ok(Err(elsewhere.into()));
+        }
         Ok(match &inquiry.question {
+            Question::Expiring | Question::KeepBackup { .. } => Ok(Answer::Done),
             Question::Status => Ok(Answer::Status(status(replica, &view))),
             _ if view.state.is_restoring => Err(ReadError::Restoring.into()),
             Question::Changes(_) if !has_changes => Err(ReadError::NotApplied.into()),
@@ -71,7 +114,12 @@ impl Store {
             )?),
             Question::LeaseKeys { lease, limit } => Ok(lease_keys(&view, *lease, *limit as usize, bytes_max)?),
             Question::BeginBackup => Ok(Answer::BeginBackup(self.begin_backup(inquiry.group)?)),
-            Question::Backup { moment, cursor } => self.read_backup(replica, &view, moment, cursor, bytes_max)?,
+            Question::PinBackup { backup, revision } => {
+                self.pin_backup(inquiry, *backup, *revision)?.map(Answer::BeginBackup).map_err(InquiryError::from)
+            }
+            Question::Backup { moment, cursor } => {
+                self.read_backup(replica, (&view, inquiry.epoch), moment, cursor, bytes_max)?
+            }
         })
     }
 }
@@ -85,6 +133,7 @@ fn status(replica: &Replica, view: &View) -> ReplicaStatus {
             revision: state.clock,
             clock_ms: extension.clock_ms,
             due_ms: (extension.due_pairs > 0).then_some(extension.due_ms),
+            leases: extension.leases,
             is_restoring: extension.is_restoring(),
             oldest: view.state.oldest,
             retained: retained.map(|it| (it.prefix.clone(), it.history_ms, view.oldest_of(&it.prefix).0)).collect(),
@@ -114,6 +163,9 @@ fn lease_keys(view: &View, lease: u64, limit: usize, bytes_max: usize) -> Result
     for pair in view.pin.range(Bound::Included(from.clone()), after_prefix(&from)) {
         let (pair, _) = pair?;
         let key = keys::parse_leased(&pair).ok_or_else(|| StoreError::Damaged("a key of a lease".into()))?;
+        if view.check_range(|range| range.contains(key)).is_err() {
+            continue;
+        }
         bytes += key.len() + NUMBERS_BYTES;
         if found.len() >= limit || bytes > bytes_max {
             return Ok(Answer::LeaseKeys(found, true));

@@ -303,13 +303,7 @@ impl Store {
             return Ok(());
         }
         self.drop_incoming(|_, received| (received.group, received.purpose) == (group, purpose));
-        let number = {
-            let mut manifest = self.0.manifest.lock();
-            let mut next = manifest.clone();
-            let number = next.take_number()?;
-            self.0.replace_manifest(&mut manifest, next)?;
-            number
-        };
+        let number = self.take_tree_number()?;
         let tree = Tree::create(&tree_dir(&self.0.options.dir, number), self.0.cache.clone())?;
         let incoming = IncomingSnapshot {
             group,
@@ -399,16 +393,36 @@ impl Store {
                 other => other,
             });
         }
-        let is_active = self.activate(old, &received, from, is_due);
+        let standing = |new: &Replica| {
+            let mut standing = rebuild::standing_of_copy(old, new.chain_state().0.is_some(), from);
+            if let Some(seal) = &received.seal {
+                // More nodes than can lie have computed this root.
+                (standing.is_unconfirmed, standing.seal) = (false, Some(seal.expected));
+            }
+            standing
+        };
+        self.activate(old, (received.tree_number, &received.tree), standing, is_due)
+    }
+
+    /// Makes a durable tree the replica's, with the standing that it is given, or gives the tree up. `false`: that is not due any more.
+    pub(super) fn activate(
+        &self,
+        old: &Replica,
+        (number, tree): (u64, &Arc<Tree>),
+        standing: impl FnOnce(&Replica) -> Standing,
+        is_due: impl Fn(&Replica) -> bool,
+    ) -> Result<bool, StoreError> {
+        let is_active = self.list_tree(old, (number, tree), standing, is_due);
         match is_active {
             Ok(true) => {
                 self.notify_applied();
-                self.announce_chain_news();
-                tracing::info!(group = %old.group, tree = received.tree_number, before = old.tree_number, "snapshot installed");
+                self.announce_chain_news(old.group);
+                self.announce_partition_news();
+                tracing::info!(group = %old.group, tree = number, before = old.tree_number, "snapshot installed");
             }
             // A crash may leave either tree then.
             Err(StoreError::Unsettled(_)) => {}
-            Ok(false) | Err(_) => received.tree.abandon(),
+            Ok(false) | Err(_) => tree.abandon(),
         }
         is_active
     }
@@ -425,21 +439,21 @@ impl Store {
     }
 
     /// Makes a received tree the replica's by one manifest record (SM-7). `false`: that is not due any more.
-    fn activate(
+    fn list_tree(
         &self,
         old: &Replica,
-        received: &IncomingSnapshot,
-        from: Option<NodeId>,
+        (number, tree): (u64, &Arc<Tree>),
+        standing: impl FnOnce(&Replica) -> Standing,
         is_due: impl Fn(&Replica) -> bool,
     ) -> Result<bool, StoreError> {
         let mut listed = ListedReplica {
             group: old.group,
             replica: old.id,
             range: old.range.clone(),
-            tree: received.tree_number,
+            tree: number,
             standing: Standing::default(),
         };
-        let replica = Replica::new(&listed, received.tree.clone(), &self.0.options)?;
+        let replica = Replica::new(&listed, tree.clone(), &self.0.options)?;
         let mut manifest = self.0.manifest.lock();
         // From here on nothing is applied to the old tree.
         let mut writer = old.lock_writer();
@@ -447,11 +461,7 @@ impl Store {
             return Ok(false);
         }
         let earlier = old.standing.get().rebuilt;
-        listed.standing = rebuild::standing_of_copy(old, replica.chain_state().0.is_some(), from);
-        if let Some(seal) = &received.seal {
-            // More nodes than can lie have computed this root.
-            (listed.standing.is_unconfirmed, listed.standing.seal) = (false, Some(seal.expected));
-        }
+        listed.standing = standing(&replica);
         let is_suspect = listed.standing.rebuilt != earlier;
         replica.standing.change(|it| it.clone_from(&listed.standing));
         let mut next = manifest.clone();

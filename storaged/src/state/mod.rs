@@ -14,6 +14,7 @@ mod batch;
 mod chain;
 mod changes;
 mod collect;
+mod cut;
 mod damage;
 mod elections;
 mod engine;
@@ -24,6 +25,7 @@ mod horizon;
 mod inquiry;
 mod install;
 mod keys;
+mod lifecycle;
 mod manifest;
 mod merges;
 mod once;
@@ -46,6 +48,7 @@ mod seal;
 mod sealed_snapshot;
 mod sessions;
 mod sorted;
+mod split;
 mod standing;
 #[cfg(any(feature = "faults", feature = "simulation"))]
 pub mod tampering;
@@ -64,11 +67,12 @@ use crate::io::sync_dir;
 use bytes::Bytes;
 use install::{IncomingSnapshot, OpenSnapshot};
 use lsm_tree::Cache;
-use manifest::{ListedReplica, Manifest};
-use mareedb_ipc::wire::lasting::command::Rules;
+use manifest::Manifest;
+use mareedb_ipc::wire::lasting::command::{Rules, begins_split, ends_split};
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::lasting::log::EntryBody;
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
-use mareedb_ipc::wire::lasting::tamperlock::Standing;
+
 use mareedb_ipc::wire::{GroupId, RandomId, ReplicaId, Revision};
 use parking_lot::{Mutex, RwLock};
 use replica::Replica;
@@ -77,7 +81,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
-use tree::Tree;
 
 /// Why a call of the store failed.
 #[derive(Debug, thiserror::Error)]
@@ -159,10 +162,17 @@ struct Shared {
     /// Those of them that backups have opened. Some may be closed.
     backup_pins: Mutex<Vec<RandomId>>,
     incoming: Mutex<HashMap<RandomId, Arc<Mutex<IncomingSnapshot>>>>,
+    /// Trees of children that no manifest names yet.
+    cuts: Mutex<BTreeMap<GroupId, cut::Cut>>,
+    dropped: Mutex<Vec<lifecycle::Dropped>>,
+    /// Counts the replicas that were scrubbed, while they take turns.
+    scrubbed: std::sync::atomic::AtomicUsize,
     listeners: RwLock<Vec<Listener>>,
     /// The first damage that a call has found.
     damage: OnceLock<Unreadable>,
     has_chain_news: AtomicBool,
+    chain_news: Mutex<std::collections::BTreeSet<GroupId>>,
+    has_partition_news: AtomicBool,
 }
 
 /// Called after each batch and each installed snapshot.
@@ -234,7 +244,21 @@ impl Store {
             listeners: RwLock::default(),
             damage: OnceLock::new(),
             has_chain_news: AtomicBool::new(false),
+            chain_news: Mutex::default(),
+            has_partition_news: AtomicBool::new(false),
+            cuts: Mutex::default(),
+            dropped: Mutex::default(),
+            scrubbed: Default::default(),
         })))
+    }
+
+    /// Takes the number of a new tree, durably.
+    fn take_tree_number(&self) -> Result<u64, StoreError> {
+        let mut manifest = self.0.manifest.lock();
+        let mut next = manifest.clone();
+        let number = next.take_number()?;
+        self.0.replace_manifest(&mut manifest, next)?;
+        Ok(number)
     }
 
     /// Blocks calls until it is dropped.
@@ -257,54 +281,6 @@ impl Store {
 
     fn all_replicas(&self) -> Vec<Arc<Replica>> {
         self.0.replicas.read().values().cloned().collect()
-    }
-
-    /// Creates an empty replica, durably. Does nothing if it is there.
-    ///
-    /// # Errors
-    /// The group has another replica here (RAFT-5), or the disk.
-    pub fn create_replica(&self, group: GroupId, id: ReplicaId, range: KeyRange) -> Result<(), StoreError> {
-        let mut manifest = self.0.manifest.lock();
-        if let Some(listed) = manifest.replicas.iter().find(|listed| listed.group == group) {
-            return if listed.replica == id {
-                Ok(())
-            } else {
-                Err(StoreError::Refused(format!("RAFT-5: {group} is replica {} here, not {id}", listed.replica)))
-            };
-        }
-        let mut next = manifest.clone();
-        let number = next.take_number()?;
-        let listed = ListedReplica { group, replica: id, range, tree: number, standing: Standing::default() };
-        next.replicas.push(listed.clone());
-        let tree = Tree::create(&tree_dir(&self.0.options.dir, number), self.0.cache.clone())?;
-        self.0.replace_manifest(&mut manifest, next)?;
-        let replica = Replica::new(&listed, tree, &self.0.options)?;
-        self.0.replicas.write().insert(group, Arc::new(replica));
-        Ok(())
-    }
-
-    /// Removes a replica with its state, durably. Does nothing if it is not there.
-    ///
-    /// # Errors
-    /// The disk.
-    pub fn drop_replica(&self, group: GroupId, id: ReplicaId) -> Result<(), StoreError> {
-        let Ok(replica) = self.replica(group) else {
-            return Ok(());
-        };
-        if replica.id != id {
-            return Ok(());
-        }
-        self.drop_incoming_of(group);
-        let mut manifest = self.0.manifest.lock();
-        // From here on nothing is applied to it.
-        let mut writer = replica.lock_writer();
-        let mut next = manifest.clone();
-        next.replicas.retain(|listed| listed.group != group);
-        self.0.replace_manifest(&mut manifest, next)?;
-        self.0.replicas.write().remove(&group);
-        writer.replaced = true;
-        replica.abandon();
-        Ok(())
     }
 
     /// Directory of manifest and trees.
@@ -350,18 +326,51 @@ impl Store {
         entries: &[LogEntry],
         results_from: u64,
     ) -> Result<Vec<(u64, Bytes)>, StoreError> {
+        let is_split = |entry: &LogEntry| matches!(&entry.body, EntryBody::Normal(payload) if begins_split(payload));
+        let mut outcomes = Vec::new();
+        let is_end = |entry: &LogEntry| matches!(&entry.body, EntryBody::Normal(payload) if ends_split(payload));
+        // A child begins with the state right after its split.
+        for entries in entries.split_inclusive(is_split) {
+            if entries.iter().any(is_end) {
+                // The last chance: a restart forgets the cuts that were prepared.
+                self.prepare_cut(group);
+            }
+            outcomes.append(&mut self.apply_together(group, entries, results_from)?);
+            if entries.last().is_some_and(is_split) {
+                self.prepare_cut(group);
+                self.announce_partition_news();
+            }
+        }
+        Ok(outcomes)
+    }
+
+    fn apply_together(
+        &self,
+        group: GroupId,
+        entries: &[LogEntry],
+        results_from: u64,
+    ) -> Result<Vec<(u64, Bytes)>, StoreError> {
         loop {
             // A snapshot may be installed between finding the replica and applying to it: then find it again.
             let replica = self.replica(group)?;
-            let level = replica.level();
+            let phase = || {
+                replica.with_state(|state| {
+                    (state.level, state.partition.splitting.is_some(), state.partition.sweep_from.is_some())
+                })
+            };
+            let before = phase();
             let outcomes = match self.contain(&replica, replica.apply(entries, results_from)) {
                 Ok(None) => continue,
                 Ok(Some(outcomes)) => outcomes,
                 Err(StoreError::Quarantined(_)) => Vec::new(),
                 Err(error) => return Err(error),
             };
-            if replica.level() != level {
-                self.announce_chain_news();
+            let after = phase();
+            if after.0 != before.0 {
+                self.announce_chain_news(group);
+            }
+            if after.0 != before.0 || (before.1, before.2) > (after.1, after.2) {
+                self.announce_partition_news();
             }
             self.notify_applied();
             return Ok(outcomes);
@@ -385,14 +394,38 @@ impl Store {
         self.0.replicas.read().values().map(|replica| replica.unflushed()).sum()
     }
 
+    /// Flushes all trees whose files lack something. One that there is no room for does not keep the others from it.
+    ///
+    /// # Errors
+    /// The disk.
+    pub fn flush_all(&self) -> Result<(), StoreError> {
+        let mut flushed = Ok(());
+        // Not by their groups: a replica may be dropped while the others are flushed.
+        for replica in self.all_replicas() {
+            if replica.unflushed() == 0 && replica.applied() == replica.persisted() {
+                continue;
+            }
+            match self.flush_replica(&replica) {
+                Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => {
+                    flushed = Err(StoreError::Io(error))
+                }
+                done => drop(done?),
+            }
+        }
+        flushed
+    }
+
     /// Persists what is applied, unless the replica is in quarantine. Returns how far it is persisted. Blocks for the disk.
     ///
     /// # Errors
     /// The disk.
     pub fn flush(&self, group: GroupId) -> Result<SnapshotMeta, StoreError> {
+        self.flush_replica(&*self.replica(group)?)
+    }
+
+    fn flush_replica(&self, replica: &Replica) -> Result<SnapshotMeta, StoreError> {
         self.0.check_settled()?;
-        let replica = self.replica(group)?;
-        match self.contain(&replica, replica.flush()) {
+        match self.contain(replica, replica.flush()) {
             Err(StoreError::Quarantined(_)) => Ok(replica.persisted()),
             done => self.keep_damage(done),
         }
@@ -405,13 +438,18 @@ impl Store {
     /// The disk.
     pub fn maintain(&self) -> Result<bool, StoreError> {
         self.drop_idle(install::IDLE_MAX);
+        self.drop_idle_cuts();
+        self.remove_dropped()?;
         let mut merged = Ok(false);
-        for replica in self.all_replicas() {
+        let replicas = self.all_replicas();
+        let is_written = |replica: &&Arc<Replica>| !replica.group.is_meta() && replica.has_recent_pairs();
+        let share = self.0.options.cache_bytes / replicas.iter().filter(is_written).count().max(1) as u64;
+        for replica in replicas {
             // Its files stay as they were found.
             if replica.standing.is_quarantined() {
                 continue;
             }
-            replica.shrink();
+            replica.shrink(share);
             replica.prune(self.0.options.proofs_bytes);
             let collected =
                 replica.collect().and_then(|()| replica.collect_retained()).and_then(|()| replica.reclaim());

@@ -3,12 +3,15 @@
 use super::keys::Past;
 use super::records::{StateRecord, Version};
 use super::sorted::FirstKeys;
+use super::tree::Held;
 use super::tree::{Pin, after_prefix};
 use super::{StoreError, engine, keys};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::{Item, Order};
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, Sorted};
+use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::iter::Peekable;
 use std::ops::Bound;
 
@@ -27,6 +30,8 @@ pub(super) struct ViewState {
     pub(super) oldest: Revision,
     pub(super) changes_since: Revision,
     pub(super) is_restoring: bool,
+    /// `None`: the group has taken part in no split.
+    pub(super) range: Option<KeyRange>,
     /// Prefix, id and oldest revision of each retained prefix.
     retained: Vec<(Bytes, Revision, Revision)>,
 }
@@ -47,9 +52,20 @@ impl View {
             oldest: state.oldest.max(floor),
             changes_since: state.extension.changes_since,
             is_restoring: state.extension.is_restoring(),
+            range: state.partition.range.clone(),
             retained: retained.map(|it| (it.prefix.clone(), it.id, it.oldest.max(floor))).collect(),
         };
         View { pin, state }
+    }
+
+    /// PART-1: refuses what is not about this partition's keys. The tree may still have those of another one, as they were at the split.
+    pub(super) fn check_range(&self, fits: impl FnOnce(&KeyRange) -> bool) -> Result<(), ReadError> {
+        match &self.state.range {
+            Some(range) if !fits(range) && !failpoint(Failpoint::ForeignKeysRead) => {
+                Err(ReadError::WrongEpoch { epoch: range.epoch })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The id of the retained prefix whose history has these ranges as of `at`. `None`: the history of all keys has them, which begins no earlier than
@@ -244,6 +260,27 @@ pub(super) fn items<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) 
     let (from, to) = older_bounds(start, end, at.1);
     let history = pin.range_of(Bound::Included(from), to, is_newest_up_to(at)).map(move |pair| as_of(at, &pair?));
     Box::new(AsOf { current: current.peekable(), history: history.peekable(), at: at.0 })
+}
+
+/// [`items`] as of a revision, from a state that is held for long, whose clock shows `newest`.
+pub(super) fn held_items<'a>(
+    held: &'a Held,
+    start: &[u8],
+    end: &[u8],
+    (at, newest): (Revision, Revision),
+) -> Items<'a> {
+    let (from, to) = current_bounds(start, end);
+    let current = held.range(Bound::Included(from), to).map(|pair| {
+        let (key, value) = pair?;
+        Ok((key[1..].to_vec(), Version::decode(&value)?))
+    });
+    let (from, to) = older_bounds(start, end, Past::Recent);
+    let history = (at < newest)
+        .then(|| held.range(Bound::Included(from), to))
+        .into_iter()
+        .flatten()
+        .map(move |pair| as_of((at, Past::Recent), &pair?));
+    Box::new(AsOf { current: current.peekable(), history: history.peekable(), at })
 }
 
 /// The items of `[start, end)`, the last key first.

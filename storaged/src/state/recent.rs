@@ -72,8 +72,13 @@ impl Recent {
         self.bytes = 0;
     }
 
-    /// Gives memory back when nothing was written for some calls.
-    pub(super) fn shrink(&mut self) {
+    pub(super) fn is_empty(&self) -> bool {
+        self.young.is_empty() && self.old.is_empty()
+    }
+
+    /// Gives memory back when nothing was written for some calls, and holds up to so many bytes from now on.
+    pub(super) fn shrink(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max / 2;
         if !std::mem::take(&mut self.is_used) {
             self.forget_old();
         }
@@ -105,7 +110,7 @@ mod tests {
             assert!(kept * (100 + 4 + PAIR_EXTRA_BYTES) <= 65 << 10);
         }
         for _ in 0..3 {
-            recent.shrink();
+            recent.shrink(64 << 10);
         }
         assert_eq!((recent.young.len(), recent.old.len(), recent.bytes), (0, 0, 0));
     }

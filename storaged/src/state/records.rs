@@ -4,14 +4,19 @@ use super::StoreError;
 use super::chain::Chain;
 use super::engine::Pair;
 use super::tree::Pin;
-use super::values::LARGE_BYTES;
+use super::values::large_bytes;
 use super::{batch, changes, keys, retention};
 use bytes::Bytes;
+use mareedb_ipc::wire::GroupId;
+use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::command::{Election, Item, LEVEL, Outcome, Rules, WATCH_LEVEL};
 use mareedb_ipc::wire::lasting::expiry::Expiry;
+use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
+use mareedb_ipc::wire::lasting::partition::SplitRefusal;
 use mareedb_ipc::wire::lasting::tamperlock::CHAIN_LEVEL;
 use mareedb_ipc::wire::{NodeId, Revision, decode, decode_first, encode_into};
+
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -25,6 +30,8 @@ const VERSION_WITH_CHAIN: u8 = 6;
 const VERSION_BFT: u8 = 7;
 /// With the [`Extension`], from level 3 on, in either mode.
 const VERSION_EXTENDED: u8 = 8;
+/// With the [`Partitioning`], from level 4 on.
+const VERSION_PARTITIONED: u8 = 9;
 
 /// The value of a garbage pair for a large version, above level 0; of others it is empty.
 pub(super) const LARGE: &[u8] = &[1];
@@ -74,12 +81,9 @@ impl Version {
     /// Decodes a tree's value. A large one stays a part of it: it is most of it.
     pub(super) fn decode(bytes: &Bytes) -> Result<Version, StoreError> {
         let VersionRef { create, modified, version, value, expiry, by } = VersionRef::decode(bytes)?;
-        let value =
-            value.map(
-                |value| {
-                    if value.len() >= LARGE_BYTES { bytes.slice_ref(value) } else { Bytes::copy_from_slice(value) }
-                },
-            );
+        let value = value.map(|value| {
+            if value.len() >= large_bytes() { bytes.slice_ref(value) } else { Bytes::copy_from_slice(value) }
+        });
         Ok(Version { create, modified, version, value, expiry, by: by.to_owned() })
     }
 
@@ -118,7 +122,7 @@ pub(super) struct Lease {
     pub(super) due_ms: u64,
     /// The same by the leader's wall clock.
     pub(super) unix_ms: u64,
-    /// The time of its `x` pair, which a renewal does not move.
+    /// The time of its `x` pair, which a renewal does not move. [`NEVER`]: it is adopted, and has none.
     pub(super) look_ms: u64,
     /// Set once it has ended, while its keys go: whether nobody has revoked it.
     pub(super) has_expired: Option<bool>,
@@ -169,6 +173,47 @@ pub(super) struct Extension {
 impl Extension {
     pub(super) fn is_restoring(&self) -> bool {
         self.restore.is_some_and(|restore| !restore.is_whole)
+    }
+}
+
+/// What the state record has from level 4 on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Partitioning {
+    /// `None`: the group has taken part in no split, and has the range that it was created with.
+    pub(super) range: Option<KeyRange>,
+    /// The last child that it has decided on, and why it has refused that one, if it has.
+    pub(super) last_split: Option<(GroupId, Option<SplitRefusal>)>,
+    pub(super) splitting: Option<Splitting>,
+    /// Keys outside of the range may be left from this one on.
+    pub(super) sweep_from: Option<Bytes>,
+    /// Whether the end of a key may write another one.
+    pub(super) has_on_expiry: bool,
+}
+
+/// A split that has not ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Splitting {
+    pub(super) child: GroupId,
+    pub(super) range: KeyRange,
+    pub(super) members: Bytes,
+    /// The child's first state record, without its digest. Empty until the batch of the split has ended.
+    pub(super) first: Bytes,
+}
+
+impl Partitioning {
+    /// Whether a key is not one that a split has left behind.
+    pub(super) fn holds(&self, key: &[u8]) -> bool {
+        self.range.as_ref().is_none_or(|range| range.contains(key))
+    }
+
+    /// Whether leases live here. Other partitions only adopt them.
+    pub(super) fn has_leases(&self) -> bool {
+        self.holds(b"")
+    }
+
+    /// PART-2: whether the pairs have to stay as they are, since a child may still be cut from them.
+    pub(super) fn is_frozen(&self) -> bool {
+        self.splitting.is_some()
     }
 }
 
@@ -231,9 +276,12 @@ pub(super) struct StateRecord {
     /// In BFT mode: how many of the idempotency keys each node has made. It stands behind the chain.
     #[serde(skip)]
     pub(super) keys_by_node: BTreeMap<NodeId, u64>,
-    /// Empty below level 3. It stands behind all others.
+    /// Empty below level 3. It stands behind the others.
     #[serde(skip)]
     pub(super) extension: Extension,
+    /// Empty below level 4. It stands last.
+    #[serde(skip)]
+    pub(super) partition: Partitioning,
 }
 
 impl StateRecord {
@@ -258,6 +306,7 @@ impl StateRecord {
             is_bft: false,
             keys_by_node: BTreeMap::new(),
             extension: Extension::default(),
+            partition: Partitioning::default(),
         }
     }
 
@@ -287,6 +336,10 @@ impl StateRecord {
         } else if self.is_bft {
             encode_into(&self.keys_by_node, &mut out);
         }
+        if self.level >= PARTITION_LEVEL {
+            out[0] = VERSION_PARTITIONED;
+            encode_into(&self.partition, &mut out);
+        }
         let sum = crc32c::crc32c(&out[HEAD_BYTES..]);
         out[1..HEAD_BYTES].copy_from_slice(&sum.to_le_bytes());
         out
@@ -313,12 +366,17 @@ impl StateRecord {
                 let (state, level, chain): (StateRecord, _, _) = read(body)?;
                 StateRecord { level, chain: Some(chain), ..state }
             }
-            VERSION_EXTENDED => {
-                let (state, level, chain, is_bft, keys_by_node, extension): (StateRecord, _, _, _, _, _) = read(body)?;
-                StateRecord { level, chain: Some(chain), is_bft, keys_by_node, extension, ..state }
+            VERSION_EXTENDED | VERSION_PARTITIONED => {
+                let ((state, level, chain, is_bft, keys_by_node, extension), rest): ((StateRecord, _, _, _, _, _), _) =
+                    decode_first(body).map_err(|error| StoreError::Damaged(error.to_string()))?;
+                let partition = match head[0] {
+                    VERSION_PARTITIONED => read(rest)?,
+                    _ => read::<()>(rest).map(|()| Partitioning::default())?,
+                };
+                StateRecord { level, chain: Some(chain), is_bft, keys_by_node, extension, partition, ..state }
             }
-            version if version > VERSION_EXTENDED => {
-                let what = format!("a state of version {version}, this one knows {VERSION_EXTENDED}");
+            version if version > VERSION_PARTITIONED => {
+                let what = format!("a state of version {version}, this one knows {VERSION_PARTITIONED}");
                 return Err(StoreError::Newer(what));
             }
             version => {
@@ -326,7 +384,9 @@ impl StateRecord {
             }
         };
         check_level(state.level)?;
-        if (head[0] == VERSION_EXTENDED) != (state.level >= WATCH_LEVEL) {
+        if (head[0] >= VERSION_EXTENDED) != (state.level >= WATCH_LEVEL)
+            || (head[0] == VERSION_PARTITIONED) != (state.level >= PARTITION_LEVEL)
+        {
             return Err(StoreError::Damaged("a state whose version is not that of its level".into()));
         }
         if !state.has_its_chain() {
@@ -423,7 +483,7 @@ mod tests {
 
     #[test]
     fn only_large_values_keep_what_they_were_read_from() {
-        for (len, is_part) in [(10, false), (LARGE_BYTES, true)] {
+        for (len, is_part) in [(10, false), (large_bytes(), true)] {
             let version = Version {
                 create: Revision(300),
                 modified: Revision(301),

@@ -1,28 +1,29 @@
 //! One replica's state machine: its tree, and how far entries are applied and persisted.
 
+mod read;
+
+pub(super) use read::check_length;
+
 use super::apply;
 use super::batch::Batch;
 use super::chain::{ChainReader, Leaves};
 use super::collect::Collected;
-use super::elections;
 use super::engine::Pair;
-use super::keys::{self, BOUND_BYTES_MAX, KEY_BYTES_MAX};
+use super::keys::{self};
 use super::manifest::ListedReplica;
-use super::query::{self, At, Limits, View};
 use super::received;
 use super::recent::Recent;
 use super::records::{self, StateRecord};
 use super::seal::{Sealed, Sealing};
 use super::sessions::Sessions;
+use super::split;
 use super::standing::SharedStanding;
 use super::tree::{Changes, Pin, Tree};
-use super::{StoreError, StoreOptions, expiry, retained};
+use super::{StoreError, StoreOptions, retained};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::tamperlock::ChainState;
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId, Revision};
-use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -34,8 +35,8 @@ const BATCH_BYTES_MAX: u64 = 16 << 20;
 const RECENT_DIVISOR: u64 = 2;
 /// The most bytes of outcomes that one call returns.
 const OUTCOMES_BYTES_MAX: usize = 16 << 20;
-/// The most bytes that a range read returns, whatever limit it asks for.
-const PAGE_BYTES_MAX: usize = 8 << 20;
+/// A smaller tree is not written anew after a sweep.
+const REWRITE_BYTES_MIN: u64 = 1 << 20;
 
 /// A replica of a group.
 pub(super) struct Replica {
@@ -57,6 +58,8 @@ pub(super) struct Replica {
     /// Bytes written since the start. Like `flushed` it only grows, so that flushes may overlap.
     written: AtomicU64,
     flushed: AtomicU64,
+    /// The range epoch whose sweep has given its room back.
+    rewritten: AtomicU64,
     /// Locked during a collection.
     pub(super) collecting: Mutex<()>,
     pub(super) collected: Mutex<Collected>,
@@ -135,6 +138,7 @@ impl Replica {
             state: RwLock::new(state),
             written: AtomicU64::new(0),
             flushed: AtomicU64::new(0),
+            rewritten: AtomicU64::new(0),
             collecting: Mutex::new(()),
             collected: Mutex::default(),
             collected_retained: Mutex::default(),
@@ -267,6 +271,7 @@ impl Replica {
         }
         if changed {
             let mut finished = batch.finish();
+            split::keep_first_record(&mut finished.state);
             let is_sealed = last_seal(&finished.state) != seal_before;
             let tiles = self.leaves.lock().changes(&finished.added);
             finished.changes.extend(tiles);
@@ -344,7 +349,7 @@ impl Replica {
     /// Removes the oldest leaves of the chain, so that about `bytes` stay.
     pub(super) fn prune(&self, bytes: u64) {
         let writer = self.writer.lock();
-        if !writer.replaced {
+        if !writer.replaced && !self.state.read().partition.is_frozen() {
             let removals = self.leaves.lock().prune(bytes);
             self.write(removals);
         }
@@ -397,7 +402,24 @@ impl Replica {
 
     /// Merges files. Returns whether there was anything to merge. Blocks for the disk.
     pub(super) fn merge(&self) -> Result<bool, StoreError> {
-        self.tree.compact()
+        if self.tree.compact()? {
+            return Ok(true);
+        }
+        // The files that a sweep has emptied are in the last level, which no merge may come to.
+        let swept = self.with_state(|state| {
+            state.partition.range.as_ref().filter(|_| state.partition.sweep_from.is_none()).map(|range| range.epoch)
+        });
+        match swept {
+            Some(epoch) if self.rewritten.load(Ordering::Relaxed) != epoch => {
+                if self.disk_bytes() > REWRITE_BYTES_MIN || cfg!(test) || mareedb_ipc::world::is_simulated() {
+                    self.flush()?;
+                    self.tree.rewrite()?;
+                }
+                self.rewritten.store(epoch, Ordering::Relaxed);
+                Ok(true)
+            }
+            _ => Ok(false),
+        }
     }
 
     /// The oldest revision that can be read, the newest one, and what is there by then.
@@ -406,82 +428,20 @@ impl Replica {
         (state.oldest, state.clock, self.tree.pin())
     }
 
-    /// Gives memory back when nothing was written for some calls.
-    pub(super) fn shrink(&self) {
-        self.writer.lock().recent.get_mut().shrink();
+    /// Whether it keeps pairs in memory that were written lately.
+    pub(super) fn has_recent_pairs(&self) -> bool {
+        !self.writer.lock().recent.get_mut().is_empty()
+    }
+
+    /// Gives memory back when nothing was written for some calls. `cache_bytes`: its share of the block cache's size from now on.
+    pub(super) fn shrink(&self, cache_bytes: u64) {
+        let bytes_max = usize::try_from(cache_bytes / RECENT_DIVISOR).unwrap_or(usize::MAX);
+        self.writer.lock().recent.get_mut().shrink(bytes_max);
     }
 
     /// Looks at the state record.
     pub(super) fn with_state<T>(&self, look: impl FnOnce(&StateRecord) -> T) -> T {
         look(&self.state.read())
-    }
-
-    /// Pins the tree with what can be read of it, once this index is applied.
-    pub(super) fn view(&self, min_index: u64) -> Result<View, ReadError> {
-        let state = self.state.read();
-        let applied = state.meta.last_applied.map_or(0, |at| at.index);
-        // LIN-1: not before the leader's read index. LIN-2: what is applied is committed, whatever was asked.
-        if applied < min_index && !failpoint(Failpoint::ReadsUnapplied) {
-            return Err(ReadError::NotApplied);
-        }
-        Ok(View::new(self.tree.pin(), &state, self.floor))
-    }
-
-    /// Reads; never waits. The inner error is the caller's.
-    pub(super) fn read(&self, request: &ReadRequest) -> Result<Result<ReadResponse, ReadError>, StoreError> {
-        self.standing.check()?;
-        let checked = self.view(request.min_index).and_then(|view| Ok((self.check(request, &view)?, view)));
-        let (at, View { pin, state }) = match checked {
-            Ok(checked) => checked,
-            Err(refused) => return Ok(Err(refused)),
-        };
-        let mut response = ReadResponse {
-            items: Vec::new(),
-            elections: Vec::new(),
-            more: false,
-            revision: request.query.revision().unwrap_or(state.clock),
-            applied_index: state.applied_index,
-        };
-        let limits = |limit: u32, max_bytes: u32, keys_only| Limits {
-            items: limit as usize,
-            bytes: (max_bytes as usize).min(PAGE_BYTES_MAX),
-            keys_only,
-        };
-        match &request.query {
-            Query::Elections => response.elections = elections::read_all(&pin)?,
-            Query::Get { key, .. } => response.items.extend(query::get(&pin, key, at)?),
-            Query::Range { start, end, limit, max_bytes, keys_only, .. } => {
-                let items = query::items(&pin, start, end, at);
-                (response.items, response.more) = query::page(items, &limits(*limit, *max_bytes, *keys_only))?;
-            }
-            Query::Sorted(sorted) => {
-                match query::sorted(&pin, sorted, at, &limits(sorted.limit, sorted.max_bytes, sorted.keys_only))? {
-                    Ok(page) => (response.items, response.more) = page,
-                    Err(refused) => return Ok(Err(refused)),
-                }
-            }
-        }
-        expiry::show_leases(&mut response.items, |key| pin.get(key))?;
-        Ok(Ok(response))
-    }
-
-    /// Checks epoch, range and revision of a read. Returns where its past is, if it reads that.
-    fn check(&self, request: &ReadRequest, view: &View) -> Result<Option<At>, ReadError> {
-        check_lengths(&request.query)?;
-        let epoch = self.range.epoch;
-        let outside = matches!(&request.query, Query::Get { key, .. } if !self.range.contains(key));
-        if outside || (request.epoch != 0 && request.epoch != epoch) {
-            return Err(ReadError::WrongEpoch { epoch });
-        }
-        let at = match (&request.query, request.query.revision()) {
-            (Query::Elections, _) => return Ok(None),
-            _ if view.state.is_restoring => return Err(ReadError::Restoring),
-            (_, None) => return Ok(None),
-            (Query::Get { key, .. }, Some(at)) => view.at(key, &[&key[..], &[0]].concat(), at),
-            (Query::Range { start, end, .. }, Some(at)) => view.at(start, end, at),
-            (Query::Sorted(sorted), Some(at)) => view.at(&sorted.start, &sorted.end, at),
-        };
-        at.map(Some)
     }
 
     /// Compares what is kept of keys in memory with the tree (SM-11, SM-12).
@@ -505,28 +465,6 @@ impl Replica {
         let state = self.state.read();
         (self.tree.pin(), state.clone())
     }
-}
-
-/// Refuses keys and bounds that are too long for the engine, which would panic.
-fn check_lengths(query: &Query) -> Result<(), ReadError> {
-    let (bytes, max) = match query {
-        Query::Get { key, .. } => (key.len(), KEY_BYTES_MAX),
-        Query::Range { start, end, .. } => (start.len().max(end.len()), BOUND_BYTES_MAX),
-        Query::Sorted(sorted) => {
-            let after = sorted.after.as_ref().map_or(0, |(_, key)| key.len());
-            (sorted.start.len().max(sorted.end.len()).max(after), BOUND_BYTES_MAX)
-        }
-        Query::Elections => return Ok(()),
-    };
-    check_length(bytes, max)
-}
-
-pub(super) fn check_length(bytes: usize, max: usize) -> Result<(), ReadError> {
-    if bytes <= max {
-        return Ok(());
-    }
-    let (bytes, max) = (bytes as u64, max as u64);
-    Err(ReadError::KeyTooLarge { bytes, max })
 }
 
 /// The first of these raw pairs, as a snapshot has them, and the key of the next one. At least one pair, whatever `max_bytes` is.

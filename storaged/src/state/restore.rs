@@ -10,6 +10,7 @@ use super::txn::Stop;
 use super::{StoreError, expiry, keys, once, retained, txn_checks, write};
 use mareedb_config::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
 use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::command::{Item, OpResult, Outcome};
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 use std::collections::BTreeSet;
@@ -92,7 +93,10 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
         let reason = match record {
             Record::Item(item) => {
                 let lease = item.expiry.as_ref().map_or(0, |expiry| expiry.lease);
-                let has_lease = lease == 0 || leases.contains(&lease) || expiry::living_lease(batch, lease)?.is_some();
+                let has_lease = lease == 0
+                    || batch.state.level >= PARTITION_LEVEL
+                    || leases.contains(&lease)
+                    || expiry::living_lease(batch, lease)?.is_some();
                 bytes += write::size(&item.key, Some(&item.value));
                 match invalid_item(item, above, has_lease) {
                     None if !context.range.contains(&item.key) => Some("a key of another partition".into()),
@@ -138,6 +142,10 @@ fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(),
         Record::Item(item) => {
             let mut expiry = item.expiry.clone();
             if let Some(expiry) = &mut expiry {
+                // In another partition than its lease a key ends a moment later.
+                if expiry.lease != 0 && expiry::living_lease(batch, expiry.lease)?.is_none() {
+                    (expiry.lease, expiry.due_ms) = (0, 0);
+                }
                 (expiry.due_ms, expiry.unix_ms) = match expiry.lease {
                     0 => (expiry::due_after(&batch.state, expiry.due_ms), context.unix_ms + expiry.due_ms),
                     _ => (0, 0),

@@ -36,12 +36,25 @@ struct Stamp {
     inode: u64,
     bytes: u64,
     changed: (i64, i64),
+    links: u64,
+    modified: (i64, i64),
 }
 
 impl Stamp {
     fn of(path: &Path) -> Option<Stamp> {
         let file = std::fs::metadata(path).ok()?;
-        Some(Stamp { inode: file.ino(), bytes: file.len(), changed: (file.ctime(), file.ctime_nsec()) })
+        Some(Stamp {
+            inode: file.ino(),
+            bytes: file.len(),
+            changed: (file.ctime(), file.ctime_nsec()),
+            links: file.nlink(),
+            modified: (file.mtime(), file.mtime_nsec()),
+        })
+    }
+
+    /// Whether a split or a merge of another partition explains the change: they add and remove names of the file.
+    fn is_relinked(self, was: Stamp) -> bool {
+        self.links != was.links && (self.inode, self.bytes, self.modified) == (was.inode, was.bytes, was.modified)
     }
 }
 
@@ -104,8 +117,9 @@ impl Tree {
         let mut read_bytes = 0;
         for (path, known) in round {
             let stamp = Stamp::of(&path);
-            let has_changed = known.map_or(stamp.is_none(), |(was, _)| was != stamp);
-            let is_due = known.is_none_or(|(_, at)| now().saturating_duration_since(at) > AGAIN);
+            let is_relinked = known.and_then(|(was, _)| Some(stamp?.is_relinked(was?))) == Some(true);
+            let has_changed = !is_relinked && known.map_or(stamp.is_none(), |(was, _)| was != stamp);
+            let is_due = is_relinked || known.is_none_or(|(_, at)| now().saturating_duration_since(at) > AGAIN);
             let content = files.get(&path);
             let Some(content) = content.filter(|_| has_changed || is_due && read_bytes < ROUND_BYTES) else {
                 continue;
@@ -158,7 +172,10 @@ impl Tree {
                 self.values().close(file);
                 let pin = self.pin();
                 let (users, _) = self.values().users(file, pin.number())?;
-                users.iter().try_for_each(|(key, _)| pin.get(key).map(drop))
+                let checked = users.iter().try_for_each(|(key, _)| pin.get(key).map(drop));
+                // Idle partitions keep no descriptors.
+                self.values().close(file);
+                checked
             }
         }
     }

@@ -92,7 +92,7 @@ impl Store {
         {
             let begin = |standing: &mut _| quarantine(replica.group, standing, damaged(what));
             replica.standing.change(begin);
-            self.announce_chain_news();
+            self.announce_chain_news(replica.group);
         }
         if done.is_err() {
             replica.standing.check()?;
@@ -105,14 +105,16 @@ impl Store {
         self.replica(group).is_ok_and(|replica| replica.standing.check().is_err())
     }
 
-    pub(super) fn announce_chain_news(&self) {
+    pub(super) fn announce_chain_news(&self, group: GroupId) {
+        self.0.chain_news.lock().insert(group);
         self.0.has_chain_news.store(true, Ordering::Release);
     }
 
-    /// Whether [`Store::chain_status`] has changed since the last call, in more than heads.
-    pub fn take_chain_news(&self) -> bool {
+    /// The groups whose [`Store::chain_status`] has changed since the last call, in more than heads.
+    pub fn take_chain_news(&self) -> Option<Vec<GroupId>> {
         let news = &self.0.has_chain_news;
-        news.load(Ordering::Relaxed) && news.swap(false, Ordering::AcqRel)
+        (news.load(Ordering::Relaxed) && news.swap(false, Ordering::AcqRel))
+            .then(|| std::mem::take(&mut *self.0.chain_news.lock()).into_iter().collect())
     }
 
     /// Reports a replica's chain and standing. `has_peers`: whether its group has other replicas, if that is known. Never waits for the disk.
@@ -185,7 +187,7 @@ impl Store {
                 }
             }
         });
-        self.announce_chain_news();
+        self.announce_chain_news(group);
         self.save_standings()
     }
 

@@ -110,6 +110,22 @@ impl Tree {
         Self::over(Box::new(Lsm::open(dir, cache)?), dir)
     }
 
+    /// A tree in another directory with what this one has on disk. They share their files, none of which ever changes.
+    pub(super) fn link_into(&self, dir: &Path, cache: Arc<Cache>) -> Result<Arc<Tree>, StoreError> {
+        let link = || {
+            // Meanwhile no file of values goes that the tables refer to.
+            let _no_flush = self.flushing.lock();
+            std::fs::create_dir_all(dir.join("tables"))?;
+            self.engine().link_into(dir)?;
+            self.values.link_into(dir)?;
+            Ok(sync_dir(dir.parent().unwrap_or(dir))?)
+        };
+        link().and_then(|()| Tree::open(dir, cache)).inspect_err(|_| {
+            // No manifest names it: if this fails, the next start removes it.
+            let _ = std::fs::remove_dir_all(dir);
+        })
+    }
+
     /// A tree over an engine whose files are in `dir`.
     ///
     /// # Errors
@@ -254,6 +270,17 @@ impl Tree {
             return Ok(true);
         }
         Ok(false)
+    }
+
+    /// Writes all tables anew if many of their pairs are deleted. Blocks for the disk.
+    pub(super) fn rewrite(&self) -> Result<(), StoreError> {
+        let merged = self.engine().rewrite(self.watermark());
+        self.publish_files();
+        if merged? {
+            self.note_files();
+            self.drop_replaced()?;
+        }
+        Ok(())
     }
 
     /// From here on merges may drop what is behind this horizon. To be called when all that was written below it is on disk.

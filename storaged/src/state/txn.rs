@@ -47,12 +47,20 @@ pub(super) fn transact(
     txn: &Txn,
     context: &ApplyContext,
 ) -> Result<Outcome, StoreError> {
-    if (epoch != context.range.epoch && !failpoint(Failpoint::EpochIgnored))
-        || !txn_checks::is_in_range(txn, context.range)
+    // PART-1. After a split the keys show whether a transaction belongs here; an operation about the whole group has only the epoch.
+    let partition = &batch.state.partition;
+    let needs_epoch = partition.range.is_none() || txn.ops().any(|op| op.keys().is_none());
+    if (needs_epoch && epoch != context.range.epoch && !failpoint(Failpoint::EpochIgnored))
+        || (!txn.is_within(context.range) && !failpoint(Failpoint::ForeignKeysWritten))
+        || (partition.is_frozen() && !failpoint(Failpoint::SplitUnfrozen))
     {
         return Ok(Outcome::WrongEpoch { epoch: context.range.epoch });
     }
     if batch.state.level < WATCH_LEVEL && (txn.needs_watch_level() || !batch.by.is_empty()) {
+        return Ok(Outcome::Unsupported);
+    }
+    let is_adopting = |op: &Op| matches!(op, Op::AdoptLease { .. } | Op::ExpireLeases { .. });
+    if partition.has_leases() && txn.ops().any(is_adopting) {
         return Ok(Outcome::Unsupported);
     }
     if let Some(message) = txn_checks::invalid_user(&batch.by).or_else(|| txn_checks::invalid_reason(txn)) {
@@ -177,7 +185,18 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::Range { start, end, limit } => txn_ranges::range(batch, start, end, *limit)?,
         Op::Sorted { start, end, limit, order } => txn_ranges::sorted(batch, start, end, *limit, *order)?,
         Op::Count { start, end } => txn_ranges::count(batch, start, end)?,
-        Op::DeleteRange { start, end, in_parts } => txn_ranges::delete(batch, start, end, *in_parts, later)?,
+        Op::DeleteRange { start, end, in_parts } => {
+            match context.range.clip(start, end).filter(|(_, own)| own != end) {
+                // It goes on in the next partition.
+                Some((_, border)) => match txn_ranges::delete(batch, start, &border, *in_parts, later)? {
+                    OpResult::DeleteRange { deleted, next } => {
+                        OpResult::DeleteRange { deleted, next: next.or(Some(border)) }
+                    }
+                    other => other,
+                },
+                None => txn_ranges::delete(batch, start, end, *in_parts, later)?,
+            }
+        }
         Op::Take(take) => txn_ranges::take(batch, take, context)?,
         Op::Grant { ttl_ms } => expiry::grant(batch, *ttl_ms, context)?,
         Op::Renew { leases } => expiry::renew(batch, leases, context)?,
@@ -186,6 +205,8 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::Retain { prefix, history_ms } => retained::set(&mut batch.state, prefix, *history_ms)?,
         Op::Restore(step) => restore::step(batch, step, context)?,
         Op::AbandonRestore => restore::abandon(batch),
+        Op::AdoptLease { lease } => expiry::adopt(batch, *lease)?,
+        Op::ExpireLeases { leases } => expiry::expire_adopted(batch, leases)?,
     })
 }
 

@@ -7,7 +7,6 @@ use super::keys::KEY_BYTES_MAX;
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use mareedb_ipc::wire::lasting::command::{CompareTarget, Op, Txn};
 use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
-use mareedb_ipc::wire::lasting::log::KeyRange;
 use std::collections::BTreeSet;
 
 /// Bytes of all keys and values of a transaction.
@@ -15,22 +14,6 @@ const TXN_BYTES_MAX: usize = 16 << 20;
 /// Comparisons, operations of a branch, and leases of a renewal.
 pub(super) const OPERATIONS_MAX: usize = 4096;
 pub(super) const WRITTEN_TWICE: &str = "a key is written twice";
-
-pub(super) fn is_in_range(txn: &Txn, range: &KeyRange) -> bool {
-    let is_inside = |op: &Op| match op.keys() {
-        None => true,
-        Some((key, None)) => range.contains(key),
-        Some((start, Some(end))) => {
-            start >= &range.start && (range.end.is_empty() || (!end.is_empty() && end <= &range.end))
-        }
-    };
-    let writes_inside = |op: &Op| match op {
-        Op::PutExpiring { on_expiry: Some(put), .. } => range.contains(&put.key),
-        _ => true,
-    };
-    txn.compare.iter().all(|compare| range.contains(&compare.key))
-        && txn.ops().all(|op| is_inside(op) && writes_inside(op))
-}
 
 pub(super) fn invalid_ttl(ttl_ms: u64) -> Option<String> {
     let is_valid = (TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms);
@@ -71,7 +54,7 @@ fn invalid_op(op: &Op) -> Option<String> {
         }
         Op::Take(take) => invalid_life(take.to.as_ref()?.life?),
         Op::Grant { ttl_ms } => invalid_ttl(*ttl_ms),
-        Op::Renew { leases } if leases.len() > OPERATIONS_MAX => {
+        Op::Renew { leases } | Op::ExpireLeases { leases } if leases.len() > OPERATIONS_MAX => {
             Some(format!("{} leases, at most {OPERATIONS_MAX}", leases.len()))
         }
         _ => None,

@@ -60,7 +60,9 @@ fn scan_whole(
 
 fn item(batch: &Batch, key: &[u8], version: Version) -> Result<Option<Item>, StoreError> {
     let mut item = version.into_item(key);
-    expiry::show_leases(&mut item, |key| batch.get(key))?;
+    if batch.state.partition.has_leases() {
+        expiry::show_leases(&mut item, |key| batch.get(key))?;
+    }
     Ok(item)
 }
 

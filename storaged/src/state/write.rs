@@ -2,12 +2,12 @@
 
 use super::batch::Batch;
 use super::records::{self, Version, VersionRef};
-use super::values::LARGE_BYTES;
+use super::values::large_bytes;
 use super::{StoreError, expiry, keys, retained};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::inquiry::ChangeKind;
 use mareedb_ipc::wire::lasting::expiry::Expiry;
+use mareedb_ipc::wire::lasting::inquiry::ChangeKind;
 use std::collections::BTreeSet;
 
 /// Keys that one entry deletes or ends, unless it names each of them.
@@ -171,6 +171,30 @@ pub(super) fn delete(batch: &mut Batch, key: &Bytes, cause: Cause) -> Result<boo
     Ok(true)
 }
 
+/// Removes a key of another partition, whose version is `raw`. That is no change to anybody.
+pub(super) fn forget(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
+    let old = VersionRef::decode(raw)?;
+    if raw.len() >= large_bytes() {
+        // Its file learns by the history that it is not used any more (SM-13).
+        supersede(batch, key, &old, raw, batch.state.clock)?;
+    } else {
+        uncount(batch, key, &old)?;
+    }
+    batch.replace(keys::current(key), Some(raw), None);
+    Ok(())
+}
+
+/// Takes a version that is current no longer out of the bytes, and out of what can end.
+fn uncount(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) -> Result<(), StoreError> {
+    // SM-5: it was counted when it was written.
+    let left = batch.state.data_bytes.checked_sub(size(key, old.value));
+    batch.state.data_bytes = left.ok_or_else(|| StoreError::Damaged("SM-5: less is counted than is there".into()))?;
+    if let Some(expiry) = &old.expiry {
+        expiry::detach(batch, key, expiry);
+    }
+    Ok(())
+}
+
 /// Moves the current version into the history. `raw` is its encoding, which stays. Returns whether its key there says when that was: else a
 /// deletion needs a pair of its own.
 fn supersede(
@@ -180,19 +204,11 @@ fn supersede(
     raw: &Bytes,
     revision: Revision,
 ) -> Result<bool, StoreError> {
-    // SM-5: it was counted when it was written.
-    batch.state.data_bytes = batch
-        .state
-        .data_bytes
-        .checked_sub(size(key, old.value))
-        .ok_or_else(|| StoreError::Damaged("SM-5: less is counted than is there".into()))?;
+    uncount(batch, key, old)?;
     batch.written.superseded_bytes += raw.len();
-    if let Some(expiry) = &old.expiry {
-        expiry::detach(batch, key, expiry);
-    }
     let has_level = batch.state.level > 0;
     // Merges drop small ones. Large ones are removed one by one, since their files count them (SM-13); releases before level 1 know no others.
-    if has_level && raw.len() < LARGE_BYTES {
+    if has_level && raw.len() < large_bytes() {
         let history = keys::superseded(key, old.modified, revision);
         batch.add_history(history, raw.clone());
         return Ok(true);

@@ -144,7 +144,7 @@ impl Host {
             some = true;
             self.receiver.release(end);
             match message {
-                FromStorage::ChainNews => {}
+                FromStorage::ChainNews(_) | FromStorage::PartitionNews => {}
                 FromStorage::Up { .. } => {
                     self.up = true;
                     let again: Vec<(u64, StorageRequest)> =

@@ -2,7 +2,7 @@
 //! end of the node.
 
 use super::{
-    Action, ExitCause, KillReason, Millis, Phase, Policy, Renewal, START_ORDER, State, index_of, kill, shutdown,
+    Action, ExitCause, KillReason, Millis, Phase, Renewal, RestartPolicy, START_ORDER, State, index_of, kill, shutdown,
 };
 use mareedb_ipc::{ExitCode, Role};
 
@@ -157,7 +157,7 @@ pub(super) fn kill_reason(state: &State, role: Role) -> Option<KillReason> {
 }
 
 /// Pause before a restart: none before the first, then doubling.
-fn backoff(policy: &Policy, short_runs: usize) -> Millis {
+fn backoff(policy: &RestartPolicy, short_runs: usize) -> Millis {
     match short_runs {
         0 | 1 => 0,
         n => policy.backoff_min_ms.saturating_mul(1 << (n - 2).min(32)).min(policy.backoff_max_ms),

@@ -4,13 +4,13 @@
 //! starts no process and draws no random number, so every rule below is tested without a process.
 //!
 //! **Rules.**
-//! - The first restart is immediate. A daemon that keeps dying before it has served for [`Policy::stable_ms`] is restarted with a
-//!   back-off that doubles up to [`Policy::backoff_max_ms`]; one that served longer starts from zero again. Service lasts until the
+//! - The first restart is immediate. A daemon that keeps dying before it has served for [`RestartPolicy::stable_ms`] is restarted with a
+//!   back-off that doubles up to [`RestartPolicy::backoff_max_ms`]; one that served longer starts from zero again. Service lasts until the
 //!   last heartbeat.
-//! - [`Policy::budget`] deaths of one daemon within [`Policy::window_ms`], or as many short runs in a row however long they take,
+//! - [`RestartPolicy::budget`] deaths of one daemon within [`RestartPolicy::window_ms`], or as many short runs in a row however long they take,
 //!   are an *escalation*: all three daemons get fresh links and are restarted together, in case that something in shared memory
 //!   kills them. The node ends with [`ExitCode::CrashLoop`] when the budget is used up again within
-//!   [`Policy::escalation_window_ms`], or later by a daemon that has not served for `stable_ms` since.
+//!   [`RestartPolicy::escalation_window_ms`], or later by a daemon that has not served for `stable_ms` since.
 //! - When a daemon reports a corrupt link, the death counts against the writer of the bad word, and both ends are restarted over
 //!   links of a new generation. Links are renewed only while both ends are down, because memory is inherited at exec.
 //! - A daemon that could not be started has not died: it is tried again, with the same back-off, for as long as it takes, and the others
@@ -22,7 +22,7 @@
 //!   fault (STO-FAULT).
 //! - Before a stop consensusd hands its leaderships over, while gatewayd still carries its messages and serves until load balancers
 //!   have seen that the node stops, as long as all daemons live. Then gatewayd, consensusd and storaged are stopped, in this order,
-//!   each with its share of [`Policy::stop_limit_ms`], then SIGKILL. A second request kills at once. No daemon is started any more.
+//!   each with its share of [`RestartPolicy::stop_limit_ms`], then SIGKILL. A second request kills at once. No daemon is started any more.
 //!
 //! **Non-goals.** Which processes exist, how they are signalled, and what is shown of them: the `node` module does that.
 
@@ -47,7 +47,7 @@ pub const START_ORDER: [Role; 3] = [Role::Storage, Role::Consensus, Role::Gatewa
 
 /// Limits of the restart policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Policy {
+pub struct RestartPolicy {
     /// Deaths of a daemon within `window_ms`, or short runs in a row, that are an escalation.
     pub budget: usize,
     /// Time within which deaths count against the budget.
@@ -66,9 +66,9 @@ pub struct Policy {
     pub stop_limit_ms: Millis,
 }
 
-impl Default for Policy {
+impl Default for RestartPolicy {
     fn default() -> Self {
-        Policy {
+        RestartPolicy {
             budget: 20,
             window_ms: 60_000,
             stable_ms: 1000,
@@ -197,7 +197,7 @@ impl Renewal {
 /// The state of the policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
-    policy: Policy,
+    policy: RestartPolicy,
     /// In the order of [`START_ORDER`].
     daemons: [Daemon; 3],
     renewals: Vec<Renewal>,
@@ -215,7 +215,7 @@ pub fn index_of(role: Role) -> usize {
 
 impl State {
     /// All three daemons are down and due at once.
-    pub fn new(policy: Policy) -> Self {
+    pub fn new(policy: RestartPolicy) -> Self {
         let down = Daemon {
             phase: Phase::Down { due: 0 },
             deaths: Vec::new(),

@@ -97,7 +97,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
     fn no_sequence_of_events_breaks_a_rule(steps in steps(), drains in any::<bool>()) {
-        let policy = Policy { drain_ms: if drains { 5000 } else { 0 }, ..Policy::default() };
+        let policy = RestartPolicy { drain_ms: if drains { 5000 } else { 0 }, ..RestartPolicy::default() };
         let mut trial = Trial { state: State::new(policy), now: 0 };
         let mut processes = Processes::default();
         let actions = trial.event(Event::Tick);

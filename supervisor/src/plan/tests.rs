@@ -15,7 +15,7 @@ pub(super) struct Trial {
 
 impl Trial {
     fn started() -> Trial {
-        let mut trial = Trial { state: State::new(Policy::default()), now: 0 };
+        let mut trial = Trial { state: State::new(RestartPolicy::default()), now: 0 };
         let actions = trial.event(Event::Tick);
         assert_eq!(actions, [Action::Spawn(S), Action::Spawn(C), Action::Spawn(G)]);
         trial

@@ -22,6 +22,8 @@ const ALL: &[i64] = &[
     libc::SYS_close,
     libc::SYS_openat,
     libc::SYS_readlinkat,
+    libc::SYS_faccessat,
+    libc::SYS_faccessat2,
     libc::SYS_statx,
     libc::SYS_fstat,
     libc::SYS_newfstatat,
@@ -121,7 +123,16 @@ const GATEWAY: &[i64] = &[
 /// Calls that newer processors have only in another form: of all daemons, and of storaged.
 #[cfg(target_arch = "x86_64")]
 const OLD: [&[i64]; 2] = [
-    &[libc::SYS_poll, libc::SYS_epoll_wait, libc::SYS_readlink, libc::SYS_open, libc::SYS_access, libc::SYS_stat],
+    &[
+        libc::SYS_poll,
+        libc::SYS_epoll_wait,
+        libc::SYS_readlink,
+        libc::SYS_open,
+        libc::SYS_access,
+        libc::SYS_stat,
+        // For realpath, up to glibc 2.32.
+        libc::SYS_lstat,
+    ],
     &[libc::SYS_mkdir, libc::SYS_rename, libc::SYS_unlink, libc::SYS_rmdir],
 ];
 #[cfg(not(target_arch = "x86_64"))]

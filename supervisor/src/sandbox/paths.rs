@@ -68,8 +68,12 @@ fn paths(node: &Sandboxes, role: Role) -> io::Result<Vec<(PathBuf, BitFlags<Acce
     Ok(paths)
 }
 
-/// The rules of a daemon; `None`: the kernel has no Landlock.
+/// The rules of a daemon; `None`: the kernel has no Landlock, or none that suits it.
 pub(super) fn ruleset(node: &Sandboxes, role: Role, executable: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
+    // Version 1 allows no link into another directory: a split would copy its partition, while all writes wait.
+    if role == Role::Storage && landlock_version() == 1 {
+        return Ok(None);
+    }
     let paths = paths(node, role)?;
     // gatewayd inherits its listening sockets. Its resolver talks UDP, and to local services.
     let (files, ports) = match role {

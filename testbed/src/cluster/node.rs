@@ -110,17 +110,20 @@ impl Node {
         crate::tls::prepare(self, &self.server)
     }
 
+    /// A command that runs where this node does, for example in its network namespace.
+    pub fn command(&self, program: &Path) -> Command {
+        let Some((launcher, arguments)) = self.launcher.split_first() else {
+            return Command::new(program);
+        };
+        let mut command = Command::new(launcher);
+        command.args(arguments).arg(program);
+        command
+    }
+
     /// Starts the supervisor; its error output is appended to [`Node::log`].
     pub fn start(&mut self) -> io::Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
-        let mut command = match self.launcher.split_first() {
-            None => Command::new(&self.server),
-            Some((launcher, arguments)) => {
-                let mut command = Command::new(launcher);
-                command.args(arguments).arg(&self.server);
-                command
-            }
-        };
+        let mut command = self.command(&self.server);
         command.arg("--config").arg(&self.config).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.child = Some(spawn_child(command)?);
         Ok(())

@@ -2,13 +2,14 @@
 
 use crate::cluster::{BackgroundTasks, Setup, TestCluster, copy_dir};
 use crate::contents::KeptKeys;
-use crate::disk::Disk;
 use crate::fault::parse_list;
 use crate::judge::{Finding, LogCursors};
+use crate::partitions;
 use crate::results::{append, read};
 use crate::round::{Plan, Round, recheck_kept, run};
 use crate::workload::PlantedFault;
 use mareedb_history::json;
+use mareedb_testbed::disk::Disk;
 use mareedb_testbed::net::Network;
 use std::fs::File;
 use std::io::BufWriter;
@@ -34,11 +35,14 @@ pub struct Args {
     #[arg(long)]
     pub rounds: Option<u64>,
     /// Nodes.
-    #[arg(long, default_value_t = 3, default_value_if("bft", "true", "7"), value_parser = clap::value_parser!(u8).range(1..=9))]
+    #[arg(long, default_value_t = 3, default_value_if("bft", "true", "7"), default_value_if("partitions", "true", "4"), value_parser = clap::value_parser!(u8).range(1..=9))]
     pub nodes: u8,
     /// BFT mode, with seven nodes unless `--nodes` has more. The last two lie, in another way each round.
     #[arg(long)]
     pub bft: bool,
+    /// Partitions with three replicas each, on four nodes unless `--nodes` says otherwise. They are split and moved, too.
+    #[arg(long, conflicts_with = "bft")]
+    pub partitions: bool,
     /// The nodes require TLS.
     #[arg(long)]
     pub tls: bool,
@@ -75,9 +79,9 @@ pub struct Args {
     /// Build the executables of the nodes first.
     #[arg(long, hide = true)]
     pub build: bool,
-    /// Loses an acknowledged write on the way to the judges, who must find it.
-    #[arg(long, hide = true)]
-    pub plant: bool,
+    /// A fault that the checks must find.
+    #[arg(long, value_enum, default_value_t = PlantedFault::None, num_args = 0..=1, default_missing_value = "lost-write")]
+    pub plant: PlantedFault,
     /// Prints the table that a file of results comes to, and does nothing else.
     #[arg(long, value_name = "FILE")]
     pub summary: Option<PathBuf>,
@@ -102,6 +106,9 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     if args.bft && args.nodes < 7 {
         return Err("--bft needs 7 nodes or more".into());
     }
+    if args.partitions && args.nodes < 3 {
+        return Err("--partitions needs 3 nodes or more".into());
+    }
     let network = !args.loopback && Network::is_available();
     if !network && !args.loopback {
         println!("without root's rights, ip, nsenter and /dev/net/tun: no faults of the network");
@@ -119,6 +126,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         network,
         disks,
         is_bft: args.bft,
+        has_partitions: args.partitions,
     };
     let mut seed = args.seed;
     if let (true, Some(path)) = (args.resume, &args.results)
@@ -147,7 +155,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             rate: args.rate,
             clients: args.clients,
             faults: faults.clone(),
-            planted_fault: if args.plant { PlantedFault::LostWrite } else { PlantedFault::None },
+            planted_fault: args.plant,
             keep_keys: session.kept.is_none(),
         };
         let mut round = run(&session.cluster, &plan, &mut session.cursors).await?;
@@ -168,7 +176,9 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         if args.keep {
             save(&round, &dir.join(format!("kept-{seed}"))).map_err(to_text)?;
         }
-        if round.findings.is_empty() {
+        if round.findings.is_empty() && args.partitions && seed.is_multiple_of(partitions::ROUNDS) {
+            session.cluster.stop()?;
+        } else if round.findings.is_empty() {
             session.cursors.empty_large(&session.cluster, LOG_BYTES_MAX);
             running = Some(session);
         } else {
@@ -236,7 +246,7 @@ fn failure_report(round: &Round, args: &Args, saved: &Path) -> String {
         .collect();
     let schedule = serde_json::to_string(&round.schedule).unwrap_or_else(|error| error.to_string());
     format!(
-        "BROKEN with seed {seed}:\n{}\nschedule: {schedule}\nkept in {}\nrepeat it: cargo chaos --seed {seed} --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{}",
+        "BROKEN with seed {seed}:\n{}\nschedule: {schedule}\nkept in {}\nrepeat it: cargo chaos --seed {seed} --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{}{}",
         first.join("\n"),
         saved.display(),
         args.nodes,
@@ -244,7 +254,12 @@ fn failure_report(round: &Round, args: &Args, saved: &Path) -> String {
         args.load_s,
         args.rate,
         args.clients,
-        if args.bft { " --bft" } else { "" },
+        match (args.bft, args.partitions) {
+            (true, _) => " --bft",
+            (_, true) => " --partitions",
+            _ => "",
+        },
+        if args.tls { " --tls" } else { "" },
         seed = round.line.seed,
     )
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
 /// What storaged logs when a quarantine begins.
-const QUARANTINE: &str = "copy goes into quarantine";
+pub(crate) const QUARANTINE: &str = "copy goes into quarantine";
 
 /// A head that a node had.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

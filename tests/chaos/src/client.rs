@@ -7,9 +7,9 @@ mod grpc;
 mod rest;
 
 use crate::gaps::AckLog;
-use crate::random::Random;
 use mareedb_api::ErrorCode;
 use mareedb_history::Consistency;
+use mareedb_history::Random;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -286,7 +286,7 @@ impl Client {
                 self.connect_to((self.at + step) % self.targets.len());
             }
             // Otherwise an election would cost a hundred attempts.
-            tokio::time::sleep(Duration::from_millis(self.random.within((5, 60)))).await;
+            tokio::time::sleep(Duration::from_millis(self.random.between((5, 60)))).await;
         }
         Err(Failure::Unknown(unknown.unwrap_or_else(|| "given up".to_owned())))
     }

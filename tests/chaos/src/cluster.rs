@@ -1,10 +1,10 @@
 //! The cluster under test: starts real nodes, restarts those that end, and watches who leads.
 
-use crate::disk::{Disk, unmount_stale};
 use crate::judge::{Finding, Leaders};
-use crate::liars;
+use crate::{liars, partitions};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::directory::{self, RunDirectory};
+use mareedb_testbed::disk::{Disk, unmount_stale};
 use mareedb_testbed::http::json_u64;
 use mareedb_testbed::net::Network;
 use nix::sys::signal::Signal;
@@ -52,6 +52,8 @@ pub struct Setup {
     pub disks: bool,
     /// Whether the cluster is in BFT mode, with [`liars`].
     pub is_bft: bool,
+    /// Whether its partitions are spread, split and moved.
+    pub has_partitions: bool,
 }
 
 /// The end of a node.
@@ -113,6 +115,8 @@ pub struct TestCluster {
     pub injects_faults: bool,
     /// Whether it is in BFT mode.
     pub is_bft: bool,
+    /// Whether its partitions are spread, split and moved.
+    pub has_partitions: bool,
     /// Locked while a fault plays an operator, who works on a node's data or changes the members. A cluster of less than three has no spare node.
     pub(crate) operator: tokio::sync::Mutex<Option<Spare>>,
     /// Whether a fault has made a state machine differ, which is not healed yet.
@@ -181,6 +185,9 @@ impl TestCluster {
         }
         for node in &prepared.nodes {
             node.set_peers(&members).map_err(to_text)?;
+            for line in partitions::SETTINGS.iter().filter(|_| setup.has_partitions) {
+                node.add_setting("cluster", line).map_err(to_text)?;
+            }
         }
         let spare = moves_to.and_then(|moves_to| {
             let node = prepared.nodes.pop()?;
@@ -194,10 +201,12 @@ impl TestCluster {
                 let image = node.config.with_file_name(IMAGE);
                 disks.push(Disk::new(&image, &node.data).map_err(to_text)?);
             }
-            // Each node has a replica of everything, so that any fault can affect all.
-            let text = std::fs::read_to_string(&node.config).map_err(to_text)?;
-            let all = format!("replication_factor = {}", setup.nodes);
-            std::fs::write(&node.config, text.replace("replication_factor = 3", &all)).map_err(to_text)?;
+            if !setup.has_partitions {
+                // Each node has a replica of everything, so that any fault can affect all.
+                let text = std::fs::read_to_string(&node.config).map_err(to_text)?;
+                let all = format!("replication_factor = {}", setup.nodes);
+                std::fs::write(&node.config, text.replace("replication_factor = 3", &all)).map_err(to_text)?;
+            }
             slots.push(NodeSlot {
                 node: Mutex::new(node),
                 holds: AtomicU32::new(0),
@@ -211,6 +220,7 @@ impl TestCluster {
             server: setup.server.clone(),
             injects_faults: setup.server.ends_with(SERVER_WITH_FAULTS),
             is_bft: setup.is_bft,
+            has_partitions: setup.has_partitions,
             operator: tokio::sync::Mutex::new(spare),
             has_odd_outcome: AtomicBool::new(false),
             slots,
@@ -240,6 +250,7 @@ impl TestCluster {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
+        cluster.await_partitions_at_rest().await.map_err(|finding| finding.evidence)?;
         Ok((cluster, tasks))
     }
 

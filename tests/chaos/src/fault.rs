@@ -85,6 +85,8 @@ pub enum Action {
     KillForming,
     /// A member of another cluster is stopped while that forms.
     StopForming,
+    /// A member of another cluster is killed while its nodes discover each other.
+    KillDiscovering,
     /// A node joins, is killed meanwhile, and leaves.
     Join,
     /// A node joins, moves to another address, and leaves.
@@ -93,6 +95,12 @@ pub enum Action {
     Replace,
     /// Another cluster is upgraded from release 0.1.0, and a member is killed while that is finished.
     Raise,
+    /// A partition is split among the clients' keys; half of the time a daemon or a node is killed meanwhile.
+    SplitPartition,
+    /// A replica is moved to another node, with the same.
+    MoveReplica,
+    /// Another node is made the leader of a partition.
+    MoveLeader,
 }
 
 /// What a fault needs from the machine or the executable.
@@ -110,6 +118,8 @@ pub enum Requirement {
     InjectableFaults,
     /// The executable of release 0.1.0.
     FirstRelease,
+    /// A cluster that was started with `--partitions`.
+    Partitions,
 }
 
 /// How much of the cluster a fault can stop.
@@ -179,7 +189,8 @@ const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u
         | Action::Refuse
         | Action::DeafLeader
         | Action::Far
-        // A node on an incomplete copy must not reach the cluster.
+| Action::KillDiscovering
+// A node on an incomplete copy must not reach the cluster.
         | Action::CopyData => Requirement::Network,
         Action::StallDisk | Action::StutterDisk | Action::FillDisk => Requirement::Disk,
         Action::LimitMemory => Requirement::ControlGroups,
@@ -191,7 +202,7 @@ const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u
         | Action::OddOutcome
         | Action::JumpClock => Requirement::InjectableFaults,
         Action::Raise => Requirement::FirstRelease,
-        _ => Requirement::Nothing,
+        Action::SplitPartition | Action::MoveReplica | Action::MoveLeader => Requirement::Partitions, _ => Requirement::Nothing,
     };
     Fault { name, action, need, scope, duration_ms, weight }
 }
@@ -247,10 +258,14 @@ pub const FAULTS: &[Fault] = &[
     // Scope `Cluster`: pauses say nothing while three more nodes start.
     fault("form-kill", Action::KillForming, Scope::Cluster, (0, 1500), 1),
     fault("form-stop", Action::StopForming, Scope::Cluster, (0, 1500), 1),
+    fault("form-discover", Action::KillDiscovering, Scope::Cluster, (0, 1500), 1),
     fault("member-join", Action::Join, Scope::Node, (0, 1500), 2),
     fault("member-move", Action::Move, Scope::Cluster, (0, 1500), 1),
     fault("member-replace", Action::Replace, Scope::Node, (0, 1000), 2),
     fault("member-raise", Action::Raise, Scope::Cluster, (0, 500), 1),
+    fault("partition-split", Action::SplitPartition, Scope::Node, (0, 150), 50),
+    fault("partition-move", Action::MoveReplica, Scope::Node, (0, 400), 25),
+    fault("partition-lead", Action::MoveLeader, Scope::Node, (0, 0), 10),
 ];
 
 /// The faults in a comma-separated list of names, families such as `net`, `all` or `none`; in the table's order.

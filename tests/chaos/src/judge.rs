@@ -2,9 +2,9 @@
 
 use crate::chains::false_alarms;
 use crate::cluster::{Exit, TestCluster};
-use crate::fault;
 use crate::gaps::InjectedFault;
-use mareedb_history::check::{Options, all};
+use crate::{fault, partitions};
+use mareedb_history::check::{Options, Within, all};
 use mareedb_history::{History, Report};
 use mareedb_testbed::http::json_u64;
 use serde_json::Value;
@@ -55,6 +55,7 @@ pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Durati
     let began = Instant::now();
     let finding = |why: String| Finding::new("LIVE-4", why);
     cluster.await_healthy(HEAL_LIMIT).await.map_err(finding)?;
+    cluster.await_partitions_at_rest().await?;
     for at in 0..cluster.honest() {
         let mut client = cluster.node(at).client();
         let key = format!("{label}%2Falive{at}");
@@ -87,15 +88,15 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
             let Some(status) = cluster.get_json(at, "/v1/node").await else {
                 continue;
             };
-            for group in status["groups"].as_array().into_iter().flatten() {
-                let (Some(id), Some(index), Some(digest)) = (
-                    json_u64(&group["id"]),
-                    json_u64(&group["applied_index"]),
-                    group["digest"].as_str().filter(|digest| !digest.is_empty()),
-                ) else {
+            for (number, group) in status["groups"].as_array().into_iter().flatten().enumerate() {
+                let digest = group["digest"].as_str().filter(|digest| !digest.is_empty());
+                let (Some(id), Some(index)) = (json_u64(&group["id"]), json_u64(&group["applied_index"])) else {
                     continue;
                 };
-                indexes.entry(id).or_default().push(index);
+                if digest.is_some() || number >= partitions::DIGESTS_SHOWN {
+                    indexes.entry(id).or_default().push(index);
+                }
+                let Some(digest) = digest else { continue };
                 let (other, of) = known.entry((id, index)).or_insert_with(|| (digest.to_owned(), at));
                 if other != digest {
                     let why = format!(
@@ -107,10 +108,13 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
                 }
             }
         }
-        let all_equal =
-            |indexes: &Vec<u64>| indexes.len() == cluster.count() && indexes.iter().all(|index| *index == indexes[0]);
+        let all_equal = |(group, indexes): (&u64, &Vec<u64>)| {
+            let is_spread = cluster.has_partitions && *group > 0;
+            indexes.len() == if is_spread { partitions::REPLICAS } else { cluster.count() }
+                && indexes.iter().all(|index| *index == indexes[0])
+        };
         let groups = if cluster.is_bft { 1 } else { 2 };
-        if indexes.len() >= groups && indexes.values().all(all_equal) {
+        if indexes.len() >= groups && indexes.iter().all(all_equal) {
             return Ok(());
         }
         if Instant::now() > end {
@@ -311,9 +315,10 @@ impl LogCursors {
     }
 }
 
-/// Runs all checkers over a history.
-pub fn check_history(history: &History) -> Vec<Report> {
-    all(history, &Options::default())
+/// Runs all checkers over a history. With partitions revisions grow for each key, and not over all.
+pub fn check_history(history: &History, has_partitions: bool) -> Vec<Report> {
+    let revisions_grow = if has_partitions { Within::Key } else { Within::Group };
+    all(history, &Options { revisions_grow, ..Options::default() })
 }
 
 /// The violations and undecided objects of reports as findings.

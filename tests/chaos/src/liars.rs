@@ -19,10 +19,23 @@ pub(crate) const COUNT: usize = 2;
 
 /// Whether a fault makes sense in BFT mode. The others play an operator of Raft mode.
 pub(crate) fn fits(fault: &Fault) -> bool {
-    use Action::{CopyData, EditTree, Join, KillForming, Move, OddOutcome, Raise, RemoveData, Replace, StopForming};
+    use Action::{
+        CopyData, EditTree, Join, KillDiscovering, KillForming, Move, OddOutcome, Raise, RemoveData, Replace,
+        StopForming,
+    };
     !matches!(
         fault.action,
-        CopyData | EditTree | Join | KillForming | Move | OddOutcome | Raise | RemoveData | Replace | StopForming
+        CopyData
+            | EditTree
+            | Join
+            | KillDiscovering
+            | KillForming
+            | Move
+            | OddOutcome
+            | Raise
+            | RemoveData
+            | Replace
+            | StopForming
     )
 }
 

@@ -11,14 +11,14 @@ pub mod chains;
 pub mod client;
 pub mod cluster;
 pub mod contents;
-pub mod disk;
+
 pub mod fault;
 pub mod gaps;
 pub mod inject;
 pub mod judge;
 pub mod liars;
+mod partitions;
 pub mod programs;
-pub mod random;
 pub mod results;
 pub mod round;
 pub mod schedule;

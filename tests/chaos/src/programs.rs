@@ -188,7 +188,15 @@ impl Programs {
         for number in 0..endpoints.len() {
             let ranges = shared.prefixes.iter().map(prefix).collect();
             let request = v1::WatchRequest { ranges, previous: true, progress_ms: 200, ..v1::WatchRequest::default() };
-            let watch = client(number).watch_by(request).await.map_err(|error| format!("a watch: {error}"))?;
+            // On a busy machine a partition that was just split may need longer than one request.
+            let watch = loop {
+                match client(number).watch_by(request.clone()).await {
+                    Err(error) if error.is_temporary() && shared.began.elapsed() < crate::judge::HEAL_LIMIT => {
+                        tokio::time::sleep(Duration::from_millis(50)).await;
+                    }
+                    opened => break opened.map_err(|error| format!("a watch: {error}"))?,
+                }
+            };
             let prefixes = shared.prefixes.clone().map(String::into_bytes).into();
             let seen =
                 events::Watch { name: number.to_string(), prefixes, from: watch.revision(), messages: Vec::new() };

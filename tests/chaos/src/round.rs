@@ -4,16 +4,16 @@ use crate::chains::Heads;
 use crate::client::{Api, Client, Reply, Request, Step, Target};
 use crate::cluster::TestCluster;
 use crate::contents::{self, KeptKeys};
-use crate::fault::Fault;
+use crate::fault::{Fault, Requirement};
 use crate::gaps::{AckLog, InjectedFault};
 use crate::inject;
 use crate::judge::{self, Finding, LogCursors};
 use crate::liars;
 use crate::programs::Programs;
-use crate::random::Random;
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
 use crate::workload::{PlantedFault, Workload, read_all, run_client};
+use mareedb_history::Random;
 use mareedb_history::{Consistency, History, Outcome, Recorder};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -72,9 +72,18 @@ impl Round {
 /// The runner itself fails.
 pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCursors) -> Result<Round, String> {
     let load_ms = u64::try_from(plan.load.as_millis()).unwrap_or(u64::MAX);
-    let mut schedule = Schedule::new(plan.seed, cluster.count(), load_ms, &plan.faults);
+    // Not only from the schedule: they are frequent, and would take the time of the others.
+    let mut faults = plan.faults.clone();
+    faults.retain(|fault| cluster.has_partitions || fault.need != Requirement::Partitions);
+    let mut schedule = Schedule::new(plan.seed, cluster.count(), load_ms, &faults);
     schedule.injections.retain(|injection| inject::is_possible(cluster, injection));
     let lie = liars::begin(cluster, plan.seed).map_err(|error| error.to_string())?;
+    if plan.planted_fault == PlantedFault::ScanAtOldestClock {
+        for at in 0..cluster.count() {
+            std::fs::write(cluster.node(at).data.join("scans-unsynchronized"), "")
+                .map_err(|error| error.to_string())?;
+        }
+    }
     let recorder = Recorder::in_memory();
     let label = format!("s{}", plan.seed);
     let workload = Workload::new(
@@ -83,7 +92,13 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         cluster.names()[..cluster.honest()].to_vec(),
         plan.clients,
         plan.planted_fault,
+        cluster.has_partitions,
     );
+    if cluster.has_partitions {
+        for border in workload.first_borders(plan.load) {
+            inject::split_at(cluster, &border).await?;
+        }
+    }
     let endpoints: Vec<String> = (0..cluster.honest()).map(|at| cluster.node(at).grpc()).collect();
     let mut programs = Programs::start(&endpoints, &label).await?;
     let acks = Arc::new(AckLog::new(cluster.honest()));
@@ -107,7 +122,9 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let injecting: Vec<_> = schedule
         .injections
         .iter()
-        .map(|injection| tokio::spawn(inject::inject(cluster.clone(), injection.clone(), acks.started())))
+        .map(|injection| {
+            tokio::spawn(inject::inject(cluster.clone(), workload.clone(), injection.clone(), acks.started()))
+        })
         .collect();
     let load = async {
         tokio::time::sleep_until((acks.started() + plan.load).into()).await;
@@ -165,9 +182,10 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     findings.extend(unreadable.into_iter().map(|what| Finding::new("ANSWER", what)));
     let history = recorder.take().map_err(|error| error.to_string())?;
     // On a blocking thread, so that the cluster's background tasks go on.
-    let copy = history.clone();
-    let reports =
-        tokio::task::spawn_blocking(move || judge::check_history(&copy)).await.map_err(|error| error.to_string())?;
+    let (copy, has_partitions) = (history.clone(), cluster.has_partitions);
+    let reports = tokio::task::spawn_blocking(move || judge::check_history(&copy, has_partitions))
+        .await
+        .map_err(|error| error.to_string())?;
     findings.extend(judge::violations(&reports));
 
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &happened);

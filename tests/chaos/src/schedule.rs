@@ -3,7 +3,7 @@
 //! The state in which a fault finds the cluster, for example who leads, cannot be repeated.
 
 use crate::fault::{Fault, Scope};
-use crate::random::Random;
+use mareedb_history::Random;
 use serde::{Serialize, Serializer};
 
 /// Time of the first fault, when clients have started.
@@ -81,10 +81,10 @@ impl Schedule {
             }
             let ends_ms = first.at_ms + first.for_ms;
             let pause_ms = match (manner, first.fault.scope) {
-                (Manner::Storm, _) => random.within((20, 600)),
-                (_, Scope::Daemon) => random.within((550, 800)),
-                (_, Scope::Node) => random.within((900, 2000)),
-                (_, Scope::Cluster) => random.within((1500, 2500)),
+                (Manner::Storm, _) => random.between((20, 600)),
+                (_, Scope::Daemon) => random.between((550, 800)),
+                (_, Scope::Node) => random.between((900, 2000)),
+                (_, Scope::Cluster) => random.between((1500, 2500)),
             };
             if manner == Manner::Pairs {
                 let meets_ms = at_ms + random.below(first.for_ms.max(60));
@@ -128,7 +128,7 @@ fn draw_fault(random: &mut Random, faults: &[&'static Fault], nodes: usize, at_m
     // Mostly short ones: they find as much, and leave time for more.
     let (low, high) = fault.duration_ms;
     let high = if random.percent(60) { low + (high - low) / 4 } else { high };
-    Injection { at_ms, for_ms: random.within((low, high)), fault, place, salt: random.draw() }
+    Injection { at_ms, for_ms: random.between((low, high)), fault, place, salt: random.draw() }
 }
 
 #[cfg(test)]

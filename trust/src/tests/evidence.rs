@@ -25,7 +25,8 @@ fn a_file_is_read_as_editors_save_it() {
     let receipt = receipt(290, 300);
     let checkpoint = Evidence { receipt: None, ..receipt.clone() };
     let bare = Evidence { keys: None, anchor: None, ..checkpoint.clone() };
-    for (evidence, signers) in [(receipt, 2), (checkpoint, 2), (bare, 0)] {
+    let split = Evidence { others: vec![checkpoint.clone()], ..checkpoint.clone() };
+    for (evidence, signers) in [(receipt, 2), (split, 2), (checkpoint, 2), (bare, 0)] {
         let text = evidence.to_file();
         assert_eq!(read(&text), evidence);
         let of_windows = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));

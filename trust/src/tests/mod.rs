@@ -74,6 +74,7 @@ fn signed(checkpoint: Checkpoint, nodes: &[u8]) -> Note {
 /// The receipt of an entry, signed by two of three nodes.
 fn receipt(number: u64, size: u64) -> Evidence {
     Evidence {
+        others: Vec::new(),
         note: signed(checkpoint(size), &[1, 2]),
         keys: Some(keys(&[1, 2, 3])),
         anchor: anchor_size(size).map(|whole| prefix(whole, size)),

@@ -1,4 +1,4 @@
-// Who leads and holds what: rows for a few partitions, a cell each for many.
+// Who leads and holds what: rows for a few partitions, a cell each for many, and a bar for each node.
 import type { Partitions as All, NodeOverview } from "../api";
 import { Sheet } from "../ui/sheet";
 import { ByNode } from "./by-node";
@@ -14,12 +14,8 @@ export function Partitions({ partitions: { text, items }, nodes }: { partitions:
       {text && <p class="answer">{text}</p>}
       {items.length === 1 && only && <Copies copies={only.copies} />}
       {items.length > 1 && items.length <= MOST_ROWS && <Rows items={items} />}
-      {items.length > MOST_ROWS && (
-        <>
-          <Grid items={items} />
-          <ByNode items={items} nodes={nodes.map((node) => node.name)} />
-        </>
-      )}
+      {items.length > MOST_ROWS && <Grid items={items} />}
+      {items.length > 1 && <ByNode items={items} nodes={nodes.map((node) => node.name)} />}
     </Sheet>
   );
 }

@@ -39,7 +39,9 @@ struct Line {
     _create_revision: Option<IgnoredAny>,
     #[serde(rename = "version")]
     _version: Option<IgnoredAny>,
-    lease: Option<IgnoredAny>,
+    #[serde(rename = "by")]
+    _by: Option<IgnoredAny>,
+    lease: Option<Decimal>,
 }
 
 fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, String> {
@@ -70,7 +72,7 @@ fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, Str
         value: bytes(&read.value, "the value")?,
         ttl_ms: read.ttl_ms.map(|ms| ms.0),
         // A lease that has ended tells no time.
-        expires_unix_ms: read.expires_unix_ms.map(|ms| ms.0).or(read.lease.map(|_| 0)),
+        expires_unix_ms: read.expires_unix_ms.map(|ms| ms.0).or(read.lease.filter(|lease| lease.0 != 0).map(|_| 0)),
         on_expiry: on_expiry.transpose()?,
     })
 }
@@ -94,7 +96,7 @@ mod tests {
     #[test]
     fn a_line_says_its_encoding_or_shows_it() {
         let mut file = Vec::new();
-        let binary = v1::Item { key: "k".into(), value: vec![0, 255].into(), ..v1::Item::default() };
+        let binary = v1::Item { key: "k".into(), value: vec![0, 255].into(), by: "anna".into(), ..v1::Item::default() };
         write(&mut file, &binary).unwrap();
         file.extend(b"\r\n{\"key\":\"test\",\"value\":\"abcd\"}\r\n{\"key\":\"aw==\",\"value\":\"dg==\",\"mod_revision\":\"1\"}\n{\"key\":\"a\",\"value\":\"\",\"ttl\":5}");
         let read: Vec<_> = read(&file[..], None).map(|entry| entry.map(|it| (it.line, it.key, it.value))).collect();

@@ -79,6 +79,8 @@ impl Validator {
         let is_new = self.first_voted.is_none();
         is_new
             || !self.pool.is_empty()
+// A block after its time ends a bundle that no pool takes any more.
+|| self.author.has_outdated(self.block_time())
             || !self.restored.is_empty()
             || self.early.has(self.tip.height + 1)
             || self.offers.awaits_blocks()

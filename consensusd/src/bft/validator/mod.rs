@@ -337,7 +337,10 @@ impl Validator {
     fn tick(&mut self) {
         self.pool.advance(&self.tip, self.now);
         for bundle in self.author.tick(self.now) {
-            self.offer_bundle(bundle);
+            // The configuration may have changed since it was made. Who proposes it then is taken for a liar.
+            if self.judge().bundle(&bundle.signed, &bundle.body).is_ok() {
+                self.offer_bundle(bundle);
+            }
         }
         if !self.seal_calls.is_empty() && self.now >= self.status_at {
             self.want_seal();

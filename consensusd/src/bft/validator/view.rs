@@ -187,6 +187,7 @@ impl Validator {
         let replica = |node| InitialCluster::replica(GROUP, node);
         let has_quorum = self.has_quorum();
         GroupView {
+            partition: None,
             id: GROUP,
             range: KeyRange::whole(),
             replicas: self.config.members().map(|node| (replica(node), node, self.config.is_validator(node))).collect(),

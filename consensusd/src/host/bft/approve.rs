@@ -95,6 +95,12 @@ impl Host {
         };
         let change = match &waiting.request.action {
             MembersAction::Jobs | MembersAction::Finalize => return Some(Ok(())),
+            MembersAction::Partition(_) => {
+                return Some(Err(crate::members::requests::refused(
+                    "in BFT mode there is one partition, which each validator has",
+                    "See docs/partitions.md.",
+                )));
+            }
             MembersAction::InstallLicence { text } => {
                 self.save_record(NodeRecord { name: LICENCE.into(), value: encode(text).into() });
                 self.bft.as_mut()?.licence.clone_from(text);

@@ -170,7 +170,7 @@ impl Host {
             return self.continue_founding();
         };
         bft.stage = Stage::Restoring;
-        let state = |group| self.recovery.state_of(group)?.1;
+        let state = |group| self.recovery.stored(group).cloned();
         let start = Start { me, anchors, genesis, log: state(GROUP), journal: state(JOURNAL), link: self.link.clone() };
         self.events.spawn(async move {
             match start.restore().await {

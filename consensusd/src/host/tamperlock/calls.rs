@@ -5,10 +5,12 @@ use super::TamperLock;
 use crate::gateway_replies::Call;
 use crate::messages::tamperlock::ChainRequest;
 use crate::messages::{Frame, Response, Route};
+use crate::partitions::Role;
 use crate::rt;
-use crate::tamperlock::{serve, way_of};
-use mareedb_ipc::wire::GroupId;
+use crate::tamperlock::cosign::Signatories;
+use crate::tamperlock::{Group, Member, serve, way_of};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError};
+use mareedb_ipc::wire::{GroupId, META_GROUP};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -39,11 +41,35 @@ impl Host {
         let Some(permit) = self.tamperlock.call_permit() else {
             return self.replies.chain(call, Err(ChainError::Overloaded));
         };
+        // TL-7: only the rows say who signs for a partition.
+        if self.bft.is_none()
+            && self.cluster.rows().is_none()
+            && matches!(request, ChainCall::Checkpoint { .. } | ChainCall::Receipt { .. })
+        {
+            let why = ChainError::NotReady("this node has not read who the members are".into());
+            return self.replies.chain(call, Err(why));
+        }
+        let placed = self.as_in_rows(group.id, &group);
+        let signatories = placed.and_then(|placed| Some(Signatories { placed, meta: self.chain_group(META_GROUP)? }));
         let replies = self.replies.clone();
         rt::spawn(async move {
-            replies.chain(call, serve::call(&group, request).await);
+            replies.chain(call, serve::call(&group, signatories.as_ref(), request).await);
             drop(permit);
         });
+    }
+
+    /// A partition as the rows have it, also one that is not here. All but its replicas is taken from `like`.
+    fn as_in_rows(&self, id: GroupId, like: &Group) -> Option<Group> {
+        let replicas = &self.cluster.rows()?.partitions.get(&id)?.replicas;
+        let members = replicas.iter().map(|replica| Member {
+            node: replica.node,
+            name: self.name_of(replica.node),
+            addr: self.addr_of(replica.node).unwrap_or_default(),
+            is_voter: replica.role == Role::Voter,
+            public_key: self.public_key_of(replica.node).unwrap_or_default(),
+            report: None,
+        });
+        Some(Group { id, members: members.collect(), ..like.clone() })
     }
 
     /// Answers a member at `addr`, also while the group restarts.
@@ -52,6 +78,10 @@ impl Host {
         // FORM-2, RAFT-5
         let group = group.filter(|group| group.route_to(group.me).to == route.to);
         let group = group.filter(|group| group.cluster == route.cluster);
+        let group = match &request {
+            ChainRequest::Countersign { group: id, .. } => group.and_then(|meta| self.as_in_rows(*id, &meta)),
+            _ => group,
+        };
         let permit = self.request_permit(addr);
         #[cfg(any(feature = "faults", feature = "simulation"))]
         let lie = self.validator().and_then(crate::bft::Validator::lie);

@@ -3,39 +3,44 @@
 
 mod calls;
 mod rebuild;
+mod sealing;
 mod watch;
 
 use super::Host;
 use super::events::Event;
 use super::timer::Timer;
-use crate::bft::Validator;
+
 use crate::bootstrap::InitialCluster;
 use crate::messages::Frame;
 use crate::messages::tamperlock::ChainReport;
 use crate::tamperlock::compare::{Compared, compare};
-use crate::tamperlock::seals::{self, Due, SealAge};
+use crate::tamperlock::seals::SealAge;
 use crate::tamperlock::{Group, Member, Tree};
 use bytes::Bytes;
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
-use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Quarantine, QuarantineCause};
-use mareedb_ipc::wire::storage::StorageRequest;
-use mareedb_ipc::wire::tamperlock::{ChainStatus, ChainView, Mismatch, StandingChange};
+use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Quarantine};
+
+use mareedb_ipc::wire::tamperlock::{ChainStatus, ChainView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
 use mareedb_ipc::world::wall_ms;
 use rebuild::Rebuild;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use watch::Watch;
 
 const POLL_MS: u64 = 1_000;
+/// The same for a sleeping group, after so many polls in which its replicas have compared what they have.
+const ASLEEP_POLL_MS: u64 = 60_000;
+const POLLS_ASLEEP: u32 = 3;
+/// Chains in one message to gatewayd.
+const VIEWS_MAX: usize = 64;
 /// A new cluster takes no writes for so long at most, until its chain has begun.
 const FIRST_LEAF_MS: u64 = 8_000;
 /// That needs all members: it waits only so long if one is down.
 const FIRST_LEAF_WITHOUT_ALL_MS: u64 = 2_000;
-/// The pause after a seal. It doubles up to the second value while seals are due again and again.
-const SEAL_PAUSE_MS: (u64, u64) = (1_000, 3_600_000);
+
 /// Bytes of the largest report that is taken.
 const REPORT_BYTES_MAX: usize = 16 << 10;
 
@@ -57,6 +62,9 @@ struct Chain {
     rebuild: Rebuild,
     poll: Timer,
     is_polling: bool,
+    /// Polls since the group has fallen asleep.
+    polls_asleep: u32,
+    rest: Timer,
     is_comparing: bool,
     is_changing_standing: bool,
     is_proposing_seal: bool,
@@ -70,13 +78,31 @@ struct Chain {
     seal_series: Timer,
 }
 
+impl Chain {
+    fn quarantine(&self) -> Option<&Quarantine> {
+        self.watch.status.as_ref()?.standing.quarantine.as_ref()
+    }
+
+    /// Whether a poll that is due is left out: nothing changes while the group sleeps, and storaged says when it finds damage.
+    fn rests(&mut self, is_asleep: bool, now: u64) -> bool {
+        self.polls_asleep =
+            if is_asleep && self.quarantine().is_none() { self.polls_asleep.saturating_add(1) } else { 0 };
+        if self.polls_asleep <= POLLS_ASLEEP {
+            self.rest.start(now, ASLEEP_POLL_MS);
+        }
+        self.polls_asleep > POLLS_ASLEEP && !self.rest.fires(now, ASLEEP_POLL_MS)
+    }
+}
+
 pub(super) struct TamperLock {
     chains: BTreeMap<GroupId, Chain>,
+    /// The groups whose last status has a quarantine.
+    quarantined: BTreeSet<GroupId>,
     /// When this process has begun the logs of a new cluster.
     formed_at: Option<u64>,
     /// Where the reports of each node have come from. A node whose meta replica is in quarantine has no rows that say it.
     addrs: BTreeMap<NodeId, String>,
-    sent: Vec<ChainView>,
+    sent: BTreeMap<GroupId, ChainView>,
     calls: Arc<Semaphore>,
     /// By the member that asks, so that none keeps the others out.
     requests: BTreeMap<String, Arc<Semaphore>>,
@@ -87,9 +113,10 @@ impl TamperLock {
         let groups = InitialCluster::groups().into_iter();
         TamperLock {
             chains: groups.map(|(group, _)| (group, Chain::default())).collect(),
+            quarantined: BTreeSet::new(),
             formed_at: None,
             addrs: BTreeMap::new(),
-            sent: Vec::new(),
+            sent: BTreeMap::new(),
             calls: Arc::new(Semaphore::new(calls::CALLS_MAX)),
             requests: BTreeMap::new(),
         }
@@ -102,7 +129,27 @@ impl TamperLock {
     pub(super) fn poll_at_once(&mut self) {
         for chain in self.chains.values_mut() {
             chain.poll.expire();
+            chain.polls_asleep = 0;
         }
+    }
+
+    pub(super) fn poll_chain_at_once(&mut self, group: GroupId) {
+        if let Some(chain) = self.chains.get_mut(&group) {
+            chain.poll.expire();
+            chain.polls_asleep = 0;
+        }
+    }
+
+    pub(super) fn add_chain(&mut self, group: GroupId) {
+        self.chain(group);
+    }
+
+    pub(super) fn remove_chain(&mut self, group: GroupId) {
+        if let Some(chain) = self.chains.remove(&group) {
+            chain.rebuild.cancel();
+        }
+        self.sent.remove(&group);
+        self.quarantined.remove(&group);
     }
 
     /// To be called when this node begins the logs of a new cluster.
@@ -145,7 +192,18 @@ impl TamperLock {
 
     /// The first quarantine of any replica of this node.
     pub(super) fn any_quarantine(&self) -> Option<&Quarantine> {
-        self.chains.keys().find_map(|group| self.quarantine(*group))
+        self.quarantine(*self.quarantined.first()?)
+    }
+
+    /// Whether a replica of a data group is in quarantine.
+    pub(super) fn has_data_in_quarantine(&self) -> bool {
+        self.quarantined.last() >= Some(&FIRST_DATA_GROUP)
+    }
+
+    /// Whether a node's last report says that its replica of a group is in quarantine.
+    pub(super) fn is_quarantined_in(&self, group: GroupId, node: NodeId) -> bool {
+        let report = self.chains.get(&group).and_then(|chain| chain.watch.last_report_of(node));
+        report.is_some_and(|report| !report.is_sound())
     }
 
     /// Whether a node's last report says that one of its replicas is in quarantine.
@@ -216,10 +274,18 @@ impl Host {
             me,
             key: bootstrap.signing_key()?,
             members: nodes.into_iter().map(member).collect(),
+            replicas: self.replica_ids(id, me),
             liars: self.validator().map_or(0, |it| it.config().tolerance()),
             link: self.link.clone(),
             rpc: self.rpc.clone(),
         })
+    }
+
+    /// The ids of a group's replicas by their nodes, as far as its row has them.
+    fn replica_ids(&self, group: GroupId, me: NodeId) -> BTreeMap<NodeId, mareedb_ipc::wire::ReplicaId> {
+        let row = self.cluster.rows().and_then(|rows| rows.partitions.get(&group));
+        let named = row.iter().flat_map(|row| &row.replicas).map(|it| (it.node, it.id));
+        named.chain(self.groups.begun(group).map(|own| (me, own))).collect()
     }
 
     fn addr_of(&self, node: NodeId) -> Option<String> {
@@ -251,14 +317,23 @@ impl Host {
         if bootstrap.is_none_or(|bootstrap| bootstrap.saved_level() < CHAIN_LEVEL) {
             // A node that was removed knows nothing of the others any more.
             if !std::mem::take(&mut self.tamperlock.sent).is_empty() {
-                self.replies.send(&FromConsensus::Chains(Vec::new()));
+                self.replies.send(&FromConsensus::ChainsKept(Vec::new()));
             }
             return;
         }
         for id in self.group_ids() {
-            let chain = self.tamperlock.chain(id);
+            let Some(chain) = self.tamperlock.chains.get_mut(&id) else {
+                continue;
+            };
             if !chain.is_polling && chain.poll.fires(now, POLL_MS) {
-                self.poll_chain(id);
+                let is_asleep = self.groups.get(id).is_some_and(|replica| replica.raft().is_asleep());
+                if is_asleep {
+                    let leaders = self.partitions.leaders();
+                    chain.watch.keep_fresh(|node| leaders.is_heard(node, now, crate::peers::OFFLINE_MS), now);
+                }
+                if !chain.rests(is_asleep, now) {
+                    self.poll_chain(id);
+                }
             } else if std::mem::take(&mut chain.has_news) {
                 self.look_at_chain(id, false);
             }
@@ -279,7 +354,10 @@ impl Host {
 
     pub(super) fn chain_event(&mut self, id: GroupId, event: ChainEvent) {
         let now = self.now();
-        let chain = self.tamperlock.chain(id);
+        // Its replica may have been dropped.
+        let Some(chain) = self.tamperlock.chains.get_mut(&id) else {
+            return;
+        };
         match event {
             ChainEvent::Status(status) => {
                 chain.is_polling = false;
@@ -321,6 +399,10 @@ impl Host {
         if is_quarantined || before.is_some_and(|before| before.tree != tree) {
             watch.take_comparison(&[], None, now);
         }
+        match is_quarantined {
+            true => self.tamperlock.quarantined.insert(id),
+            false => self.tamperlock.quarantined.remove(&id),
+        };
         if is_quarantined != was_quarantined {
             self.update_candidacy();
             self.announcer.ping_at_once();
@@ -398,7 +480,9 @@ impl Host {
         watch.take_report(group.me, report.clone(), now);
         if is_due {
             let frame = Frame::Chain(report.encode());
-            let mut addrs = self.member_addrs();
+            // A partition with a row concerns the nodes that have it.
+            let mut addrs =
+                if self.groups.have_rows() && !id.is_meta() { Default::default() } else { self.member_addrs() };
             addrs.extend(group.others().map(|member| member.addr.clone()));
             for addr in addrs.iter().filter(|addr| !addr.is_empty()) {
                 self.rpc.send(addr, &frame);
@@ -411,72 +495,11 @@ impl Host {
         self.send_chain_view(&group, now);
     }
 
-    fn judge_own_replica(&mut self, group: &Group, status: &ChainStatus, found: Option<&Mismatch>) {
-        let outvoted = found.filter(|it| it.has_majority && it.nodes.contains(&group.me));
-        let seal = status.chain.and_then(|chain| chain.seal);
-        let is_confirmed = |seal| seals::is_confirmed(&group.members, seal, group.me);
-        let change = match outvoted {
-            Some(found) => StandingChange::Quarantine(QuarantineCause::Outvoted(found.difference)),
-            None if status.standing.is_unconfirmed && seal.is_some_and(is_confirmed) => StandingChange::Confirm,
-            None => return,
-        };
-        let chain = self.tamperlock.chain(group.id);
-        if std::mem::replace(&mut chain.is_changing_standing, true) {
-            return;
-        }
-        let (group, tree) = (group.clone(), status.tree);
-        self.events.spawn(async move {
-            let request = StorageRequest::ChangeStanding { group: group.id, tree, change };
-            if let Err(why) = group.storage(request).await {
-                tracing::warn!(group = %group.id, why, "the standing of this node's copy is not saved");
-            }
-            Event::Chain(group.id, ChainEvent::StandingChanged)
-        });
-    }
-
-    fn seal_if_due(&mut self, group: &Group, status: &ChainStatus, now: u64) {
-        let leader = self.groups.led().find(|it| it.group() == group.id);
-        let proposals = leader.map(|leader| leader.proposals().clone());
-        let Some(own) = status.chain.filter(|_| proposals.is_some() || self.bft.is_some()) else {
-            return;
-        };
-        let is_awaited = self.close_joiners().any(|node| self.tamperlock.has_own_seal(group.id, node).is_none());
-        // A validator goes by its own needs: a liar could claim to compute a seal for ever.
-        let members = group.members.iter().filter(|it| proposals.is_some() || it.node == group.me);
-        let members: Vec<Member> = members.cloned().collect();
-        let interval_ms = self.config.storage.seal_interval_ms;
-        let chain = self.tamperlock.chain(group.id);
-        // A seal that was just proposed may not show in the status yet.
-        let is_settled = !chain.is_proposing_seal && !chain.is_polling && !chain.poll.is_due(now);
-        let is_old = chain.seal_age.exceeds(interval_ms, now);
-        let due = seals::due(&members, own.seal, is_old || is_awaited);
-        let Some(due) = due.filter(|_| is_settled && chain.seal.is_due(now)) else {
-            return;
-        };
-        let is_repeated = due == Due::Again && !chain.seal_series.is_due(now);
-        chain.repeated_seals = if is_repeated { chain.repeated_seals + 1 } else { 0 };
-        let (first, longest) = SEAL_PAUSE_MS;
-        let pause = (first << chain.repeated_seals.min(16)).min(longest);
-        chain.seal.start(now, pause);
-        chain.seal_series.start(now, 4 * pause);
-        let Some(proposals) = proposals else {
-            return self.validator_mut().map_or((), Validator::want_seal);
-        };
-        chain.is_proposing_seal = true;
-        let id = group.id;
-        self.events.spawn(async move {
-            if let Err(why) = proposals.seal().await {
-                tracing::debug!(group = %id, %why, "no seal is logged");
-            }
-            Event::Chain(id, ChainEvent::Sealed)
-        });
-    }
-
     /// To a gatewayd that has started, before the view: else it would take the chains for off.
     pub(super) fn send_chains_again(&self) {
-        let sent = &self.tamperlock.sent;
-        if !sent.is_empty() {
-            self.replies.send(&FromConsensus::Chains(sent.clone()));
+        let sent: Vec<ChainView> = self.tamperlock.sent.values().cloned().collect();
+        for views in sent.chunks(VIEWS_MAX) {
+            self.replies.send(&FromConsensus::Chains(views.to_vec()));
         }
     }
 
@@ -485,11 +508,9 @@ impl Host {
             return;
         };
         let sent = &mut self.tamperlock.sent;
-        if !sent.contains(&view) {
-            sent.retain(|other| other.group != view.group);
-            sent.push(view);
-            sent.sort_by_key(|view| view.group);
-            self.replies.send(&FromConsensus::Chains(sent.clone()));
+        if sent.get(&group.id) != Some(&view) {
+            sent.insert(group.id, view.clone());
+            self.replies.send(&FromConsensus::Chains(vec![view]));
         }
     }
 }

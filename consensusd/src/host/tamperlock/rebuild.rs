@@ -16,6 +16,8 @@ use mareedb_ipc::wire::tamperlock::Healing;
 use mareedb_ipc::world::wall_ms;
 use std::sync::Arc;
 
+/// Partitions that a node rebuilds at once: each takes memory in storaged.
+const PULLS_MAX: usize = 4;
 /// The pause after a copy that has failed: it doubles from the first to the second.
 const PAUSE_MS: (u64, u64) = (1_000, 60_000);
 /// After so many copies that have failed an operator is called. The attempts go on.
@@ -36,6 +38,12 @@ pub(super) struct Rebuild {
 }
 
 impl Rebuild {
+    pub(super) fn cancel(&self) {
+        if let Some(pull) = &self.pull {
+            pull.cancel();
+        }
+    }
+
     fn fail(&mut self, why: String, now: u64) {
         let (first, longest) = PAUSE_MS;
         let pause = (first << self.failures.min(16)).min(longest);
@@ -73,6 +81,8 @@ impl Host {
         let replica = self.groups.get(group.id).cloned();
         // A log that nothing purges must not fill the disk.
         let has_room = replica.as_ref().is_some_and(|it| !self.is_log_full(it));
+        let is_pulled = |id: &&GroupId| self.tamperlock.chains.get(id).is_some_and(|it| it.rebuild.pull.is_some());
+        let may_begin = group.id.is_meta() || self.tamperlock.quarantined.iter().filter(is_pulled).count() < PULLS_MAX;
         let rebuild = &mut self.tamperlock.chain(group.id).rebuild;
         if let Some(pull) = &rebuild.pull {
             // The quarantine has ended, or an operator has named another source.
@@ -107,6 +117,9 @@ impl Host {
         let attempt = rebuild.failures as usize;
         let sources = match sources {
             Ok(_) if !is_due => return Some(rebuild.pause()),
+            Ok(_) if !may_begin => {
+                return Some(Healing::Waiting("other partitions are rebuilt first".into()));
+            }
             Ok(sources) => sources,
             Err(waits) => return Some(waits),
         };

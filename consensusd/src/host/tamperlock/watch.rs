@@ -46,6 +46,17 @@ impl Watch {
         (now.saturating_sub(heard.at) <= FRESH_MS).then(|| heard.report.clone())
     }
 
+    /// Lets the reports of nodes that are there count on, and what comparing them has found: they send none while the group sleeps.
+    pub(super) fn keep_fresh(&mut self, is_there: impl Fn(NodeId) -> bool, now: u64) {
+        for (_, heard) in self.heard.iter_mut().filter(|(node, _)| is_there(**node)) {
+            let is_fresh = |at: &u64| now.saturating_sub(*at) <= FRESH_MS;
+            if is_fresh(&heard.at) {
+                heard.at = now;
+                heard.equal_at = heard.equal_at.filter(is_fresh).map(|_| now);
+            }
+        }
+    }
+
     /// A replica's last report, however old.
     pub(super) fn last_report_of(&self, node: NodeId) -> Option<&ChainReport> {
         Some(&self.heard.get(&node)?.report)

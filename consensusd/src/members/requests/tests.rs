@@ -224,3 +224,25 @@ fn a_level_is_raised_when_all_nodes_know_it() {
     let error = finalize(&rows, &seen).unwrap_err();
     assert!(error.message.starts_with("node2 not online"), "{error:?}");
 }
+
+#[test]
+fn no_member_leaves_a_partition_without_a_leader() {
+    use crate::partitions::{PartitionRow, Role, RowReplica};
+    let mut rows = rows_of(3);
+    let replicas = vec![RowReplica { id: mareedb_ipc::wire::ReplicaId(7), node: NodeId(1), role: Role::Voter }];
+    rows.partitions.insert(
+        GroupId(2),
+        PartitionRow {
+            start: "m".into(),
+            replicas,
+            parent: None,
+            is_pending: false,
+            leader: None,
+            is_leader_pinned: false,
+            are_replicas_pinned: false,
+        },
+    );
+    assert_eq!(check_partitions(&rows, "node1", |_| false).unwrap_err().kind, RefusalKind::NoQuorum);
+    assert_eq!(check_partitions(&rows, "node1", |_| true), Ok(()));
+    assert_eq!(check_partitions(&rows, "node2", |_| false), Ok(()));
+}

@@ -78,7 +78,7 @@ fn an_unconfirmed_copy_makes_no_majority_for_a_rebuild() {
         chain.replicas[2].standing.is_unconfirmed = true;
     });
     let offered = orders(&world.judge().0.reasons[0]).join(", ");
-    assert_eq!(offered, "status, rebuild node2 --from TRUSTED");
+    assert_eq!(offered, "status, rebuild node2 --group 1 --from TRUSTED");
 }
 
 #[test]
@@ -87,9 +87,9 @@ fn an_operator_is_offered_no_release_of_damaged_files() {
         let world = world_with(|chain| quarantine(chain, 3, cause, needs_operator()));
         orders(&world.judge().0.reasons[0]).join(", ")
     };
-    let rebuilds = "status, rebuild node3, rebuild node3 --from TRUSTED";
+    let rebuilds = "status, rebuild node3 --group 1, rebuild node3 --group 1 --from TRUSTED";
     assert_eq!(offered(damaged()), rebuilds);
-    assert_eq!(offered(QuarantineCause::Outvoted(AT)), format!("{rebuilds}, release node3"));
+    assert_eq!(offered(QuarantineCause::Outvoted(AT)), format!("{rebuilds}, release node3 --group 1"));
 }
 
 #[test]
@@ -118,9 +118,9 @@ fn with_all_in_quarantine_no_election_is_promised() {
     assert_eq!((judgement.verdict, headline.level), (Verdict::NoQuorum, "bad"));
     assert_eq!(headline.title, "Nothing can be served: every copy is in quarantine");
     assert!(judgement.reasons.iter().all(|found| found.code == "CHAIN_MISMATCH"));
-    assert!(orders(&judgement.reasons[0]).contains(&"release TRUSTED"));
+    assert!(orders(&judgement.reasons[0]).contains(&"release TRUSTED --group 1"));
     let of_one = orders(&judgement.reasons[1]);
-    assert_eq!(of_one, ["status", "rebuild node1 --from TRUSTED"]);
+    assert_eq!(of_one, ["status", "rebuild node1 --group 1 --from TRUSTED"]);
 
     world.chains[0].replicas[2].standing.quarantine = None;
     let (judgement, headline) = world.without(3, DownReason::Refused).judge();
@@ -154,7 +154,7 @@ fn what_other_nodes_tell_is_bounded_and_gets_into_no_command() {
     world.view.members[2].name = "a;reboot".into();
     let found = world.judge().0.reasons.remove(0);
     assert!(found.message.len() < 1_000 && !found.message.contains(char::is_control));
-    assert!(found.message.ends_with("rebuild NODE)"), "{}", found.message);
+    assert!(found.message.ends_with("rebuild NODE --group 1)"), "{}", found.message);
     assert!(found.steps.iter().all(|step| !step.command.contains("reboot")));
 }
 

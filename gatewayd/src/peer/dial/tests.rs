@@ -107,7 +107,7 @@ async fn a_restarted_consensusd_gets_the_reasons_why_streams_are_down() {
         loop {
             let (mut stream, _) = peer.accept().await.unwrap();
             stream.read_exact(&mut [0; MAGIC.len()]).await.unwrap();
-            let mut framed = Framed::new(stream, Codec);
+            let mut framed = Framed::new(stream, Codec::default());
             let hello = framed.next().await;
             assert!(matches!(hello, Some(Ok(Frame::Open(_)))), "{hello:?}");
             // The dialling task may have ended.
@@ -153,7 +153,7 @@ impl Leader {
             let mut bytes = BytesMut::new();
             while let Some(answer) = self.answer(&mut stream, &mut bytes).await {
                 let mut out = BytesMut::new();
-                Codec.encode(answer, &mut out).unwrap();
+                Codec::default().encode(answer, &mut out).unwrap();
                 if stream.write_all_buf(&mut out).await.is_err() {
                     break;
                 }
@@ -165,7 +165,7 @@ impl Leader {
     async fn answer(&self, stream: &mut TcpStream, bytes: &mut BytesMut) -> Option<Frame> {
         let mut part = vec![0; 64 << 10];
         loop {
-            match Codec.decode(bytes).unwrap() {
+            match Codec::default().decode(bytes).unwrap() {
                 Some(Frame::Open(open)) if open.0 == Purpose::Client => {
                     let mut hello = open.1;
                     hello.identity.version = "0.2.0".into();

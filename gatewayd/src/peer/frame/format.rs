@@ -5,7 +5,12 @@ use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::lasting::command::{Cause, Election, Item};
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
+use mareedb_ipc::wire::lasting::inquiry::{
+    BackupMoment, Change, ChangeKind, ChangesPage, ChangesQuestion, Detail, Filter, LeaseStatus, Only, Position,
+    Question, ReplicaStatus,
+};
 use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, MembersRequest, RefusalKind};
+use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainQuery, ReplicaChain};
 use mareedb_ipc::wire::{NodeId, RandomId, Revision};
 
 const GROUP: GroupId = GroupId(1);
@@ -125,6 +130,101 @@ fn replies() -> Vec<(Reply, &'static str)> {
     ]
 }
 
+const MOMENT: BackupMoment = BackupMoment { pin: RandomId(8), revision: REVISION, clock_ms: 6, data_bytes: 7 };
+
+fn calls_of_level_4() -> impl Iterator<Item = (Call, String)> {
+    let changes = ChangesQuestion {
+        after: Position { revision: REVISION, key: Some(letter("k")) },
+        until: Revision(6),
+        filter: Filter::new(vec![(letter("a"), letter("b"))], Some(Only::Deletions)),
+        detail: Detail::Items { values: true, previous: false },
+        enough_bytes: 7,
+    };
+    let (backup, revision, limit) = (MOMENT.pin, REVISION, 7);
+    let questions = [
+        (Question::Status, "00"),
+        (Question::Changes(changes), "01 05 01016b 06 01 0161 0162 0101 010100 07"),
+        (Question::Versions { key: letter("k"), before: revision, limit }, "02 016b 05 07"),
+        (Question::Leases { from: 4, limit }, "03 04 07"),
+        (Question::LeaseKeys { lease: 4, limit }, "04 04 07"),
+        (Question::BeginBackup, "05"),
+        (Question::Backup { moment: MOMENT, cursor: letter("c") }, "06 08050607 0163"),
+        (Question::PinBackup { backup, revision }, "07 08 05"),
+        (Question::KeepBackup { backup }, "08 08"),
+        (Question::Expiring, "09"),
+    ];
+    let inquiries = questions.map(|(question, bytes)| {
+        let inquiry = Box::new(Inquiry { group: GROUP, epoch: 2, min_index: 3, question });
+        (Call::Inquire { inquiry, waits: true }, format!("09 01 02 03 {bytes} 01"))
+    });
+    let chains = [
+        (ChainCall::Query(ChainQuery::Consistency { from: 1, to: 2 }), "00 04 01 02"),
+        (ChainCall::Checkpoint { min_index: 9 }, "01 09"),
+        (ChainCall::Receipt { revision }, "02 05"),
+    ];
+    let chains = chains.map(|(call, bytes)| (Call::Chain { group: GROUP, call }, format!("0a 01 {bytes}")));
+    let views = (Call::Chains(vec![GROUP]), "0b 01 01".to_owned());
+    inquiries.into_iter().chain(chains).chain([views])
+}
+
+fn replies_of_level_4() -> impl Iterator<Item = (Reply, String)> {
+    let status = ReplicaStatus {
+        level: 4,
+        revision: REVISION,
+        clock_ms: 6,
+        due_ms: Some(7),
+        leases: 8,
+        is_restoring: false,
+        oldest: Revision(2),
+        retained: vec![(letter("p"), 9, Revision(3))],
+    };
+    let change = Change {
+        revision: REVISION,
+        key: letter("k"),
+        kind: ChangeKind { is_deletion: true, is_expiry: false },
+        by: "u".into(),
+        item: None,
+        previous: None,
+    };
+    let page = ChangesPage {
+        changes: vec![change],
+        upto: Position::after(REVISION),
+        lacks_previous: false,
+        applied_index: 9,
+        newest: Revision(6),
+        rebuild: None,
+    };
+    let lease = LeaseStatus { id: 1, ttl_ms: 2, unix_ms: 3, by: "u".into() };
+    let answers = [
+        (Answer::Status(status), "00 04 05 06 0107 08 00 02 01 0170 09 03"),
+        (Answer::Changes(page), "01 01 05 016b 0100 0175 00 00  0500 00 09 06 00"),
+        (Answer::Versions(Vec::new(), true), "02 00 01"),
+        (Answer::Leases(vec![lease]), "03 01 01 02 03 0175"),
+        (Answer::LeaseKeys(vec![letter("k")], false), "04 01 016b 00"),
+        (Answer::BeginBackup(MOMENT), "05 08050607"),
+        (Answer::Backup(Vec::new(), Some(letter("c"))), "06 00 01 0163"),
+        (Answer::Done, "07"),
+        (Answer::Expiring(Vec::new()), "08 00"),
+    ];
+    let answers = answers.map(|(answer, bytes)| (Reply::Answer(Ok(Ok(answer))), format!("07 00 00 {bytes}")));
+    let view = ChainView {
+        group: GROUP,
+        chain: None,
+        replicas: vec![ReplicaChain { public_key: "k".into(), ..ReplicaChain::unheard(NodeId(2), true) }],
+        mismatch: None,
+    };
+    let chain = |reply| Reply::Chain(Ok(Box::new(reply)));
+    let others = [
+        (Reply::Answer(Ok(Err(InquiryError::PinLost))), "07 00 01 02"),
+        (chain(ChainReply::Answer(ChainAnswer::Found(3))), "08 00 00 01 03"),
+        (chain(ChainReply::Done), "08 00 03"),
+        (Reply::Chain(Err(ChainError::NotReached { size: 3 })), "08 01 02 03"),
+        (Reply::Chain(Err(ChainError::Overloaded)), "08 01 09"),
+        (Reply::Chains(vec![view]), "09 01 01 00 01 02 01 016b 04 00 00 00 00000000000000 00 00"),
+    ];
+    answers.into_iter().chain(others.map(|(reply, bytes)| (reply, bytes.to_owned())))
+}
+
 #[test]
 fn the_bytes_of_each_frame_never_change() {
     let open = |purpose| Frame::Open(Box::new((purpose, *hello())));
@@ -136,22 +236,27 @@ fn the_bytes_of_each_frame_never_change() {
         (Frame::Reject("no".to_owned()), 3, "026e6f".to_owned()),
         (Frame::Peer(letter("p")), 4, "70".to_owned()),
     ];
-    let calls = calls().into_iter().map(|(call, bytes)| {
-        let frame = Frame::Call(7, 100, Box::new(call));
-        (frame, 5, format!("07 64 {bytes}"))
-    });
-    let replies = replies().into_iter().map(|(reply, bytes)| {
-        let frame = Frame::Reply(7, Box::new(reply));
-        (frame, 6, format!("07 {bytes}"))
-    });
+    let calls = calls().into_iter().map(|(call, bytes)| (call, bytes.to_owned())).chain(calls_of_level_4()).map(
+        |(call, bytes)| {
+            let frame = Frame::Call(7, 100, Box::new(call));
+            (frame, 5, format!("07 64 {bytes}"))
+        },
+    );
+    let replies =
+        replies().into_iter().map(|(reply, bytes)| (reply, bytes.to_owned())).chain(replies_of_level_4()).map(
+            |(reply, bytes)| {
+                let frame = Frame::Reply(7, Box::new(reply));
+                (frame, 6, format!("07 {bytes}"))
+            },
+        );
     for (frame, kind, payload) in hellos.into_iter().chain(calls).chain(replies) {
         let payload = hex(&payload);
         let mut bytes = u32::try_from(payload.len() + 1).unwrap().to_le_bytes().to_vec();
         bytes.push(kind);
         bytes.extend(payload);
         let mut out = BytesMut::new();
-        Codec.encode(frame.clone(), &mut out).unwrap();
+        Codec::default().encode(frame.clone(), &mut out).unwrap();
         assert_eq!(out, bytes, "{frame:?}");
-        assert_eq!(Codec.decode(&mut out).unwrap(), Some(frame));
+        assert_eq!(Codec::default().decode(&mut out).unwrap(), Some(frame));
     }
 }

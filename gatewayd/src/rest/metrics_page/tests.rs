@@ -65,6 +65,7 @@ fn a_leader_without_a_quorum_is_shown_as_none() {
         quorum_ok: true,
         term: 3,
         local: None,
+        partition: None,
     };
     let mut view = ClusterView {
         me,
@@ -82,6 +83,8 @@ fn a_leader_without_a_quorum_is_shown_as_none() {
         bft: None,
         level: mareedb_ipc::wire::lasting::command::LEVEL,
         access: None,
+        partition_settings: Default::default(),
+        other_settings: Vec::new(),
     };
     let node = v1::NodeStatusResponse {
         groups: vec![v1::LocalReplica {

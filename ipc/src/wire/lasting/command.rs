@@ -4,10 +4,11 @@
 //! command, consensusd puts the stamp in front without looking inside, storaged decodes both at apply. Payloads are on disk and cross nodes: variants are only ever added at the end of an enum, and
 //! fields never change (docs/formats/wire.md).
 
-use super::expiry::{Life, OnExpiry};
 pub use super::item::Item;
-use super::restore::RestoreStep;
-use crate::wire::{NodeId, RandomId, Revision, WireError, decode_first, decode_record, encode_into};
+
+use super::partition::Split;
+pub use super::txn::{Compare, CompareOp, CompareTarget, Move, Op, OpResult, Order, Take, Txn, TxnResult};
+use crate::wire::{GroupId, NodeId, RandomId, Revision, WireError, decode_first, decode_record, encode_into};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +56,7 @@ pub enum Command {
     /// Nothing but logged time: clears away the sessions that are expired, as opening one does, and expired idempotency keys, as every
     /// command does. Nobody proposes it; it stays for the numbers of those behind it, which are on disk.
     Tick,
-    /// Splits this group's key range; reserved: applying it answers [`Outcome::Unsupported`].
+    /// Reserved by release 0.1.0: applying it answers [`Outcome::Unsupported`]. See [`Command::BeginSplit`].
     Split {
         /// First key of the right child.
         at: Bytes,
@@ -104,6 +105,35 @@ pub enum Command {
         /// The user, whose rights the gateway has checked.
         by: String,
     },
+    /// Splits the group's range. It takes no writes until [`Command::EndSplit`]. Since level 4, like all that follow.
+    BeginSplit(Box<Split>),
+    /// A majority holds the child: the group takes writes again, and may remove the child's keys.
+    EndSplit {
+        /// The child.
+        child: GroupId,
+    },
+    /// Removes some of the keys that a split has left outside of the group's range.
+    Sweep,
+    /// Moves the group's clock to a revision that another group has given out.
+    Advance {
+        /// The revision; 0: one second beyond the clock, for a node that goes on alone.
+        to: Revision,
+    },
+    /// A [`Command::WriteBy`] that gets a later revision than one of another group.
+    WriteAfter {
+        /// Exactly-once identity of the request.
+        origin: SessionRef,
+        /// The range epoch that the gateway routed by.
+        epoch: u64,
+        /// The client's idempotency key, when it gave one.
+        idempotency: Option<IdempotencyKey>,
+        /// What to do.
+        txn: Txn,
+        /// The user; empty: none.
+        by: String,
+        /// The highest revision that the gateway has seen.
+        after: Revision,
+    },
 }
 
 /// A client's signature of a write (docs/formats/bft.md).
@@ -121,13 +151,28 @@ pub struct ClientSignature {
 /// log, never on the executable, so that all replicas agree while they run different versions.
 ///
 /// 0 is release 0.1.0. 1 is release 0.2: the state record names its level. 2: the group keeps a chain (TamperLock). 3: [`WATCH_LEVEL`].
-pub const LEVEL: u32 = 3;
+/// 4: [`PARTITION_LEVEL`].
+pub const LEVEL: u32 = 4;
+/// From this level on a group can be split.
+pub const PARTITION_LEVEL: u32 = 4;
 
 /// From this level on a group keeps what watches need, and has expiry, leases, restores and the other operations after [`Op::Range`].
 pub const WATCH_LEVEL: u32 = 3;
 
 /// How many kinds of commands this version knows; a later one has a higher number in its first byte.
-const COMMANDS: u32 = 9;
+const COMMANDS: u32 = 14;
+/// The number of [`Command::BeginSplit`].
+const BEGIN_SPLIT: u8 = 9;
+
+/// Whether a log entry's payload has a [`Command::BeginSplit`], without decoding it.
+pub fn begins_split(payload: &[u8]) -> bool {
+    payload.get(STAMP_BYTES) == Some(&BEGIN_SPLIT)
+}
+
+/// The same for [`Command::EndSplit`], which is the next one.
+pub fn ends_split(payload: &[u8]) -> bool {
+    payload.get(STAMP_BYTES) == Some(&(BEGIN_SPLIT + 1))
+}
 
 /// Whether a log entry's payload has a command that a newer version has added.
 pub fn is_newer(payload: &[u8]) -> bool {
@@ -188,336 +233,6 @@ pub struct Election {
     pub cause: Cause,
 }
 
-/// A transaction: if all comparisons hold, `success`, else `failure`; in order, a later operation sees the earlier ones.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Txn {
-    /// Comparisons, all of which must hold.
-    pub compare: Vec<Compare>,
-    /// Operations when they hold.
-    pub success: Vec<Op>,
-    /// Operations when one does not.
-    pub failure: Vec<Op>,
-}
-
-/// One comparison of a key's state with a constant.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Compare {
-    /// The key.
-    pub key: Bytes,
-    /// What is compared, with the constant.
-    pub target: CompareTarget,
-    /// How.
-    pub op: CompareOp,
-}
-
-/// The left side of a comparison and its constant. An absent key has version and revisions 0; a comparison of its value is false.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CompareTarget {
-    /// The value, bytewise.
-    Value(Bytes),
-    /// Number of writes since the key was created.
-    Version(u64),
-    /// Revision of its creation.
-    CreateRevision(u64),
-    /// Revision of its last write.
-    ModRevision(u64),
-}
-
-/// A comparison operator: `state OP constant`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CompareOp {
-    /// `==`
-    Equal,
-    /// `!=`
-    NotEqual,
-    /// `<`
-    Less,
-    /// `>`
-    Greater,
-    /// `==`, or the key is absent. Since level 3, like the next ones.
-    EqualOrAbsent,
-    /// `!=`, or the key is absent.
-    NotEqualOrAbsent,
-    /// `<`, or the key is absent.
-    LessOrAbsent,
-    /// `>`, or the key is absent.
-    GreaterOrAbsent,
-}
-
-impl CompareOp {
-    /// Whether the comparison holds for an absent key, whatever the constant.
-    pub fn admits_absent(self) -> bool {
-        use CompareOp::{Equal, Greater, Less, NotEqual};
-        !matches!(self, Equal | NotEqual | Less | Greater)
-    }
-}
-
-/// The order of a range's keys. Keys of one revision are in key order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
-    /// By key.
-    Key,
-    /// By key, the last one first.
-    KeyDescending,
-    /// By the revision of the last write, the newest first.
-    Newest,
-    /// By the revision of the creation, the oldest first.
-    Oldest,
-}
-
-/// One operation of a transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Op {
-    /// Writes a key.
-    Put {
-        /// The key.
-        key: Bytes,
-        /// The value.
-        #[serde(with = "crate::wire::large")]
-        value: Bytes,
-    },
-    /// Deletes a key; deleting an absent one is no write.
-    Delete {
-        /// The key.
-        key: Bytes,
-    },
-    /// Reads a key.
-    Get {
-        /// The key.
-        key: Bytes,
-    },
-    /// Reads a range.
-    Range {
-        /// First key.
-        start: Bytes,
-        /// First key beyond; empty: to the end of the key space.
-        end: Bytes,
-        /// At most so many items.
-        limit: u32,
-    },
-    /// Writes a key that ends. Since level 3, like all that follow.
-    PutExpiring {
-        /// The key.
-        key: Bytes,
-        /// The value.
-        #[serde(with = "crate::wire::large")]
-        value: Bytes,
-        /// When it ends.
-        life: Life,
-        /// What is written then.
-        on_expiry: Option<Box<OnExpiry>>,
-    },
-    /// Reads a range in an order.
-    Sorted {
-        /// First key.
-        start: Bytes,
-        /// First key beyond; empty: to the end of the key space.
-        end: Bytes,
-        /// At most so many items.
-        limit: u32,
-        /// Which come first.
-        order: Order,
-    },
-    /// Counts the keys of a range.
-    Count {
-        /// First key.
-        start: Bytes,
-        /// First key beyond; empty: to the end of the key space.
-        end: Bytes,
-    },
-    /// Deletes the keys of a range, but for those that a later operation writes.
-    DeleteRange {
-        /// First key.
-        start: Bytes,
-        /// First key beyond; empty: to the end of the key space.
-        end: Bytes,
-        /// Whether it may stop when an entry has deleted as much as it may. Else the transaction is invalid then.
-        in_parts: bool,
-    },
-    /// Reads the first key of a range, and deletes or moves it.
-    Take(Box<Take>),
-    /// Makes a lease, whose id is the entry's revision. Alone in its transaction, like all that follow.
-    Grant {
-        /// It ends so long after its last renewal.
-        ttl_ms: u64,
-    },
-    /// Gives leases their whole TTL again.
-    Renew {
-        /// Their ids.
-        leases: Vec<u64>,
-    },
-    /// Ends a lease with its keys.
-    Revoke {
-        /// Its id.
-        lease: u64,
-    },
-    /// Ends the keys and leases that are due. Too early it only logs time.
-    EndDue,
-    /// Keeps the history of a prefix for longer than that of other keys.
-    Retain {
-        /// The prefix.
-        prefix: Bytes,
-        /// For how long; 0: no longer.
-        history_ms: u64,
-    },
-    /// Brings a part of a backup.
-    Restore(Box<RestoreStep>),
-    /// Ends a restore that is under way. What it has brought stays.
-    AbandonRestore,
-}
-
-/// See [`Op::Take`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Take {
-    /// First key.
-    pub start: Bytes,
-    /// First key beyond; empty: to the end of the key space.
-    pub end: Bytes,
-    /// Which key is the first.
-    pub order: Order,
-    /// `None`: the key is only deleted.
-    pub to: Option<Move>,
-}
-
-/// Where a key that is taken goes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Move {
-    /// It replaces as many first bytes of the key as the range's start has.
-    pub prefix: Bytes,
-    /// When the new key ends; `None`: never.
-    pub life: Option<Life>,
-    /// Whether the old key is written again then.
-    pub puts_back: bool,
-}
-
-impl Op {
-    /// The key that it writes, if it names one.
-    pub fn written_key(&self) -> Option<&Bytes> {
-        match self {
-            Op::Put { key, .. } | Op::PutExpiring { key, .. } | Op::Delete { key } => Some(key),
-            _ => None,
-        }
-    }
-
-    /// The key that it is about, or the start and end of its range. `None`: it is about the group.
-    pub fn keys(&self) -> Option<(&Bytes, Option<&Bytes>)> {
-        match self {
-            Op::Put { key, .. } | Op::PutExpiring { key, .. } | Op::Delete { key } | Op::Get { key } => {
-                Some((key, None))
-            }
-            Op::Range { start, end, .. }
-            | Op::Sorted { start, end, .. }
-            | Op::Count { start, end }
-            | Op::DeleteRange { start, end, .. } => Some((start, Some(end))),
-            Op::Take(take) => Some((&take.start, Some(&take.end))),
-            Op::Grant { .. }
-            | Op::Renew { .. }
-            | Op::Revoke { .. }
-            | Op::EndDue
-            | Op::Retain { .. }
-            | Op::Restore(_)
-            | Op::AbandonRestore => None,
-        }
-    }
-
-    /// Whether the state decides which keys it writes.
-    pub fn writes_unnamed_keys(&self) -> bool {
-        matches!(self, Op::DeleteRange { .. } | Op::Take(_) | Op::Revoke { .. } | Op::EndDue | Op::Restore(_))
-    }
-}
-
-impl Txn {
-    /// The operations of both branches.
-    pub fn ops(&self) -> impl Iterator<Item = &Op> + Clone {
-        self.success.iter().chain(&self.failure)
-    }
-
-    /// Whether it has something that nodes below [`WATCH_LEVEL`] do not know.
-    pub fn needs_watch_level(&self) -> bool {
-        let is_old = |op: &Op| matches!(op, Op::Put { .. } | Op::Delete { .. } | Op::Get { .. } | Op::Range { .. });
-        !self.ops().all(is_old) || self.compare.iter().any(|it| it.op.admits_absent())
-    }
-}
-
-impl From<Op> for Txn {
-    fn from(op: Op) -> Txn {
-        Txn { success: vec![op], ..Txn::default() }
-    }
-}
-
-/// The result of one [`Op`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OpResult {
-    /// Of `Put` and `PutExpiring`.
-    Put,
-    /// Of `Delete`: whether the key was there.
-    Delete {
-        /// Whether the key was there.
-        deleted: bool,
-    },
-    /// Of `Get`.
-    Get {
-        /// The item, when there is one.
-        item: Option<Item>,
-    },
-    /// Of `Range` and `Sorted`.
-    Range {
-        /// Items in key order.
-        items: Vec<Item>,
-        /// Whether the limit cut the answer.
-        more: bool,
-    },
-    /// Of `Count`. Since level 3, like all that follow.
-    Count {
-        /// How many keys there are.
-        count: u64,
-    },
-    /// Of `DeleteRange`.
-    DeleteRange {
-        /// How many keys were deleted.
-        deleted: u64,
-        /// The first key that is left; `None`: there is none.
-        next: Option<Bytes>,
-    },
-    /// Of `Take`.
-    Take {
-        /// The key as it was; `None`: the range is empty.
-        item: Option<Item>,
-        /// The key that it has now, if it was moved.
-        moved_to: Option<Bytes>,
-    },
-    /// Of `Grant`, `Retain` and `AbandonRestore`.
-    Done,
-    /// Of `Renew`.
-    Renew {
-        /// The TTL of each lease; 0: it has ended.
-        ttls_ms: Vec<u64>,
-    },
-    /// Of `Revoke` and `EndDue`.
-    End {
-        /// Whether more is due than one entry ends.
-        more: bool,
-    },
-    /// Of `Restore`.
-    Restore {
-        /// How many records are there.
-        records: u64,
-        /// Whether those are all.
-        is_whole: bool,
-    },
-}
-
-/// What a transaction answers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TxnResult {
-    /// Whether the comparisons held.
-    pub succeeded: bool,
-    /// The revision of its writes; the group's last revision when it wrote nothing.
-    pub revision: Revision,
-    /// One result an operation of the branch taken.
-    pub results: Vec<OpResult>,
-}
-
 /// What applying a [`Command`] gives; the same on every replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
@@ -525,7 +240,7 @@ pub enum Outcome {
     Done(TxnResult),
     /// A session is open.
     SessionOpen,
-    /// Time was logged.
+    /// Time was logged. Also of the commands about partitions, whose effect the state shows.
     Ticked,
     /// The session is not open (never was, or expired): nothing was applied.
     SessionUnknown,
@@ -535,7 +250,7 @@ pub enum Outcome {
     IdempotencyKeyReused,
     /// Too many live idempotency keys: nothing was applied.
     IdempotencyKeysExhausted,
-    /// A key outside this group's range, or a range epoch that has passed: nothing was applied.
+    /// A key outside this group's range, a range epoch that has passed, or a split that is under way: nothing was applied.
     WrongEpoch {
         /// The epoch in force.
         epoch: u64,
@@ -630,7 +345,7 @@ mod tests {
     #[test]
     fn a_command_of_a_newer_version_is_told_from_damage() {
         let stamped = |command: &[u8]| Stamp::at(Revision(1)).on(command);
-        let last = stamped(&encode_command(&Command::Seal));
+        let last = stamped(&encode_command(&Command::Advance { to: Revision(1) }));
         assert!(unstamp(&last).is_ok() && !is_newer(&last));
         let next = stamped(&[u8::try_from(COMMANDS).unwrap(), 0]);
         assert!(unstamp(&next).is_err() && is_newer(&next));

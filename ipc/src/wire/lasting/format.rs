@@ -7,9 +7,10 @@ use super::command::{
 };
 use super::expiry::{Expiry, Life, OnExpiry};
 use super::forwarded::{Query, ReadError, Sorted};
+use super::partition::{PartitionAction, Split};
 use super::restore::{Record, RestoreStep};
 use crate::testing::hex;
-use crate::wire::{NodeId, RandomId, Revision, decode, encode};
+use crate::wire::{GroupId, NodeId, RandomId, Revision, decode, encode};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt::Debug;
@@ -217,6 +218,34 @@ fn reads_of_level_3() {
     };
     are(vec![(Query::Sorted(Box::new(sorted)), "03 0161 0162 04 05 0106 01 03 01 07 016b")]);
     are(vec![(ReadError::Restoring, "07"), (ReadError::TooLargeToSort { keys: 4, bytes: 5 }, "08 04 05")]);
+}
+
+#[test]
+fn commands_and_operations_of_level_4() {
+    let (child, group) = (GroupId(300), GroupId(2));
+    let split = Split { at: letter("m"), child, members: letter("x") };
+    let write = Command::WriteAfter {
+        origin: SessionRef { session: RandomId(1), sequence: 2, low_water: 1 },
+        epoch: 3,
+        idempotency: None,
+        txn: Txn::default(),
+        by: "al".into(),
+        after: Revision(5),
+    };
+    are(vec![
+        (Command::BeginSplit(Box::new(split)), "09 016d ac02 0178"),
+        (Command::EndSplit { child }, "0a ac02"),
+        (Command::Sweep, "0b"),
+        (Command::Advance { to: Revision(5) }, "0c 05"),
+        (write, "0d 010201 03 00 000000 02616c 05"),
+    ]);
+    are(vec![(Op::AdoptLease { lease: 5 }, "10 05"), (Op::ExpireLeases { leases: vec![4, 5] }, "11 02 04 05")]);
+    are(vec![
+        (PartitionAction::Split { at: letter("m") }, "00 016d"),
+        (PartitionAction::Move { group, from: "a".into(), to: "b".into() }, "01 02 0161 0162"),
+        (PartitionAction::Lead { group, node: "a".into() }, "02 02 0161"),
+        (PartitionAction::Unpin { group }, "03 02"),
+    ]);
 }
 
 #[test]

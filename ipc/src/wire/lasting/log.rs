@@ -44,7 +44,7 @@ pub struct KeyRange {
     pub start: Bytes,
     /// First key beyond; empty: no bound.
     pub end: Bytes,
-    /// Epoch of the descriptor, from 1.
+    /// The id of the group that begins at `end`, which changes with each split; 1 for the last one.
     pub epoch: u64,
 }
 
@@ -53,6 +53,27 @@ impl KeyRange {
     pub fn whole() -> Self {
         KeyRange { start: Bytes::new(), end: Bytes::new(), epoch: 1 }
     }
+    /// Whether all of `[start, end)` lies in the range.
+    pub fn covers(&self, start: &[u8], end: &[u8]) -> bool {
+        start >= &self.start[..] && (self.end.is_empty() || (!end.is_empty() && end <= &self.end[..]))
+    }
+
+    /// Whether all keys with this prefix lie in the range.
+    pub fn has_prefix(&self, prefix: &[u8]) -> bool {
+        self.contains(prefix) && (self.end.is_empty() || !self.end.starts_with(prefix))
+    }
+
+    /// The part of `[start, end)` that lies in the range; `None`: no key does.
+    pub fn clip(&self, start: &Bytes, end: &Bytes) -> Option<(Bytes, Bytes)> {
+        let start = start.max(&self.start);
+        let end = match (end.is_empty(), self.end.is_empty()) {
+            (true, _) => &self.end,
+            (_, true) => end,
+            _ => end.min(&self.end),
+        };
+        (end.is_empty() || start < end).then(|| (start.clone(), end.clone()))
+    }
+
     /// Whether `key` lies in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])

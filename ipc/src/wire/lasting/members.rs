@@ -63,6 +63,8 @@ pub enum MembersAction {
         /// What is changed, for people.
         what: String,
     },
+    /// Splits or moves a partition. Since level 4.
+    Partition(super::partition::PartitionAction),
 }
 
 /// What it does, for people, and without secrets.
@@ -86,6 +88,7 @@ impl fmt::Display for MembersAction {
                 write!(out, "guard '{}' by {} keys", prefix.escape_ascii(), keys.len())
             }
             MembersAction::SetPolicy { what, .. } => out.write_str(what),
+            MembersAction::Partition(action) => action.fmt(out),
         }
     }
 }

@@ -189,10 +189,8 @@ fn a_full_disk_without_spare_segments_takes_nothing_and_loses_nothing() {
     world.check_entries();
 }
 
-/// A file that could not be used for the next segment stays the oldest spare one: otherwise later files would be used or deleted before it,
-/// and a restart would take the gap for damage.
-#[test]
-fn a_file_that_could_not_be_used_again_keeps_its_place() {
+/// A log whose entries are purged, opened again with larger segments.
+fn with_spares_of_another_size() -> World {
     let mut world = World::new(19);
     for _ in 0..300 {
         done(world.append());
@@ -205,6 +203,14 @@ fn a_file_that_could_not_be_used_again_keeps_its_place() {
     world.settle();
     let larger = LogOptions { segment_bytes: 2 * SEGMENT, ..options() };
     world.log = Log::open(&mut world.disk, larger, &|| {}).unwrap();
+    world
+}
+
+/// A file that could not be used for the next segment stays the oldest spare one: otherwise later files would be used or deleted before it,
+/// and a restart would take the gap for damage.
+#[test]
+fn a_file_that_could_not_be_used_again_keeps_its_place() {
+    let mut world = with_spares_of_another_size();
     assert!(world.log.spare.len() > 1, "{:?}", world.log.spare);
     let oldest = world.log.spare[0];
     let taken = world.disk.taken();
@@ -221,4 +227,15 @@ fn a_file_that_could_not_be_used_again_keeps_its_place() {
     }
     open(&mut world.disk).unwrap();
     assert!(!world.disk.segments().unwrap().contains(&oldest));
+}
+
+/// On a full disk it would stand before those that can be used again.
+#[test]
+fn a_spare_file_of_another_size_is_deleted() {
+    let mut world = with_spares_of_another_size();
+    assert!(!world.log.spare.is_empty());
+    world.files.extend(std::iter::from_fn(|| world.log.surplus()));
+    done(world.do_file_work());
+    assert!(world.log.spare.is_empty());
+    open(&mut world.disk).unwrap();
 }

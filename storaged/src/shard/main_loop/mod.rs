@@ -238,8 +238,11 @@ impl<W: BatchWriter> ShardLoop<W> {
         if let Some(damage) = self.store.damage() {
             return Err(damage.into());
         }
-        if self.store.take_chain_news() {
-            self.answers.send(&FromStorage::ChainNews);
+        if self.store.take_partition_news() {
+            self.answers.send(&FromStorage::PartitionNews);
+        }
+        if let Some(groups) = self.store.take_chain_news() {
+            self.answers.send(&FromStorage::ChainNews(groups));
         }
         let mut reports = self.reports.lock();
         if let Some(ended) = reports.failed.take() {
@@ -403,8 +406,9 @@ impl<W: BatchWriter> ShardLoop<W> {
         // A restart has more urgent work than a file for later.
         let starting = now().saturating_duration_since(self.began) < STARTUP
             && log.used_bytes() < self.config.storage.segment_bytes / 4;
+        let surplus = log.surplus();
         let prepare = if starting { None } else { log.prepare() };
-        let file_work = [log.begun(), prepare, log.surplus()];
+        let file_work = [log.begun(), surplus, prepare];
         // One at a time, and none while the last one waits to be logged.
         let idle = !self.moving && self.internal.is_empty() && self.pending.is_none();
         let cold = if idle { log.cold() } else { Vec::new() };

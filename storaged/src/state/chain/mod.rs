@@ -116,6 +116,24 @@ impl Leaves {
         Ok(Leaves { oldest_tile: oldest.map_or(open_tile, |(_, number)| number), open_tile, open: open.to_vec() })
     }
 
+    /// The changes that take a tree back to a shorter chain.
+    pub(super) fn cut_back(pin: &Pin, chain: &Chain) -> Result<Changes, StoreError> {
+        let (size, mut changes) = (chain.tree.size(), Changes::new());
+        for level in 0..u64::BITS / HEIGHT {
+            let first = keys::tile(level, size >> (level.max(1) * HEIGHT));
+            for pair in pin.range(Bound::Included(first.clone()), after_prefix(&first[..2])) {
+                let (key, value) = pair?;
+                let kept = if level == 0 && key == first {
+                    usize::try_from(size % WIDTH).expect("a tile's leaves") * LEAF_BYTES
+                } else {
+                    0
+                };
+                changes.insert(key, value.get(..kept).filter(|_| kept > 0).map(Bytes::copy_from_slice));
+            }
+        }
+        Ok(changes)
+    }
+
     /// The first leaf that is not pruned.
     pub(super) fn oldest(&self) -> u64 {
         self.oldest_tile * WIDTH

@@ -3,7 +3,8 @@
 use super::super::chain::Chain;
 use super::*;
 use crate::state::records::{
-    Extension, IdempotencyRecord, Lease, Restore, Retained, Session, StateRecord, Version, read,
+    Extension, IdempotencyRecord, Lease, Partitioning, Restore, Retained, Session, Splitting, StateRecord, Version,
+    read,
 };
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::encode;
@@ -79,6 +80,7 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
         level: 0,
         chain: None,
         extension: Extension::default(),
+        partition: Default::default(),
     };
     let bytes = hex("04 85038a8e  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01");
     assert_eq!(state.encode(), bytes);
@@ -130,6 +132,29 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
          03  08 04  02 01 {}  01 02 05 00  01  01 07 01  02 01 03 04 05 06  01 0170 ac02 02 03 01 05 04  01 08 09 01",
         "aa".repeat(32)
     ));
+    let sum = crc32c::crc32c(&bytes[5..]);
+    bytes[1..5].copy_from_slice(&sum.to_le_bytes());
+    assert_eq!(state.encode(), bytes);
+    assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
+    // Level 4, in the middle of a split.
+    let range =
+        |start: &'static str, end: &'static str, epoch| KeyRange { start: start.into(), end: end.into(), epoch };
+    state.level = 4;
+    state.partition = Partitioning {
+        range: Some(range("a", "m", 2)),
+        last_split: Some((GroupId(2), None)),
+        splitting: Some(Splitting {
+            child: GroupId(2),
+            range: range("m", "", 1),
+            members: "x".into(),
+            first: "f".into(),
+        }),
+        sweep_from: Some(Bytes::new()),
+        has_on_expiry: true,
+    };
+    const LEVEL_AT: usize = 31;
+    (bytes[0], bytes[LEVEL_AT]) = (9, 4);
+    bytes.extend(hex("01 0161 016d 02  01 02 00  01 02 016d 00 01 0178 0166  01 00  01"));
     let sum = crc32c::crc32c(&bytes[5..]);
     bytes[1..5].copy_from_slice(&sum.to_le_bytes());
     assert_eq!(state.encode(), bytes);

@@ -27,6 +27,7 @@ mod limits;
 mod model;
 mod parallel;
 mod quarantine;
+mod split;
 mod values;
 
 const GROUP: GroupId = FIRST_DATA_GROUP;
@@ -250,6 +251,25 @@ fn what_is_applied_is_seen_however_often_it_is_flushed_and_merged() {
 }
 
 #[test]
+fn a_full_disk_delays_a_drop_and_leaves_nothing_of_a_new_replica() {
+    let dir = TempDir::new().unwrap();
+    let store = store(dir.path());
+    let (tree, next) = (store.replica(GROUP).unwrap().tree().dir().to_owned(), dir.path().join("manifest.new"));
+    std::os::unix::fs::symlink("/dev/full", &next).unwrap();
+    store.drop_replica(GROUP, ReplicaId(1)).unwrap();
+    let create = || store.create_replica(GROUP, ReplicaId(2), KeyRange::whole());
+    assert!(matches!(create(), Err(StoreError::Io(_))));
+    store.maintain().unwrap();
+    assert!(store.replicas().is_empty() && tree.exists(), "the disk's manifest lists it");
+    std::fs::remove_file(next).unwrap();
+    store.maintain().unwrap();
+    assert!(!tree.exists());
+    create().unwrap();
+    drop(store);
+    assert!(Store::open(options(dir.path())).unwrap().has(GROUP, ReplicaId(2)));
+}
+
+#[test]
 fn a_dropped_replica_is_gone_and_another_one_can_be_created() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
@@ -264,6 +284,7 @@ fn a_dropped_replica_is_gone_and_another_one_can_be_created() {
     // The log's record of an installation may come later.
     store.snapshot_logged(GROUP, &meta).unwrap();
     store.drop_idle(std::time::Duration::ZERO);
+    store.maintain().unwrap();
     let trees = || {
         let entries = std::fs::read_dir(dir.path()).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name());

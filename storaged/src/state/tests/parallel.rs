@@ -3,7 +3,10 @@
 use super::*;
 use crate::state::engine::{Engine, Held, Keys, Lsm, Pairs};
 use crate::state::horizon::Horizon;
+use crate::state::manifest::ListedReplica;
 use crate::state::replica::Replica;
+use crate::state::tree::Tree;
+use mareedb_ipc::wire::lasting::tamperlock::Standing;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -118,6 +121,12 @@ impl Failing {
 }
 
 impl Engine for Failing {
+    fn link_into(&self, dir: &std::path::Path) -> Result<(), StoreError> {
+        self.lsm.link_into(dir)
+    }
+    fn rewrite(&self, watermark: u64) -> Result<bool, StoreError> {
+        self.lsm.rewrite(watermark)
+    }
     fn list(&self) -> (u64, Vec<(PathBuf, u128)>) {
         self.lsm.list()
     }

@@ -216,7 +216,7 @@ fn a_quarantine_outlasts_a_restart_and_ends_by_an_operator() {
     assert!(!store.is_quarantined(GROUP), "another tree was judged");
     store.take_chain_news();
     store.change_standing(GROUP, 0, ordered()).unwrap();
-    assert!(store.take_chain_news());
+    assert!(store.take_chain_news().is_some());
     assert!(store.read_snapshot(open, &[], 100).is_err());
     drop(store);
     let store = Store::open(options(dir.path())).unwrap();

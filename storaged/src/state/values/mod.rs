@@ -13,10 +13,11 @@ pub(super) use place::Place;
 use super::StoreError;
 use super::engine::{Engine, Held, Pair, Pairs};
 use super::keys;
+use crate::io::sync_dir;
 use bytes::Bytes;
 use files::Files;
 use mareedb_ipc::wire::{Revision, decode_first};
-use mareedb_ipc::world::{Failpoint, SIMULATED, failpoint};
+use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -24,13 +25,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Versions from so many bytes on are large. Tests write smaller ones, mostly.
-pub(super) const LARGE_BYTES: usize = if cfg!(test) {
-    24
-} else if SIMULATED {
-    1000
-} else {
-    4096
-};
+pub(super) fn large_bytes() -> usize {
+    if cfg!(test) {
+        24
+    } else if is_simulated() {
+        1000
+    } else {
+        4096
+    }
+}
 
 /// Keys of versions, each with the bytes of its value.
 pub(super) type Users = Vec<(Vec<u8>, u64)>;
@@ -85,7 +88,7 @@ impl WithValues {
 
     /// [`Engine::insert`]. Returns how many bytes of the value wait to be flushed.
     pub(super) fn insert(&self, key: Vec<u8>, value: &Bytes, number: u64) -> u64 {
-        let is_large = value.len() >= LARGE_BYTES && self.separates();
+        let is_large = value.len() >= large_bytes() && self.separates();
         let place = (is_large && may_be_apart(&key)).then(|| self.place(&key, value, number));
         let Some((place, waits)) = place.flatten() else {
             self.engine.insert(key, value, number);
@@ -273,6 +276,23 @@ impl WithValues {
         let state = self.files.state.lock();
         let numbers = state.kept().map(|(number, _)| number);
         numbers.map(|number| (path(number), number)).collect()
+    }
+
+    /// Links the files into another tree's directory, durably. Those that are about to go, too: the tree on disk may refer to them.
+    pub(super) fn link_into(&self, dir: &Path) -> std::io::Result<()> {
+        let (numbers, dir): (Vec<u64>, _) =
+            (self.files.state.lock().files.keys().copied().collect(), dir.join("values"));
+        if numbers.is_empty() {
+            return Ok(());
+        }
+        std::fs::create_dir(&dir)?;
+        for number in numbers {
+            let linked = super::engine::link(&file::path(&self.files.dir, number), &dir);
+            if self.files.state.lock().files.contains_key(&number) {
+                linked?;
+            }
+        }
+        sync_dir(&dir)
     }
 
     /// [`Engine::disk_bytes`]

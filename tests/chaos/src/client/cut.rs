@@ -1,9 +1,9 @@
 //! Uploads that end early: all of the value is sent, but not the end of the request, as when a client dies. It may never be read (BODY-1).
 
 use super::{TIMEOUT_MS, Target};
-use crate::random::Random;
 use mareedb_api::rest::encode_key;
 use mareedb_api::v1::PutRequest;
+use mareedb_history::Random;
 use prost::Message;
 use std::io;
 use std::net::SocketAddr;

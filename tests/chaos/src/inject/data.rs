@@ -63,6 +63,9 @@ pub(super) fn move_all(from: &Path, to: &Path, _: &FilesGuard<'_>) -> bool {
         }
         let copied = if path.is_dir() {
             crate::cluster::copy_dir(&path, &target).and_then(|()| fs::remove_dir_all(&path))
+        } else if !path.is_file() {
+            // The socket that a killed node has left cannot be copied to another file system.
+            fs::remove_file(&path)
         } else {
             fs::copy(&path, &target).and_then(|_| fs::remove_file(&path))
         };

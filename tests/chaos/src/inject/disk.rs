@@ -21,9 +21,9 @@ impl ActiveFault<'_> {
         let end = std::time::Instant::now() + self.duration;
         while std::time::Instant::now() < end {
             tokio::task::block_in_place(|| disk.freeze()).ok()?;
-            tokio::time::sleep(Duration::from_millis(self.random.within((10, 250)))).await;
+            tokio::time::sleep(Duration::from_millis(self.random.between((10, 250)))).await;
             let _ = tokio::task::block_in_place(|| disk.thaw());
-            tokio::time::sleep(Duration::from_millis(self.random.within((1, 40)))).await;
+            tokio::time::sleep(Duration::from_millis(self.random.between((1, 40)))).await;
         }
         Some(Self::node_bit(self.node))
     }
@@ -31,9 +31,9 @@ impl ActiveFault<'_> {
     /// Fills the disk, or nearly.
     pub(super) async fn fill_disk(&mut self) -> Option<u64> {
         let disk = self.cluster.disk(self.node)?;
-        let files = self.cluster.try_lock_files(self.node)?;
-        let left = if self.random.percent(60) { 0 } else { self.random.within((4096, 2 << 20)) };
-        if let Err(error) = tokio::task::block_in_place(|| disk.fill(left, &files)) {
+        let _files = self.cluster.try_lock_files(self.node)?;
+        let left = if self.random.percent(60) { 0 } else { self.random.between((4096, 2 << 20)) };
+        if let Err(error) = tokio::task::block_in_place(|| disk.fill(left)) {
             self.cluster.report_violation("RUNNER", format!("cannot fill a disk: {error}"));
         }
         self.wait_for_end().await;

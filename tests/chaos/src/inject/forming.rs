@@ -3,6 +3,7 @@
 use super::ActiveFault;
 use crate::judge::Finding;
 use mareedb_testbed::cluster::{Addresses, Cluster, DAEMONS, Node, Options};
+use mareedb_testbed::net::Segment;
 use nix::sys::signal::Signal;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,12 +12,15 @@ use tokio::task::block_in_place;
 const MEMBERS: u8 = 3;
 /// Longest wait for formation, which may need the lost member.
 const FORMED_LIMIT: Duration = Duration::from_secs(5);
+/// Nodes that have found each other wait so long for more.
+const QUIET: Duration = Duration::from_secs(10);
 const SERVE_LIMIT: Duration = Duration::from_secs(20);
 const HEALTH_LIMIT: Duration = Duration::from_secs(60);
 
 impl ActiveFault<'_> {
-    /// Kills or stops a member: after the fault's duration, or as soon as the others know that the cluster is formed.
-    pub(super) async fn lose_while_forming(&mut self, killed: bool) -> Option<u64> {
+    /// Kills or stops a member: after the fault's duration, or as soon as the others know that the cluster is formed. `discovers`: the nodes
+    /// find each other by multicast DNS.
+    pub(super) async fn lose_while_forming(&mut self, killed: bool, discovers: bool) -> Option<u64> {
         let cluster = self.cluster;
         let _operator = cluster.operator.try_lock().ok()?;
         let lost = usize::try_from(self.random.below(MEMBERS.into())).ok()?;
@@ -30,10 +34,22 @@ impl ActiveFault<'_> {
             hosts: addresses.hosts.clone(),
             config: String::new(),
         };
-        let forming = Cluster::prepare(&options).and_then(|mut forming| {
+        let mut segment = None;
+        let forming = block_in_place(|| {
+            let mut forming = if discovers {
+                let placements = segment.insert(Segment::new(MEMBERS)?).placements();
+                let forming = Cluster::prepare_at(&options, &placements)?;
+                for node in &forming.nodes {
+                    node.set_peers(&[])?;
+                    node.add_setting("cluster", "auto_discover = true")?;
+                }
+                forming
+            } else {
+                Cluster::prepare(&options)?
+            };
             forming.mix_io()?;
             forming.start_all()?;
-            Ok(forming)
+            Ok::<_, std::io::Error>(forming)
         });
         let mut forming = match forming {
             Ok(forming) => forming,
@@ -42,6 +58,9 @@ impl ActiveFault<'_> {
                 return None;
             }
         };
+        if discovers {
+            tokio::time::sleep(QUIET).await;
+        }
         if self.random.percent(50) {
             self.wait_for_end().await;
         } else {

@@ -117,7 +117,13 @@ impl ActiveFault<'_> {
         };
         for at in 0..cluster.count() {
             set_peers(at, &known)?;
-            let restart = ActiveFault { cluster, node: at, duration: Duration::ZERO, random: self.random.clone() };
+            let restart = ActiveFault {
+                cluster,
+                node: at,
+                duration: Duration::ZERO,
+                random: self.random.clone(),
+                workload: self.workload,
+            };
             restart.restart().await;
         }
         node.start().map_err(Finding::runner)?;
@@ -148,7 +154,12 @@ impl ActiveFault<'_> {
             let new = member(status, &name);
             new.is_some_and(|new| new["id"] != lost && new["status"] == "ok")
         });
-        if let Err(Finding { promise, evidence }) = replaced.await {
+        // The next disk may be lost only when each partition has its replicas again.
+        let healed = async {
+            replaced.await?;
+            cluster.await_partitions_at_rest().await
+        };
+        if let Err(Finding { promise, evidence }) = healed.await {
             cluster.report_violation(&promise, evidence);
         }
         Some(Self::node_bit(at))

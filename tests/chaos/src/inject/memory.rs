@@ -19,7 +19,7 @@ impl ActiveFault<'_> {
     pub(super) async fn limit_memory(&mut self) -> Option<u64> {
         let daemon = *self.random.pick(&DAEMONS);
         let pid = self.cluster.node(self.node).daemon_pid(daemon)?;
-        let bytes = self.random.within((1 << 20, 24 << 20));
+        let bytes = self.random.between((1 << 20, 24 << 20));
         let group = group(bytes)?;
         group.add(pid).ok()?;
         self.wait_for_end().await;

@@ -7,17 +7,21 @@ mod forming;
 mod members;
 mod memory;
 mod net;
+mod partitions;
 mod process;
 mod raising;
 mod requested;
 mod ring;
 mod tampering;
 
+pub(crate) use partitions::split_at;
+
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Requirement};
 use crate::gaps::InjectedFault;
-use crate::random::Random;
 use crate::schedule::{Injection, Place};
+use crate::workload::Workload;
+use mareedb_history::Random;
 use requested::LogFault;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,6 +33,8 @@ pub(crate) struct ActiveFault<'a> {
     node: usize,
     duration: Duration,
     random: Random,
+    /// The round's clients.
+    workload: &'a Workload,
 }
 
 impl ActiveFault<'_> {
@@ -56,7 +62,12 @@ pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
     if cluster.is_bft && !crate::liars::fits(injection.fault) {
         return false;
     }
+    // It looks for its key on every node.
+    if cluster.has_partitions && injection.fault.action == Action::OddOutcome {
+        return false;
+    }
     match injection.fault.need {
+        Requirement::Partitions => cluster.has_partitions,
         Requirement::Nothing => true,
         Requirement::Network => cluster.network.is_some(),
         Requirement::Disk => cluster.disk(0).is_some(),
@@ -67,7 +78,12 @@ pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
 }
 
 /// Injects a fault when it is due. `None`: it did not take place, for example because its daemon did not run.
-pub async fn inject(cluster: Arc<TestCluster>, injection: Injection, began: Instant) -> Option<InjectedFault> {
+pub async fn inject(
+    cluster: Arc<TestCluster>,
+    workload: Arc<Workload>,
+    injection: Injection,
+    began: Instant,
+) -> Option<InjectedFault> {
     tokio::time::sleep_until((began + Duration::from_millis(injection.at_ms)).into()).await;
     let now_ms = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     let node = resolve(&cluster, injection.place);
@@ -76,6 +92,7 @@ pub async fn inject(cluster: Arc<TestCluster>, injection: Injection, began: Inst
         node,
         duration: Duration::from_millis(injection.for_ms),
         random: Random::new(injection.salt),
+        workload: &workload,
     };
     let began_ms = now_ms();
     let victims = match injection.fault.action {
@@ -113,12 +130,16 @@ pub async fn inject(cluster: Arc<TestCluster>, injection: Injection, began: Inst
         Action::CopyData => fault.copy_data().await,
         Action::EditTree => fault.edit_tree().await,
         Action::OddOutcome => fault.odd_outcome().await,
-        Action::KillForming => fault.lose_while_forming(true).await,
-        Action::StopForming => fault.lose_while_forming(false).await,
+        Action::KillForming => fault.lose_while_forming(true, false).await,
+        Action::KillDiscovering => fault.lose_while_forming(true, true).await,
+        Action::StopForming => fault.lose_while_forming(false, false).await,
         Action::Join => fault.join_and_leave(false).await,
         Action::Move => fault.join_and_leave(true).await,
         Action::Replace => fault.replace().await,
         Action::Raise => fault.raise().await,
+        Action::SplitPartition => fault.split_partition().await,
+        Action::MoveReplica => fault.move_replica().await,
+        Action::MoveLeader => fault.move_leader().await,
         action => match &cluster.network {
             Some(network) => fault.disturb(&network.switch, action).await,
             None => None,

@@ -56,14 +56,14 @@ impl ActiveFault<'_> {
                         for (from, to) in &links {
                             switch.change(*from, *to, |link| link.cut = cut);
                         }
-                        let pause = Duration::from_millis(self.random.within((30, 500)));
+                        let pause = Duration::from_millis(self.random.between((30, 500)));
                         tokio::time::sleep(pause).await;
                     }
                 }
                 Some(Self::node_bit(at))
             }
             Action::Delay => {
-                let delay = Duration::from_millis(self.random.within((2, 120)));
+                let delay = Duration::from_millis(self.random.between((2, 120)));
                 let jitter = delay.mul_f64(self.random.below(100) as f64 / 100.0);
                 let begin = |link: &mut Link| {
                     link.delay = delay;
@@ -76,11 +76,11 @@ impl ActiveFault<'_> {
                 self.change_node(switch, begin, end).await
             }
             Action::Slow => {
-                let rate = self.random.within((20_000, 300_000));
+                let rate = self.random.between((20_000, 300_000));
                 self.change_node(switch, |link| link.bytes_per_s = rate, |link| link.bytes_per_s = 0).await
             }
             Action::Loss => {
-                let lost = u32::try_from(self.random.within((10, 400))).expect("below 1000");
+                let lost = u32::try_from(self.random.between((10, 400))).expect("below 1000");
                 self.change_node(switch, |link| link.loss_permille = lost, |link| link.loss_permille = 0).await
             }
             Action::Reset => self.change_node(switch, |link| link.reset = true, |link| link.reset = false).await,
@@ -107,8 +107,8 @@ impl ActiveFault<'_> {
             }
             Action::Far => {
                 // 10 Mbit/s and less, and up to 100 ms for a round trip.
-                let rate = self.random.within((600_000, 1_250_000));
-                let delay = Duration::from_millis(self.random.within((5, 50)));
+                let rate = self.random.between((600_000, 1_250_000));
+                let delay = Duration::from_millis(self.random.between((5, 50)));
                 let all: Vec<usize> = (0..count).collect();
                 let links: Vec<(usize, usize)> = all
                     .iter()

@@ -4,6 +4,7 @@ use super::ActiveFault;
 use mareedb_testbed::cluster::{DAEMONS, DaemonName};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use std::fs::File;
 use std::time::{Duration, Instant};
 
 /// Longest wait for a daemon's restart; the checks after the round show why one failed.
@@ -112,7 +113,10 @@ impl ActiveFault<'_> {
         self.cluster.node(self.node).signal(signal);
         // `restart_ended_nodes` notices the end.
         let end = Instant::now() + Duration::from_secs(12);
-        while self.cluster.node(self.node).pid().is_some() && Instant::now() < end {
+        // Daemons outlive a supervisor that is killed by a moment, and hold its lock until then.
+        let lock = self.cluster.node(self.node).data.join("LOCK");
+        let is_locked = || File::open(&lock).is_ok_and(|file| file.try_lock().is_err());
+        while (self.cluster.node(self.node).pid().is_some() || is_locked()) && Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

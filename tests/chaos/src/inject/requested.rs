@@ -29,7 +29,7 @@ impl ActiveFault<'_> {
         let data = self.cluster.node(self.node).data.clone();
         withdraw(&data, ACTED);
         let text = match what {
-            LogFault::SlowWrites => format!("delay_ms={}\n", self.random.within((20, 2500))),
+            LogFault::SlowWrites => format!("delay_ms={}\n", self.random.between((20, 2500))),
             LogFault::NoSegment => "fail_create\n".to_owned(),
         };
         if !request(&data, "faults", &text) {
@@ -86,9 +86,9 @@ impl ActiveFault<'_> {
     pub(super) async fn jump_clock(&mut self) -> Option<u64> {
         let data = self.cluster.node(self.node).data.clone();
         let far = match self.random.below(10) {
-            0..=5 => self.random.within((10, 900)),
-            6..=8 => self.random.within((1_000, 60_000)),
-            _ => self.random.within((60_000, 24 * 3_600_000)),
+            0..=5 => self.random.between((10, 900)),
+            6..=8 => self.random.between((1_000, 60_000)),
+            _ => self.random.between((60_000, 24 * 3_600_000)),
         };
         let off_by_ms = if self.random.percent(50) { far.cast_signed() } else { -far.cast_signed() };
         if !request(&data, "clock", &off_by_ms.to_string()) {

@@ -2,10 +2,11 @@
 
 use super::ActiveFault;
 use super::requested::{request, withdraw};
+use crate::chains::QUARANTINE;
 use crate::cluster::TestCluster;
-use crate::random::Random;
 use bytes::Bytes;
 use http::Method;
+use mareedb_history::Random;
 use mareedb_testbed::http::json_u64;
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -116,7 +117,9 @@ impl ActiveFault<'_> {
         let (cluster, at) = (self.cluster, self.node);
         let _operator = cluster.operator.try_lock().ok()?;
         let before = self.whole_status().await?;
-        let data = cluster.node(at).data.clone();
+        let (data, log) = (cluster.node(at).data.clone(), cluster.node(at).log.clone());
+        let alarms = || block_in_place(|| fs::read_to_string(&log)).unwrap_or_default().matches(QUARANTINE).count();
+        let alarms_before = alarms();
         // Blocking, since another fault may have frozen the file system.
         let mut files = block_in_place(|| tables(&data, TABLE_AGE));
         // A node that stops writes its tables.
@@ -133,7 +136,8 @@ impl ActiveFault<'_> {
             self.await_serving(&[at]).await;
         }
         let edited = Tampering::Edited(edited?);
-        self.await_healed(&edited, &before).await
+        // A partition that moves away takes the report of its rebuild along.
+        self.await_healed(&edited, &before).await.or_else(|| (alarms() > alarms_before).then(|| Self::node_bit(at)))
     }
 
     /// Has the node's state machine differ in one entry.
@@ -189,7 +193,7 @@ impl ActiveFault<'_> {
                 let earlier = rebuilds(before, &name);
                 let mut rebuilds = rebuilds(&status, &name).into_iter();
                 let rebuilt = rebuilds.find(|it| !earlier.contains(it));
-                if let Some(rebuilt) = rebuilt.as_ref().filter(|it| !is_named(it, tampering)) {
+                if let Some(rebuilt) = rebuilt.as_ref().filter(|it| !is_named(it, tampering, cluster.has_partitions)) {
                     cluster.report_violation("NAMED", format!("{name}: {rebuilt}"));
                 }
                 return (rebuilt.is_some() || victims.count_ones() > 1).then_some(victims);
@@ -224,7 +228,9 @@ impl ActiveFault<'_> {
             let (name, from) = (&names[at], &names[honest]);
             let waits = |copy: &Value| copy["quarantine"]["healing"] == "needs_operator";
             if copies(&status, name).any(waits) || is_undecided && states[at] == Some(true) {
-                paths.push(format!("/v1/tamperlock/rebuild?node={name}&from={from}"));
+                // No one node has all partitions.
+                let from = if cluster.has_partitions { String::new() } else { format!("&from={from}") };
+                paths.push(format!("/v1/tamperlock/rebuild?node={name}{from}"));
             }
         }
         let is_silent = status["state"] == "on" && states.contains(&Some(true));
@@ -239,13 +245,13 @@ impl ActiveFault<'_> {
     }
 }
 
-/// Whether a rebuild says what was wrong. A tree that cannot be opened is named without the file.
-fn is_named(rebuilt: &Value, tampering: &Tampering) -> bool {
+/// Whether a rebuild says what was wrong. A tree that cannot be opened is named without the file. `is_shared`: other trees may have that file, too.
+fn is_named(rebuilt: &Value, tampering: &Tampering, is_shared: bool) -> bool {
     let text = rebuilt["cause_text"].as_str().unwrap_or_default();
     match (tampering, rebuilt["cause"].as_str()) {
         (Tampering::Edited(table), Some("damaged")) => {
             let tree = table.ancestors().nth(2).unwrap_or(table);
-            text.contains(&*tree.to_string_lossy())
+            is_shared || text.contains(&*tree.to_string_lossy())
         }
         // An order: other faults have left no majority to outvote it.
         (Tampering::Leaf | Tampering::Pair, Some("outvoted" | "ordered")) => true,

@@ -28,7 +28,7 @@ impl Worker {
     }
 
     pub(super) async fn bank(&mut self) -> bool {
-        let generation = self.generation;
+        let generation = if self.workload.has_partitions { 0 } else { self.generation };
         let state = {
             let mut banks = lock(&self.workload.banks);
             let state = banks.get(&generation).copied();

@@ -10,7 +10,7 @@ mod register;
 mod set;
 
 use crate::client::{Client, Failure, Reply, Request};
-use crate::random::Random;
+use mareedb_history::Random;
 use mareedb_history::{Answer, Call, Consistency, Outcome, Pending, Recorder};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +19,8 @@ use std::time::{Duration, Instant};
 
 /// Time after which new names are used.
 const GENERATION: Duration = Duration::from_secs(2);
+/// Generations that the set over a border lasts.
+const LONG_SET_GENERATIONS: u64 = 5;
 /// Clients of a node for the following numbers of objects, which grow with more clients.
 const USUAL_CLIENTS: u64 = 4;
 /// Number of objects of each kind in a generation.
@@ -28,12 +30,14 @@ const COUNTERS: u64 = 3;
 const LISTS: u64 = 6;
 
 /// A violation that is planted to test the checks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum PlantedFault {
     /// There is none.
     None,
     /// An acknowledged put is removed from later answers. It is another one each second, since a concurrent delete might explain one.
     LostWrite,
+    /// The nodes read a range at the oldest revision of its partitions (PART-6).
+    ScanAtOldestClock,
 }
 
 /// State that the clients of a round share.
@@ -48,6 +52,8 @@ pub struct Workload {
     banks: Mutex<BTreeMap<u64, bank::State>>,
     /// All objects that were written, which are read at the end.
     objects: Mutex<BTreeSet<Object>>,
+    /// With partitions one bank serves the whole round, and one set lasts long: both are then over a border for long.
+    has_partitions: bool,
     planted: PlantedFault,
     lost: Mutex<Option<Lost>>,
 }
@@ -82,6 +88,7 @@ impl Workload {
         names: Vec<String>,
         clients: u8,
         planted: PlantedFault,
+        has_partitions: bool,
     ) -> Arc<Workload> {
         Arc::new(Workload {
             label,
@@ -92,6 +99,7 @@ impl Workload {
             stop: AtomicBool::new(false),
             banks: Mutex::default(),
             objects: Mutex::default(),
+            has_partitions,
             planted,
             lost: Mutex::default(),
         })
@@ -105,6 +113,29 @@ impl Workload {
     fn generation(&self) -> u64 {
         let passed = self.began.elapsed().as_millis() / GENERATION.as_millis();
         u64::try_from(passed).unwrap_or(u64::MAX)
+    }
+
+    fn long_set(&self, generation: u64) -> String {
+        format!("{}/long{:03}", self.label, generation / LONG_SET_GENERATIONS)
+    }
+
+    /// A key in the middle of each long set of a round.
+    pub(crate) fn first_borders(&self, load: Duration) -> BTreeSet<String> {
+        let generations = 0..load.as_secs().div_ceil(GENERATION.as_secs());
+        generations.map(|generation| format!("{}/3", self.long_set(generation))).collect()
+    }
+
+    /// A key within the bank or a set, or among the counters, lists, registers or programs' keys, that are used now or soon.
+    pub(crate) fn draw_border(&self, random: &mut Random) -> String {
+        let (label, generation) = (&self.label, self.generation() + random.below(2));
+        match random.below(10) {
+            0..3 => format!("{label}/0/b/a2"),
+            3..6 => format!("{label}/{generation}/s000{}/3", random.below(SETS)),
+            6 => format!("{label}/{generation}/c0001"),
+            7 => format!("{label}/{generation}/l0003"),
+            8 => format!("{label}/{generation}/r0005"),
+            _ => format!("programs-{label}/{}", random.pick(&["", "ttl/3"])),
+        }
     }
 
     fn add_object(&self, object: Object) {
@@ -245,7 +276,7 @@ impl Worker {
 
     /// A limit for reads that may be a little old (LIN-4). Objects have new names before a longer one would say anything.
     fn draw_staleness(&mut self) -> Consistency {
-        Consistency::MaxStalenessMs(self.random.within((1, 1000)))
+        Consistency::MaxStalenessMs(self.random.between((1, 1000)))
     }
 
     /// Sends a request and records it as `call`; `answer` converts the reply. `false`: there was none.

@@ -10,7 +10,11 @@ fn prefix(set: &str) -> String {
 
 impl Worker {
     pub(super) async fn set(&mut self) -> bool {
-        let set = self.name("s", SETS);
+        let set = if self.workload.has_partitions && self.random.percent(60) {
+            self.workload.long_set(self.generation)
+        } else {
+            self.name("s", SETS)
+        };
         self.workload.add_object(Object::Set(set.clone()));
         match self.random.below(100) {
             0..=69 => self.add(&set).await,

@@ -1,7 +1,7 @@
 //! A backup has one moment, and a restore brings it back as a whole.
 
 use super::*;
-use mareedb_ipc::wire::inquiry::BackupMoment;
+use mareedb_ipc::wire::lasting::inquiry::BackupMoment;
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 
 /// A page with the cursor that leads to it.

@@ -1,13 +1,13 @@
 //! What watches read: each change once and in order, or that it is gone.
 
 use super::*;
-use mareedb_ipc::wire::inquiry::{ChangesPage, ChangesQuestion, Detail, Only, Position};
+use mareedb_ipc::wire::lasting::inquiry::{ChangesPage, ChangesQuestion, Detail, Only, Position};
 
 pub(super) fn question(after: Revision, ranges: Vec<(Bytes, Bytes)>, only: Option<Only>) -> ChangesQuestion {
     ChangesQuestion {
         after: Position::after(after),
         until: Revision(u64::MAX),
-        filter: mareedb_ipc::wire::inquiry::Filter::new(ranges, only),
+        filter: mareedb_ipc::wire::lasting::inquiry::Filter::new(ranges, only),
         detail: Detail::Index,
         enough_bytes: u32::MAX,
     }

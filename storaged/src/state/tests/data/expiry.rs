@@ -2,7 +2,7 @@
 
 use super::reference::KEYS_AT_ONCE;
 use super::*;
-use mareedb_ipc::wire::inquiry::LeaseStatus;
+use mareedb_ipc::wire::lasting::inquiry::LeaseStatus;
 
 /// A TTL of 1,000 ms and the grace.
 const LIFE_MS: u32 = 1_500;

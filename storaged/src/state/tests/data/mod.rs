@@ -3,9 +3,9 @@
 
 use super::*;
 use crate::state::failpoint::{Failpoint, PLANTED};
-use mareedb_ipc::wire::inquiry::{Answer, Change, ChangeKind, Inquiry, InquiryError, Question};
 use mareedb_ipc::wire::lasting::command::{Item, Move, Order, Take};
 use mareedb_ipc::wire::lasting::expiry::{Expiry, Life, OnExpiry};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Change, ChangeKind, Inquiry, InquiryError, Question};
 use reference::{GRACE_MS, Model, is_within};
 use rig::Rig;
 use steps::Dice;

@@ -262,6 +262,7 @@ impl Model {
                 OpResult::Done
             }
             Op::Restore(_) | Op::AbandonRestore => unreachable!("a model is copied, not restored"),
+            Op::AdoptLease { .. } | Op::ExpireLeases { .. } => unreachable!("a model is not split"),
         })
     }
 

@@ -1,8 +1,8 @@
 //! A store and its model, which get the same entries.
 
 use super::*;
-use mareedb_ipc::wire::inquiry::ReplicaStatus;
 use mareedb_ipc::wire::lasting::command::{Cause, WATCH_LEVEL};
+use mareedb_ipc::wire::lasting::inquiry::ReplicaStatus;
 
 pub(super) const HISTORY_MS: u64 = 2_000;
 
@@ -170,7 +170,7 @@ impl Rig {
     }
 
     pub(super) fn ask(&self, question: Question, message_bytes: usize) -> Result<Answer, InquiryError> {
-        let inquiry = Inquiry { group: GROUP, min_index: 0, question };
+        let inquiry = Inquiry { group: GROUP, min_index: 0, question, epoch: 0 };
         self.store.inquire(&inquiry, message_bytes)
     }
 

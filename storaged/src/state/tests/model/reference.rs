@@ -121,6 +121,11 @@ impl Model {
                 Outcome::Ticked
             }
             Command::Split { .. } => Outcome::Unsupported,
+            Command::BeginSplit(_)
+            | Command::EndSplit { .. }
+            | Command::Sweep
+            | Command::Advance { .. }
+            | Command::WriteAfter { .. } => unreachable!("the tests of splits have partitions"),
             Command::WriteBy { .. } => unreachable!("the tests of level 3 have users"),
             Command::Seal => unreachable!("the tests of the chain have seals"),
             Command::Signed { .. } => unreachable!("the tests of BFT mode have signed writes"),

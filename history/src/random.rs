@@ -4,14 +4,28 @@ use std::ops::Range;
 
 /// A stream of numbers.
 #[derive(Clone, Debug)]
-pub struct Rng(u64);
+pub struct Random(u64);
 
-impl Rng {
+impl Random {
+    /// The stream of a seed.
+    pub fn new(seed: u64) -> Random {
+        Random(seed)
+    }
+
+    /// An independent stream for a purpose and a number: how many numbers others draw does not matter.
+    pub fn fork(&self, purpose: &str, number: u64) -> Random {
+        let mut state = self.0 ^ number.wrapping_mul(0xD6E8_FEB8_6659_FD93);
+        for byte in purpose.bytes() {
+            state = Random(state ^ u64::from(byte)).draw();
+        }
+        Random(state)
+    }
+
     /// The stream of a seed; `purpose` makes several of one seed.
-    pub fn new(seed: u64, purpose: u64) -> Rng {
-        let mut rng = Rng(seed ^ purpose.wrapping_mul(0xA076_1D64_78BD_642F));
-        rng.draw();
-        Rng(rng.draw())
+    pub fn of(seed: u64, purpose: u64) -> Random {
+        let mut random = Random(seed ^ purpose.wrapping_mul(0xA076_1D64_78BD_642F));
+        random.draw();
+        Random(random.draw())
     }
 
     /// The next number.
@@ -32,6 +46,16 @@ impl Rng {
     /// A number in a range.
     pub fn within(&mut self, range: Range<u64>) -> u64 {
         range.start + self.below(range.end - range.start)
+    }
+
+    /// A number from `range.0` to `range.1`, both included.
+    pub fn between(&mut self, range: (u64, u64)) -> u64 {
+        range.0 + self.below(range.1.saturating_sub(range.0) + 1)
+    }
+
+    /// True with this probability.
+    pub fn percent(&mut self, percent: u64) -> bool {
+        self.below(100) < percent
     }
 
     /// An index into `len` elements.
@@ -68,10 +92,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_numbers_of_a_purpose_do_not_depend_on_other_draws() {
+        let mut root = Random::new(7);
+        let before = root.fork("client", 1).draw();
+        root.clone().draw();
+        assert_eq!(root.fork("client", 1).draw(), before);
+        assert_ne!(root.fork("client", 2).draw(), before);
+        assert_ne!(root.fork("faults", 1).draw(), before);
+        assert!((0..1000).all(|_| (3..=5).contains(&root.between((3, 5)))));
+    }
+
+    #[test]
     fn streams_follow_from_seed_and_purpose() {
         let take = |seed, purpose| {
-            let mut rng = Rng::new(seed, purpose);
-            [rng.draw(), rng.draw(), rng.draw()]
+            let mut random = Random::of(seed, purpose);
+            [random.draw(), random.draw(), random.draw()]
         };
         assert_eq!(take(1, 0), take(1, 0));
         assert_ne!(take(1, 0), take(2, 0));
@@ -80,8 +115,8 @@ mod tests {
 
     #[test]
     fn times_are_seldom_much_longer_than_most() {
-        let mut rng = Rng::new(7, 0);
-        let sum: u64 = (0..100_000).map(|_| rng.around(1000)).sum();
+        let mut random = Random::of(7, 0);
+        let sum: u64 = (0..100_000).map(|_| random.around(1000)).sum();
         let mean = sum / 100_000;
         assert!((1_600..1_800).contains(&mean), "{mean}");
     }

@@ -1,9 +1,9 @@
-//! What gatewayd asks only its own node's replica: changes for watches, leases, the parts of a backup.
+//! What gatewayd asks a replica besides keys: changes for watches, leases, the parts of a backup. Since level 4 also one on another node.
 
-use super::lasting::command::Item;
-use super::lasting::forwarded::ReadError;
-use super::lasting::restore::Record;
-use super::{GroupId, RandomId, Revision};
+use super::command::Item;
+use super::forwarded::ReadError;
+use super::restore::Record;
+use crate::wire::{GroupId, RandomId, Revision};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 pub struct Inquiry {
     /// The group.
     pub group: GroupId,
+    /// The range epoch that the gateway routed by; 0: any.
+    pub epoch: u64,
     /// The inquiry waits until this index is applied; 0: whatever is there.
     pub min_index: u64,
     /// What is asked.
@@ -57,6 +59,20 @@ pub enum Question {
         /// What the answer before has given; empty: from the beginning.
         cursor: Bytes,
     },
+    /// [`Question::BeginBackup`] for one of several partitions, which is then read as of a revision that it has passed.
+    PinBackup {
+        /// Names the backup.
+        backup: RandomId,
+        /// The revision.
+        revision: Revision,
+    },
+    /// Keeps this node's pins of a backup for another while. [`Answer::Done`] answers it.
+    KeepBackup {
+        /// Names the backup.
+        backup: RandomId,
+    },
+    /// The status of each of this node's data groups in which something can end, whatever group is asked.
+    Expiring,
 }
 
 /// A place in the sequence of all changes, which are in the order of their revisions, then of their keys.
@@ -123,6 +139,12 @@ impl Filter {
             }
         }
         Filter { ranges, only }
+    }
+
+    /// Its part in a range; `None`: it has no key there.
+    pub fn within(&self, range: &super::log::KeyRange) -> Option<Filter> {
+        let ranges: Vec<_> = self.ranges.iter().filter_map(|(start, end)| range.clip(start, end)).collect();
+        (!ranges.is_empty()).then_some(Filter { ranges, only: self.only })
     }
 
     /// Every change.
@@ -224,6 +246,8 @@ pub struct ChangesPage {
     pub lacks_previous: bool,
     /// The applied index that was read at.
     pub applied_index: u64,
+    /// The replica's clock then.
+    pub newest: Revision,
     /// Names the replica's last rebuild; `None`: there was none.
     pub rebuild: Option<u64>,
 }
@@ -239,6 +263,8 @@ pub struct ReplicaStatus {
     pub clock_ms: u64,
     /// When that clock shows this, something may have to be ended; `None`: nothing can end.
     pub due_ms: Option<u64>,
+    /// How many leases it has.
+    pub leases: u64,
     /// Whether a restore is under way.
     pub is_restoring: bool,
     /// The oldest revision that can be read.
@@ -286,10 +312,14 @@ pub enum Answer {
     Leases(Vec<LeaseStatus>),
     /// See [`Question::LeaseKeys`]; with whether there are more.
     LeaseKeys(Vec<Bytes>, bool),
-    /// See [`Question::BeginBackup`].
+    /// See [`Question::BeginBackup`] and [`Question::PinBackup`].
     BeginBackup(BackupMoment),
     /// See [`Question::Backup`]; with the next cursor, unless they are the last ones.
     Backup(Vec<Record>, Option<Bytes>),
+    /// See [`Question::KeepBackup`].
+    Done,
+    /// See [`Question::Expiring`].
+    Expiring(Vec<(GroupId, ReplicaStatus)>),
 }
 
 /// Why an inquiry has no answer.

@@ -32,7 +32,7 @@ pub(crate) fn unfit(why: impl Into<String>) -> Unfit {
 }
 
 /// The content of a file.
-pub struct Bundle {
+pub struct PemFile {
     /// The key with its certificate, and the CAs that are no roots.
     own: Option<(Arc<CertifiedKey>, Certificate)>,
     /// All other certificates.
@@ -63,12 +63,12 @@ fn lines(bytes: &[u8]) -> Result<String, Unfit> {
     Ok(text.split(['\n', '\r']).map(str::trim).collect::<Vec<_>>().join("\n"))
 }
 
-impl Bundle {
+impl PemFile {
     /// Reads a file. It need not have a key.
     ///
     /// # Errors
     /// It is no PEM, is cut short, or has a key without its certificate.
-    pub fn parse(bytes: &[u8]) -> Result<Bundle, Unfit> {
+    pub fn parse(bytes: &[u8]) -> Result<PemFile, Unfit> {
         let text = lines(bytes)?;
         // The library's text may quote a line of the key.
         let broken = |_| unfit("is cut short, or has a line that is no base64");
@@ -76,7 +76,7 @@ impl Bundle {
         let keys: Result<Vec<_>, _> = PrivateKeyDer::pem_slice_iter(text.as_bytes()).collect();
         let (mut authorities, mut keys) = (certificates.map_err(broken)?, keys.map_err(broken)?);
         let Some(key) = keys.pop() else {
-            return Ok(Bundle { own: None, authorities });
+            return Ok(PemFile { own: None, authorities });
         };
         if !keys.is_empty() {
             return Err(unfit("has several keys: one is wanted"));
@@ -94,7 +94,7 @@ impl Bundle {
             .ok_or_else(|| unfit("has no certificate of its key: both go into one file. A file of CAs has no key"))?;
         let between = authorities.iter().filter(|der| !is_root(der)).cloned();
         let chain = [der].into_iter().chain(between).collect();
-        Ok(Bundle { own: Some((Arc::new(CertifiedKey::new(chain, key)), certificate)), authorities })
+        Ok(PemFile { own: Some((Arc::new(CertifiedKey::new(chain, key)), certificate)), authorities })
     }
 
     pub(crate) fn own(&self) -> Result<&(Arc<CertifiedKey>, Certificate), Unfit> {
@@ -118,7 +118,7 @@ impl Bundle {
     /// Its key, for who signs with it.
     ///
     /// # Errors
-    /// As [`Bundle::parse`], or it has none.
+    /// As [`PemFile::parse`], or it has none.
     pub fn key_of(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, Unfit> {
         PrivateKeyDer::from_pem_slice(lines(bytes)?.as_bytes()).map_err(|_| unfit("has no private key"))
     }

@@ -2,7 +2,6 @@
 //!
 //! Invariant: dropping a [`Disk`] thaws and unmounts it; after a killed run the next one in the same directory does that.
 
-use crate::cluster::FilesGuard;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
 use std::fs::{self, File};
@@ -77,11 +76,11 @@ impl Disk {
         tool("fsfreeze", &[&"-u", &self.at])
     }
 
-    /// Fills the disk until `left` bytes are free. The node's files have to be locked.
+    /// Fills the disk until `left` bytes are free.
     ///
     /// # Errors
     /// The disk cannot be written, except because it is full.
-    pub fn fill(&self, left: u64, _: &FilesGuard<'_>) -> io::Result<()> {
+    pub fn fill(&self, left: u64) -> io::Result<()> {
         let mut ballast = File::options().create(true).append(true).open(self.at.join(BALLAST))?;
         let state = statvfs(&self.at)?;
         let free = state.blocks_free() * state.fragment_size();
@@ -134,12 +133,15 @@ fn unmount(at: &Path) {
 
 /// Unmounts what an earlier run has left mounted below `dir`.
 pub fn unmount_stale(dir: &Path) {
+    // Without it there was no earlier run.
+    let Ok(dir) = dir.canonicalize() else { return };
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     for line in mounts.lines() {
         if let Some(at) = line.split(' ').nth(1)
-            && Path::new(at).starts_with(dir)
+            && let at = PathBuf::from(at.replace("\\040", " "))
+            && at.starts_with(&dir)
         {
-            unmount(Path::new(at));
+            unmount(&at);
         }
     }
 }
@@ -147,7 +149,6 @@ pub fn unmount_stale(dir: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::FilesLock;
 
     #[test]
     fn a_full_disk_takes_no_write_until_it_is_freed() {
@@ -158,8 +159,8 @@ mod tests {
         }
         let at = dir.path().join("data");
         let disk = Disk::sized(&dir.path().join("image"), &at, 32 << 20).unwrap();
-        let files = FilesLock::default();
-        disk.fill(0, &files.try_lock().unwrap()).unwrap();
+
+        disk.fill(0).unwrap();
         let wrote = fs::write(at.join("more"), vec![1u8; 1 << 20]);
         assert_eq!(wrote.unwrap_err().kind(), io::ErrorKind::StorageFull);
         disk.free();

@@ -1,0 +1,165 @@
+//! Writers that check each of their writes by a read at another node.
+//!
+//! Each has keys of its own, all over the key space. So it knows the version of each: a smaller one is stale or lost, a larger one was written twice.
+
+use mareedb_client::{Client, Connection, prefix, v1};
+use mareedb_testbed::load::{histogram, micros};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// Keys of each writer.
+pub(super) const SLOTS: usize = 12;
+/// A writer scans the keys of all after so many writes.
+const SCAN_EVERY: usize = 2_000;
+/// For so long the client tries a request at one node after the other.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What the writers have seen.
+pub(super) struct Counts {
+    pub(super) writes: u64,
+    pub(super) reads: u64,
+    /// From when a write was due to its answer, in microseconds.
+    pub(super) latency_us: hdrhistogram::Histogram<u64>,
+    pub(super) failed: Vec<String>,
+    /// Reads of a key with too few writes: stale ones, or lost writes.
+    pub(super) too_old: u64,
+    pub(super) twice: u64,
+}
+
+impl Default for Counts {
+    fn default() -> Counts {
+        Counts { writes: 0, reads: 0, latency_us: histogram(), failed: Vec::new(), too_old: 0, twice: 0 }
+    }
+}
+
+#[derive(Default)]
+struct Shared {
+    counts: Mutex<Counts>,
+    stop: AtomicBool,
+}
+
+impl Shared {
+    fn counts(&self) -> MutexGuard<'_, Counts> {
+        self.counts.lock().expect("nobody panics with it")
+    }
+}
+
+/// The first key of a slot.
+pub(super) fn border(slot: usize) -> String {
+    format!("load/{slot:02}/")
+}
+
+struct Writer {
+    number: usize,
+    /// It writes through the first, and reads through the second.
+    clients: [Client; 2],
+    /// How often it has written each key.
+    versions: [u64; SLOTS],
+    shared: Arc<Shared>,
+}
+
+impl Writer {
+    fn key(&self, slot: usize) -> String {
+        format!("{}{:03}", border(slot), self.number)
+    }
+
+    fn value(version: u64) -> String {
+        format!("{version:064}")
+    }
+
+    fn check(&self, slot: usize, item: Option<&v1::Item>) {
+        let (wanted, mut counts) = (self.versions[slot], self.shared.counts());
+        let version = item.map_or(0, |item| item.version);
+        let has_other_value = item.is_some_and(|item| item.value != Writer::value(wanted));
+        counts.twice += u64::from(version > wanted);
+        counts.too_old += u64::from(version < wanted || has_other_value);
+    }
+
+    async fn scan(&self) -> Result<(), mareedb_client::Error> {
+        let items = self.clients[1].list(prefix("load/")).await?.items;
+        for slot in 0..SLOTS {
+            let key = self.key(slot);
+            self.check(slot, items.iter().find(|item| item.key == key));
+        }
+        self.shared.counts().reads += 1;
+        Ok(())
+    }
+
+    /// Ends with the first failure: after one it does not know its keys.
+    async fn run(&mut self, mut due: Instant, pace: Duration) -> Result<(), mareedb_client::Error> {
+        for turn in self.number * 7.. {
+            tokio::time::sleep_until(due).await;
+            if self.shared.stop.load(Ordering::Relaxed) {
+                break;
+            }
+            let slot = turn * 5 % SLOTS;
+            self.versions[slot] += 1;
+            self.clients[0].put(self.key(slot), Writer::value(self.versions[slot])).await?;
+            let took = micros(due.elapsed());
+            self.check(slot, self.clients[1].get(self.key(slot)).await?.as_ref());
+            {
+                let mut counts = self.shared.counts();
+                counts.latency_us.saturating_record(took);
+                (counts.writes, counts.reads) = (counts.writes + 1, counts.reads + 1);
+            }
+            if turn % SCAN_EVERY == 0 {
+                self.scan().await?;
+            }
+            due += pace;
+        }
+        for slot in 0..SLOTS {
+            self.check(slot, self.clients[1].get(self.key(slot)).await?.as_ref());
+            self.shared.counts().reads += 1;
+        }
+        Ok(())
+    }
+}
+
+/// Writers that run until they are stopped.
+pub(super) struct CheckedLoad {
+    shared: Arc<Shared>,
+    writers: JoinSet<()>,
+}
+
+impl CheckedLoad {
+    /// Starts so many writers, which begin at different endpoints. `rate`: writes a second of all.
+    pub(super) fn start(endpoints: &[String], count: u32, rate: u32) -> CheckedLoad {
+        let (shared, mut writers) = (Arc::<Shared>::default(), JoinSet::new());
+        let client = |first: usize| {
+            let all = Connection::new(endpoints.to_vec(), TIMEOUT);
+            Client::from(all.with_first(endpoints[first % endpoints.len()].clone()))
+        };
+        let clients: Vec<Client> = (0..endpoints.len()).map(client).collect();
+        let gap = Duration::from_secs(1) / rate;
+        for number in 0..count {
+            let at = number as usize;
+            let mut writer = Writer {
+                number: at,
+                clients: [at, at + 1].map(|at| clients[at % clients.len()].clone()),
+                versions: [0; SLOTS],
+                shared: shared.clone(),
+            };
+            let due = Instant::now() + gap * number;
+            writers.spawn(async move {
+                if let Err(error) = writer.run(due, gap * count).await {
+                    writer.shared.counts().failed.push(error.to_string());
+                }
+            });
+        }
+        CheckedLoad { shared, writers }
+    }
+
+    /// What was seen since the last call.
+    pub(super) fn take(&self) -> Counts {
+        std::mem::take(&mut self.shared.counts())
+    }
+
+    /// Ends the writers, each of which reads all its keys once more.
+    pub(super) async fn stop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        while self.writers.join_next().await.is_some() {}
+    }
+}

@@ -1,0 +1,86 @@
+//! Writes a second with one partition and with several. Each node has a share of the CPU, as if it had a machine of its own.
+
+use super::{await_partitions, is_at_rest, split};
+use crate::system::{Api, GrpcClient, Operation, Plan, Servers, Workload, connect, key, measure_with};
+use mareedb_testbed::control_group::Limits;
+use mareedb_testbed::directory::RunDirectory;
+use std::time::Duration;
+
+const KEYS: u64 = 20_000;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// Nodes. Each is to lead one partition.
+    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u8).range(3..=16))]
+    nodes: u8,
+    /// Processors that each node may use.
+    #[arg(long, default_value_t = 0.2)]
+    cores_per_node: f64,
+    /// Clients, each with one request at a time, spread over the nodes.
+    #[arg(long, default_value_t = 512)]
+    clients: usize,
+    /// Seconds that each load is measured.
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+}
+
+/// Prints the writes a second, and how much of its share each node uses.
+async fn print_writes(servers: &Servers, args: &Args, what: &str) -> Result<(), String> {
+    let workload = Workload {
+        operation: Operation::Put,
+        clients: args.clients,
+        grpc: GrpcClient::Minimal,
+        rate: 0,
+        time: Duration::from_secs(args.seconds),
+        value_bytes: 256,
+        keys: KEYS,
+        key,
+    };
+    let cpu = || -> Vec<Duration> {
+        let of_node = |node: Vec<(_, u32)>| node.iter().filter_map(|(_, pid)| crate::usage::cpu(*pid)).sum();
+        servers.all_processes().into_iter().map(of_node).collect()
+    };
+    let mut clients = connect(servers, &workload).await?;
+    let (before, warm_up) = (cpu(), workload.time / 5);
+    let figures = measure_with(&mut clients, servers, &workload, warm_up).await?;
+    let share = (workload.time + warm_up).as_secs_f64() * args.cores_per_node;
+    let percent = |(after, before): (Duration, Duration)| {
+        format!("{:.0}", after.saturating_sub(before).as_secs_f64() / share * 100.0)
+    };
+    let used: Vec<String> = cpu().into_iter().zip(before).map(percent).collect();
+    println!(
+        "{what}: {:.0} writes/s, p99 {:.0} ms, {} failed; the nodes use {} % of their shares",
+        figures.ops_per_s,
+        figures.p99_ms,
+        figures.errors,
+        used.join(", ")
+    );
+    Ok(())
+}
+
+pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
+    let plan = Plan {
+        nodes: args.nodes,
+        limits: Limits { cores: Some(args.cores_per_node), memory_bytes: None },
+        ..Plan::new(Api::MareeGrpc, "")
+    };
+    let mut servers = Servers::start(&plan, dir).await?;
+    for node in &servers.cluster().expect("they are Maree-DB's").nodes {
+        node.add_setting("cluster", "placement = \"spread\"").map_err(super::to_text)?;
+    }
+    servers.restart().await?;
+    let first = &servers.cluster().expect("they are Maree-DB's").nodes[0];
+    let has_three =
+        |it: &mareedb_api::v1::PartitionStatus| is_at_rest(it) && it.voters.len() == 3 && it.learners.is_empty();
+    await_partitions(first, "three replicas", |all| all.iter().all(has_three)).await?;
+    print_writes(&servers, args, "1 partition").await?;
+    let count = u64::from(args.nodes);
+    split(first, (1..count).map(|number| key(number * KEYS / count)))?;
+    await_partitions(first, "a leader on each node", |all| {
+        let leaders: std::collections::BTreeSet<_> = all.iter().map(|it| &it.leader).collect();
+        all.iter().all(has_three) && leaders.len() == all.len()
+    })
+    .await?;
+    print_writes(&servers, args, &format!("{count} partitions")).await?;
+    servers.stop().await
+}

@@ -1,0 +1,213 @@
+//! The commands about partitions.
+
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format, readable};
+use crate::progress::Progress;
+use crate::table::{aligned, size};
+use clap::{ArgGroup, Subcommand};
+use mareedb_api::v1;
+use mareedb_client::{Connection, Repeat};
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
+
+/// How often a move is looked at.
+const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+/// Bytes of a border that the table shows.
+const SHOWN_BYTES: usize = 32;
+const NO_MERGE: &str = "partitions cannot be merged: each has a log and a TamperLock chain of its own, and two of those cannot become one.\n       \
+    One that is not used costs next to nothing. To get a single partition back, restore a backup into a new cluster: docs/partitions.md.";
+
+/// Commands about partitions.
+#[derive(Subcommand)]
+pub enum Command {
+    /// Shows the partitions with their keys, sizes, leaders and nodes.
+    List,
+    /// Makes each key the first one of a new partition. A transaction with keys on both sides is refused from then on, and there is no merge.
+    Split {
+        /// The keys, which need not exist.
+        #[arg(required = true)]
+        keys: Vec<OsString>,
+    },
+    /// Moves a replica or the leadership of a partition, and keeps it there. Waits until that is done.
+    #[command(group(ArgGroup::new("what").required(true)))]
+    Move {
+        /// The partition's id.
+        id: u64,
+        /// The node that has the replica.
+        #[arg(long, value_name = "NODE", requires = "to", group = "what")]
+        from: Option<String>,
+        /// The node that gets it.
+        #[arg(long, value_name = "NODE", requires = "from")]
+        to: Option<String>,
+        /// The node that is to lead.
+        #[arg(long, value_name = "NODE", group = "what")]
+        leader: Option<String>,
+        /// Leaves replicas and leader to the planner again.
+        #[arg(long, group = "what")]
+        unpin: bool,
+    },
+    /// Says why partitions cannot be merged, and what to do instead.
+    #[command(alias = "merge-back")]
+    Merge {
+        /// Partitions or keys.
+        #[arg(hide = true)]
+        which: Vec<OsString>,
+    },
+}
+
+impl Command {
+    pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+        let mut said = String::new();
+        let list = match self {
+            Command::List => list(&connection).await?,
+            Command::Split { keys } => split(&connection, &keys, &mut said).await?,
+            Command::Move { id, from, to, leader, unpin } => {
+                let [from, to, leader] = [from, to, leader].map(Option::unwrap_or_default);
+                move_one(&connection, v1::MoveRequest { id, from, to, leader, unpin, timeout_ms: 0 }, &mut said).await?
+            }
+            Command::Merge { .. } => return Err(Failure::Local(NO_MERGE.into())),
+        };
+        match format {
+            Format::Json => output::json(&list),
+            Format::Table if said.is_empty() => output::bytes(screen(&list).as_bytes()),
+            Format::Table => output::bytes(said.as_bytes()),
+        }
+    }
+}
+
+async fn list(connection: &Connection) -> Result<v1::PartitionList, Failure> {
+    let call = |channel, _| async move { Connection::partitioning(channel).list(v1::ListPartitionsRequest {}).await };
+    Ok(connection.call(Repeat::Read, call).await?.into_inner())
+}
+
+/// Whether the partitions are spread. A node of an earlier release has no such list.
+pub async fn is_spread(connection: &Connection) -> bool {
+    list(connection).await.is_ok_and(|list| list.replication_factor.is_some())
+}
+
+async fn split(connection: &Connection, keys: &[OsString], said: &mut String) -> Result<v1::PartitionList, Failure> {
+    let (mut progress, mut list) = (Progress::new(), v1::PartitionList::default());
+    for (done, key) in keys.iter().map(|key| key.as_bytes()).enumerate() {
+        progress.show(&format!("splitting: {done} of {}", keys.len()));
+        // Asked again it changes nothing.
+        let call = |channel, timeout_ms| {
+            let request = v1::SplitRequest { key: key.to_vec().into(), timeout_ms };
+            async move { Connection::partitioning(channel).split(request).await }
+        };
+        list = connection.call(Repeat::Read, call).await?.into_inner();
+        let new = list
+            .partitions
+            .iter()
+            .find(|it| it.start == key)
+            .map_or_else(|| "A partition".to_owned(), |it| format!("Partition {}", it.id));
+        said.push_str(&format!("{new} begins at {}.\n", readable(key)));
+    }
+    Ok(list)
+}
+
+async fn move_one(
+    connection: &Connection,
+    request: v1::MoveRequest,
+    said: &mut String,
+) -> Result<v1::PartitionList, Failure> {
+    let call = |channel, timeout_ms| {
+        let request = v1::MoveRequest { timeout_ms, ..request.clone() };
+        async move { Connection::partitioning(channel).r#move(request).await }
+    };
+    let mut now = connection.call(Repeat::Read, call).await?.into_inner();
+    let v1::MoveRequest { id, from, to, leader, unpin, .. } = &request;
+    let mut progress = Progress::new();
+    *said = loop {
+        let own = now.partitions.iter().find(|it| it.id == *id).cloned().unwrap_or_default();
+        let is_given_up = if to.is_empty() {
+            own.preferred_leader.as_ref() != Some(leader)
+        } else {
+            !own.voters.contains(to) && !own.arriving.contains(to)
+        };
+        if *unpin {
+            break format!("The planner places partition {id} again.\n");
+        } else if own.leader.as_ref() == Some(leader) {
+            break format!("{leader} leads partition {id}.\n");
+        } else if own.voters.contains(to) && own.leaving.is_empty() {
+            break format!("Partition {id} has moved from {from} to {to}.\n");
+        } else if is_given_up {
+            return Err(Failure::Local(format!(
+                "the move of partition {id} was given up, since {to}{leader} cannot take it: see maree-db-cli cluster status"
+            )));
+        }
+        progress.show(&format!("moving partition {id} to {to}{leader}; the move goes on if this command is ended"));
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        now = list(connection).await?;
+    };
+    Ok(now)
+}
+
+/// Waits until the partitions of a drained node have moved to the others, as long as the planner moves some.
+pub async fn await_moved_from(connection: &Connection, name: &str) -> Result<(), Failure> {
+    /// After so many looks without a move no other node can take the rest.
+    const CALM_LOOKS: u32 = 10;
+    let (mut progress, mut calm) = (Progress::new(), 0);
+    while calm < CALM_LOOKS {
+        let list = match list(connection).await {
+            // A node of an earlier release has one partition.
+            Err(Failure::Api(error)) if error.code == mareedb_api::ErrorCode::Unsupported => break,
+            list => list?,
+        };
+        let has = |it: &&v1::PartitionStatus| it.voters.iter().chain(&it.leaving).any(|node| node == name);
+        let left = list.partitions.iter().filter(has).count();
+        if list.replication_factor.is_none() || left == 0 {
+            break;
+        }
+        calm = if list.partitions.iter().any(|it| it.state == "moving") { 0 } else { calm + 1 };
+        progress.show(&format!("Draining {name}... reassigning partitions, {left} left"));
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+    Ok(())
+}
+
+fn border(key: &[u8]) -> String {
+    match key.len() {
+        0 => "-".to_owned(),
+        1..=SHOWN_BYTES => readable(key),
+        _ => readable(&key[..SHOWN_BYTES]) + "...",
+    }
+}
+
+fn row(it: &v1::PartitionStatus) -> Vec<String> {
+    let nodes: std::collections::BTreeSet<&String> =
+        it.voters.iter().chain(&it.learners).chain(&it.arriving).chain(&it.leaving).collect();
+    let node = |name: &String| match () {
+        () if it.arriving.contains(name) => format!("+{name}"),
+        () if it.leaving.contains(name) => format!("-{name}"),
+        () if it.learners.contains(name) => format!("({name})"),
+        () => name.clone(),
+    };
+    let pinned = |is_pinned| if is_pinned { " pinned" } else { "" };
+    vec![
+        it.id.to_string(),
+        border(&it.start),
+        border(&it.end),
+        it.bytes.map_or_else(|| "-".to_owned(), size),
+        it.leader.clone().unwrap_or_else(|| "-".to_owned()) + pinned(it.leader_pinned),
+        nodes.into_iter().map(node).collect::<Vec<_>>().join(" ") + pinned(it.replicas_pinned),
+        it.state.replace('_', " "),
+    ]
+}
+
+fn screen(list: &v1::PartitionList) -> String {
+    let head = ["ID", "FROM", "BEFORE", "SIZE", "LEADER", "NODES", "STATE"].map(String::from).to_vec();
+    let rows: Vec<Vec<String>> = [head].into_iter().chain(list.partitions.iter().map(row)).collect();
+    let placement = list
+        .replication_factor
+        .map_or_else(|| "everywhere".to_owned(), |factor| format!("spread, replication factor {factor}"));
+    let splits = if list.split_bytes == 0 { "off".to_owned() } else { format!("above {}", size(list.split_bytes)) };
+    let mut out = format!("{}\nPlacement: {placement}. Splits by size: {splits}.\n", aligned(&rows));
+    if !list.differing_nodes.is_empty() {
+        out += &format!(
+            "The files of {} say otherwise. A change takes effect when all files say the same.\n",
+            list.differing_nodes.join(", ")
+        );
+    }
+    out
+}

@@ -1,0 +1,110 @@
+//! Elections of partitions (ADR 48). A node campaigns for a few at a time: hundreds at once would take so much CPU that each timed out.
+
+use crate::host::Host;
+use crate::replica::{Candidacy, Replica};
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
+use std::collections::BTreeMap;
+
+/// Campaigns of this node that are under way at once.
+const CAMPAIGNS_MAX: usize = 16;
+/// The pause between two campaigns for one partition grows to so many election timeouts, since votes may take long on slow disks.
+const BACKOFF_MAX: u64 = 3;
+
+/// The partitions without a leader.
+#[derive(Default)]
+pub(super) struct Elections(BTreeMap<GroupId, Election>);
+
+#[derive(Default)]
+struct Election {
+    /// The replica's term at the last look.
+    term: u64,
+    campaigns: u64,
+    /// When this node last campaigned.
+    began_at: Option<u64>,
+    /// It does not campaign before.
+    not_before: u64,
+}
+
+impl Host {
+    /// A random election timeout.
+    fn draw_timeout_ms(&self) -> u64 {
+        let cluster = &self.config.cluster;
+        let (min, max) = (cluster.election_timeout_min_ms, cluster.election_timeout_max_ms);
+        let within = RandomId::draw().0 % u128::from(max.saturating_sub(min).max(1));
+        min + u64::try_from(within).expect("less than a timeout")
+    }
+
+    /// How many voters should campaign before this one: the preferred leader is first, the others take turns by partition.
+    /// `None`: no majority is online.
+    fn voters_before(&self, replica: &Replica, now: u64) -> Option<u64> {
+        let members = replica.raft().members();
+        let is_online = |id| {
+            id == replica.id()
+                || members.place(id).is_some_and(|place| self.peers.is_online(&self.rpc.addresses().of(place), now))
+        };
+        let voters = members.voters().into_iter().filter(|id| is_online(*id));
+        let mut order: Vec<NodeId> = voters.filter_map(|id| Some(members.place(id)?.node)).collect();
+        if order.is_empty() || !members.is_majority(is_online) {
+            return None;
+        }
+        let turn = replica.group().0 as usize % order.len();
+        order.rotate_left(turn);
+        let rows = self.cluster.rows();
+        let preferred = rows.and_then(|rows| rows.partitions.get(&replica.group())?.leader);
+        order.sort_by_key(|node| Some(*node) != preferred);
+        // One that is no voter any more may be needed until that change is committed. Raft knows.
+        let own = order.iter().position(|node| Some(*node) == self.cluster.my_id());
+        Some(own.unwrap_or(order.len()) as u64)
+    }
+
+    /// LIVE-8: campaigns for partitions whose leaders have been silent for a lease.
+    pub(super) fn hold_elections(&mut self, now: u64) {
+        let cluster = &self.config.cluster;
+        let (timeout, lease) = (cluster.election_timeout_min_ms, cluster.election_timeout_max_ms);
+        let mut before = std::mem::take(&mut self.partitions.elections.0);
+        let (mut elections, mut due) = (BTreeMap::new(), Vec::new());
+        for replica in self.groups.awake_partitions() {
+            let raft = replica.raft();
+            if let Some(term) = raft.leading_term() {
+                // Its silence counts from when it steps down: its successor needs a moment.
+                replica.leader_reported(term, replica.id());
+                continue;
+            }
+
+            let silence = u64::try_from(replica.leader_silence_ms()).unwrap_or(u64::MAX);
+            // A sole voter has nobody to wait for.
+            let wait = match raft.members().voters().into_iter().eq([replica.id()]) {
+                true => 0,
+                false => lease + timeout / 5,
+            };
+            if silence < wait {
+                continue;
+            }
+            let term = raft.leadership().term;
+            let mut election = before.remove(&replica.group()).unwrap_or(Election { term, ..Election::default() });
+            if std::mem::replace(&mut election.term, term) != term {
+                // It has voted, and the votes are being counted.
+                election.not_before = election.not_before.max(now + self.draw_timeout_ms());
+            }
+            if now >= election.not_before
+                && replica.candidacy() == Candidacy::Yes
+                && let Some(rank) = self.voters_before(replica, now)
+                && silence >= wait + rank * timeout / 2
+            {
+                due.push((election.campaigns, rank, replica));
+            }
+            elections.insert(replica.group(), election);
+        }
+        let is_under_way = |it: &&Election| it.began_at.is_some_and(|at| now - at < timeout);
+        let under_way = elections.values().filter(is_under_way).count();
+        due.sort_by_key(|(campaigns, rank, _)| (*campaigns, *rank));
+        for (.., replica) in due.iter().take(CAMPAIGNS_MAX.saturating_sub(under_way)) {
+            let election = elections.entry(replica.group()).or_default();
+            election.campaigns += 1;
+            election.began_at = Some(now);
+            election.not_before = now + self.draw_timeout_ms() * election.campaigns.min(BACKOFF_MAX);
+            replica.raft().campaign_with_pre_vote();
+        }
+        self.partitions.elections.0 = elections;
+    }
+}

@@ -1,0 +1,96 @@
+//! Heartbeats of partitions (ADR 48). A node's report stands for those of all that it leads. So a leader sends real ones only while it waits
+//! for a majority, and when a follower asks.
+
+use crate::host::Host;
+use crate::host::timer::Timer;
+use crate::messages::leads::Report;
+use crate::replica::Replica;
+use mareedb_ipc::wire::{GroupId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Partitions for which one report asks.
+const BEHIND_MAX: usize = 64;
+
+#[derive(Default)]
+pub(super) struct Heartbeats {
+    next: Timer,
+    /// When this node last asked for a heartbeat of each partition in which it is behind.
+    asked_at: BTreeMap<GroupId, u64>,
+}
+
+/// Whether a follower knows all that its leader has reported.
+pub(super) fn is_up_to_date(replica: &Replica, report: &Report) -> bool {
+    let status = replica.status();
+    replica.has_had_append()
+        && status.term == report.term
+        && status.leader.is_some()
+        && status.committed.map(|at| at.index) >= Some(report.committed)
+}
+
+/// Whether a leader has committed all that it has, and the nodes that are online are a majority.
+pub(super) fn has_committed_all(replica: &Replica, online: &BTreeSet<NodeId>) -> bool {
+    let status = replica.status();
+    let is_online = |id| {
+        let place = status.members.place(id);
+        place.is_some_and(|place| online.contains(&place.node))
+    };
+    status.committed.is_some_and(|at| Some(at.index) == status.last && at.term == status.term)
+        && status.members.is_majority(is_online)
+}
+
+impl Host {
+    /// Pauses the heartbeats of the leaders that need none, and sends those of the others.
+    pub(super) fn send_heartbeats(&mut self, online: &BTreeSet<NodeId>, now: u64) {
+        let cluster = &self.config.cluster;
+        let next = &mut self.partitions.heartbeats.next;
+        if !next.fires(now, cluster.heartbeat_interval_ms()) {
+            return;
+        }
+        for replica in self.groups.awake_partitions() {
+            let raft = replica.raft();
+            let Some(term) = raft.leading_term() else {
+                continue;
+            };
+            let leaders = &self.partitions.leaders;
+            let report = leaders.current(replica.group(), now, cluster.election_timeout_max_ms);
+            let needs_none =
+                report.is_some_and(|(_, report)| report.term == term) && has_committed_all(replica, online);
+            if !(needs_none && raft.pause_heartbeats()) {
+                raft.resume_heartbeats();
+                raft.send_heartbeat();
+            }
+        }
+    }
+
+    /// The partitions whose leaders this node asks for a heartbeat now. Each has its turn, and not more often than once in a lease.
+    pub(super) fn partitions_behind(&mut self, now: u64) -> Vec<GroupId> {
+        let (me, lease) = (self.cluster.my_id(), self.config.cluster.election_timeout_max_ms);
+        let leaders = &self.partitions.leaders;
+        let is_behind = |replica: &&Replica| {
+            leaders.current(replica.group(), now, lease).is_some_and(|(leader, report)| {
+                Some(leader) != me && report.replica(replica.id()).is_some() && !is_up_to_date(replica, report)
+            })
+        };
+        let asked_at = &mut self.partitions.heartbeats.asked_at;
+        let behind = self.groups.awake_partitions().filter(is_behind);
+        let mut due: Vec<(Option<u64>, GroupId)> = behind
+            .map(|replica| (asked_at.get(&replica.group()).copied(), replica.group()))
+            .filter(|(at, _)| at.is_none_or(|at| now - at >= lease))
+            .collect();
+        due.sort_unstable();
+        due.truncate(BEHIND_MAX);
+        asked_at.extend(due.iter().map(|(_, group)| (*group, now)));
+        due.into_iter().map(|(_, group)| group).collect()
+    }
+
+    /// Sends the heartbeats that a node has asked for.
+    pub(super) fn send_asked_heartbeats(&self, behind: &[GroupId]) {
+        let replicas = behind.iter().filter_map(|group| self.groups.get(*group));
+        for raft in replicas.map(Replica::raft) {
+            if raft.leading_term().is_some() {
+                raft.wake();
+                raft.send_heartbeat();
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Decides which partitions sleep (ADR 48). A leader falls asleep when nothing has happened for a while; a follower while its leader says so, and is heard.
+
+use super::heartbeats::{has_committed_all, is_up_to_date};
+use crate::host::Host;
+use crate::replica::Replica;
+use mareedb_ipc::wire::{GroupId, NodeId};
+use mareedb_ipc::world::{Failpoint, failpoint};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A leader falls asleep after so long without a request.
+const IDLE_MS: u64 = 2_000;
+
+#[derive(Default)]
+pub(super) struct Idle {
+    /// When each partition that this node leads was last used.
+    used_at: BTreeMap<GroupId, u64>,
+    /// The nodes that were online at the last look.
+    online: BTreeSet<NodeId>,
+}
+
+/// Whether a leader has applied all, and has nothing to send to those that are online.
+fn has_nothing_to_do(replica: &Replica, online: &BTreeSet<NodeId>) -> bool {
+    let status = replica.status();
+    let has_all = |id| id == status.id || status.matched.get(&id).copied().flatten() == status.last;
+    let mut members = status.members.all();
+    replica.raft().are_heartbeats_paused()
+        && has_committed_all(replica, online)
+        && status.applied == status.committed
+        && members.all(|(id, place)| has_all(id) || !online.contains(&place.node))
+}
+
+impl Host {
+    /// The nodes whose reports come, this one among them.
+    pub(super) fn reporting_nodes(&self, now: u64) -> BTreeSet<NodeId> {
+        let lease = self.config.cluster.election_timeout_max_ms;
+        let members = self.cluster.members().iter().map(|member| member.id);
+        members.filter(|node| self.partitions.leaders.is_heard(*node, now, lease)).collect()
+    }
+
+    pub(super) fn watch_sleep(&mut self, online: &BTreeSet<NodeId>, now: u64) {
+        let lease = self.config.cluster.election_timeout_max_ms;
+        let (leaders, idle) = (&self.partitions.leaders, &mut self.partitions.idle);
+        let have_changed = *online != idle.online;
+        for replica in self.groups.partitions() {
+            let (raft, group) = (replica.raft(), replica.group());
+            let is_used = raft.take_use();
+            let report = leaders.current(group, now, lease).map(|(_, report)| report);
+            let sleeps = report.is_some_and(|report| {
+                let own = raft.leadership();
+                if own.term != report.term {
+                    false
+                } else if own.leader == Some(replica.id()) {
+                    let used_at = idle.used_at.entry(group).or_insert(now);
+                    if is_used {
+                        *used_at = now;
+                    }
+                    (raft.is_asleep() && !have_changed)
+                        || (now - *used_at >= IDLE_MS && has_nothing_to_do(replica, online))
+                } else {
+                    let has_applied = || replica.applied().map(|at| at.index) >= Some(report.committed);
+                    report.is_asleep
+                        && (raft.is_asleep() || (!is_used && is_up_to_date(replica, report) && has_applied()))
+                }
+            });
+            match (sleeps, raft.is_asleep()) {
+                (true, false) => raft.fall_asleep(),
+                (false, true) if !failpoint(Failpoint::SleepsUnheard) => raft.wake(),
+                _ => {}
+            }
+        }
+        if have_changed {
+            idle.online.clone_from(online);
+            // A chain at rest shows who is away, too.
+            self.tamperlock.poll_at_once();
+        }
+    }
+}

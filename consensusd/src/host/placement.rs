@@ -1,0 +1,194 @@
+//! Which replicas this node has: it starts those that storaged holds, makes those that the rows give it, and drops those that they have taken away.
+
+use super::Host;
+use super::events::Event;
+use crate::bootstrap::{Bootstrap, InitialCluster};
+use crate::partitions::PartitionRow;
+use crate::replica::Replica;
+use crate::rt;
+use crate::start::{Start, has_no_log, start_replica};
+use mareedb_ipc::Gauge;
+use mareedb_ipc::wire::gateway::FromConsensus;
+use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::storage::ToStorage;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
+use std::time::Duration;
+
+/// A new replica waits so long for its parent on this node to apply the split. Then it gets a snapshot instead.
+const PARENT_MS: u64 = 10_000;
+/// The pause after a cut that has failed, for example on a full disk.
+const CUT_PAUSE: Duration = Duration::from_millis(500);
+
+impl Host {
+    /// Starts what is due, once the cluster is formed and storaged has reported its state.
+    pub(super) fn start_replicas(&mut self, now: u64) {
+        let (None, Some(me), true) = (&self.bft, self.cluster.my_id(), self.recovery.is_done()) else {
+            return;
+        };
+        if self.groups.begun(META_GROUP).is_none() {
+            self.start_stored_replicas(me, now);
+        }
+        let is_first_member = self.cluster.bootstrap().is_some_and(Bootstrap::is_first_member);
+        let first = InitialCluster::replica(FIRST_DATA_GROUP, me);
+        // A node that was added learns from the rows whether it is to have one.
+        let has_first = !self.groups.have_rows() && (is_first_member || self.cluster.rows().is_some());
+        if has_first && self.groups.begun(FIRST_DATA_GROUP).is_none() && !self.recovery.is_dropped(first) {
+            self.begin_replica(FIRST_DATA_GROUP, first, None);
+        }
+        if self.is_sole_survivor() {
+            for (child, parent) in self.uncut_children() {
+                self.begin_replica(child, InitialCluster::replica(child, me), Some(parent));
+            }
+            // REC-3: a child that was cut just before a crash still has the members that are lost.
+            let has_others =
+                |replica: &&Replica| replica.raft().members().voters().into_iter().any(|voter| voter != replica.id());
+            let waiting: Vec<GroupId> = self.groups.all().filter(has_others).map(Replica::group).collect();
+            waiting.into_iter().for_each(|group| self.restart_group(group));
+        }
+        let Some(rows) = self.cluster.rows() else {
+            return;
+        };
+        let (mut new, mut dropped) = (Vec::new(), Vec::new());
+        for (group, row) in &rows.partitions {
+            let begun = self.groups.begun(*group);
+            let held =
+                begun.or(self.groups.uncut(*group)).or_else(|| self.recovery.stored(*group).map(|state| state.replica));
+            match (held, row.on(me)) {
+                (Some(held), _) if rows.has_dropped(*group, held) => dropped.push((*group, held)),
+                (_, Some(own))
+                    if begun.is_none()
+                        && held.is_none_or(|held| held == own.id)
+                        && !self.recovery.is_dropped(own.id) =>
+                {
+                    new.push((*group, own.id, row.clone()));
+                }
+                _ => {}
+            }
+        }
+        for (group, replica) in dropped {
+            self.drop_replica(group, replica);
+        }
+        for (group, replica, row) in new {
+            self.make_replica(group, replica, &row, (me, now));
+        }
+    }
+
+    fn start_stored_replicas(&mut self, me: NodeId, now: u64) {
+        let first = InitialCluster::replica(FIRST_DATA_GROUP, me);
+        let is_new = self.recovery.stored(FIRST_DATA_GROUP).is_none() && !self.recovery.is_dropped(first);
+        if is_new && self.cluster.bootstrap().is_some_and(Bootstrap::is_first_member) {
+            self.tamperlock.await_first_leaf(now);
+        }
+        // One without a log may still be cut from its parent.
+        let stored = self
+            .recovery
+            .all_stored()
+            .filter(|state| state.group != META_GROUP && (state.replica == first || !has_no_log(state)));
+        let stored: Vec<_> = stored.map(|state| (state.group, state.replica)).collect();
+        for (group, replica) in [(META_GROUP, InitialCluster::replica(META_GROUP, me))].into_iter().chain(stored) {
+            self.begin_replica(group, replica, None);
+            self.groups.need(group);
+        }
+        self.replies.send(&FromConsensus::ChainsKept(self.group_ids()));
+    }
+
+    /// Makes a replica that a row names: by a cut if it can, otherwise empty. PART-3: none is empty before a majority holds its group.
+    fn make_replica(&mut self, group: GroupId, replica: ReplicaId, row: &PartitionRow, (me, now): (NodeId, u64)) {
+        let state = row.parent.and_then(|parent| self.partitions.state(parent));
+        if state.is_some_and(|state| state.cuts.contains(&group)) {
+            return self.begin_replica(group, replica, row.parent);
+        }
+        let has_passed = state.is_some_and(|state| state.last_split.is_some_and(|(child, _)| child >= group));
+        let parent = row.parent.and_then(|parent| self.cluster.rows()?.partitions.get(&parent));
+        let may_be_cut = !has_passed
+            && replica == InitialCluster::replica(group, me)
+            && parent.is_some_and(|parent| parent.on(me).is_some());
+        if row.is_pending || self.is_sole_survivor() || (may_be_cut && self.groups.waited_ms(group, now) < PARENT_MS) {
+            return;
+        }
+        self.begin_replica(group, replica, None);
+    }
+
+    fn begin_replica(&mut self, group: GroupId, replica: ReplicaId, parent: Option<GroupId>) {
+        self.groups.begin(group, replica);
+        self.tamperlock.add_chain(group);
+        self.start_replica(group, parent);
+    }
+
+    /// Starts a replica that was begun, from what storaged has reported last.
+    pub(super) fn start_replica(&self, group: GroupId, parent: Option<GroupId>) {
+        let (Some(bootstrap), Some(generation), Some(replica)) =
+            (self.cluster.bootstrap(), self.recovery.generation(), self.groups.begun(group))
+        else {
+            return;
+        };
+        let (Some(formed), Some(me)) = (bootstrap.formed(), bootstrap.my_id()) else {
+            return;
+        };
+        let start = Start {
+            group,
+            // The state has the range that is in force.
+            range: KeyRange::whole(),
+            replica,
+            parent,
+            me,
+            formed: formed.clone(),
+            first_member: bootstrap.is_first_member(),
+            recovers: bootstrap.is_recovering() || self.is_sole_survivor(),
+            level: bootstrap.saved_level(),
+            founder: bootstrap.is_founder(),
+            state: self.recovery.stored(group).cloned(),
+            generation,
+            sound: self.storage_board.get(Gauge::IoErrors) == 0 && !self.groups.is_doubtful(group),
+            config: self.config.clone(),
+            link: self.link.clone(),
+            rpc: self.rpc.clone(),
+        };
+        let leads_parent =
+            parent.and_then(|parent| self.groups.get(parent)).is_some_and(|parent| parent.raft().is_leader());
+        let (replies, clock, rules) = (self.replies.clone(), self.clock.clone(), self.rules());
+        self.events.spawn(async move {
+            match start_replica(start).await {
+                Ok(started) => {
+                    let replica = Replica::new(started, replies, clock, me, rules);
+                    if leads_parent {
+                        replica.campaign_first();
+                    }
+                    Event::ReplicaStarted(replica)
+                }
+                Err(why) if parent.is_some() => {
+                    tracing::warn!(%group, why, "a new partition does not start yet");
+                    rt::sleep(CUT_PAUSE).await;
+                    Event::CutFailed(group)
+                }
+                Err(why) => Event::StartFailed(why),
+            }
+        });
+    }
+
+    fn drop_replica(&mut self, group: GroupId, replica: ReplicaId) {
+        // Not one that is starting, nor the last one: the rows of a survivor may be older than its replicas.
+        let is_last = |running: &Replica| running.raft().members().voters().into_iter().eq([replica]);
+        if self.groups.get(group).map_or(self.groups.begun(group).is_some(), is_last) {
+            return;
+        }
+        tracing::info!(%group, %replica, "the partition has moved away: its replica is dropped");
+        let (running, link) = (self.groups.remove(group), self.link.clone());
+        self.groups.begin_to_drop(group, replica);
+        self.recovery.note_dropped(replica);
+        self.tamperlock.remove_chain(group);
+        self.events.spawn(async move {
+            if let Some(running) = running {
+                running.shut_down().await;
+            }
+            link.send_durably(&ToStorage::DropReplica { group, replica }).await;
+            Event::ReplicaDropped(group)
+        });
+    }
+
+    pub(super) fn replica_dropped(&mut self, group: GroupId) {
+        self.groups.forget(group);
+        self.partitions.read_at_once();
+        self.replies.send(&FromConsensus::ChainsKept(self.group_ids()));
+    }
+}

@@ -1,0 +1,106 @@
+//! Proposes seals, and acts on what they show: a quarantine, a confirmation, and a new replica's right to vote.
+
+use super::ChainEvent;
+use crate::bft::Validator;
+use crate::host::Host;
+use crate::host::events::Event;
+use crate::tamperlock::seals::{self, Due};
+use crate::tamperlock::{Group, Member};
+use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, QuarantineCause};
+use mareedb_ipc::wire::storage::StorageRequest;
+use mareedb_ipc::wire::tamperlock::{ChainStatus, Mismatch, StandingChange};
+use mareedb_ipc::wire::{GroupId, NodeId};
+
+/// The pause after a seal. It doubles up to the second value while seals are due again and again.
+const SEAL_PAUSE_MS: (u64, u64) = (1_000, 3_600_000);
+
+/// A process that is younger may lack the reports of the others.
+const FIRST_REPORTS_MS: u64 = 3_000;
+
+impl Host {
+    /// Whether a node's replica, which does not vote yet, has to be confirmed first.
+    pub(in crate::host) fn awaits_seal(&self, group: GroupId, node: NodeId) -> bool {
+        if self.cluster.bootstrap().is_none_or(|it| it.saved_level() < CHAIN_LEVEL) {
+            return false;
+        }
+        let is_awaited = |group: Group| seals::is_awaited(&self.that_write(&group.members), node);
+        self.now() < FIRST_REPORTS_MS
+            || self.tamperlock.has_chain(group) && self.chain_group(group).is_some_and(is_awaited)
+    }
+
+    /// The members, without the reports of those whose disk does not write: these compute no seal.
+    fn that_write(&self, members: &[Member]) -> Vec<Member> {
+        let writes = |member: &Member| !self.peers.is_disk_stalled(&member.addr, self.now());
+        members.iter().map(|it| Member { report: it.report.clone().filter(|_| writes(it)), ..it.clone() }).collect()
+    }
+
+    pub(super) fn judge_own_replica(&mut self, group: &Group, status: &ChainStatus, found: Option<&Mismatch>) {
+        let outvoted = found.filter(|it| it.has_majority && it.nodes.contains(&group.me));
+        let seal = status.chain.and_then(|chain| chain.seal);
+        let is_confirmed = |seal| seals::is_confirmed(&group.members, seal, group.me);
+        let change = match outvoted {
+            Some(found) => StandingChange::Quarantine(QuarantineCause::Outvoted(found.difference)),
+            None if status.standing.is_unconfirmed && seal.is_some_and(is_confirmed) => StandingChange::Confirm,
+            None => return,
+        };
+        let chain = self.tamperlock.chain(group.id);
+        if std::mem::replace(&mut chain.is_changing_standing, true) {
+            return;
+        }
+        let (group, tree) = (group.clone(), status.tree);
+        self.events.spawn(async move {
+            let request = StorageRequest::ChangeStanding { group: group.id, tree, change };
+            if let Err(why) = group.storage(request).await {
+                tracing::warn!(group = %group.id, why, "the standing of this node's copy is not saved");
+            }
+            Event::Chain(group.id, ChainEvent::StandingChanged)
+        });
+    }
+
+    pub(super) fn seal_if_due(&mut self, group: &Group, status: &ChainStatus, now: u64) {
+        let leader = self.groups.led().find(|it| it.group() == group.id);
+        let proposals = leader.map(|leader| leader.proposals().clone());
+        let Some(own) = status.chain.filter(|_| proposals.is_some() || self.bft.is_some()) else {
+            return;
+        };
+        let is_awaited = self.close_joiners().any(|node| self.tamperlock.has_own_seal(group.id, node).is_none());
+        // A validator goes by its own needs: a liar could claim to compute a seal for ever.
+        let mut members = self.that_write(&group.members);
+        members.retain(|it| proposals.is_some() || it.node == group.me);
+        let interval_ms = self.config.storage.seal_interval_ms;
+        let chain = self.tamperlock.chain(group.id);
+        // A seal that was just proposed may not show in the status yet.
+        let is_settled = !chain.is_proposing_seal && !chain.is_polling && !chain.poll.is_due(now);
+        let is_old = chain.seal_age.exceeds(interval_ms, now);
+        let due = seals::due(&members, own.seal, is_old || is_awaited);
+        let is_confirmed = |it: &Member| {
+            it.report.as_ref().is_some_and(|it| {
+                it.is_sound() && !it.is_sealing && !it.standing.is_unconfirmed && it.mismatch.is_none()
+            })
+        };
+        if due.is_none() && proposals.is_some() && members.iter().filter(|it| it.report.is_some()).all(is_confirmed) {
+            // The last one has done its work: the next new replica waits no longer for that.
+            chain.seal_series.expire();
+        }
+        let Some(due) = due.filter(|_| is_settled && chain.seal.is_due(now)) else {
+            return;
+        };
+        let is_repeated = due == Due::Again && !chain.seal_series.is_due(now);
+        chain.repeated_seals = if is_repeated { chain.repeated_seals + 1 } else { 0 };
+        let (first, longest) = SEAL_PAUSE_MS;
+        let pause = (first << chain.repeated_seals.min(16)).min(longest);
+        chain.seal.start(now, pause);
+        chain.seal_series.start(now, 4 * pause);
+        let Some(proposals) = proposals else {
+            return self.validator_mut().map_or((), Validator::want_seal);
+        };
+        chain.is_proposing_seal = true;
+        let id = group.id;
+        self.events.spawn(async move {
+            if let Err(why) = proposals.seal().await {
+                tracing::debug!(group = %id, %why, "no seal is logged");
+            }
+            Event::Chain(id, ChainEvent::Sealed)
+        });
+    }
+}

@@ -1,0 +1,128 @@
+//! The partitions in the console's overview: which node holds and leads which keys.
+
+use crate::judge::words::bytes;
+use crate::judge::{Scene, member_status};
+use mareedb_api::v1;
+use mareedb_api::values::MemberStatus;
+use mareedb_ipc::wire::view::{ClusterView, GroupView};
+use std::collections::BTreeMap;
+
+pub(super) fn partitions(scene: &Scene<'_>, view: &ClusterView) -> v1::Partitions {
+    let data = || view.groups.iter().filter(|group| !group.id.is_meta());
+    let is_whole = |group: &GroupView| {
+        let copies = group.replicas.iter();
+        copies.filter_map(|(_, node, _)| view.member(*node)).all(|member| member.online && !member.joining)
+    };
+    let number = data().count();
+    let leaderless = data().filter(|group| group.leader.is_none() && view.bft.is_none()).count();
+    let whole = data().filter(|group| is_whole(group)).count();
+    let keys = match number {
+        0 => "This node knows no partition yet.".to_owned(),
+        1 => "All keys are in one partition.".to_owned(),
+        some => format!("There are {some} partitions."),
+    };
+    let copies = || data().flat_map(|group| &group.replicas);
+    let online = copies().filter(|(_, node, _)| {
+        let member = view.member(*node);
+        member.is_some_and(|member| member.online && !member.joining)
+    });
+    let state = if number == 0 {
+        String::new()
+    } else if number == 1 && leaderless == 0 && whole == 0 {
+        let (online, all) = (online.count(), copies().count());
+        format!(" {online} of its {all} copies are online.")
+    } else if leaderless > 0 {
+        format!(" {} no leader.", has(leaderless))
+    } else if whole == number {
+        let copies = data().map(|group| group.replicas.len()).max().unwrap_or(0);
+        match copies {
+            0 | 1 if number > 1 => " They have no copies on other nodes.".to_owned(),
+            _ if number > 1 => " All their copies are online.".to_owned(),
+            0 | 1 => " It has no copy on another node.".to_owned(),
+            some => format!(" All {some} copies are online."),
+        }
+    } else {
+        format!(" {} copies that are not online.", has(number - whole))
+    };
+    let rates = writes_per_s(scene);
+    let item = |group: &GroupView| v1::Partition {
+        writes_per_s: (number > 1).then(|| rates.get(&group.id.0.into()).copied().unwrap_or(0.0)),
+        ..partition(scene, view, group)
+    };
+    v1::Partitions { text: keys + &state, items: data().map(item).collect() }
+}
+
+/// By partition, over the gateways that have told lately.
+fn writes_per_s(scene: &Scene<'_>) -> BTreeMap<u64, f64> {
+    const TOLD_MS: u64 = 5_000;
+    let told = scene.told.values().filter(|told| scene.now_ms < told.at_ms + TOLD_MS);
+    let mut sums = BTreeMap::new();
+    for rate in told.flat_map(|told| &told.vitals.partitions) {
+        *sums.entry(rate.id).or_default() += rate.writes_per_s;
+    }
+    sums
+}
+
+fn has(partitions: usize) -> String {
+    match partitions {
+        1 => "One has".to_owned(),
+        some => format!("{some} have"),
+    }
+}
+
+fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Partition {
+    let copies = group.replicas.iter().filter_map(|(_, node, _)| {
+        let member = view.member(*node)?;
+        let vitals = scene.told.get(&member.name);
+        let status = vitals.and_then(|told| told.vitals.status.as_ref());
+        let data = status.and_then(|status| status.disk.as_ref());
+        let own = group.partition.as_ref();
+        let size = own
+            .map_or(data.map(|disk| disk.data_bytes), |own| own.bytes)
+            .map_or_else(String::new, |size| format!(", {}", bytes(size)));
+        let (state, word) = match member_status(member) {
+            MemberStatus::Down => ("down", "down"),
+            _ if is_quarantined(scene, group, &member.name) => ("behind", "is in quarantine"),
+            _ if own.is_some_and(|own| own.arriving.contains(node)) => ("joining", "gets its copy"),
+            _ if own.is_some_and(|own| own.leaving.contains(node)) && group.leader != Some(*node) => {
+                ("behind", "gives its copy up")
+            }
+            MemberStatus::Syncing => ("joining", "gets its copy"),
+            MemberStatus::Lagging => ("behind", "is behind"),
+            _ if group.leader == Some(*node) => ("leads", "leads it"),
+            _ => ("follows", "copy"),
+        };
+        Some(v1::Copy { node: member.name.clone(), state: state.into(), text: format!("{word}{size}") })
+    });
+    let leader = group.leader.and_then(|leader| view.member(leader));
+    let leader = leader.map(|member| member.name.clone());
+    let told = leader.as_ref().and_then(|name| scene.told.get(name));
+    let disk = told.and_then(|told| told.vitals.status.as_ref()?.disk.as_ref());
+    v1::Partition {
+        id: group.id.0.into(),
+        start: key(&group.range.start),
+        end: key(&group.range.end),
+        leader,
+        // Without a row it is all that its leader has.
+        bytes: group.partition.as_ref().map_or(disk.map(|disk| disk.data_bytes), |own| own.bytes),
+        writes_per_s: None,
+        copies: copies.collect(),
+    }
+}
+
+fn is_quarantined(scene: &Scene<'_>, group: &GroupView, node: &str) -> bool {
+    let chains = scene.chains.iter();
+    let chains = chains.filter(|chain| chain.group == u64::from(group.id.0));
+    let mut copies = chains.flat_map(|chain| &chain.nodes);
+    copies.any(|copy| copy.node == node && copy.quarantine.is_some())
+}
+
+/// The beginning of a key, for people.
+fn key(key: &[u8]) -> String {
+    const SHOWN: usize = 40;
+    let text = String::from_utf8_lossy(key);
+    match text.char_indices().nth(SHOWN) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.into_owned(),
+    }
+}

@@ -1,0 +1,135 @@
+//! Counts the parts of a message before it is decoded. Two bytes may stand for a struct of 200, so that a limit on bytes bounds no memory.
+
+use bytes::{Buf, Bytes};
+use mareedb_api::ApiError;
+use prost::Message;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use std::marker::PhantomData;
+use tonic::Status;
+use tonic::codec::{Codec, DecodeBuf, Decoder};
+use tonic_prost::ProstEncoder;
+
+/// How many messages, strings and lists a protobuf message may have, down to a depth.
+#[derive(Clone, Copy)]
+pub(crate) struct Parts {
+    pub(crate) max: usize,
+    pub(crate) depth: u32,
+}
+
+/// Of a client: more than the three lists of the largest transaction, whose items have no lists.
+pub(crate) const OF_REQUEST: Parts = Parts { max: 16_384, depth: 0 };
+/// The same in JSON, where each field counts.
+pub(crate) const OF_JSON_REQUEST: usize = 200_000;
+
+fn too_many(max: usize) -> ApiError {
+    ApiError::bad_request(format!("the request has more than {max} parts: a list in it is too long"))
+}
+
+/// Counts the fields that have a length, and those within each that could be a message.
+fn count(mut bytes: &[u8], depth: u32) -> usize {
+    let mut parts = 0;
+    while let Ok((tag, wire_type)) = decode_key(&mut bytes) {
+        if wire_type != WireType::LengthDelimited {
+            match skip_field(wire_type, tag, &mut bytes, DecodeContext::default()) {
+                Ok(()) => continue,
+                Err(_) => break,
+            }
+        }
+        let length = decode_varint(&mut bytes).ok().and_then(|length| usize::try_from(length).ok());
+        let Some((part, rest)) = length.and_then(|length| bytes.split_at_checked(length)) else { break };
+        parts += 1 + depth.checked_sub(1).map_or(0, |depth| count(part, depth));
+        bytes = rest;
+    }
+    parts
+}
+
+impl Parts {
+    /// Decodes a message that has no more parts than these.
+    pub(crate) fn decode<M: Message + Default>(self, bytes: Bytes) -> Result<M, ApiError> {
+        if bytes.len() / 2 > self.max && count(&bytes, self.depth) > self.max {
+            return Err(too_many(self.max));
+        }
+        M::decode(bytes).map_err(|error| ApiError::bad_request(error.to_string()))
+    }
+}
+
+/// Checks that JSON has no more than so many objects, arrays and items of them.
+pub(crate) fn check_json(json: &[u8], max: usize) -> Result<(), ApiError> {
+    let (mut parts, mut is_text, mut bytes) = (0, false, json.iter());
+    while let Some(byte) = bytes.next().filter(|_| json.len() > max) {
+        match byte {
+            b'"' => is_text = !is_text,
+            b'\\' => drop(bytes.next()),
+            b'{' | b'[' | b',' if !is_text => parts += 1,
+            _ => {}
+        }
+    }
+    if parts > max { Err(too_many(max)) } else { Ok(()) }
+}
+
+/// A codec of gRPC that encodes `E`, and decodes `D` within a limit.
+pub(crate) struct Counted<E, D>(Parts, PhantomData<fn(E) -> D>);
+
+impl<E, D> Counted<E, D> {
+    pub(crate) fn new(parts: Parts) -> Self {
+        Counted(parts, PhantomData)
+    }
+}
+
+impl<E: Message + 'static, D: Message + Default + 'static> Codec for Counted<E, D> {
+    type Encode = E;
+    type Decode = D;
+    type Encoder = ProstEncoder<E>;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> ProstEncoder<E> {
+        ProstEncoder::new(tonic::codec::BufferSettings::default())
+    }
+
+    fn decoder(&mut self) -> Self {
+        Counted::new(self.0)
+    }
+}
+
+impl<E, D: Message + Default> Decoder for Counted<E, D> {
+    type Item = D;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D>, Status> {
+        Ok(Some(self.0.decode(buffer.copy_to_bytes(buffer.remaining()))?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_api::v1;
+
+    #[test]
+    fn bft_14_empty_messages_count_wherever_they_are() {
+        let steps = vec![v1::PartStep::default(); 100];
+        let vitals = v1::VitalsResponse {
+            at_unix_ms: 7,
+            samples: vec![v1::Sample::default(); 1_000],
+            slow: vec![v1::SlowPart { steps, took_us: 1, ..v1::SlowPart::default() }; 10],
+            ..v1::VitalsResponse::default()
+        };
+        assert_eq!([0, 6].map(|depth| count(&vitals.encode_to_vec(), depth)), [1_010, 2_010]);
+    }
+
+    #[test]
+    fn the_largest_transaction_is_decoded_and_a_flood_of_empty_operations_is_not() {
+        let decodes = |number| {
+            let (compare, ops) = (vec![v1::Compare::default(); number], vec![v1::Op::default(); number]);
+            let txn = v1::TxnRequest { compare, success: ops.clone(), failure: ops, ..v1::TxnRequest::default() };
+            OF_REQUEST.decode::<v1::TxnRequest>(txn.encode_to_vec().into()).is_ok()
+        };
+        assert_eq!([4_096, 6_000].map(decodes), [true, false]);
+    }
+
+    #[test]
+    fn what_stands_in_a_string_of_json_is_no_part() {
+        assert!(check_json(br#"{"a": "\",,,[[[{{{\\", "b": 1}"#, 2).is_ok());
+        assert!(check_json(br#"{"a": "\\", "b": [1]}"#, 2).is_err());
+    }
+}

@@ -1,0 +1,44 @@
+//! Partitions: the list, splits and moves.
+
+use super::App;
+use super::members::NoBody;
+use super::query::Params;
+use super::reply::{Failure, json};
+use crate::access::Who;
+use crate::partitions;
+use axum::Extension;
+use axum::extract::State;
+use axum::response::Response;
+use mareedb_api::{ApiError, v1};
+
+pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+    params.finish()?;
+    Ok(json(&partitions::list(&app.core)?))
+}
+
+pub(super) async fn split(
+    State(app): State<App>,
+    Extension(who): Extension<Who>,
+    NoBody(params): NoBody,
+) -> Result<Response, Failure> {
+    let request = v1::SplitRequest { key: params.bytes("key").unwrap_or_default(), timeout_ms: params.timeout_ms() };
+    params.finish()?;
+    Ok(json(&partitions::split(&app.core, &who, request).await?))
+}
+
+pub(super) async fn move_one(
+    State(app): State<App>,
+    Extension(who): Extension<Who>,
+    NoBody(params): NoBody,
+) -> Result<Response, Failure> {
+    let request = v1::MoveRequest {
+        id: params.number("id")?.ok_or_else(|| ApiError::bad_request("id is missing: that of a partition"))?,
+        from: params.text("from").unwrap_or_default(),
+        to: params.text("to").unwrap_or_default(),
+        leader: params.text("leader").unwrap_or_default(),
+        unpin: params.flag("unpin")?,
+        timeout_ms: params.timeout_ms(),
+    };
+    params.finish()?;
+    Ok(json(&partitions::move_one(&app.core, &who, request).await?))
+}

@@ -1,0 +1,90 @@
+//! Which partition a client asks, and how it reads over borders, by gatewayd's rules (`gatewayd/src/core/parts.rs`, `scan.rs`).
+//!
+//! A client keeps the borders that it knows until a partition refuses it: so they are often out of date.
+
+use super::Client;
+use bytes::Bytes;
+use mareedb_ipc::wire::lasting::command::{Command, Item, encode_command};
+use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, Revision};
+use std::collections::BTreeMap;
+
+/// The partitions as a client knows them.
+pub(super) struct Routes {
+    all: Vec<(GroupId, KeyRange)>,
+    /// The one that it asks now.
+    pub(super) group: GroupId,
+    /// The nodes that it takes for the leaders of the others.
+    leaders: BTreeMap<GroupId, usize>,
+}
+
+impl Default for Routes {
+    fn default() -> Routes {
+        Routes { all: vec![(FIRST_DATA_GROUP, KeyRange::whole())], group: FIRST_DATA_GROUP, leaders: BTreeMap::new() }
+    }
+}
+
+/// A query for all keys from `start` up to `end`.
+pub(super) fn range(start: Bytes, end: Bytes, revision: Option<Revision>) -> Query {
+    Query::Range { start, end, limit: 100, max_bytes: 1 << 20, revision, keys_only: false }
+}
+
+impl Client {
+    pub(super) fn is_partitioned(&self) -> bool {
+        self.cluster.plan.partitions.is_some()
+    }
+
+    /// Takes the borders from the view of its present node.
+    pub(super) fn learn_borders(&mut self) {
+        let gateway = self.cluster.nodes[self.leader].gateway.borrow();
+        let all = gateway.view.iter().flat_map(|view| view.partitions());
+        let all: Vec<_> = all.map(|it| (it.id, it.range.clone())).collect();
+        if all.len() >= self.routes.all.len() {
+            self.routes.all = all;
+        }
+    }
+
+    /// The first key of each partition.
+    pub(super) fn borders(&self) -> Vec<Bytes> {
+        self.routes.all.iter().map(|(_, range)| range.start.clone()).collect()
+    }
+
+    /// Turns to the partition of a key, with its leader and a session there. Returns its range.
+    pub(super) fn route(&mut self, key: &[u8]) -> KeyRange {
+        let routes = &mut self.routes;
+        let found = routes.all.iter().find(|(_, range)| range.contains(key));
+        let (group, range) = found.unwrap_or(&routes.all[0]).clone();
+        if group != routes.group {
+            routes.leaders.insert(routes.group, self.leader);
+            routes.group = group;
+            self.leader = routes.leaders.get(&group).copied().unwrap_or(self.leader);
+            let sharers = self.number / self.cluster.plan.clients_per_session;
+            self.session = self.clients.session((sharers, None, group));
+        }
+        range
+    }
+
+    /// Moves the clock of its present partition to a revision. The next read shows whether that has worked.
+    pub(super) async fn advance(&mut self, to: Revision) {
+        let _ = self.propose(encode_command(&Command::Advance { to })).await;
+    }
+
+    /// PART-6: reads a range linearizably, at one revision of all its partitions.
+    pub(super) async fn scan(&mut self, start: Bytes, end: Bytes) -> Result<Vec<Item>, String> {
+        let ranges = self.routes.all.iter();
+        let parts: Vec<_> = ranges.filter_map(|(_, range)| range.clip(&start, &end)).collect();
+        if parts.len() == 1 {
+            return self.read(&range(start, end, None)).await;
+        }
+        let mut newest = Revision(0);
+        for (start, end) in parts.clone() {
+            newest = newest.max(self.read_page(&range(start, end, None)).await?.revision);
+        }
+        let mut items = Vec::new();
+        for (start, end) in parts {
+            items.extend(self.read(&range(start, end, Some(newest))).await?);
+        }
+        Ok(items)
+    }
+}

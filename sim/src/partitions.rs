@@ -1,0 +1,183 @@
+//! `cargo sim --partitions`: an operator splits partitions, moves them and chooses their leaders, while the nemesis makes its faults and the members change.
+
+use crate::cluster::Cluster;
+use crate::nemesis;
+use crate::node::Node;
+use crate::operator::Operator;
+use crate::plan::{Kind, Plan};
+use bytes::Bytes;
+use mareedb_config::{Config, Placement};
+use mareedb_history::Random;
+use mareedb_ipc::wire::lasting::members::MembersAction;
+use mareedb_ipc::wire::lasting::partition::PartitionAction;
+use mareedb_ipc::wire::view::{ClusterView, GroupView};
+use mareedb_ipc::wire::{GroupId, NodeId};
+use std::rc::Rc;
+
+/// Time between two actions, on average.
+const GAP_MS: u64 = 3_000;
+/// Borders before, between and within the clients' keys. `bank.c` puts the bank over two partitions.
+const BORDERS: [&str; 9] = ["bank.c", "bank.c", "counter", "k0", "k1", "k3", "once.", "once.1", "probe"];
+/// Replicas of a partition that is spread.
+const REPLICAS: usize = 3;
+
+/// The settings of a run with partitions.
+#[derive(Clone, Copy, Debug)]
+pub struct Partitioned {
+    /// Whether `cluster.placement` is `spread`.
+    pub spreads: bool,
+    /// `cluster.split_bytes`.
+    split_bytes: u64,
+    /// `cluster.heal_after_ms`.
+    heal_after_ms: u64,
+}
+
+impl Partitioned {
+    /// Puts them into a node's configuration.
+    pub fn configure(self, config: &mut Config) {
+        if self.spreads {
+            config.cluster.placement = Placement::Spread;
+        }
+        config.cluster.split_bytes = self.split_bytes;
+        config.cluster.heal_after_ms = self.heal_after_ms;
+    }
+}
+
+/// Draws the plan of a seed with partitions.
+pub fn plan(seed: u64) -> Plan {
+    let (mut rng, mut plan) = (Random::of(seed, 21), Plan::of(seed));
+    let spreads = rng.chance(if plan.machines() > REPLICAS { 800 } else { 300 });
+    if spreads && plan.nodes > REPLICAS {
+        // Two lost disks are more than three replicas bear.
+        plan.kinds.retain(|kind| !matches!(kind, Kind::DiskFailure | Kind::BitRot));
+        plan.kinds.push(Kind::Node);
+    }
+    if plan.spares == 0 {
+        // Nobody would upgrade them.
+        plan.old.fill(false);
+    }
+    let by_size = plan.value_bytes == 2_000 && rng.chance(500);
+    Plan {
+        // A child inherits what was done to its parent, which the checks of chains do not follow.
+        honest: None,
+        faulty_s: plan.faulty_s.min(45),
+        partitions: Some(Partitioned {
+            spreads,
+            split_bytes: if by_size { 16 << 10 } else { 0 },
+            heal_after_ms: *rng.pick(&[2_000, 6_000, 600_000]),
+        }),
+        ..plan
+    }
+}
+
+/// The view of the node that leads the first partition.
+fn view(cluster: &Cluster) -> Option<ClusterView> {
+    let node = &cluster.nodes[nemesis::leader(cluster)?];
+    node.gateway.borrow().view.clone()
+}
+
+fn voters(group: &GroupView) -> impl Iterator<Item = NodeId> {
+    let voters = group.replicas.iter().filter(|(.., votes)| *votes);
+    voters.map(|(_, node, _)| *node)
+}
+
+/// What an operator might ask for, whether it can be done or not.
+fn draw_action(view: &ClusterView, rng: &mut Random) -> Option<PartitionAction> {
+    let name = |node: NodeId| Some(view.member(node)?.name.clone());
+    let all = view.partitions();
+    let partition = all.get(rng.index(all.len().max(1)))?;
+    let own: Vec<NodeId> = voters(partition).collect();
+    let members = view.members.iter().map(|member| member.id);
+    let others: Vec<NodeId> = members.filter(|node| !own.contains(node)).collect();
+    let (group, voter) = (partition.id, *own.get(rng.index(own.len().max(1)))?);
+    Some(match rng.below(10) {
+        0..3 if !others.is_empty() => {
+            PartitionAction::Move { group, from: name(voter)?, to: name(*rng.pick(&others))? }
+        }
+        3 => PartitionAction::Lead { group, node: name(voter)? },
+        4 => PartitionAction::Unpin { group },
+        _ => PartitionAction::Split { at: Bytes::from_static(rng.pick(&BORDERS).as_bytes()) },
+    })
+}
+
+/// Changes the partitions as long as there are faults.
+pub async fn operate(cluster: Rc<Cluster>, seed: u64) {
+    if cluster.plan.partitions.is_none() {
+        return;
+    }
+    let end = cluster.world.now_ns() + cluster.plan.faulty_s * 1_000_000_000;
+    let mut rng = Random::of(seed, 22);
+    let mut operator = Operator::new(cluster.clone(), Random::of(seed, 23));
+    loop {
+        operator.pause(GAP_MS).await;
+        if cluster.world.now_ns() > end {
+            return;
+        }
+        let Some(action) = view(&cluster).and_then(|view| draw_action(&view, &mut rng)) else {
+            continue;
+        };
+        cluster.world.note(|| format!("the operator asks to {action}"));
+        if !cluster.plan.calm && rng.chance(300) {
+            // A split takes some round trips and writes, which other faults seldom hit.
+            let step_ns = (cluster.plan.delay_us + cluster.plan.write_us) * 1_000;
+            let after = rng.below(15 * step_ns + 50_000_000);
+            let (cluster, mut rng) = (cluster.clone(), Random::of(rng.draw(), 24));
+            cluster.world.clone().after(after, move || {
+                if cluster.world.now_ns() < end {
+                    nemesis::kill_most(&cluster, &mut rng);
+                }
+            });
+        }
+        operator.ask(MembersAction::Partition(action)).await;
+    }
+}
+
+/// Whether each partition keeps a majority if one more disk is lost.
+pub fn bear_a_loss(cluster: &Cluster) -> bool {
+    let bears = |view: &ClusterView, group: &GroupView| {
+        let is_member = |node: &NodeId| view.member(*node).is_some_and(|it| !it.leaving);
+        voters(group).count() >= REPLICAS && voters(group).all(|node| is_member(&node))
+    };
+    cluster.plan.partitions.is_none()
+        || view(cluster).is_some_and(|view| view.partitions().iter().all(|it| bears(&view, it)))
+}
+
+/// A partition that sleeps and has all its voters, with its leader. A member whose disk is lost may never have been replaced.
+pub fn sleeping(cluster: &Cluster) -> Option<(GroupId, NodeId)> {
+    let view = view(cluster)?;
+    let mut all = view.partitions().iter();
+    let is_online = |node| view.member(node).is_some_and(|it| it.online);
+    let group =
+        all.find(|group| group.partition.as_ref().is_some_and(|it| it.is_asleep) && voters(group).all(is_online))?;
+    Some((group.id, group.leader?))
+}
+
+/// Whether a member is to have a replica of a group.
+pub fn is_on(cluster: &Cluster, group: GroupId, node: &Node) -> bool {
+    if cluster.plan.partitions.is_none() || group.is_meta() {
+        return true;
+    }
+    let gateway = node.gateway.borrow();
+    let group = gateway.view.as_ref().and_then(|view| view.group(group));
+    group.is_some_and(|group| group.replicas.iter().any(|(_, on, _)| Some(*on) == gateway.id()))
+}
+
+/// What is still under way in a partition; `None`: all are at rest.
+pub fn unfinished(cluster: &Cluster) -> Option<String> {
+    cluster.plan.partitions?;
+    let Some(leader) = nemesis::leader(cluster) else {
+        return Some("the first partition has no leader".into());
+    };
+    // A replica may wait for a node whose disk is lost.
+    let are_all_there = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
+    let is_at_rest = |group: &&GroupView| {
+        group.leader.is_some()
+            && group.partition.as_ref().is_none_or(|it| {
+                let moves = !it.arriving.is_empty() || !it.leaving.is_empty();
+                !(it.is_splitting || it.is_sweeping || moves && are_all_there)
+            })
+    };
+    let gateway = cluster.nodes[leader].gateway.borrow();
+    let busy = gateway.view.as_ref()?.partitions().iter().find(|it| !is_at_rest(it))?;
+    Some(format!("a partition does not come to rest: {busy:?}"))
+}

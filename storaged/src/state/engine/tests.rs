@@ -1,0 +1,155 @@
+//! Tests of what the adapter adds to lsm-tree.
+
+use super::*;
+use crate::state::merges::L0_TABLES;
+use std::os::unix::fs::FileExt;
+
+const MIB: u64 = 1 << 20;
+
+/// DUR-2
+#[test]
+fn a_flipped_bit_anywhere_in_a_table_is_named_or_changes_no_answer() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(MIB)));
+    let tree = open().unwrap();
+    tree.insert(b"key".to_vec(), b"value", tree.take_number());
+    tree.rotate();
+    tree.flush(0).unwrap();
+    let (path, _) = tree.list().1.remove(0);
+    drop(tree);
+    let sound = std::fs::read(&path).unwrap();
+    let file = std::fs::File::options().write(true).open(&path).unwrap();
+    for (at, byte) in (0..).zip(sound) {
+        file.write_all_at(&[byte ^ 0x80], at).unwrap();
+        match open().and_then(|tree| tree.get(b"key", tree.next_number())) {
+            Ok(value) => assert_eq!(value.as_deref(), Some(&b"value"[..]), "byte {at}"),
+            Err(StoreError::Damaged(what)) => assert!(what.contains("tables/"), "{what}"),
+            Err(other) => panic!("byte {at}: {other}"),
+        }
+        file.write_all_at(&[byte], at).unwrap();
+    }
+}
+
+/// lsm-tree would remove them under the lock that each read and write takes, and a disk may need seconds for that.
+#[test]
+fn files_that_a_merge_replaced_are_not_removed_by_the_tree() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(1 << 20))).unwrap();
+    let files = || std::fs::read_dir(dir.path().join("tables")).unwrap().count();
+    for _ in 0..L0_TABLES {
+        lsm.insert(b"key".to_vec(), b"value", lsm.take_number());
+        lsm.rotate();
+        lsm.flush(lsm.next_number()).unwrap();
+    }
+    let snapshot = lsm.hold(lsm.next_number());
+    assert!(lsm.compact(lsm.next_number()).unwrap());
+    let merged = L0_TABLES + 1;
+    assert_eq!(files(), merged);
+    // Until the tree has no list of them any more.
+    for _ in 0..2 {
+        lsm.take_number();
+        let nothing = Arc::new(MoveDown(1, 1));
+        lsm.tree.compact(nothing, lsm.next_number()).unwrap();
+    }
+    assert_eq!(lsm.tree.version_free_list_len(), 1);
+    lsm.replaced.remove_unlisted(&lsm.tree);
+    assert!(!lsm.has_replaced());
+    // consensusd waits for who closes a snapshot.
+    drop(snapshot);
+    assert_eq!(files(), merged);
+    lsm.replaced.remove_unlisted(&lsm.tree);
+    assert_eq!(files(), 1);
+}
+
+#[test]
+fn a_merge_waits_for_more_while_the_disk_has_room_for_that() {
+    let merged = |free_bytes| {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
+        let lsm = Lsm::open(dir.path(), cache).unwrap();
+        let write = |bytes: usize| {
+            lsm.insert(b"key".to_vec(), &vec![7; bytes], lsm.take_number());
+            lsm.rotate();
+            lsm.flush(0).unwrap();
+        };
+        for _ in 0..L0_TABLES {
+            write(250_000);
+        }
+        assert!(lsm.compact(0).unwrap());
+        for _ in 0..L0_TABLES {
+            write(10);
+        }
+        lsm.with_free_bytes(free_bytes).compact(0).unwrap()
+    };
+    // The merge writes a megabyte.
+    assert!(!merged(|_| Ok(RESERVE_BYTES + 100 * MIB)));
+    assert!(merged(|_| Ok(RESERVE_BYTES + 1_500_000)));
+    assert!(!merged(|_| Ok(RESERVE_BYTES + 500_000)));
+}
+
+#[test]
+fn only_a_small_tree_is_written_anew_as_a_whole() {
+    let is_rewritten = |keys: u32| {
+        let dir = tempfile::tempdir().unwrap();
+        let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(MIB))).unwrap();
+        for key in 0..keys {
+            lsm.insert(key.to_be_bytes().into(), &[7; 100_000], lsm.take_number());
+            lsm.remove((keys + key).to_be_bytes().into(), lsm.take_number());
+        }
+        lsm.rotate();
+        lsm.flush(0).unwrap();
+        lsm.rewrite(lsm.next_number()).unwrap()
+    };
+    assert!(is_rewritten(10) && !is_rewritten(100));
+}
+
+#[test]
+fn an_idle_tree_does_not_keep_the_memtable_that_it_has_flushed() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(MIB))).unwrap();
+    let inner = lsm.tree.clone();
+    let tree = crate::state::tree::Tree::over(Box::new(lsm), dir.path()).unwrap();
+    tree.write((0..10_000u32).map(|key| (key.to_be_bytes().to_vec(), Some(Bytes::from_static(&[7; 100]))))).publish();
+    tree.flush().unwrap();
+    let rest = || (0..3).for_each(|_| drop(tree.compact()));
+    rest();
+    assert_eq!(inner.version_memtable_size_sum(), 0);
+    tree.write([(b"unflushed".to_vec(), Some(Bytes::from(vec![7; 1_000])))]).publish();
+    let list = inner.current_version().id();
+    rest();
+    assert_eq!(inner.current_version().id(), list, "no more lists are written");
+}
+
+/// Writes wait for the flush, which need not wait for a second merge.
+#[test]
+fn a_flush_that_waited_for_a_merge_does_not_merge_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(1 << 20))).unwrap();
+    let write = || {
+        lsm.insert(b"key".to_vec(), b"value", lsm.take_number());
+        lsm.rotate();
+    };
+    for _ in 0..RUNS_MAX {
+        write();
+        lsm.flush(0).unwrap();
+    }
+    write();
+    let mut merges = lsm.merging.lock();
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        let flush = scope.spawn(|| {
+            sender.send(nix::unistd::gettid()).unwrap();
+            lsm.flush(0)
+        });
+        let stat = format!("/proc/self/task/{}/stat", receiver.recv().unwrap());
+        // It sleeps when it waits for the lock.
+        while !std::fs::read_to_string(&stat).unwrap().contains(") S ") {
+            std::thread::yield_now();
+        }
+        assert!(lsm.merge(&mut merges, 0).unwrap());
+        drop(merges);
+        flush.join().unwrap().unwrap();
+    });
+    assert_eq!(*lsm.merging.lock(), 1);
+    assert_eq!(lsm.tree.l0_run_count(), 1);
+}

@@ -1,0 +1,119 @@
+//! Reads of one replica: which state they see, and which ones are refused.
+
+use super::Replica;
+use crate::state::StoreError;
+use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
+use crate::state::query::{self, At, Limits, View};
+use crate::state::{elections, expiry};
+use mareedb_ipc::wire::FIRST_DATA_GROUP;
+use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::world::{Failpoint, failpoint};
+
+/// The most bytes that a range read returns, whatever limit it asks for.
+const PAGE_BYTES_MAX: usize = 8 << 20;
+
+impl Replica {
+    /// Pins the tree with what can be read of it, once this index is applied.
+    pub(in crate::state) fn view(&self, min_index: u64) -> Result<View, ReadError> {
+        let state = self.state.read();
+        let applied = state.meta.last_applied.map_or(0, |at| at.index);
+        // The keys of a later group come with its first state.
+        if self.group > FIRST_DATA_GROUP && state.meta.last_applied.is_none() {
+            return Err(ReadError::NoReplica(self.group));
+        }
+        // LIN-1: not before the leader's read index. LIN-2: what is applied is committed, whatever was asked.
+        if applied < min_index && !failpoint(Failpoint::ReadsUnapplied) {
+            return Err(ReadError::NotApplied);
+        }
+        Ok(View::new(self.tree.pin(), &state, self.floor))
+    }
+
+    /// Reads; never waits. The inner error is the caller's.
+    pub(in crate::state) fn read(&self, request: &ReadRequest) -> Result<Result<ReadResponse, ReadError>, StoreError> {
+        self.standing.check()?;
+        let checked = self.view(request.min_index).and_then(|view| Ok((self.check(request, &view)?, view)));
+        let (at, View { pin, state }) = match checked {
+            Ok(checked) => checked,
+            Err(refused) => return Ok(Err(refused)),
+        };
+        let mut response = ReadResponse {
+            items: Vec::new(),
+            elections: Vec::new(),
+            more: false,
+            revision: request.query.revision().unwrap_or(state.clock),
+            applied_index: state.applied_index,
+        };
+        let limits = |limit: u32, max_bytes: u32, keys_only| Limits {
+            items: limit as usize,
+            bytes: (max_bytes as usize).min(PAGE_BYTES_MAX),
+            keys_only,
+        };
+        match &request.query {
+            Query::Elections => response.elections = elections::read_all(&pin)?,
+            Query::Get { key, .. } => response.items.extend(query::get(&pin, key, at)?),
+            Query::Range { start, end, limit, max_bytes, keys_only, .. } => {
+                let items = query::items(&pin, start, end, at);
+                (response.items, response.more) = query::page(items, &limits(*limit, *max_bytes, *keys_only))?;
+            }
+            Query::Sorted(sorted) => {
+                match query::sorted(&pin, sorted, at, &limits(sorted.limit, sorted.max_bytes, sorted.keys_only))? {
+                    Ok(page) => (response.items, response.more) = page,
+                    Err(refused) => return Ok(Err(refused)),
+                }
+            }
+        }
+        if state.range.as_ref().is_none_or(|range| range.start.is_empty()) {
+            expiry::show_leases(&mut response.items, |key| pin.get(key))?;
+        }
+        Ok(Ok(response))
+    }
+
+    /// Checks epoch, range and revision of a read. Returns where its past is, if it reads that.
+    fn check(&self, request: &ReadRequest, view: &View) -> Result<Option<At>, ReadError> {
+        check_lengths(&request.query)?;
+        match (&request.query, &view.state.range) {
+            (query, None) => {
+                let epoch = self.range.epoch;
+                let outside = matches!(query, Query::Get { key, .. } if !self.range.contains(key));
+                if outside || (request.epoch != 0 && request.epoch != epoch) {
+                    return Err(ReadError::WrongEpoch { epoch });
+                }
+            }
+            (Query::Get { key, .. }, _) => view.check_range(|range| range.contains(key))?,
+            (Query::Range { start, end, .. }, _) => view.check_range(|range| range.covers(start, end))?,
+            (Query::Sorted(sorted), _) => view.check_range(|range| range.covers(&sorted.start, &sorted.end))?,
+            (Query::Elections, _) => {}
+        }
+        let at = match (&request.query, request.query.revision()) {
+            (Query::Elections, _) => return Ok(None),
+            _ if view.state.is_restoring => return Err(ReadError::Restoring),
+            (_, None) => return Ok(None),
+            (Query::Get { key, .. }, Some(at)) => view.at(key, &[&key[..], &[0]].concat(), at),
+            (Query::Range { start, end, .. }, Some(at)) => view.at(start, end, at),
+            (Query::Sorted(sorted), Some(at)) => view.at(&sorted.start, &sorted.end, at),
+        };
+        at.map(Some)
+    }
+}
+
+/// Refuses keys and bounds that are too long for the engine, which would panic.
+fn check_lengths(query: &Query) -> Result<(), ReadError> {
+    let (bytes, max) = match query {
+        Query::Get { key, .. } => (key.len(), KEY_BYTES_MAX),
+        Query::Range { start, end, .. } => (start.len().max(end.len()), BOUND_BYTES_MAX),
+        Query::Sorted(sorted) => {
+            let after = sorted.after.as_ref().map_or(0, |(_, key)| key.len());
+            (sorted.start.len().max(sorted.end.len()).max(after), BOUND_BYTES_MAX)
+        }
+        Query::Elections => return Ok(()),
+    };
+    check_length(bytes, max)
+}
+
+pub(in crate::state) fn check_length(bytes: usize, max: usize) -> Result<(), ReadError> {
+    if bytes <= max {
+        return Ok(());
+    }
+    let (bytes, max) = (bytes as u64, max as u64);
+    Err(ReadError::KeyTooLarge { bytes, max })
+}

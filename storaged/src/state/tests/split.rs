@@ -1,0 +1,143 @@
+//! A split, and the cut of its child: the same on every replica, whenever it is made and from whatever files.
+
+use crate::state::{Store, StoreOptions};
+use bytes::Bytes;
+use mareedb_ipc::wire::lasting::command::{
+    Command, IdempotencyKey, LEVEL, Op, Outcome, Rules, SessionRef, Stamp, encode_command,
+};
+use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest};
+use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::lasting::partition::Split;
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
+use std::path::Path;
+
+const PARENT: GroupId = GroupId(1);
+const CHILD: GroupId = GroupId(2);
+const OPEN: Command = Command::OpenSession { session: RandomId(1), node: NodeId(1) };
+
+fn open(dir: &Path) -> Store {
+    let options = StoreOptions {
+        dir: dir.into(),
+        cache_bytes: 1 << 20,
+        unflushed_bytes_max: 1 << 30,
+        proofs_bytes: 1 << 30,
+        first_rules: Rules::default(),
+    };
+    let store = Store::open(options).unwrap();
+    for group in [PARENT, CHILD] {
+        store.create_replica(group, ReplicaId(group.0.into()), KeyRange::whole()).unwrap();
+    }
+    store
+}
+
+/// Applies commands, each so long after the one before, and returns the last outcome.
+fn apply(store: &Store, group: GroupId, elapsed_ms: u32, commands: impl IntoIterator<Item = Command>) -> Outcome {
+    let next = store.applied(group).unwrap().last_applied.map_or(0, |at| at.index + 1);
+    let entry = |(index, command): (u64, Command)| LogEntry {
+        position: LogPosition { term: 1, index },
+        body: EntryBody::Normal(Stamp { revision: Revision(1), elapsed_ms }.on(&encode_command(&command))),
+    };
+    let entries: Vec<LogEntry> = (next..).zip(commands).map(entry).collect();
+    decode(&store.apply(group, &entries, 0).unwrap().pop().unwrap().1).unwrap()
+}
+
+/// Every second value is large.
+fn put(sequence: u64, key: &str) -> Command {
+    Command::Write {
+        origin: SessionRef { session: RandomId(1), sequence, low_water: sequence },
+        epoch: 1,
+        idempotency: Some(IdempotencyKey { key: sequence.to_string(), fingerprint: 0 }),
+        txn: Op::Put { key: key.to_owned().into(), value: vec![7; 1 + usize::from(sequence % 2 == 1) * 100].into() }
+            .into(),
+    }
+}
+
+/// Writes the keys 0001 to 2500, and splits them at 1200.
+fn split(store: &Store) {
+    apply(
+        store,
+        PARENT,
+        1,
+        [Command::Raise { level: LEVEL }, OPEN].into_iter().chain((1..=2_500).map(|at| put(at, &format!("{at:04}")))),
+    );
+    apply(
+        store,
+        PARENT,
+        1,
+        [Command::BeginSplit(Box::new(Split { at: "1200".into(), child: CHILD, members: "m".into() }))],
+    );
+}
+
+fn count(store: &Store, group: GroupId, start: &'static str, end: &'static str) -> Result<usize, ReadError> {
+    let query = Query::Range {
+        start: start.into(),
+        end: end.into(),
+        limit: u32::MAX,
+        max_bytes: u32::MAX,
+        revision: None,
+        keys_only: false,
+    };
+    store.read(&ReadRequest { group, epoch: 0, min_index: 0, query }).map(|page| page.items.len())
+}
+
+/// Sends a snapshot, whose receiver counts all pairs and leaves anew.
+fn copy(from: &Store, to: &Store, group: GroupId) {
+    let (id, meta) = from.open_snapshot(group).unwrap();
+    to.begin_install(group, id).unwrap();
+    to.install_chunk(id, 0, &from.read_snapshot(id, &Bytes::new(), u32::MAX).unwrap()).unwrap();
+    to.finish_install(group, id, &meta).unwrap();
+    from.close_snapshot(id);
+}
+
+#[test]
+fn a_child_is_the_same_whether_it_is_cut_at_once_after_a_crash_or_from_a_snapshot() {
+    let dirs = [(); 4].map(|()| tempfile::tempdir().unwrap());
+    let [early, late, received, learner] = dirs.each_ref().map(|dir| open(dir.path()));
+    split(&early);
+    assert_eq!(count(&early, CHILD, "1200", ""), Err(ReadError::NoReplica(CHILD)));
+    // It is behind, and sees the end of the split before it is asked.
+    apply(&early, PARENT, 1, [Command::EndSplit { child: CHILD }, Command::Sweep, put(2_501, "0001")]);
+
+    // PART-2: time passes, the chain fills tiles, and nothing is written, forgotten or swept.
+    split(&late);
+    assert!(matches!(apply(&late, PARENT, 1, [put(2_501, "0001")]), Outcome::WrongEpoch { .. }));
+    apply(&late, PARENT, 10_000, std::iter::repeat_n(Command::Sweep, 600));
+    copy(&late, &received, PARENT);
+    drop(late);
+    let late = open(dirs[1].path());
+
+    for store in [&early, &late, &received] {
+        assert_eq!(store.cut(CHILD, PARENT).unwrap(), store.cut(CHILD, PARENT).unwrap());
+        assert_eq!(store.digest(CHILD), early.digest(CHILD));
+        assert!(store.is_received_snapshot(CHILD).unwrap());
+        assert_eq!(count(store, CHILD, "1200", ""), Ok(1_301));
+    }
+    copy(&late, &learner, CHILD);
+    assert!(learner.cut(CHILD, PARENT).is_ok() && learner.digest(CHILD) == early.digest(CHILD));
+}
+
+#[test]
+fn each_half_serves_its_own_keys_only_and_sweeps_out_the_others() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [store, learner] = dirs.each_ref().map(|dir| open(dir.path()));
+    split(&store);
+    let whole = store.partitions()[0].bytes;
+    store.cut(CHILD, PARENT).unwrap();
+    apply(&store, PARENT, 1, [Command::EndSplit { child: CHILD }]);
+    // PART-1
+    assert!(matches!(count(&store, PARENT, "", "1201"), Err(ReadError::WrongEpoch { .. })));
+    assert!(matches!(count(&store, CHILD, "1199", ""), Err(ReadError::WrongEpoch { .. })));
+    assert!(matches!(apply(&store, PARENT, 1, [put(2_600, "1200")]), Outcome::WrongEpoch { .. }));
+    assert!(matches!(apply(&store, CHILD, 1, [OPEN, put(2_600, "1199")]), Outcome::WrongEpoch { .. }));
+    for group in [PARENT, CHILD] {
+        apply(&store, group, 1, std::iter::repeat_n(Command::Sweep, 4));
+    }
+    while store.maintain().unwrap() {}
+    drop(store);
+    let store = open(dirs[0].path());
+    let halves = store.partitions();
+    assert!(halves.iter().all(|half| !half.is_sweeping) && halves[0].bytes + halves[1].bytes == whole, "{halves:?}");
+    assert_eq!((count(&store, PARENT, "", "1200"), count(&store, CHILD, "1200", "")), (Ok(1_199), Ok(1_301)));
+    copy(&store, &learner, PARENT);
+    copy(&store, &learner, CHILD);
+}

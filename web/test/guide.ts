@@ -1,0 +1,36 @@
+// The six things that the clustering guide lists of the dashboard, for scripts/guide: guide.ts ADDRESS raft|bft NODE...
+// With TLS, the variables CA and PASSWORD have the authority and anna's password.
+import assert from "node:assert/strict";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { errorsOf, launch, trust, visit } from "./browser";
+
+const [address = "", mode, ...nodes] = process.argv.slice(2);
+const { CA, PASSWORD = "" } = process.env;
+const home = mkdtempSync(join(tmpdir(), "mareedb-browser-"));
+if (CA) {
+  writeFileSync(join(home, "ca.pem"), CA);
+  trust(home);
+}
+const browser = await launch(home);
+try {
+  const page = await browser.newPage({ viewport: { width: 1440, height: 900 }, httpCredentials: { username: "anna", password: PASSWORD } });
+  const errors = errorsOf(page);
+  await visit(page, address);
+  const shows = async (what: string, part: string, text: string | RegExp) => {
+    const found = page.locator(part).filter({ hasText: text }).first();
+    await found.waitFor();
+    console.log(`${what}: ${(await found.innerText()).replace(/\s+/g, " ").slice(0, 150)}`);
+  };
+  await shows("health, lag, throughput and latency", "#nodes thead", /State.*Behind by.*Requests a second.*99 % of writes/s);
+  for (const node of nodes) await shows(node, "#nodes tbody tr", new RegExp(`^${node}.*\\d.ms`, "s"));
+  await shows("partitions", "#partitions", nodes[0] ?? "");
+  await shows("TamperLock", "#trust", `All ${nodes.length} copies have the same history.`);
+  if (mode === "bft") await shows("votes", "#votes", /Block [\d,]+ was decided/);
+  else await shows("elections", "#leaders", nodes[0] ?? "");
+  assert.deepEqual(errors, []);
+} finally {
+  await browser.close();
+  rmSync(home, { recursive: true });
+}

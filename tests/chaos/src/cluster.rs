@@ -11,12 +11,14 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 /// Time for a new cluster to be healthy.
 const START_LIMIT: Duration = Duration::from_secs(60);
+/// Longer than any operation holds a node's lock.
+const LOCK_LIMIT: Duration = Duration::from_secs(60);
 const EXIT_POLL: Duration = Duration::from_millis(20);
 /// Pause before a node that has ended by itself is restarted, as by systemd.
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
@@ -87,7 +89,7 @@ impl FilesLock {
 
 /// A node and what faults do with it.
 struct NodeSlot {
-    node: Mutex<Node>,
+    node: parking_lot::Mutex<Node>,
     /// Number of faults that keep it down.
     holds: AtomicU32,
     /// A fault is ending it, so that its end is no violation.
@@ -208,7 +210,7 @@ impl TestCluster {
                 std::fs::write(&node.config, text.replace("replication_factor = 3", &all)).map_err(to_text)?;
             }
             slots.push(NodeSlot {
-                node: Mutex::new(node),
+                node: parking_lot::Mutex::new(node),
                 holds: AtomicU32::new(0),
                 end_expected: AtomicBool::new(false),
                 files: FilesLock::default(),
@@ -264,9 +266,13 @@ impl TestCluster {
         self.count() - if self.is_bft { liars::COUNT } else { 0 }
     }
 
-    /// Locks a node. Never hold it across an await.
-    pub fn node(&self, at: usize) -> MutexGuard<'_, Node> {
-        self.slots[at].node.lock().expect("nobody panics while holding it")
+    /// Locks a node. Never hold the guard across an await, or call this twice in one statement.
+    ///
+    /// # Panics
+    /// The node stays locked for a minute, which means that the runner has deadlocked.
+    #[track_caller]
+    pub fn node(&self, at: usize) -> parking_lot::MutexGuard<'_, Node> {
+        self.slots[at].node.try_lock_for(LOCK_LIMIT).expect("deadlock: the node is already locked")
     }
 
     /// Index of the node that led at the last look.

@@ -117,7 +117,8 @@ impl ActiveFault<'_> {
         let (cluster, at) = (self.cluster, self.node);
         let _operator = cluster.operator.try_lock().ok()?;
         let before = self.whole_status().await?;
-        let (data, log) = (cluster.node(at).data.clone(), cluster.node(at).log.clone());
+        let data = cluster.node(at).data.clone();
+        let log = cluster.node(at).log.clone();
         let alarms = || block_in_place(|| fs::read_to_string(&log)).unwrap_or_default().matches(QUARANTINE).count();
         let alarms_before = alarms();
         // Blocking, since another fault may have frozen the file system.

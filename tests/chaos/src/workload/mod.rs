@@ -242,6 +242,10 @@ impl Worker {
             self.reads_recent = self.random.percent(25);
             self.seen.clear();
         }
+        // Only a range read can show this fault, and a busy machine would do too few of them among all other operations.
+        if self.workload.planted == PlantedFault::ScanAtOldestClock {
+            return self.set().await;
+        }
         if self.reads_recent {
             let key = self.name("r", REGISTERS);
             let limit = self.draw_staleness();

@@ -1,7 +1,7 @@
 //! A batch of applied entries: reads through it see its own writes, and others see all of it or nothing.
 
 use super::StoreError;
-use super::chain::{Added, Unhashed};
+use super::chain::{Added, NewLeaves};
 use super::changes::ChangeList;
 use super::engine::Pair;
 use super::recent::Recent;
@@ -70,7 +70,7 @@ pub(super) struct Batch<'a> {
     outcome_bytes: u64,
     savepoint: Option<Savepoint>,
     /// The chain in `state` lacks these entries until the batch ends.
-    unhashed: Unhashed,
+    new_leaves: NewLeaves,
     /// What the entry at hand has written so far.
     pub(super) written: Written,
     /// The user of the entry at hand; empty: it has none.
@@ -110,7 +110,7 @@ impl<'a> Batch<'a> {
             bytes: 0,
             outcome_bytes: 0,
             savepoint: None,
-            unhashed: Unhashed::new(entries),
+            new_leaves: NewLeaves::with_capacity(entries.len()),
             written: Written::default(),
             by: String::new(),
             listed: ChangeList::default(),
@@ -226,7 +226,7 @@ impl<'a> Batch<'a> {
     pub(super) fn keep_written(&mut self) {
         let writes = self.written.in_key_order();
         if self.state.chain.is_some() {
-            self.unhashed.add_writes(writes.iter().map(|it| Write { key: &it.key, value: it.value.as_deref() }));
+            self.new_leaves.add_writes(writes.iter().map(|it| Write { key: &it.key, value: it.value.as_deref() }));
         }
         if self.state.level >= WATCH_LEVEL && !writes.is_empty() {
             self.state.extension.is_written = true;
@@ -244,13 +244,13 @@ impl<'a> Batch<'a> {
     /// Has the next leaf show a write that its entry does not make.
     #[cfg(any(feature = "faults", feature = "simulation"))]
     pub(super) fn add_odd_write(&mut self, write: Write<'_>) {
-        self.unhashed.add_writes(std::iter::once(write));
+        self.new_leaves.add_writes(std::iter::once(write));
     }
 
     /// Ends an entry with its leaf, if there is a chain (TL-1). `outcome`: of a command, or the members.
     pub(super) fn add_leaf(&mut self, kind: Kind, outcome: &[u8]) {
         if self.state.chain.is_some() {
-            self.unhashed.end_entry(kind, self.state.clock, outcome);
+            self.new_leaves.end_entry(kind, self.state.clock, outcome);
         }
     }
 
@@ -351,7 +351,7 @@ impl<'a> Batch<'a> {
     /// Ends the batch: what is to be written, and what is kept in memory from here on (SM-11).
     pub(super) fn finish(mut self) -> Finished {
         let chain = self.state.chain.as_mut();
-        let added = chain.map(|chain| chain.extend(&self.unhashed));
+        let added = chain.map(|chain| chain.extend(&self.new_leaves));
         let mut changes = self.history;
         changes.extend(self.sessions.keep());
         changes.extend(self.listed.finish());

@@ -3,7 +3,6 @@
 
 use super::StoreError;
 use super::batch;
-use super::chain::Writes;
 use super::records::StateRecord;
 use super::replica::chunk;
 use super::totals::Totals;
@@ -35,14 +34,9 @@ pub(super) struct SealTree {
 impl SealTree {
     /// Adds the next pairs in key order, and passes over those that are not sealed.
     pub(super) fn extend<'a>(&mut self, pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
-        let mut sealed = Writes::default();
         for (key, value) in pairs.filter(|(key, _)| is_sealed(key)) {
             self.bytes += (key.len() + value.len()) as u64;
-            let value = Some(value);
-            sealed.push(Write { key, value });
-        }
-        for hash in sealed.hashes() {
-            self.tree.push(hash);
+            self.tree.push(Write { key, value: Some(value) }.hash());
         }
     }
 

@@ -3,15 +3,13 @@
 //! It follows from the log alone (TL-1). Its right edge is in the state record, and so in the digest and in each snapshot. Leaves are stored 256
 //! to a pair; the tile that is not full yet stays in memory, and is written back with the state record (SM-8).
 
-mod hashing;
+mod new_leaves;
 mod proofs;
 mod tiles_check;
-mod unhashed;
 
-pub(super) use hashing::Writes;
+pub(super) use new_leaves::NewLeaves;
 pub(super) use proofs::ChainReader;
 pub(super) use tiles_check::TilesCheck;
-pub(super) use unhashed::Unhashed;
 
 use super::tree::{Change, Changes, Pin, after_prefix};
 use super::{StoreError, keys};
@@ -67,7 +65,7 @@ impl Chain {
     }
 
     /// Adds the leaves of a batch.
-    pub(super) fn extend(&mut self, entries: &Unhashed) -> Added {
+    pub(super) fn extend(&mut self, entries: &NewLeaves) -> Added {
         let leaves = entries.leaves();
         let mut added = Added { leaves: Vec::with_capacity(leaves.len() * LEAF_BYTES), hashes: Vec::new() };
         for leaf in leaves {

@@ -1,36 +1,65 @@
-# Sourced by ./demo, ./test and other scripts: finds a C compiler, make, git, curl and a Rust that is new enough, installs what is missing, and
-# says so. Who needs more lists it before as needs=(COMMAND:PACKAGE ...).
-need_packages=()
-for need in ${needs[@]+"${needs[@]}"}; do
-    command -v "${need%%:*}" >/dev/null 2>&1 || need_packages+=("${need#*:}")
-done
-command -v cc >/dev/null 2>&1 || need_packages+=(gcc libc6-dev)
-# For the allocator.
-command -v make >/dev/null 2>&1 || need_packages+=(make)
-command -v git >/dev/null 2>&1 || need_packages+=(git)
-command -v curl >/dev/null 2>&1 || need_packages+=(curl)
-# Without them curl and cargo believe no server. Only Debian and its like have them there.
-if command -v apt-get >/dev/null 2>&1 && [ ! -e "${SSL_CERT_FILE:-/etc/ssl/certs/ca-certificates.crt}" ]; then
-    need_packages+=(ca-certificates)
-fi
-if [ ${#need_packages[@]} -gt 0 ]; then
-    echo "missing: ${need_packages[*]}"
+# shellcheck shell=bash
+# Sourced by ./demo, ./test and other scripts. It installs a C compiler, make, git, curl and Rust where they are missing, and says so.
+# A script that needs more calls need_packages, or sets needs=(COMMAND:PACKAGE ...) before it sources this file.
+
+# Debian keeps ip, nginx and others here, which is not in every user's PATH.
+PATH=$PATH:/usr/sbin:/sbin
+
+as_root() {
+    if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi
+}
+
+# install_packages PACKAGE ...
+install_packages() {
+    [ $# -gt 0 ] || return 0
     if ! command -v apt-get >/dev/null 2>&1; then
-        echo "error: this is no Debian or Ubuntu machine: install a C compiler, make, git and curl, then run this again" >&2
+        echo "error: this is not a Debian or Ubuntu machine. Install the equivalents of these packages, then retry: $*" >&2
         exit 69
     fi
-    as_root=""
-    if [ "$(id -u)" != 0 ]; then
-        command -v sudo >/dev/null 2>&1 || {
-            echo "error: neither root nor sudo: run 'apt-get install ${need_packages[*]}' as root, then run this again" >&2
-            exit 77
-        }
-        as_root=sudo
+    if [ "$(id -u)" != 0 ] && ! command -v sudo >/dev/null 2>&1; then
+        echo "error: packages are missing, and there is no sudo. Run 'apt-get install $*' as root, then retry." >&2
+        exit 77
     fi
-    echo "installing: ${need_packages[*]}"
-    $as_root apt-get update -q
-    $as_root apt-get install -q -y --no-install-recommends "${need_packages[@]}"
+    echo "installing: $*"
+    as_root apt-get update -q &&
+        as_root env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends "$@"
+}
+
+# Prints the packages whose command or absolute path does not exist. Each argument is COMMAND:PACKAGE or PATH:PACKAGE.
+missing_packages() {
+    local need
+    for need in "$@"; do
+        [[ $need = /* && -e ${need%%:*} ]] || command -v "${need%%:*}" >/dev/null 2>&1 || echo "${need#*:}"
+    done
+}
+
+# need_packages COMMAND:PACKAGE ...
+need_packages() {
+    local missing
+    mapfile -t missing < <(missing_packages "$@")
+    install_packages ${missing[@]+"${missing[@]}"}
+}
+
+# need_servers COMMAND:PACKAGE ...
+# Debian starts a server when it is installed. The tests start their own, so the services of packages that are installed here are disabled.
+need_servers() {
+    local missing package
+    mapfile -t missing < <(missing_packages "$@")
+    [ ${#missing[@]} -gt 0 ] || return 0
+    install_packages "${missing[@]}" || return
+    [ -d /run/systemd/system ] || return 0
+    for package in "${missing[@]}"; do
+        as_root systemctl disable --now "${package%%-*}.service"
+    done
+}
+
+# jemalloc is built with make.
+needs+=(cc:gcc cc:libc6-dev make:make git:git curl:curl)
+# Without these certificates curl and cargo trust no server. Only Debian and its derivatives keep them at this path.
+if command -v apt-get >/dev/null 2>&1; then
+    needs+=("${SSL_CERT_FILE:-/etc/ssl/certs/ca-certificates.crt}:ca-certificates")
 fi
+need_packages "${needs[@]}"
 # Both rustup and cargo look for it.
 if [ -z "${HOME:-}" ]; then
     # Bash asks the system for it only if there is no variable.

@@ -85,7 +85,7 @@ fn listener(fd: OwnedFd) -> Result<TcpListener, DaemonError> {
 ///
 /// # Errors
 /// What ended it before.
-pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), DaemonError> {
+pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Manual) -> Result<(), DaemonError> {
     let listeners = inheritance
         .listeners()
         .ok_or_else(|| DaemonError::Failed(ExitCode::Internal, "no listening sockets were inherited".into()))?;
@@ -133,7 +133,8 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
     let pump = Pump { lanes, calls, peers: peers.clone(), client, peer, bulk, readers };
     let (stop, stopping) = tokio::sync::watch::channel(false);
     let context = ServerContext { core: core.clone(), peers, stop: stopping, clients: Arc::default() };
-    let rest_router = rest::router(rest::App { core: core.clone(), boards: boards.clone(), console: console.clone() });
+    let rest_router =
+        rest::router(rest::App { core: core.clone(), boards: boards.clone(), console: console.clone(), manual });
     let grpc_router = grpc::routes(&core, &boards, &console).into_axum_router();
     let searching = discovery::search(core.clone(), context.stop.clone());
     let looking = vitals.run(context.stop.clone());

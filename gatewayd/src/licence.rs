@@ -1,4 +1,4 @@
-//! The licence, as it is shown. SEC-16: this is the only place where a node reads it, and nothing else depends on it: server/tests/structure.rs holds the code to
+//! The licence, as it is shown. SEC-16: this is the only place where a node reads it, and nothing else depends on it: tests/system/repo/structure.rs holds the code to
 //! that.
 
 use crate::access::Who;

@@ -10,6 +10,7 @@
 //!   next run has to wake the other side (RING-6);
 //! - a killed board writer leaves a whole record (BOARD-2).
 
+use libtest_mimic::{Arguments, Trial};
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::{BoardReader, Cell, Extras, Gauge, Inheritance, Lane, NodeMemory, RingSizes, Role, Topology, Waiter};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
@@ -44,16 +45,17 @@ fn main() {
         }
         return;
     }
-    // The part of the test harness's command line that matters here.
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let filter = arguments.iter().find(|argument| !argument.starts_with('-'));
-    if arguments.iter().any(|argument| argument == "--list")
-        || filter.is_some_and(|filter| !"kill_loop".contains(filter.as_str()))
-    {
-        return;
-    }
-    refusals();
-    parent();
+    let tests: [(&str, fn()); 2] =
+        [("a_wrong_inheritance_is_rejected", refusals), ("no_record_is_lost_when_either_side_is_killed", parent)];
+    let trials = tests.map(|(name, test)| {
+        Trial::test(name, move || {
+            test();
+            Ok(())
+        })
+    });
+    // One at a time: a child of one test would inherit the descriptors of the other.
+    let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
+    libtest_mimic::run(&arguments, trials.into()).exit();
 }
 
 /// A process that did not inherit what its environment says ends with an error, not with a panic or somebody else's files.

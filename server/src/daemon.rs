@@ -87,7 +87,7 @@ fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
     let board = inheritance.board();
     match role {
         Role::Consensus => block_on(&board, mareedb_consensusd::run(inheritance, config)),
-        Role::Gateway => block_on(&board, mareedb_gatewayd::run(inheritance, config)),
+        Role::Gateway => block_on(&board, mareedb_gatewayd::run(inheritance, config, super::manual::PAGES)),
         // Has threads of its own.
         Role::Storage => mareedb_storaged::run(inheritance, &config),
         Role::Supervisor => print_error(ExitCode::Internal, "an inheritance that makes this process a supervisor"),

@@ -1,8 +1,5 @@
 //! The node with fault injection: the same program, built so that tests can cause faults. See storaged/src/io/faults.rs.
 
-// Its unit tests are those of main.rs.
-#![cfg(not(test))]
-
 #[path = "main.rs"]
 mod program;
 

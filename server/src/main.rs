@@ -8,6 +8,7 @@ mod audit_file;
 mod certificates;
 mod daemon;
 mod logging;
+mod manual;
 mod node;
 mod others;
 mod output;

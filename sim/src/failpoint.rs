@@ -135,28 +135,6 @@ pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
     }
 }
 
-/// Failpoints that show in one of twenty runs, or more seldom. To look for all the others takes two minutes.
-pub const RARE: [Failpoint; 18] = [
-    Failpoint::DropsUnconfirmed,
-    Failpoint::SentBeforeDurable,
-    Failpoint::RedeliveryTaken,
-    Failpoint::CopyCounts,
-    Failpoint::FounderBegins,
-    Failpoint::LeaseReads,
-    Failpoint::ReadsUnapplied,
-    Failpoint::RestoreAlways,
-    Failpoint::VoteNotAwaited,
-    Failpoint::ImpatientAppends,
-    Failpoint::StrangersRefused,
-    Failpoint::RestoredReads,
-    Failpoint::AppendNotAwaited,
-    Failpoint::ExpiryByWallClock,
-    Failpoint::StartedUnapplied,
-    Failpoint::StartedShown,
-    Failpoint::OldAnswersConfirm,
-    Failpoint::HistoryEarly,
-];
-
 /// Whether a violation shows that this failpoint was noticed.
 pub fn shows(fault: Failpoint, violation: &Violation) -> bool {
     let mut signs = signs(fault).iter();
@@ -181,7 +159,7 @@ mod tests {
         for fault in Failpoint::ALL {
             let name = format!("| `{fault:?}` |");
             let row = page.lines().find(|line| line.starts_with(&name));
-            let shown = row.and_then(|row| row.split(" | ").nth(2));
+            let shown = row.and_then(|row| row.trim_end_matches(" |").split(" | ").nth(2));
             assert_eq!(shown, Some(signs(fault).join(", ").as_str()), "{fault:?}");
         }
     }

@@ -26,20 +26,22 @@ mod panics;
 mod partitions;
 mod plan;
 mod rebuilds;
+mod recorded;
 #[cfg(test)]
 mod recount;
 mod run;
+mod search;
 mod storage;
 mod summary;
 mod tamper;
 mod trace;
 
-use crate::failpoint::{RARE, can_show, is_of_bft, is_of_partitions, shows, signs};
+use crate::failpoint::{can_show, is_of_bft, is_of_partitions};
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
 use clap::Parser;
 use mareedb_ipc::world::Failpoint;
-use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -51,18 +53,18 @@ use std::time::Duration;
 #[derive(Parser)]
 #[command(name = "cargo sim")]
 struct Arguments {
-    /// Seeds to run: `A..B`, without B, or one seed.
-    #[arg(long, default_value = "0..100", value_parser = seeds)]
-    seeds: Range<u64>,
+    /// Seeds to run: `A..B`, without B, or one seed. The default is 0..100, or 0..10000 with --planted.
+    #[arg(long, value_parser = seeds)]
+    seeds: Option<Range<u64>>,
     /// Runs clusters of seven nodes in BFT mode, with liars. A failpoint of that mode implies it.
     #[arg(long)]
     bft: bool,
     /// Splits and moves partitions, too. A failpoint of theirs implies it.
     #[arg(long, conflicts_with = "bft")]
     partitions: bool,
-    /// Seeds at a time, each in a thread of its own.
-    #[arg(long, default_value_t = 1)]
-    jobs: u32,
+    /// Number of seeds that run concurrently. The default is the number of processors.
+    #[arg(long)]
+    jobs: Option<NonZeroUsize>,
     /// Prints each seed's digest.
     #[arg(long)]
     digest: bool,
@@ -72,10 +74,12 @@ struct Arguments {
     /// Goes on after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Sets a failpoint, and succeeds when a seed finds the invariant violated that it breaks. Several (A,B, all, or common for those that show soon)
-    /// are tried one after the other.
+    /// Plants a fault, and succeeds when a seed detects it. Several faults (A,B or all) are tried one after the other.
     #[arg(long, value_parser = faults)]
     planted: Option<Planted>,
+    /// Tries each planted fault's recorded seed first. If that does not detect it, records the seed that the search finds.
+    #[arg(long, requires = "planted")]
+    record: bool,
     /// Events that a failure shows.
     #[arg(long, default_value_t = 40)]
     tail: usize,
@@ -101,18 +105,13 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
 
 fn faults(text: &str) -> Result<Planted, String> {
     let all = || Failpoint::ALL.into_iter();
-    match text {
-        "all" => return Ok(Planted(all().collect())),
-        "common" => {
-            let common = all().filter(|fault| !RARE.contains(fault));
-            return Ok(Planted(common.collect()));
-        }
-        _ => {}
+    if text == "all" {
+        return Ok(Planted(all().collect()));
     }
     let named = |name: &str| {
         all()
             .find(|fault| format!("{fault:?}") == name)
-            .ok_or_else(|| format!("'{name}' is none of {:?}, all, or common", Failpoint::ALL))
+            .ok_or_else(|| format!("'{name}' is neither 'all' nor one of {:?}", Failpoint::ALL))
     };
     text.split(',').map(named).collect::<Result<_, _>>().map(Planted)
 }
@@ -125,7 +124,7 @@ fn main() -> ExitCode {
     }
     match &arguments.planted {
         None => simulate(&arguments),
-        Some(Planted(faults)) => find(&arguments, faults),
+        Some(Planted(faults)) => search::find(&arguments, faults),
     }
 }
 
@@ -140,12 +139,13 @@ struct Shared {
 /// Runs the seeds on as many threads as the arguments say. `each` gets every report, and returns whether to go on.
 fn run_all(
     arguments: &Arguments,
+    seeds: Range<u64>,
     planted: Option<Failpoint>,
     each: &(dyn Fn(&Report, &mut Summary) -> bool + Sync),
 ) -> Summary {
     let shared = Shared {
-        next: AtomicU64::new(arguments.seeds.start),
-        end: arguments.seeds.end,
+        next: AtomicU64::new(seeds.start),
+        end: seeds.end,
         stop: AtomicBool::new(false),
         summary: Mutex::new(Summary::new()),
     };
@@ -158,8 +158,9 @@ fn run_all(
         cancelled: Arc::default(),
     };
     let limit = arguments.limit_s.map(Duration::from_secs);
+    let jobs = arguments.jobs.or_else(|| std::thread::available_parallelism().ok()).map_or(1, usize::from);
     std::thread::scope(|scope| {
-        for _ in 0..arguments.jobs.max(1) {
+        for _ in 0..jobs {
             scope.spawn(|| {
                 while !shared.stop.load(Ordering::Relaxed) {
                     let seed = shared.next.fetch_add(1, Ordering::Relaxed);
@@ -191,7 +192,7 @@ fn run_all(
 
 fn simulate(arguments: &Arguments) -> ExitCode {
     let failed = AtomicBool::new(false);
-    let summary = run_all(arguments, None, &|report, summary| {
+    let summary = run_all(arguments, arguments.seeds.clone().unwrap_or(0..100), None, &|report, summary| {
         if arguments.digest {
             println!("seed {}: digest {:016x}", report.seed, report.digest);
         }
@@ -244,82 +245,9 @@ fn failure(report: &Report, tail: usize, options: &str) -> String {
     )
 }
 
-/// The search for a run that notices a failpoint.
-#[derive(Default)]
-struct Search {
-    /// The first sign of it, and the number of runs up to there.
-    found: Option<(u64, String)>,
-    /// Other violations, with the number of runs: the failpoint may cause them, but they are no signs of it.
-    others: BTreeMap<&'static str, u64>,
-}
-
-impl Search {
-    /// Adds the report of the last of so many runs. `true`: the search has to go on.
-    fn add(&mut self, fault: Failpoint, report: &Report, seeds: u64) -> bool {
-        if let Some(violation) = &report.violation {
-            if shows(fault, violation) {
-                // A panic's backtrace follows its message.
-                let what = violation.what.lines().next().unwrap_or_default();
-                let text = format!("seed {}: {}: {what}", report.seed, violation.id);
-                self.found.get_or_insert((seeds, text));
-            } else {
-                *self.others.entry(violation.id).or_default() += 1;
-            }
-        }
-        self.found.is_none()
-    }
-}
-
-/// Searches a run that notices each failpoint.
-fn find(arguments: &Arguments, faults: &[Failpoint]) -> ExitCode {
-    let mut missed = false;
-    for fault in faults {
-        let search = Mutex::new(Search::default());
-        let summary = run_all(arguments, Some(*fault), &|report, summary| {
-            let one = arguments.seeds.end - arguments.seeds.start == 1;
-            if report.violation.is_some() && (arguments.verbose || one) {
-                let options = format!(" --planted {fault:?}");
-                println!("{}", failure(report, arguments.tail, &options));
-            }
-            let mut search = search.lock().expect("no poison");
-            search.add(*fault, report, summary.seeds)
-        });
-        let Search { found, others } = search.into_inner().expect("no poison");
-        let others = if others.is_empty() { String::new() } else { format!("; other violations: {others:?}") };
-        match found {
-            Some((seeds, text)) => {
-                println!("{fault:?}: found within {seeds} seeds; {text}{others}");
-            }
-            None => {
-                missed = true;
-                let wanted = signs(*fault);
-                println!("{fault:?}: NOT found, of {wanted:?}; {summary}{others}");
-            }
-        }
-    }
-    if missed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::Violation;
-
-    #[test]
-    fn a_failpoint_is_found_by_its_signs_only() {
-        let report =
-            |seed, id| Report { seed, violation: Some(Violation { id, what: String::new() }), ..Report::default() };
-        let mut search = Search::default();
-        let mut goes_on = |report: &Report, seeds| search.add(Failpoint::ClockInApply, report, seeds);
-        assert!(goes_on(&Report::default(), 1));
-        assert!(goes_on(&report(1, "PANIC"), 2));
-        assert!(goes_on(&report(2, "LIVE"), 3));
-        assert!(!goes_on(&report(3, "DET-1"), 4));
-        // Another thread may find it, too.
-        assert!(!goes_on(&report(4, "DET-1"), 5));
-        assert_eq!(search.found, Some((4, "seed 3: DET-1: ".to_owned())));
-        assert_eq!(search.others, BTreeMap::from([("LIVE", 1), ("PANIC", 1)]));
-    }
 
     #[test]
     fn an_undecided_object_is_a_failure() {

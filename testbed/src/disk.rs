@@ -154,7 +154,7 @@ mod tests {
     fn a_full_disk_takes_no_write_until_it_is_freed() {
         let dir = tempfile::tempdir().unwrap();
         if !Disk::is_available(dir.path()) {
-            eprintln!("not tested: no right to mount");
+            eprintln!("SKIPPED: no right to mount");
             return;
         }
         let at = dir.path().join("data");

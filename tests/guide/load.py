@@ -1,5 +1,8 @@
 """Clients that work all through the guide."""
-import http.client, itertools, threading, time
+import http.client
+import itertools
+import threading
+import time
 
 
 class Load:
@@ -28,7 +31,7 @@ class Load:
                 self.request(number + turn, "PUT", key, value, lambda answer: True)
                 values[key] = value
             else:
-                self.request(number + turn, "GET", key, None, lambda answer: answer == values[key])
+                self.request(number + turn, "GET", key, None, lambda answer, key=key: answer == values[key])
 
     def request(self, first, method, key, value, is_right):
         began = time.monotonic()

@@ -1,5 +1,8 @@
 """A Debian machine with systemd, in a container of systemd-nspawn."""
-import os, subprocess, sys, time
+import os
+import subprocess
+import sys
+import time
 
 
 class Machine:

@@ -1,5 +1,8 @@
 """The clustering guide from its first line to its last. scripts/guide runs this as the first process of new namespaces."""
-import os, re, subprocess, sys
+import os
+import re
+import subprocess
+import sys
 
 from machine import Machine
 from walk import SETTINGS, Walk

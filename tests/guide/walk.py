@@ -1,5 +1,12 @@
 """An operator at some machines: types commands, and compares their screens with the guide's."""
-import difflib, os, re, ssl, subprocess, sys, threading, time
+import difflib
+import os
+import re
+import ssl
+import subprocess
+import sys
+import threading
+import time
 
 from load import Load
 

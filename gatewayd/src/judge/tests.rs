@@ -147,8 +147,6 @@ fn every_finding_says_what_to_do_or_where_to_read() {
     let mut number = 0;
     for reason in all {
         number += 1;
-        let page = reason.runbook.strip_prefix("docs/");
-        assert!(page.is_none_or(|page| crate::rest::pages::manual(page).is_some()));
         assert!(!reason.headline.is_empty() && !reason.means.is_empty(), "{reason:?}");
         assert!(!reason.steps.is_empty() || !reason.runbook.is_empty() || reason.means.contains("Set "), "{reason:?}");
     }

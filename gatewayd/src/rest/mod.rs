@@ -11,7 +11,7 @@ mod lease;
 mod members;
 mod metrics_page;
 mod origin;
-pub(crate) mod pages;
+mod pages;
 mod partitions;
 pub mod query;
 mod reply;
@@ -22,6 +22,8 @@ mod watch;
 use crate::console::Console;
 use crate::core::Core;
 use crate::status::{self, Boards};
+pub use pages::Manual;
+
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
@@ -43,6 +45,8 @@ pub struct App {
     pub boards: Arc<Boards>,
     /// Shows the cluster.
     pub console: Arc<Console>,
+    /// The pages that are served at `/docs/`.
+    pub manual: Manual,
 }
 
 impl App {
@@ -184,9 +188,9 @@ async fn node(State(app): State<App>, params: Params) -> Result<Response, Failur
 }
 
 /// A page of the manual, as it was written.
-async fn manual(Path(page): Path<String>) -> Response {
-    match pages::manual(&page) {
-        Some(text) => text.into_response(),
+async fn manual(State(app): State<App>, Path(page): Path<String>) -> Response {
+    match app.manual.iter().find(|(path, _)| *path == page) {
+        Some((_, text)) => text.into_response(),
         None => failure(ApiError::new(ErrorCode::NotFound, format!("this node has no page docs/{page}"))),
     }
 }

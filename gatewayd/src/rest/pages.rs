@@ -3,43 +3,10 @@
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 
-/// A page with its path below `docs/`.
-macro_rules! manual {
-    ($path:literal) => {
-        ($path, include_str!(concat!("../../../docs/", $path)))
-    };
-}
-
 const OPENAPI: &str = include_str!("../../assets/openapi.json");
 
-/// Pages of the manual to which findings lead: whoever looks at a cluster in trouble may have no other way to them.
-const MANUAL: [(&str, &str); 19] = [
-    manual!("audit.md"),
-    manual!("bft.md"),
-    manual!("discovery.md"),
-    manual!("members.md"),
-    manual!("tls.md"),
-    manual!("users.md"),
-    manual!("runbooks/certificate.md"),
-    manual!("runbooks/chain-mismatch.md"),
-    manual!("runbooks/clock.md"),
-    manual!("runbooks/copy-behind.md"),
-    manual!("runbooks/crash-loop.md"),
-    manual!("runbooks/disk-fault.md"),
-    manual!("runbooks/disk-full.md"),
-    manual!("runbooks/elections.md"),
-    manual!("runbooks/lost-majority.md"),
-    manual!("runbooks/lost-node.md"),
-    manual!("runbooks/no-leader.md"),
-    manual!("runbooks/requests-fail.md"),
-    manual!("runbooks/validator.md"),
-];
-
-/// A page of the manual by its path below `docs/`; `None`: the executable does not have it.
-pub(crate) fn manual(path: &str) -> Option<&'static str> {
-    let mut pages = MANUAL.iter();
-    pages.find(|(name, _)| *name == path).map(|(_, page)| *page)
-}
+/// Pages of the manual: the path of each below `docs/`, and its text.
+pub type Manual = &'static [(&'static str, &'static str)];
 
 /// The OpenAPI description of the REST API.
 pub(super) fn openapi() -> Response {

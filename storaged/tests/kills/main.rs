@@ -6,6 +6,7 @@ mod host;
 mod model;
 
 use host::Host;
+use libtest_mimic::{Arguments, Trial};
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, RandomId, ReplicaId};
@@ -25,12 +26,6 @@ fn main() {
         let exit = mareedb_storaged::run(inheritance, &config);
         std::process::exit(exit.code().into());
     }
-    // The part of the test harness's command line that matters here.
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let filter = arguments.iter().find(|argument| !argument.starts_with('-'));
-    if arguments.iter().any(|argument| argument == "--list") {
-        return;
-    }
     let tests: [(&str, fn()); 9] = [
         ("nothing_is_lost_in_kills_under_load", nothing_is_lost_in_kills_under_load),
         ("a_graceful_stop_ends_in_order", a_graceful_stop_ends_in_order),
@@ -42,17 +37,16 @@ fn main() {
         ("a_dropped_replica_leaves_nothing_behind", a_dropped_replica_leaves_nothing_behind),
         ("a_full_disk_stalls_the_log_and_nothing_else", a_full_disk_stalls_the_log_and_nothing_else),
     ];
-    for (name, test) in tests {
-        if filter.is_none_or(|filter| name.contains(filter.as_str())) {
-            if name.starts_with("a_full_disk") && std::env::var_os(SMALL_DISK).is_none() {
-                eprintln!("test {name} ... ignored ({SMALL_DISK} is not set)");
-                continue;
-            }
-            let begin = Instant::now();
+    let trials = tests.map(|(name, test)| {
+        let trial = Trial::test(name, move || {
             test();
-            eprintln!("test {name} ... ok ({:.1?})", begin.elapsed());
-        }
-    }
+            Ok(())
+        });
+        trial.with_ignored_flag(name.starts_with("a_full_disk") && std::env::var_os(SMALL_DISK).is_none())
+    });
+    // One at a time: a child of one test would inherit the descriptors of another.
+    let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
+    libtest_mimic::run(&arguments, trials.into()).exit();
 }
 
 fn number(name: &str, default: u64) -> u64 {

@@ -42,7 +42,7 @@ impl Setup {
         config.server.data_dir = dir.path().join("data").display().to_string();
         config.server.listen_addr = "127.0.0.1".to_owned();
         config.server.rest_port = 0;
-        // These daemons are stand-ins, which talk to the test over a socket. tests/security/sandbox.rs has the real ones.
+        // These daemons are stand-ins, which talk to the test over a socket. tests/system/security/sandbox.rs has the real ones.
         config.server.sandbox = false;
         config.cluster.consensus_port = 0;
         // So long that no daemon counts as hung on a busy machine; the tests of hangs set their own.

@@ -1,4 +1,4 @@
-//! Tests of the parts, with real signatures. Whole validators run in `validator/tests.rs`, in the simulation and in `tests/bft.rs`.
+//! Tests of the parts, with real signatures. Whole validators run in `validator/tests.rs`, in the simulation and in `tests/system/bft.rs`.
 
 mod blocks;
 mod format;

@@ -52,7 +52,7 @@ fn a_copy_in_quarantine_is_named_with_its_cause_and_is_no_spare() {
          it gets a new copy from node2, 1.4 MB so far (maree-db-cli tamperlock status)"
     );
     assert_eq!(orders(found), ["status"]);
-    assert!(crate::rest::pages::manual(found.runbook.trim_start_matches("docs/")).is_some());
+    assert_eq!(found.runbook, "docs/runbooks/chain-mismatch.md");
     let status = crate::status::cluster(&world.view, judgement, &[]);
     assert_eq!(status.members[2].status, "quarantined");
 }

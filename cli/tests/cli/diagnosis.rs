@@ -1,0 +1,263 @@
+//! `doctor` and `debug bundle` on machines where something is wrong.
+
+use crate::fake::{Fake, Mode, cli};
+use flate2::read::GzDecoder;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Read;
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+
+/// Runs the client for a configuration file.
+fn run(file: &Path, arguments: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_maree-db-cli"))
+        .arg("--config")
+        .arg(file)
+        .args(arguments)
+        .env_remove("MAREEDB_ENDPOINT")
+        .stdin(Stdio::null())
+        .output()
+        .unwrap()
+}
+
+/// A port that nobody listens on.
+fn free_port() -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.local_addr().unwrap().port()
+}
+
+/// The settings of a node on loopback.
+fn settings(data_dir: &Path, rest_port: u16) -> String {
+    format!(
+        "[server]\ndata_dir = \"{}\"\nlisten_addr = \"127.0.0.1\"\nrest_port = {rest_port}\n[cluster]\nconsensus_port = {}\n",
+        data_dir.display(),
+        free_port()
+    )
+}
+
+/// The settings of the node that listens at `endpoint`, which has another node in its cluster.
+fn settings_of(endpoint: &str, data_dir: &Path, other: &str) -> String {
+    let (_, port) = endpoint.rsplit_once(':').unwrap();
+    let rest_port = free_port();
+    format!(
+        "[server]\ndata_dir = \"{}\"\nlisten_addr = \"127.0.0.1\"\nrest_port = {rest_port}\n[cluster]\nenabled = true\nconsensus_port = {port}\npeers = [\"{endpoint}\", \"{other}\"]\n",
+        data_dir.display(),
+    )
+}
+
+/// The findings of a check, each with its level and its text.
+fn findings(output: &Output, check: &str) -> Vec<(String, String)> {
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let text = |finding: &Value, field: &str| finding[field].as_str().unwrap().to_owned();
+    let findings = report["findings"].as_array().unwrap().iter();
+    findings
+        .filter(|finding| finding["check"] == check)
+        .map(|finding| (text(finding, "level"), text(finding, "what")))
+        .collect()
+}
+
+fn doctor(file: &Path) -> Output {
+    run(file, &["doctor", "-o", "json"])
+}
+
+#[test]
+fn a_file_that_cannot_be_used_is_a_finding_with_its_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("maree-db.toml");
+    let wrong = |why: &str| {
+        let output = doctor(&file);
+        assert_eq!(output.status.code(), Some(12), "{output:?}");
+        let found = findings(&output, "configuration");
+        let is_there = |(level, what): &(String, String)| level == "bad" && what.contains(why);
+        assert!(found.iter().any(is_there), "{why}: {found:?}");
+    };
+    wrong("cannot be read: No such file");
+    fs::create_dir(&file).unwrap();
+    wrong("cannot be read: Is a directory");
+    fs::remove_dir(&file).unwrap();
+    fs::write(&file, b"\xff\xfe[\0").unwrap();
+    wrong("UTF-16");
+    fs::write(&file, "[server]\nrest_prt = 1\n[cluster]\nbft_mode = 3\n").unwrap();
+    wrong("2: server.rest_prt");
+    wrong("4: cluster.bft_mode");
+}
+
+#[test]
+fn a_file_from_another_system_and_a_port_that_is_taken() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("maree-db.toml");
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port();
+    // With a byte-order mark and the line ends of Windows.
+    let text = settings(&dir.path().join("data"), port).replace('\n', "\r\n");
+    fs::write(&file, format!("\u{feff}{text}")).unwrap();
+    let output = doctor(&file);
+    assert_eq!(findings(&output, "configuration")[0].0, "ok", "{output:?}");
+    let ports = findings(&output, "ports");
+    let expected = format!("another program listens on 127.0.0.1:{port}");
+    assert_eq!(ports[0], ("bad".to_owned(), expected));
+    assert_eq!(output.status.code(), Some(12));
+    // With a time service or without one: there is no other node whose clock could differ.
+    let clock = &findings(&output, "clock")[0];
+    assert!(matches!(&*clock.0, "ok" | "note"), "{clock:?}");
+    let speed = findings(&output, "disk speed");
+    assert!(speed[0].1.contains("durable writes of 4 KiB"), "{speed:?}");
+    let left: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
+    assert_eq!(left.len(), 1, "only the settings: {left:?}");
+}
+
+#[test]
+fn a_node_that_was_removed_is_told_although_the_others_are_well() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("maree-db.toml");
+    let (removed, other) = (Fake::start(Mode::Removed), Fake::start(Mode::Answers));
+    let text = settings_of(&removed.endpoint, dir.path(), &other.endpoint);
+    fs::write(&file, text).unwrap();
+    let output = doctor(&file);
+    let expected = "This node was removed from its cluster".to_owned();
+    assert_eq!(findings(&output, "node"), [("bad".to_owned(), expected)]);
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(text.contains("to add it again, empty"), "{text}");
+    assert!(text.contains("docs/members.md"), "{text}");
+    assert_eq!(output.status.code(), Some(12));
+}
+
+#[test]
+fn a_daemon_that_keeps_dying_is_told() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("maree-db.toml");
+    let (dies, other) = (Fake::start(Mode::Dies), Fake::start(Mode::Answers));
+    let text = settings_of(&dies.endpoint, dir.path(), &other.endpoint);
+    fs::write(&file, text).unwrap();
+    let found = findings(&doctor(&file), "daemons");
+    assert_eq!((found.len(), &*found[0].0), (1, "warn"), "{found:?}");
+    let what = &found[0].1;
+    assert!(what.starts_with("storaged was started again 13 times") && what.ends_with("(SIGKILL)"), "{what}");
+}
+
+/// A process that is stopped until the test ends.
+struct Stopped(Child);
+
+impl Stopped {
+    fn start() -> Stopped {
+        let child = Stopped(Command::new("sleep").arg("60").spawn().unwrap());
+        let pid = Pid::from_raw(child.0.id().cast_signed());
+        kill(pid, Signal::SIGSTOP).unwrap();
+        waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
+        child
+    }
+}
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn a_node_that_is_frozen_is_not_taken_for_another_program() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("maree-db.toml");
+    // This process is the node: it has the lock and the port, and answers nothing.
+    let (_listener, endpoint) = crate::fake::stopped();
+    let lock = fs::File::create(dir.path().join("LOCK")).unwrap();
+    lock.lock().unwrap();
+    let daemon = Stopped::start();
+    fs::write(&file, settings_of(&endpoint, dir.path(), "127.0.0.1:1")).unwrap();
+    let output = doctor(&file);
+    let found = findings(&output, "node");
+    assert_eq!((found.len(), &*found[0].0), (1, "bad"), "{found:?}");
+    assert!(found[0].1.starts_with("this node does not answer"), "{found:?}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(text.contains(&format!("kill -CONT {}", daemon.0.id())), "{text}");
+    let held = ("ok".to_owned(), format!("{endpoint} is held by this node"));
+    let ports = findings(&doctor(&file), "ports");
+    assert!(ports.contains(&held), "{ports:?}");
+
+    // Without the lock it is a stranger.
+    drop(lock);
+    let ports = findings(&doctor(&file), "ports");
+    let other = format!("another program listens on {endpoint}");
+    assert!(ports.contains(&("bad".to_owned(), other)), "{ports:?}");
+}
+
+/// The files of a bundle, without the folder that they are in.
+fn unpacked(path: &Path) -> BTreeMap<String, String> {
+    let mut archive = tar::Archive::new(GzDecoder::new(fs::File::open(path).unwrap()));
+    let mut files = BTreeMap::new();
+    for entry in archive.entries().unwrap() {
+        let mut entry = entry.unwrap();
+        let name = entry.path().unwrap().display().to_string();
+        let (_, name) = name.split_once('/').unwrap();
+        let mut text = String::new();
+        entry.read_to_string(&mut text).unwrap();
+        files.insert(name.to_owned(), text);
+    }
+    files
+}
+
+#[test]
+fn a_bundle_has_what_there_is_and_says_what_is_missing() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("help.tar.gz");
+    let config = dir.path().join("maree-db.toml");
+    let port = free_port();
+    let text = settings(dir.path(), port) + "# the code of the safe is 12345678\n";
+    fs::write(&config, text).unwrap();
+    let node = Fake::start(Mode::Answers);
+    let bundle = ["debug", "bundle", file.to_str().unwrap()];
+    let with_settings = [&["--config", config.to_str().unwrap()], &bundle[..]].concat();
+    let output = cli(&[&node.endpoint], &with_settings).output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    let files = unpacked(&file);
+    for name in
+        ["doctor.json", "versions.json", "cluster/status.json", "cluster/overview.json", "cluster/history-7d.json"]
+    {
+        assert!(files.contains_key(name), "{name}: {:?}", files.keys());
+    }
+    assert!(files["settings.json"].contains(&port.to_string()));
+    assert!(!files.values().any(|text| text.contains("12345678")), "comments");
+    // This one has no service for the status of nodes.
+    assert!(files["missing.json"].contains("nodes/node1/"), "{}", files["missing.json"]);
+
+    // Another one does not take its place.
+    let whole = fs::read(&file).unwrap();
+    let output = cli(&[&node.endpoint], &bundle).output().unwrap();
+    assert_eq!(output.status.code(), Some(64), "{output:?}");
+    assert_eq!(fs::read(&file).unwrap(), whole);
+}
+
+#[test]
+fn a_bundle_has_what_takes_longer_while_a_node_is_frozen() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("help.tar.gz");
+    let (_listener, frozen) = crate::fake::stopped();
+    let node = Fake::start(Mode::Slow);
+    let endpoints = [&*node.endpoint, &frozen, "127.0.0.1:1"];
+    let bundle = ["debug", "bundle", file.to_str().unwrap()];
+    let output = cli(&endpoints, &bundle).output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    let files = unpacked(&file);
+    for window in ["10m", "1h", "6h", "7d"] {
+        let name = format!("cluster/history-{window}.json");
+        assert!(files.contains_key(&name), "{}", files["missing.json"]);
+    }
+}
+
+#[test]
+fn a_bundle_is_made_also_when_no_node_answers() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("help.tar.gz");
+    let output = cli(&["127.0.0.1:1"], &["debug", "bundle", file.to_str().unwrap()]).output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    let missing = &unpacked(&file)["missing.json"];
+    assert!(missing.contains("cluster/status.json") && missing.contains("127.0.0.1:1"), "{missing}");
+}

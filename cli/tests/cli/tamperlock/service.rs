@@ -1,0 +1,190 @@
+//! Serves a [`Ledger`] over gRPC.
+
+use super::ledger::Ledger;
+use mareedb_api::v1::kv_server::{Kv, KvServer};
+use mareedb_api::v1::trust_server::{Trust, TrustServer};
+use mareedb_api::v1::{self, op, op_result};
+use mareedb_trust::receipt::Written;
+use std::sync::{Arc, Mutex, MutexGuard};
+use tonic::codegen::BoxStream;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Request, Response, Status};
+
+/// The size of the chain at each seal that is asked for.
+pub const SEAL_SIZE: u64 = 50;
+
+type Answer<T> = Result<Response<T>, Status>;
+
+/// The fake node.
+#[derive(Clone, Default)]
+pub struct Node(Arc<Mutex<Ledger>>);
+
+impl Node {
+    /// What it knows.
+    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.0.lock().unwrap()
+    }
+
+    /// Starts it on its own thread, and returns its endpoint.
+    pub fn serve(&self) -> String {
+        let (listener, endpoint) = crate::fake::listen();
+        listener.set_nonblocking(true).unwrap();
+        let node = self.clone();
+        let serving = async move {
+            let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+            Server::builder()
+                .add_service(KvServer::new(node.clone()))
+                .add_service(TrustServer::new(node))
+                .serve_with_incoming(TcpIncoming::from(listener))
+                .await
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        std::thread::spawn(move || runtime.block_on(serving).unwrap());
+        endpoint
+    }
+}
+
+fn written(key: &[u8], value: Option<&[u8]>) -> Written {
+    Written { key: key.into(), value: value.map(Vec::from) }
+}
+
+fn not_asked<T>() -> Answer<T> {
+    Err(Status::unimplemented("not asked in these tests"))
+}
+
+#[tonic::async_trait]
+impl Kv for Node {
+    type WatchStream = BoxStream<v1::WatchResponse>;
+
+    async fn watch(&self, _request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn count(&self, _request: Request<v1::RangeRequest>) -> Result<Response<v1::CountResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn delete_range(
+        &self,
+        _request: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn versions(&self, _request: Request<v1::VersionsRequest>) -> Result<Response<v1::VersionsResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn retention(
+        &self,
+        _request: Request<v1::RetentionRequest>,
+    ) -> Result<Response<v1::RetentionResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn put(&self, request: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
+        let (put, mut ledger) = (request.into_inner(), self.ledger());
+        let value = if ledger.falsifies { b"?" } else { &put.value[..] };
+        let revision = ledger.append(vec![written(&put.key, Some(value))]);
+        Ok(Response::new(v1::PutResponse { revision }))
+    }
+
+    async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
+        let get = request.into_inner();
+        let item = self.ledger().get(&get.key, get.revision);
+        Ok(Response::new(v1::GetResponse { item, ..v1::GetResponse::default() }))
+    }
+
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
+        let (key, mut ledger) = (request.into_inner().key, self.ledger());
+        let deleted = ledger.get(&key, 0).is_some();
+        let revision = deleted.then(|| ledger.append(vec![written(&key, None)]));
+        Ok(Response::new(v1::DeleteResponse { deleted, revision }))
+    }
+
+    type RangeStream = BoxStream<v1::RangeResponse>;
+
+    async fn range(&self, _: Request<v1::RangeRequest>) -> Answer<Self::RangeStream> {
+        not_asked()
+    }
+
+    /// Each comparison fails, and each read finds nothing.
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> Answer<v1::TxnResponse> {
+        let (txn, mut ledger) = (request.into_inner(), self.ledger());
+        let succeeded = txn.compare.is_empty();
+        let (mut writes, mut results) = (Vec::new(), Vec::new());
+        for op in if succeeded { txn.success } else { txn.failure } {
+            let result = Some(match op.op.unwrap() {
+                op::Op::Put(put) => {
+                    writes.push(written(&put.key, Some(&put.value)));
+                    op_result::Result::Put(op_result::Put {})
+                }
+                op::Op::Delete(delete) => {
+                    let deleted = ledger.get(&delete.key, 0).is_some();
+                    writes.extend(deleted.then(|| written(&delete.key, None)));
+                    op_result::Result::Delete(op_result::Delete { deleted })
+                }
+                _ => op_result::Result::Get(op_result::Get::default()),
+            });
+            results.push(v1::OpResult { result });
+        }
+        let revision = ledger.append(writes);
+        Ok(Response::new(v1::TxnResponse { succeeded, revision, results }))
+    }
+}
+
+#[tonic::async_trait]
+impl Trust for Node {
+    async fn status(&self, _: Request<v1::TrustStatusRequest>) -> Answer<v1::TrustStatus> {
+        let statuses = &mut self.ledger().statuses;
+        let status = statuses[0].clone();
+        if statuses.len() > 1 {
+            statuses.pop_front();
+        }
+        Ok(Response::new(status))
+    }
+
+    async fn checkpoint(&self, request: Request<v1::CheckpointRequest>) -> Answer<v1::Checkpoint> {
+        Ok(Response::new(self.ledger().checkpoint(request.get_ref().group)?))
+    }
+
+    async fn receipt(&self, request: Request<v1::ReceiptRequest>) -> Answer<v1::Receipt> {
+        Ok(Response::new(self.ledger().receipt(request.get_ref().revision)?))
+    }
+
+    async fn consistency(&self, request: Request<v1::ConsistencyRequest>) -> Answer<v1::ConsistencyProof> {
+        let v1::ConsistencyRequest { from, to, .. } = request.into_inner();
+        Ok(Response::new(self.ledger().consistency(from, to)?))
+    }
+
+    async fn proof(&self, request: Request<v1::ProofRequest>) -> Answer<v1::InclusionProof> {
+        let v1::ProofRequest { index, size, .. } = request.into_inner();
+        Ok(Response::new(self.ledger().proof(index, size)?))
+    }
+
+    async fn tile(&self, _: Request<v1::TileRequest>) -> Answer<v1::Tile> {
+        not_asked()
+    }
+
+    async fn attest(&self, _: Request<v1::AttestRequest>) -> Answer<v1::Attestation> {
+        not_asked()
+    }
+
+    async fn seal(&self, _: Request<v1::SealRequest>) -> Answer<v1::SealResponse> {
+        let seals = vec![v1::SealBegun { group: 1, size: SEAL_SIZE }];
+        Ok(Response::new(v1::SealResponse { seals }))
+    }
+
+    async fn rebuild(&self, request: Request<v1::RebuildRequest>) -> Answer<v1::OrderResponse> {
+        let (node, groups) = (request.get_ref().node.clone(), vec![1]);
+        self.ledger().rebuilds.push(request.into_inner());
+        Ok(Response::new(v1::OrderResponse { node, groups }))
+    }
+
+    async fn release(&self, request: Request<v1::ReleaseRequest>) -> Answer<v1::OrderResponse> {
+        let v1::ReleaseRequest { node, group, .. } = request.into_inner();
+        let groups = vec![group.unwrap_or(1)];
+        Ok(Response::new(v1::OrderResponse { node, groups }))
+    }
+}

@@ -1,0 +1,145 @@
+//! The monitor on a terminal: it answers to keys, follows the size, and leaves the terminal as it was, whatever ends it.
+
+use crate::fake::{Fake, Mode, cli};
+use nix::libc;
+use nix::pty::{Winsize, openpty};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::termios::{Termios, tcgetattr};
+use nix::unistd::Pid;
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::process::Child;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
+
+/// For busy machines.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+struct Terminal {
+    /// Our side: what is written here are keys.
+    keys: File,
+    /// The monitor's side.
+    side: OwnedFd,
+    before: Termios,
+    output: Receiver<Vec<u8>>,
+    seen: String,
+    child: Child,
+}
+
+impl Terminal {
+    fn start(endpoint: &str, arguments: &[&str]) -> Terminal {
+        let pair = openpty(&size(24, 80), None).unwrap();
+        let before = tcgetattr(&pair.slave).unwrap();
+        let side = || pair.slave.try_clone().unwrap();
+        let child = cli(&[endpoint], &[&["cluster", "monitor"], arguments].concat())
+            .env("TERM", "xterm")
+            .stdin(side())
+            .stdout(side())
+            .stderr(side())
+            .spawn()
+            .unwrap();
+        let keys = File::from(pair.master);
+        let (sender, output) = channel();
+        let mut reader = keys.try_clone().unwrap();
+        std::thread::spawn(move || {
+            let mut bytes = [0; 4_096];
+            while let Ok(count) = reader.read(&mut bytes) {
+                if sender.send(bytes[..count].to_vec()).is_err() {
+                    return;
+                }
+            }
+        });
+        Terminal { keys, side: pair.slave, before, output, seen: String::new(), child }
+    }
+
+    /// Waits until this text was drawn since the last wait.
+    fn await_text(&mut self, text: &str) {
+        let began = Instant::now();
+        while !self.seen.contains(text) {
+            let left = PATIENCE.saturating_sub(began.elapsed());
+            match self.output.recv_timeout(left) {
+                Ok(bytes) => self.seen.push_str(&String::from_utf8_lossy(&bytes)),
+                Err(_) => panic!("'{text}' is not drawn: {:?}", self.seen),
+            }
+        }
+        self.seen.clear();
+    }
+
+    fn press(&mut self, keys: &str) {
+        self.keys.write_all(keys.as_bytes()).unwrap();
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.child.id().cast_signed()), signal).unwrap();
+    }
+
+    /// Waits for the end, and checks that the terminal is as it was.
+    fn end(mut self, code: i32) {
+        // The other screen is left, and the cursor shown.
+        self.await_text("\u{1b}[?1049l");
+        assert_eq!(self.child.wait().unwrap().code(), Some(code));
+        assert_eq!(tcgetattr(&self.side).unwrap(), self.before);
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        // It has ended, unless a test has failed.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn size(rows: u16, columns: u16) -> Winsize {
+    Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 }
+}
+
+#[test]
+fn it_answers_to_keys_and_follows_the_size() {
+    let node = Fake::start(Mode::Answers);
+    let mut terminal = Terminal::start(&node.endpoint, &[]);
+    terminal.await_text("Works,");
+    terminal.press("+");
+    terminal.await_text("5");
+    terminal.press("?");
+    terminal.await_text("changes");
+    terminal.press("x");
+    terminal.await_text("Monitor");
+    let larger = size(40, 120);
+    // SAFETY: the call reads a Winsize, which is valid for it.
+    let set = unsafe { libc::ioctl(terminal.keys.as_raw_fd(), libc::TIOCSWINSZ, &raw const larger) };
+    assert_eq!(set, 0);
+    // The terminal is not its controlling one, so that the kernel does not tell it.
+    terminal.signal(Signal::SIGWINCH);
+    // The last line has moved to line 40.
+    terminal.await_text("\u{1b}[40;2H");
+    terminal.press("q");
+    terminal.end(0);
+}
+
+#[test]
+fn the_terminal_is_as_it_was_whatever_ends_the_monitor() {
+    let node = Fake::start(Mode::Answers);
+    let start = |arguments: &[&str]| {
+        let mut terminal = Terminal::start(&node.endpoint, arguments);
+        terminal.await_text("Works,");
+        terminal
+    };
+    let mut terminal = start(&[]);
+    terminal.press("\u{3}");
+    terminal.end(130);
+    for (signal, code) in [(Signal::SIGINT, 130), (Signal::SIGTERM, 143), (Signal::SIGHUP, 143)] {
+        let terminal = start(&[]);
+        terminal.signal(signal);
+        terminal.end(code);
+    }
+}
+
+#[test]
+fn a_count_ends_it_with_the_code_of_the_last_look() {
+    let node = Fake::start(Mode::Endless);
+    let arguments = ["--count", "2", "--interval", "10ms"];
+    Terminal::start(&node.endpoint, &arguments).end(0);
+    Terminal::start("127.0.0.1:1", &arguments).end(2);
+}

@@ -1,0 +1,42 @@
+//! Writes that take effect long after their client has given up.
+
+use super::holds;
+use crate::support::{done, finds, get, history, ok, put, unknown, value, written};
+use mareedb_history::check::late::{ALLOWED_NS, check};
+use mareedb_history::{Operation, Report};
+
+/// The report for a write that is given up at 10, another one that begins `pause` later, and a read that shows a value at a revision.
+fn checked(pause: u64, second: u64, shown: &str, revision: u64) -> Report {
+    let begins = 10 + pause;
+    let operations: Vec<Operation> = vec![
+        done(1, 0, 10, put("k", "old"), unknown()),
+        ok(2, begins, begins + 5, put("k", "new"), written(second)),
+        ok(3, begins + 10, begins + 20, get("k"), value(Some(shown), Some(revision))),
+    ];
+    check(&history(operations))
+}
+
+#[test]
+fn late_a_write_over_one_that_began_long_after_it_was_given_up() {
+    finds(&checked(ALLOWED_NS + 1, 5, "old", 6), "late write", 3);
+    // The second write began early enough.
+    holds(&checked(ALLOWED_NS, 5, "old", 6));
+    // Its revision is below the second write's, however late it is read.
+    holds(&checked(ALLOWED_NS + 1, 5, "old", 4));
+    holds(&checked(ALLOWED_NS + 1, 5, "new", 5));
+}
+
+#[test]
+fn late_of_all_later_writes_the_lowest_revision_counts() {
+    let after = ALLOWED_NS + 20;
+    let operations = vec![
+        done(1, 0, 10, put("k", "old"), unknown()),
+        ok(2, after, after + 5, put("k", "a"), written(5)),
+        ok(2, after + 10, after + 15, put("k", "b"), written(8)),
+        ok(2, after + 20, after + 25, get("k"), value(Some("old"), Some(6))),
+        ok(2, after + 30, after + 35, get("k"), value(Some("old"), Some(6))),
+    ];
+    let report = check(&history(operations));
+    finds(&report, "late write", 3);
+    assert_eq!(report.violations_total, 1, "it is reported once");
+}

@@ -1,0 +1,146 @@
+"""Runs the searches and long runs of `./test --long` within a time budget, and reports what it did not reach."""
+
+import argparse
+import os
+import random
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import processes
+from report import Status
+
+BIN = Path(os.environ.get("CARGO_TARGET_DIR", "target")) / "debug"
+# A step that would get less time than this is not started.
+STEP_MIN_S = 10
+# An open-ended step finishes its current seed or round after its time is over. If that takes longer than this, it hangs.
+OVERRUN_S = 600
+
+
+@dataclass(frozen=True)
+class Step:
+    name: str
+    # Returns the command, given the seconds that the step may take.
+    command: Callable[[float], str]
+    # An open-ended step uses all the time that it is given. Any other one has a fixed amount of work.
+    is_open_ended: bool = False
+
+
+def fixed(name: str, command: str) -> Step:
+    return Step(name, lambda _: command)
+
+
+def planted(_: int) -> list[Step]:
+    """Searches for each planted fault from seed 0 on, the quick ones first."""
+    recorded = [line.split() for line in Path("sim/planted-seeds.txt").read_text().splitlines()]
+    faults = [fault for fault, _ in sorted(recorded, key=lambda line: int(line[1]))]
+    faults += [fault for fault in Path("sim/planted-unrecorded.txt").read_text().split() if fault not in faults]
+    return [fixed(fault, f"{BIN}/mareedb-sim --planted {fault}") for fault in faults]
+
+
+def seeds(first: int) -> list[Step]:
+    def step(name: str, options: str) -> Step:
+        return Step(name, lambda s: f"{BIN}/mareedb-sim {options} --seeds {first}.. --limit-s {s:.0f}", True)
+
+    return [step("raft", ""), step("bft", "--bft"), step("partitions", "--partitions")]
+
+
+def crash(_: int) -> list[Step]:
+    """Runs the crash suite of storaged with ever more seeds."""
+    suite = "./test --profile long -E 'package(mareedb-storaged) & (binary(crash) | test(crash))'"
+    return [fixed(f"{count} seeds", f"env CRASH_SEEDS={count} {suite}") for count in (100, 1000, 5000)]
+
+
+def soak(first: int) -> list[Step]:
+    def step(name: str, options: str) -> Step:
+        runner = f"{BIN}/maree-db-chaos {options} --seed {first} --dir {BIN.parent}/chaos/{name}"
+        return Step(name, lambda s: f"{runner} --load-s 10 --minutes {s / 60:.2f}", True)
+
+    return [
+        step("three-nodes", "--rate 300"),
+        step("five-nodes-tls", "--nodes 5 --tls --rate 150"),
+        step("partitions", "--partitions --rate 150"),
+        step("bft", "--bft --rate 50 --clients 2"),
+    ]
+
+
+def guide(_: int) -> list[Step]:
+    return [fixed(part, f"scripts/guide {part}") for part in ("raft", "bft", "discovery")]
+
+
+# Each job with its share of the budget. The time that a job does not use goes to the later ones.
+JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
+    "planted": (3, planted),
+    "crash": (1, crash),
+    "guide": (4, guide),
+    "seeds": (2, seeds),
+    "soak": (2, soak),
+}
+
+
+def run_step(step: Step, seconds: float) -> Status:
+    if seconds < STEP_MIN_S:
+        return Status.NOT_REACHED
+    command = step.command(seconds)
+    print(f"\n$ {command}", flush=True)
+    # Without this variable, a nested ./test prints its own summary and does not write into this run's.
+    environment = {name: value for name, value in os.environ.items() if name != "MAREEDB_REPORT"}
+    process = subprocess.Popen(shlex.split(command), env=environment)
+    try:
+        code = process.wait(seconds + OVERRUN_S if step.is_open_ended else seconds)
+    except subprocess.TimeoutExpired:
+        processes.stop_descendants(grace_s=20)
+        process.wait()
+        return Status.FAILED if step.is_open_ended else Status.NOT_REACHED
+    return Status.PASSED if code == 0 else Status.FAILED
+
+
+def run_job(job: str, steps: list[Step], deadline: float) -> bool:
+    """Returns whether no step has failed."""
+    statuses = []
+    for index, step in enumerate(steps):
+        started = time.monotonic()
+        sharing = len(steps) - index if step.is_open_ended else 1
+        statuses.append(run_step(step, (deadline - started) / sharing))
+        with (Path(os.environ["MAREEDB_REPORT"]) / "steps").open("a") as file:
+            print(f"{time.monotonic() - started:.1f} {statuses[-1].value} {job}: {step.name}", file=file)
+    return Status.FAILED not in statuses
+
+
+def parse_arguments(arguments: list[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="./test --long", description=__doc__)
+    parser.add_argument("--minutes", type=int, default=120, help="the time budget, without the build (default: 120)")
+    parser.add_argument("--seed", type=int, help="the first seed of the sweeps and the soak (default: a random one)")
+    parser.add_argument("jobs", nargs="*", metavar="JOB", help=f"any of {', '.join(JOBS)} (default: all)")
+    parsed = parser.parse_args(arguments)
+    if unknown := [job for job in parsed.jobs if job not in JOBS]:
+        parser.error(f"there is no job '{unknown[0]}'. The jobs are {', '.join(JOBS)}")
+    if parsed.minutes < 1:
+        parser.error("--minutes must be at least 1")
+    return parsed
+
+
+def main() -> bool:
+    arguments = parse_arguments(sys.argv[1:])
+    if "MAREEDB_REPORT" not in os.environ:
+        # ./test first asks for the limit of the whole run, which also checks the arguments before anything is built.
+        print(arguments.minutes + 60)
+        return True
+    first = random.randrange(10**9) if arguments.seed is None else arguments.seed
+    jobs = [job for job in JOBS if job in (arguments.jobs or JOBS)]
+    deadline = time.monotonic() + arguments.minutes * 60
+    passed = True
+    for index, job in enumerate(jobs):
+        share, steps = JOBS[job]
+        now = time.monotonic()
+        seconds = (deadline - now) * share / sum(JOBS[later][0] for later in jobs[index:])
+        passed &= run_job(job, steps(first), now + seconds)
+    return passed
+
+
+if __name__ == "__main__":
+    sys.exit(0 if main() else 1)

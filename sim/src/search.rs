@@ -1,0 +1,117 @@
+//! Searches for seeds that detect planted faults.
+
+use crate::failpoint::{shows, signs};
+use crate::recorded;
+use crate::run::Report;
+use crate::summary::Summary;
+use crate::{Arguments, failure, run_all};
+use mareedb_ipc::world::Failpoint;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::process::ExitCode;
+use std::sync::Mutex;
+
+/// The rarest fault is detected by about one seed in a thousand.
+const DEFAULT_SEEDS: Range<u64> = 0..10_000;
+
+/// The search for a run that notices a failpoint.
+#[derive(Default)]
+struct Search {
+    /// The first seed that has detected it, and the violation that this seed reported.
+    found: Option<(u64, String)>,
+    /// Other violations, with the number of runs: the failpoint may cause them, but they are no signs of it.
+    others: BTreeMap<&'static str, u64>,
+}
+
+impl Search {
+    /// Adds the report of a run. Returns whether the search has to continue.
+    fn add(&mut self, fault: Failpoint, report: &Report) -> bool {
+        if let Some(violation) = &report.violation {
+            if shows(fault, violation) {
+                // A panic's backtrace follows its message.
+                let what = violation.what.lines().next().unwrap_or_default();
+                self.found.get_or_insert((report.seed, format!("{}: {what}", violation.id)));
+            } else {
+                *self.others.entry(violation.id).or_default() += 1;
+            }
+        }
+        self.found.is_none()
+    }
+}
+
+/// Runs seeds with a planted fault until one of them detects it.
+fn search(arguments: &Arguments, fault: Failpoint, seeds: Range<u64>) -> (Search, Summary) {
+    let prints_events = arguments.verbose || (!arguments.record && seeds.end - seeds.start == 1);
+    let search = Mutex::new(Search::default());
+    let summary = run_all(arguments, seeds, Some(fault), &|report, summary| {
+        if report.violation.is_some() && prints_events {
+            println!("{}", failure(report, arguments.tail, &format!(" --planted {fault:?}")));
+        }
+        if summary.seeds % 100 == 0 {
+            println!("{fault:?}: tried {} seeds, now at seed {}", summary.seeds, report.seed);
+        }
+        search.lock().expect("no poison").add(fault, report)
+    });
+    (search.into_inner().expect("no poison"), summary)
+}
+
+/// Searches for one fault, prints the result, and returns whether a seed has detected it.
+fn find_one(arguments: &Arguments, fault: Failpoint) -> Result<bool, String> {
+    if arguments.record
+        && let Some(seed) = recorded::seed_of(fault)?
+        && search(arguments, fault, seed..seed + 1).0.found.is_some()
+    {
+        println!("{fault:?}: the recorded seed {seed} still detects it");
+        return Ok(true);
+    }
+    let (Search { found, others }, summary) =
+        search(arguments, fault, arguments.seeds.clone().unwrap_or(DEFAULT_SEEDS));
+    let others = if others.is_empty() { String::new() } else { format!("; other violations: {others:?}") };
+    let Some((seed, violation)) = found else {
+        println!("{fault:?}: NOT found, of {:?}; {summary}{others}", signs(fault));
+        return Ok(false);
+    };
+    println!("{fault:?}: found within {} seeds; seed {seed}: {violation}{others}", summary.seeds);
+    if arguments.record {
+        recorded::record(fault, seed)?;
+    }
+    Ok(true)
+}
+
+/// Searches for each of the faults. Fails if any of them is not detected.
+pub fn find(arguments: &Arguments, faults: &[Failpoint]) -> ExitCode {
+    let mut code = ExitCode::SUCCESS;
+    for fault in faults {
+        match find_one(arguments, *fault) {
+            Ok(true) => {}
+            Ok(false) => code = ExitCode::FAILURE,
+            Err(error) => {
+                eprintln!("error: {error}");
+                return ExitCode::FAILURE;
+            }
+        }
+    }
+    code
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checks::Violation;
+
+    #[test]
+    fn a_failpoint_is_found_by_its_signs_only() {
+        let report =
+            |seed, id| Report { seed, violation: Some(Violation { id, what: String::new() }), ..Report::default() };
+        let mut search = Search::default();
+        let mut goes_on = |report: &Report| search.add(Failpoint::ClockInApply, report);
+        assert!(goes_on(&Report::default()));
+        assert!(goes_on(&report(1, "PANIC")));
+        assert!(goes_on(&report(2, "LIVE")));
+        assert!(!goes_on(&report(3, "DET-1")));
+        // Another thread may find it, too.
+        assert!(!goes_on(&report(4, "DET-1")));
+        assert_eq!(search.found, Some((3, "DET-1: ".to_owned())));
+        assert_eq!(search.others, BTreeMap::from([("LIVE", 1), ("PANIC", 1)]));
+    }
+}

@@ -1,0 +1,61 @@
+//! Invalid and excessive input: it is refused or served, and never ends a daemon.
+
+use super::*;
+use crate::support::peer::{Peer, stranger};
+use mareedb_gatewayd::peer::frame::{Call, Reply};
+use mareedb_ipc::wire::lasting::command::{Cause, Command, Rules, encode_command};
+use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::lasting::hello::NodeIdentity;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId};
+use tokio::net::TcpStream;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn input_that_would_end_a_daemon_is_refused_before_it() {
+    let bed = crate::support::healthy_three().await;
+    let node = &bed.cluster.nodes[0];
+    let pids = || ["consensusd", "storaged", "gatewayd"].map(|daemon| node.daemon_pid(daemon));
+    let before = pids();
+    // Each value of this transaction is allowed, but their sum is too large.
+    let value = "v".repeat(1400 << 10);
+    let compare = format!(r#"{{"key":"x","target":"value","op":"==","value":"{value}"}}"#);
+    let large = format!(r#"{{"compare":[{compare},{compare}],"success":[{{"get":{{"key":"x"}}}}],"failure":[]}}"#);
+    assert_error(&txn(node, &large).await, 413, "VALUE_TOO_LARGE");
+    // Over the protocol between nodes: bytes that are no command, and a command that only a leader may propose.
+    let member = open(&bed.cluster.nodes[1], stranger("stranger")).await.identity;
+    let lead = Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() };
+    for command in [Bytes::from_static(&[0xff]), encode_command(&lead)] {
+        let propose = Call::Propose { group: FIRST_DATA_GROUP, command };
+        let reply = open(node, member.clone()).await.call(propose).await.unwrap();
+        assert!(matches!(&reply, Reply::Proposed(Err(ConsensusError::Refused(_)))), "{reply:?}");
+    }
+    let put = node.client().put("after", b"v").await.unwrap();
+    assert_eq!(put.status, 200, "{put:?}");
+    assert_eq!(pids(), before, "{}", node.log_tail());
+}
+
+/// Opens a stream as another node's gatewayd would.
+async fn open(node: &Node, identity: NodeIdentity) -> Peer<TcpStream> {
+    let stream = TcpStream::connect(node.grpc()).await.unwrap();
+    Peer::open(stream, identity).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_large_responses_at_once_all_arrive_and_no_daemon_ends() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let large = vec![b'v'; 1400 << 10];
+    let put = node.client().put("large", &large).await.unwrap();
+    assert_eq!(put.status, 200, "{put:?}");
+    let before = node.daemon_pid("storaged");
+    // Each response has 1.9 MB; together they exceed the largest message of any ring.
+    let read =
+        br#"{"compare":[],"success":[{"get":{"key":"bGFyZ2U="}},{"put":{"key":"eA==","value":"eA=="}}],"failure":[]}"#;
+    let json = [("content-type", "application/json")];
+    let reads = (0..24).map(|_| call(node, Method::POST, "/v1/txn", &json, read));
+    for response in futures::future::join_all(reads).await {
+        assert_eq!(response.status, 200, "{:?}", response.headers);
+        let item = &response.json()["results"][0]["get"]["item"];
+        assert!(item["value"].as_str().unwrap().len() > large.len());
+    }
+    assert_eq!(node.daemon_pid("storaged"), before, "{}", node.log_tail());
+}

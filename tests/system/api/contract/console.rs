@@ -1,0 +1,133 @@
+//! The console: the page of the cluster, its documents, and their stream.
+
+use super::*;
+use nix::sys::signal::Signal;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+/// A stream of events, as a browser opens it.
+struct Events {
+    stream: TcpStream,
+    text: String,
+}
+
+impl Events {
+    async fn open(node: &Node) -> Events {
+        let mut stream = TcpStream::connect(node.rest()).await.unwrap();
+        let request =
+            format!("GET /v1/cluster/events HTTP/1.1\r\nhost: {}\r\naccept: text/event-stream\r\n\r\n", node.rest());
+        stream.write_all(request.as_bytes()).await.unwrap();
+        Events { stream, text: String::new() }
+    }
+
+    /// Reads until so many events of this name have come; `None`: the stream has ended before.
+    async fn wait_for(&mut self, name: &str, count: usize) -> Option<&str> {
+        let event = format!("event: {name}\n");
+        while self.text.matches(&event).count() < count {
+            let mut bytes = vec![0; 64 << 10];
+            let read = tokio::time::timeout(PATIENCE, self.stream.read(&mut bytes));
+            match read.await.expect("a state each second") {
+                Ok(0) | Err(_) => return None,
+                Ok(read) => self.text += &String::from_utf8_lossy(&bytes[..read]),
+            }
+        }
+        Some(&self.text)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_page_and_the_manual_are_served() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let get = async |path, headers: &[(&str, &str)]| call(node, Method::GET, path, headers, b"").await;
+    let leads = get("/", &[]).await;
+    assert_eq!((leads.status.as_u16(), &leads.headers["location"]), (307, &"/cluster".parse().unwrap()));
+    let page = get("/cluster", &[]).await;
+    assert!(page.body.starts_with(b"<!doctype html>"), "{page:?}");
+    let packed = get("/cluster", &[("accept-encoding", "gzip")]).await;
+    assert_eq!(packed.headers["content-encoding"], "gzip");
+    assert!(packed.body.len() < page.body.len() / 2);
+    let runbook = get("/docs/runbooks/lost-node.md", &[]).await;
+    assert!(runbook.body.starts_with(b"# "), "{runbook:?}");
+    assert_error(&get("/docs/../Cargo.toml", &[]).await, 404, "NOT_FOUND");
+    assert_error(&get("/v1/cluster/history?window=2h", &[]).await, 400, "BAD_REQUEST");
+}
+
+/// Each node tells of all, and remembers after its gatewayd was killed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_console_knows_all_nodes_and_outlives_its_gateway() {
+    let bed = crate::support::healthy_three().await;
+    let node = &bed.cluster.nodes[0];
+    for number in 0..30 {
+        let put = node.client().put(&format!("orders%2F{number}"), b"paid").await;
+        assert_eq!(put.unwrap().status, 200);
+    }
+    let overview = async |is: &dyn Fn(&Value) -> bool| {
+        let until = tokio::time::Instant::now() + PATIENCE;
+        loop {
+            // While gatewayd restarts there is no answer.
+            let overview = node.get_json("/v1/cluster/overview").await;
+            if let Ok(overview) = &overview
+                && is(overview)
+            {
+                return overview.clone();
+            }
+            assert!(tokio::time::Instant::now() < until, "{overview:?}");
+        }
+    };
+    let all_tell = |overview: &Value| {
+        let nodes = overview["nodes"].as_array().unwrap();
+        nodes.len() == 3 && nodes.iter().all(|node| node["daemons"].as_array().unwrap().len() == 3)
+    };
+    let first = overview(&all_tell).await;
+    assert_eq!(first["verdict"], "healthy", "{first}");
+    assert_eq!(first["spare"]["nodes"], 1, "{first}");
+    assert_eq!(first["links"].as_array().unwrap().len(), 6);
+    // The first sample ends within ten seconds.
+    let writes = |history: &Value| {
+        let points = history["points"].as_array().unwrap().iter();
+        let counts = points.flat_map(|point| point["write_counts"].as_array().unwrap());
+        counts.map(|count| count.as_u64().unwrap()).sum::<u64>()
+    };
+    let remembers = async || {
+        let until = tokio::time::Instant::now() + PATIENCE;
+        loop {
+            let history = node.get_json("/v1/cluster/history").await.unwrap();
+            if writes(&history) >= 30 {
+                return;
+            }
+            assert!(tokio::time::Instant::now() < until, "{history}");
+        }
+    };
+    remembers().await;
+    let mut events = Events::open(node).await;
+    events.wait_for("overview", 2).await.expect("it serves");
+    let killed = node.signal_daemon("gatewayd", Signal::SIGKILL);
+    assert!(killed.is_some());
+    assert!(events.wait_for("overview", 99).await.is_none(), "its process is gone");
+    let again = overview(&all_tell).await;
+    assert_eq!(again["verdict"], "healthy", "{again}");
+    remembers().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_bears_64_viewers_and_their_streams_end_with_it() {
+    let mut bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let mut viewers = Vec::new();
+    for _ in 0..64 {
+        let mut events = Events::open(node).await;
+        let text = events.wait_for("overview", 1).await.expect("it serves");
+        assert!(text.contains("event: history\n"), "{text}");
+        viewers.push(events);
+    }
+    let full = call(node, Method::GET, "/v1/cluster/events", &[], b"").await;
+    assert_error(&full, 429, "OVERLOADED");
+    drop(viewers.pop());
+    let began = tokio::time::Instant::now();
+    bed.cluster.nodes[0].signal(Signal::SIGTERM);
+    let code = bed.cluster.nodes[0].await_exit(PATIENCE).unwrap();
+    assert_eq!(code, Some(0));
+    assert!(began.elapsed() < Duration::from_secs(4), "no stream holds it up");
+    assert!(viewers[0].wait_for("overview", 999).await.is_none());
+}

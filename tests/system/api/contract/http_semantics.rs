@@ -1,0 +1,250 @@
+//! Standard behaviour of HTTP and gRPC: conditional requests, methods, caching, CORS, health, compression, deadlines.
+
+use super::*;
+use crate::support::healthy;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use http::{HeaderMap, Request};
+use http_body_util::{BodyExt, Full};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use mareedb_api::v1::GetResponse;
+use nix::sys::signal::Signal;
+use prost::Message;
+use std::io::Write;
+use std::time::Instant;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+/// Sends `text` over a new connection, and returns everything that comes until the node closes it.
+async fn exchange(node: &Node, port: String, text: &str) -> String {
+    let mut stream = TcpStream::connect(port).await.unwrap();
+    stream.write_all(text.as_bytes()).await.unwrap();
+    let mut response = Vec::new();
+    tokio::time::timeout(PATIENCE, stream.read_to_end(&mut response))
+        .await
+        .unwrap_or_else(|_| panic!("the connection stays open: {}", node.log_tail()))
+        .unwrap();
+    String::from_utf8_lossy(&response).into_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conditional_requests_work_for_reads_and_writes_in_every_form() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let path = "/v1/kv/k";
+    let first = call(node, Method::PUT, path, &[("if-match", "*")], b"0").await;
+    assert_error(&first, 412, "PRECONDITION_FAILED");
+    let put_etag = async |value: &[u8]| {
+        let put = call(node, Method::PUT, path, &[], value).await;
+        format!("\"{}\"", put.json()["revision"].as_str().unwrap())
+    };
+    let (old, new) = (put_etag(b"1").await, put_etag(b"2").await);
+    let (both, weak) = (format!("{old}, {new}"), format!("W/{new}"));
+    for (name, value, status) in [
+        ("if-none-match", &*new, 304),
+        ("if-none-match", &both, 304),
+        ("if-none-match", &weak, 304),
+        ("if-none-match", "*", 304),
+        ("if-none-match", &old, 200),
+        ("if-match", &both, 200),
+        ("if-match", "*", 200),
+        ("if-match", &old, 412),
+        ("if-match", &weak, 412),
+    ] {
+        let get = call(node, Method::GET, path, &[(name, value)], b"").await;
+        assert_eq!(get.status, status, "{name}: {value}: {get:?}");
+        if status == 304 {
+            assert_eq!(get.headers["etag"], *new);
+            assert!(get.body.is_empty());
+        }
+    }
+    // With an idempotency key the repeat gets the first response, although the condition no longer holds.
+    let once = [("if-match", &*both), ("idempotency-key", "list")];
+    let done = call(node, Method::PUT, path, &once, b"3").await;
+    assert_eq!(done.status, 200, "{done:?}");
+    let again = call(node, Method::PUT, path, &once, b"3").await;
+    assert_eq!(again.body, done.body);
+    let late = call(node, Method::PUT, path, &[("if-match", &both)], b"4").await;
+    assert_error(&late, 412, "PRECONDITION_FAILED");
+    let others = [("if-none-match", &*both)];
+    let deleted = call(node, Method::DELETE, path, &others, b"").await;
+    assert_eq!(deleted.json()["deleted"], true, "{deleted:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn responses_name_the_methods_of_a_path_and_forbid_caching() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    for (method, path, status, allowed) in [
+        (Method::OPTIONS, "/v1/kv/k", 204, "GET,HEAD,PUT,DELETE,OPTIONS"),
+        (Method::OPTIONS, "/v1/txn", 204, "POST,OPTIONS"),
+        (Method::PATCH, "/v1/txn", 405, "POST,OPTIONS"),
+    ] {
+        let response = call(node, method, path, &[], b"").await;
+        assert_eq!(response.status, status, "{response:?}");
+        assert_eq!(response.headers["allow"], allowed);
+    }
+    for path in ["/v1/kv/nothing", "/v1/kv", "/v1/cluster", "/readyz", "/metrics"] {
+        let response = call(node, Method::GET, path, &[], b"").await;
+        assert_eq!(response.headers["cache-control"], "no-store", "{path}");
+        assert_eq!(response.headers["keep-alive"], "timeout=115", "{path}");
+    }
+    let put = call(node, Method::PUT, "/v1/kv/k", &[], b"1").await.json();
+    let list = call(node, Method::GET, "/v1/kv", &[], b"").await;
+    let revision = list.json()["revision"].as_str().unwrap().to_owned();
+    assert!(revision.parse::<u64>().unwrap() >= put["revision"].as_str().unwrap().parse().unwrap());
+    assert_eq!(list.headers["mareedb-revision"], *revision);
+    // A body that would be refused is refused before it is sent.
+    let upload = "PUT /v1/kv/big HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 9999999\r\n\r\n";
+    let response = exchange(node, node.rest().to_string(), upload).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
+    let rest = "GET /v1/kv/k HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    let response = exchange(node, node.grpc(), rest).await;
+    assert!(response.starts_with("HTTP/1.1 415 ") && response.contains("port 8080"), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cross_origin_requests_are_refused_unless_the_origin_is_allowed() {
+    let origin = "https://app.example";
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let cross_origin = [("origin", origin), ("content-type", "text/plain")];
+    let refused = call(node, Method::PUT, "/v1/kv/k", &cross_origin, b"1").await;
+    assert_error(&refused, 403, "FORBIDDEN");
+    let get = call(node, Method::GET, "/v1/kv/k", &cross_origin, b"").await;
+    assert_error(&get, 404, "NOT_FOUND");
+    assert!(!get.headers.contains_key("access-control-allow-origin"));
+    drop(bed);
+
+    let mut bed = super::bed(1, "");
+    let file = &bed.cluster.nodes[0].config;
+    let text = std::fs::read_to_string(file).unwrap();
+    let allowed = format!("[server]\norigins = [\"{origin}\"]\n");
+    std::fs::write(file, text.replacen("[server]\n", &allowed, 1)).unwrap();
+    bed.cluster.start_all().unwrap();
+    bed.cluster.await_healthy(PATIENCE).await.unwrap();
+    let node = &bed.cluster.nodes[0];
+    let put = call(node, Method::PUT, "/v1/kv/k", &cross_origin, b"1").await;
+    assert_eq!(put.status, 200, "{put:?}");
+    assert_eq!(put.headers["access-control-allow-origin"], origin);
+    let preflight = [
+        ("origin", origin),
+        ("access-control-request-method", "PUT"),
+        ("access-control-request-headers", "idempotency-key"),
+    ];
+    let allowed = call(node, Method::OPTIONS, "/v1/kv/k", &preflight, b"").await;
+    assert_eq!(allowed.status, 204, "{allowed:?}");
+    assert_eq!(allowed.headers["access-control-allow-headers"], "idempotency-key");
+    assert_eq!(allowed.headers["access-control-allow-origin"], origin);
+}
+
+/// They do not count as requests in flight.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_that_wait_for_a_revision_do_not_block_others() {
+    let bed = healthy(bed(1, "[limits]\nrequests_in_flight_max = 8\n")).await;
+    let node = &bed.cluster.nodes[0];
+    let put = call(node, Method::PUT, "/v1/kv/k", &[], b"1").await.json();
+    let newest: u64 = put["revision"].as_str().unwrap().parse().unwrap();
+    let never = format!("/v1/kv/k?consistency=stale&timeout_ms=3000&revision={}", newest << 1);
+    let mut waits = Vec::new();
+    for _ in 0..8 {
+        let (mut client, never) = (node.client(), never.clone());
+        waits.push(tokio::spawn(async move {
+            loop {
+                let response = client.request(Method::GET, &never, &[], Bytes::new(), PATIENCE);
+                let response = response.await.unwrap();
+                // They count for a moment, until it is known that they wait.
+                if response.status != 429 {
+                    return response;
+                }
+            }
+        }));
+    }
+    let (began, mut served, mut refused) = (Instant::now(), 0, 0);
+    while began.elapsed() < Duration::from_secs(1) {
+        let get = call(node, Method::GET, "/v1/kv/k", &[], b"").await;
+        served += u32::from(get.status == 200);
+        refused += u32::from(get.status == 429);
+    }
+    assert!(served > 50 && refused < served / 10, "{served}, and {refused} refused");
+    for wait in waits {
+        let response = wait.await.unwrap();
+        assert_error(&response, 503, "NOT_READY");
+        let message = response.json()["message"].to_string();
+        assert!(message.contains("nothing newer than revision"), "{message}");
+    }
+}
+
+/// Makes a gRPC call without a gRPC library, and returns the response's headers and trailers together, and its message.
+async fn raw_grpc_call(node: &Node, path: &str, headers: &[(&str, &str)], message: &[u8]) -> (HeaderMap, Bytes) {
+    let stream = TcpStream::connect(node.grpc()).await.unwrap();
+    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let mut request = Request::post(format!("http://{}{path}", node.grpc()))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers");
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
+    let flag = u8::from(headers.iter().any(|(name, _)| *name == "grpc-encoding"));
+    let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+    let body = [&[flag], &length[..], message].concat();
+    let request = request.body(Full::new(Bytes::from(body))).unwrap();
+    let response = sender.send_request(request).await.unwrap();
+    let mut metadata = response.headers().clone();
+    let body = response.into_body().collect().await.unwrap();
+    metadata.extend(body.trailers().cloned().unwrap_or_default());
+    let mut message = body.to_bytes();
+    // The message's prefix: a byte for compression, and four for its length.
+    let header = message.len().min(5);
+    (metadata, message.split_off(header))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn grpc_accepts_compressed_messages_and_the_clients_deadline() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let put = PutRequest { key: "k".into(), value: vec![b'v'; 100_000].into(), ..PutRequest::default() };
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
+    gzip.write_all(&put.encode_to_vec()).unwrap();
+    let (packed, encoding) = (gzip.finish().unwrap(), [("grpc-encoding", "gzip")]);
+    let (metadata, _) = raw_grpc_call(node, "/mareedb.v1.Kv/Put", &encoding, &packed).await;
+    assert_eq!(metadata["grpc-status"], "0", "{metadata:?}");
+    let get = GetRequest { key: "k".into(), ..GetRequest::default() };
+    let (_, read) = raw_grpc_call(node, "/mareedb.v1.Kv/Get", &[], &get.encode_to_vec()).await;
+    let read = GetResponse::decode(read).unwrap();
+    assert_eq!(read.item.unwrap().value, put.value);
+    let never = GetRequest { revision: u64::MAX >> 1, consistency: mareedb_api::v1::Consistency::Stale.into(), ..get };
+    let (began, soon) = (Instant::now(), [("grpc-timeout", "400m")]);
+    let (metadata, _) = raw_grpc_call(node, "/mareedb.v1.Kv/Get", &soon, &never.encode_to_vec()).await;
+    assert!(began.elapsed() < Duration::from_secs(4), "it waits for longer");
+    assert_eq!(metadata["mareedb-error-code"], "NOT_READY", "{metadata:?}");
+    assert_eq!(metadata["mareedb-error-retryable"], "true");
+}
+
+/// So that a load balancer sees it before connections are refused.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_node_is_not_ready_but_still_serves_while_its_readiness_is_polled() {
+    let mut bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let mut kept = node.client();
+    assert_eq!(kept.put("k", b"1").await.unwrap().status, 200);
+    let ready = async || call(node, Method::GET, "/readyz", &[], b"").await.status;
+    assert_eq!(ready().await, 200);
+    // A second request some time after the first counts as polling.
+    tokio::time::sleep(Duration::from_millis(600)).await;
+    assert_eq!(ready().await, 200);
+    node.signal(Signal::SIGTERM);
+    let began = Instant::now();
+    while ready().await == 200 {
+        assert!(began.elapsed() < PATIENCE, "/readyz does not change");
+    }
+    let put = kept.put("k", b"2").await.unwrap();
+    assert_eq!(put.status, 200, "{put:?}");
+    assert_eq!(put.headers["connection"], "close");
+    let node = &mut bed.cluster.nodes[0];
+    assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(0));
+    let took = began.elapsed();
+    assert!(took > Duration::from_secs(4), "it ended after {took:?}");
+}

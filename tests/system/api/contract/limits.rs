@@ -1,0 +1,451 @@
+//! Limits for clients, and the errors that they get.
+
+use super::*;
+use crate::support::{healthy, healthy_three};
+use mareedb_api::v1::GetResponse;
+use mareedb_api::{ApiError, ErrorCode};
+use nix::sys::signal::Signal;
+use std::net::SocketAddr;
+use std::time::Instant;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
+use tonic::transport::{Channel, Endpoint};
+
+async fn node_with(config: &str) -> Bed {
+    healthy(bed(1, config)).await
+}
+
+fn message(response: &Response) -> String {
+    response.json()["message"].as_str().unwrap().to_owned()
+}
+
+/// Opens a connection to the REST port, and sends these bytes.
+async fn connect_and_send(node: &Node, bytes: &[u8]) -> TcpStream {
+    let mut stream = TcpStream::connect(node.rest()).await.unwrap();
+    stream.write_all(bytes).await.unwrap();
+    stream
+}
+
+/// The next bytes of a connection; empty when it is closed.
+async fn read_some(stream: &mut TcpStream, within: Duration) -> String {
+    let mut bytes = vec![0; 4096];
+    let count = tokio::time::timeout(within, stream.read(&mut bytes))
+        .await
+        .expect("neither data nor the end of the connection")
+        .unwrap_or_default();
+    String::from_utf8_lossy(&bytes[..count]).into_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_whose_response_cannot_be_encoded_reports_whether_it_was_applied() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let put = call(node, Method::PUT, "/v1/kv/%FF?encoding=utf8", &[], b"1").await;
+    assert_error(&put, 400, "BAD_REQUEST");
+    let get = call(node, Method::GET, "/v1/kv/%FF", &[], b"").await;
+    assert_error(&get, 404, "NOT_FOUND");
+    assert!(message(&get).contains(r"'\xff'"), "{get:?}");
+
+    let put = call(node, Method::PUT, "/v1/kv/binary", &[], &[0xff]).await;
+    assert_eq!(put.status, 200, "{put:?}");
+    let only_read = br#"{"success":[{"get":{"key":"binary"}}]}"#;
+    let writes = br#"{"success":[{"get":{"key":"binary"}},{"put":{"key":"x","value":"1"}}]}"#;
+    let path = "/v1/txn?encoding=utf8";
+    let read = call(node, Method::POST, path, &[], only_read).await;
+    assert_error(&read, 400, "BAD_REQUEST");
+    let wrote = call(node, Method::POST, path, &[], writes).await;
+    assert_error(&wrote, 504, "OUTCOME_UNKNOWN");
+    let get = call(node, Method::GET, "/v1/kv/x", &[], b"").await;
+    let revision = get.headers["mareedb-revision"].to_str().unwrap();
+    assert!(message(&wrote).contains(&format!("applied at revision {revision}")), "{wrote:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn errors_name_the_field_of_the_request_and_the_key() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let (long, beyond) = ("k".repeat(4097), "k".repeat(32_002));
+    let get = r#"{"get":{"key":"a"}}"#;
+    for (body, code, field) in [
+        (
+            format!(r#"{{"success":[{get},{{"put":{{"key":"{long}","value":""}}}}]}}"#),
+            "KEY_TOO_LARGE",
+            "success[1].put.key",
+        ),
+        (
+            format!(r#"{{"failure":[{get},{get},{{"range":{{"end":"{beyond}"}}}}]}}"#),
+            "KEY_TOO_LARGE",
+            "the end of failure[2].range",
+        ),
+        (
+            r#"{"compare":[{"key":"","target":"version","op":"==","value":1}]}"#.to_owned(),
+            "BAD_REQUEST",
+            "compare[0].key is empty",
+        ),
+        (
+            format!(r#"{{"success":[{{"delete":{{"key":"a"}}}},{get},{{"delete":{{"key":"a"}}}}]}}"#),
+            "BAD_REQUEST",
+            "success[0] and success[2] write the same key",
+        ),
+    ] {
+        let path = "/v1/txn?encoding=utf8";
+        let response = call(node, Method::POST, path, &[], body.as_bytes()).await;
+        assert_error(&response, 400, code);
+        assert!(message(&response).contains(field), "{}", message(&response));
+    }
+    // Bounds of ranges may be longer than this node's limit for keys, but not than the largest limit that can be set.
+    let path = format!("/v1/kv?start={}", "k".repeat(32_001));
+    let passed = call(node, Method::GET, &path, &[], b"").await;
+    assert_eq!(passed.status, 200, "{passed:?}");
+    let path = format!("/v1/kv?start={}", "k".repeat(32_100));
+    let response = call(node, Method::GET, &path, &[], b"").await;
+    assert_error(&response, 400, "KEY_TOO_LARGE");
+    assert!(message(&response).contains("the start of the range"), "{}", message(&response));
+    let unmet = call(node, Method::DELETE, "/v1/kv/a%0A", &[("if-match", "7")], b"").await;
+    assert_error(&unmet, 412, "PRECONDITION_FAILED");
+    assert!(message(&unmet).contains(r"'a\n' is not 7"), "{unmet:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_request_takes_a_timeout_and_an_encoding() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let put = call(node, Method::PUT, "/v1/kv/a", &[], b"1").await;
+    assert_eq!(put.status, 200, "{put:?}");
+    for (method, path) in [
+        (Method::GET, "/v1/kv/a"),
+        (Method::GET, "/v1/kv"),
+        (Method::GET, "/v1/cluster"),
+        (Method::GET, "/v1/cluster/elections"),
+        (Method::GET, "/v1/node"),
+        (Method::DELETE, "/v1/kv/a"),
+    ] {
+        for query in ["timeout_ms=2000", "encoding=utf8", "timeout_ms=60000&encoding=base64"] {
+            let path = format!("{path}?{query}");
+            let response = call(node, method.clone(), &path, &[], b"").await;
+            assert_eq!(response.status, 200, "{path}: {response:?}");
+        }
+        for query in ["timeout_ms=60001", "timeout_ms=0", "encoding=utf16"] {
+            let path = format!("{path}?{query}");
+            let response = call(node, method.clone(), &path, &[], b"").await;
+            assert_error(&response, 400, "BAD_REQUEST");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stale_read_of_a_future_revision_is_retryable() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let path = format!("/v1/kv/a?revision={}&timeout_ms=200", u64::MAX);
+    let fresh = call(node, Method::GET, &path, &[], b"").await;
+    assert_error(&fresh, 400, "BAD_REQUEST");
+    let stale = call(node, Method::GET, &format!("{path}&consistency=stale"), &[], b"").await;
+    assert_error(&stale, 503, "NOT_READY");
+    assert_eq!(stale.json()["retryable"], true);
+    // So is one that times out; its message does not blame the leader, which it does not need.
+    let index = node.signal_daemon("storaged", Signal::SIGSTOP);
+    let path = "/v1/kv/a?consistency=stale&timeout_ms=100";
+    let slow = call(node, Method::GET, path, &[], b"").await;
+    assert!(index.is_some() && !message(&slow).contains("leader"), "{slow:?}");
+    assert_error(&slow, 503, "NOT_READY");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_continues_after_the_longest_key_and_waits_for_a_slow_reader() {
+    let bed = node_with("[limits]\npage_items_max = 1\n").await;
+    let node = &bed.cluster.nodes[0];
+    let longest = "k".repeat(4096);
+    let value = vec![b'v'; 1 << 20];
+    let keys = ["a", &longest, "l", "m", "n", "o", "p", "q"];
+    for key in keys {
+        let put = node.client().put(key, &value).await.unwrap();
+        assert_eq!(put.status, 200, "{put:?}");
+    }
+    let (mut seen, mut token) = (0, String::new());
+    loop {
+        let path = format!("/v1/kv?prefix=&keys_only=true&page_token={token}");
+        let page = call(node, Method::GET, &path, &[], b"").await;
+        assert_eq!(page.status, 200, "{page:?}");
+        let page = page.json();
+        seen += page["items"].as_array().unwrap().len();
+        match page["next_page_token"].as_str() {
+            Some(next) => token = next.to_owned(),
+            None => break,
+        }
+    }
+    assert_eq!(seen, keys.len());
+
+    let before = pages_read(node).await;
+    let small_window = Endpoint::new(format!("http://{}", node.grpc()))
+        .unwrap()
+        .initial_stream_window_size(64 << 10)
+        .connect()
+        .await
+        .unwrap();
+    let mut client = KvClient::new(small_window);
+    let mut pages = client
+        .range(RangeRequest { prefix: Some(Bytes::new()), ..RangeRequest::default() })
+        .await
+        .unwrap()
+        .into_inner();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let read = pages_read(node).await - before;
+    assert!(read <= 2, "{read} pages of a megabyte are read ahead of the client");
+    let mut scan = Vec::new();
+    while let Some(page) = pages.message().await.unwrap() {
+        scan.extend(page.items.into_iter().map(|item| item.key));
+    }
+    assert_eq!(scan, keys);
+}
+
+/// How many pages of scans the node has read for clients, from its metrics.
+async fn pages_read(node: &Node) -> u64 {
+    let metrics = call(node, Method::GET, "/metrics", &[], b"").await;
+    let text = String::from_utf8_lossy(&metrics.body).into_owned();
+    let name = r#"mareedb_requests_total{operation="range",code="OK"} "#;
+    let mut counts = text.lines().filter_map(|line| line.strip_prefix(name));
+    counts.next().map_or(0, |count| count.parse().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_connections_do_not_block_others_and_are_closed() {
+    let bed = node_with("[limits]\nconnections_max = 3\n").await;
+    let node = &bed.cluster.nodes[0];
+    let mut silent = Vec::new();
+    for bytes in [&b""[..], b"GET", b"PRI * HTTP/2.0", b"", b"P"] {
+        silent.push(connect_and_send(node, bytes).await);
+    }
+    // Its headers are incomplete.
+    silent.push(connect_and_send(node, b"GET /v1/cluster HTTP/1.1\r\nhost:").await);
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    let put = call(node, Method::PUT, "/v1/kv/a", &[], b"1").await;
+    assert_eq!(put.status, 200, "{put:?}");
+    let end = Instant::now() + Duration::from_secs(20);
+    for stream in &mut silent {
+        let left = end.saturating_duration_since(Instant::now());
+        read_some(stream, left).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_bodies_are_limited_in_time_and_memory() {
+    let small = "[limits]\nrequest_bytes_max = 131072\nvalue_bytes_max = 65536\n";
+    let bed = node_with(small).await;
+    let node = &bed.cluster.nodes[0];
+    let head =
+        |path: &str, length: usize| format!("PUT {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n");
+    let began = Instant::now();
+    let mut slow = connect_and_send(node, head("/v1/kv/a?timeout_ms=200", 10).as_bytes()).await;
+    slow.write_all(b"12345").await.unwrap();
+    let response = read_some(&mut slow, PATIENCE).await;
+    assert!(response.starts_with("HTTP/1.1 400") && response.contains("timeout_ms"), "{response}");
+    assert!(began.elapsed() < Duration::from_secs(5));
+
+    // Each sends all but a byte of the largest body; there is memory for sixteen of those.
+    let mut held = Vec::new();
+    let body = vec![b'v'; 2 * 131_072];
+    for number in 0..24 {
+        let path = format!("/v1/kv/{number}?timeout_ms=30000");
+        let mut stream = connect_and_send(node, head(&path, body.len() + 1).as_bytes()).await;
+        // The node may refuse it and close the connection meanwhile.
+        let _ = stream.write_all(&body).await;
+        held.push(stream);
+    }
+    let refused = futures::future::join_all(held.iter_mut().map(|stream| async {
+        let response = tokio::time::timeout(Duration::from_secs(1), async {
+            let mut bytes = vec![0; 4096];
+            let count = stream.read(&mut bytes).await.unwrap_or_default();
+            String::from_utf8_lossy(&bytes[..count]).into_owned()
+        });
+        response.await.is_ok_and(|text| text.contains("HTTP/1.1 429") && text.contains("retry-after: 1"))
+    }))
+    .await;
+    let refused = refused.into_iter().filter(|refused| *refused).count();
+    assert!((1..=12).contains(&refused), "{refused} of 24 are refused");
+    drop(held);
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let put = call(node, Method::PUT, "/v1/kv/a", &[], &[b'v'; 65_536]).await;
+        if put.status == 200 {
+            break;
+        }
+        assert_error(&put, 429, "OVERLOADED");
+        assert!(Instant::now() < end, "the memory of refused bodies is not released");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn responses_that_are_not_read_are_limited_in_memory_and_time() {
+    // With these settings responses may take 18 MiB, and are dropped when they are not read for five seconds.
+    let small = "[limits]\nrequest_bytes_max = 270336\nvalue_bytes_max = 262144\ntimeout_ms_max = 5000\n";
+    let bed = node_with(small).await;
+    let node = &bed.cluster.nodes[0];
+    for (key, bytes) in [("large", VALUE_BYTES), ("small", 1)] {
+        let put = node.client().put(key, &vec![b'v'; bytes]).await.unwrap();
+        assert_eq!(put.status, 200, "{put:?}");
+    }
+    let streams = async {
+        let mut clients = vec![client_without_window(node).await; 256];
+        let gets = clients.iter_mut().map(|client| get(client, b"large"));
+        let results = tokio::time::timeout(PATIENCE, futures::future::join_all(gets)).await;
+        let results = results.expect("streams that are not read stay open");
+        let refused = results.iter().filter(|result| {
+            let error = result.as_ref().err().and_then(ApiError::from_status);
+            error.is_some_and(|error| error.code == ErrorCode::Overloaded && error.message.contains("not read"))
+        });
+        let refused = refused.count();
+        // One connection may take a quarter of the memory.
+        assert!((224..=246).contains(&refused), "{refused} are refused");
+        assert!(results.iter().all(Result::is_err), "no window was open");
+    };
+    // A small response is complete for its stream, but still waits in the connection.
+    let small_response = async {
+        let mut client = client_without_window(node).await;
+        let result = tokio::time::timeout(PATIENCE, get(&mut client, b"small")).await;
+        let result = result.expect("a connection that is not read stays open");
+        assert!(result.is_err(), "{result:?}");
+    };
+    let http1 = async {
+        const REQUESTS: usize = 64;
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(4096).unwrap();
+        let mut stream = socket.connect(node.rest()).await.unwrap();
+        let requests = "GET /v1/kv/large HTTP/1.1\r\nhost: a\r\n\r\n".repeat(REQUESTS);
+        stream.write_all(requests.as_bytes()).await.unwrap();
+        await_closed_by_peer(&stream).await;
+        let mut received = Vec::new();
+        // The connection may be reset.
+        let _ = stream.read_to_end(&mut received).await;
+        assert!(received.len() < REQUESTS * VALUE_BYTES, "nothing was dropped");
+    };
+    tokio::join!(streams, small_response, http1);
+    let read = call(node, Method::GET, "/v1/kv/large", &[], b"").await;
+    assert_eq!((read.status.as_u16(), read.body.len()), (200, VALUE_BYTES));
+}
+
+const VALUE_BYTES: usize = 256 << 10;
+
+/// A gRPC client whose flow control lets no response in.
+async fn client_without_window(node: &Node) -> KvClient<Channel> {
+    let endpoint = Endpoint::new(format!("http://{}", node.grpc())).unwrap();
+    let endpoint = endpoint.initial_stream_window_size(0_u32);
+    KvClient::new(endpoint.connect().await.unwrap())
+}
+
+async fn get(
+    client: &mut KvClient<Channel>,
+    key: &'static [u8],
+) -> Result<tonic::Response<GetResponse>, tonic::Status> {
+    let request = GetRequest { key: Bytes::from_static(key), ..GetRequest::default() };
+    client.get(request).await
+}
+
+/// Waits until the other end has closed a connection, even if data from before is still to be read.
+async fn await_closed_by_peer(stream: &TcpStream) {
+    let in_proc = |addr: SocketAddr| match addr {
+        SocketAddr::V4(addr) => {
+            let ip = u32::from_ne_bytes(addr.ip().octets());
+            format!("{ip:08X}:{:04X}", addr.port())
+        }
+        SocketAddr::V6(_) => panic!("{addr}"),
+    };
+    let (own, other) = (stream.local_addr().unwrap(), stream.peer_addr().unwrap());
+    let established = format!("{} {} 01", in_proc(other), in_proc(own));
+    let end = Instant::now() + PATIENCE;
+    while std::fs::read_to_string("/proc/net/tcp").unwrap().contains(&established) {
+        assert!(Instant::now() < end, "a connection that is not read stays open");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_grpc_message_that_is_too_large_to_be_read_gets_the_same_error_code() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let mut client = KvClient::connect(format!("http://{}", node.grpc())).await.unwrap();
+    for bytes in [(1536 << 10) + 1, 3 << 20, 6 << 20] {
+        let large = client
+            .put(PutRequest {
+                key: Bytes::from_static(b"k"),
+                value: Bytes::from(vec![0; bytes]),
+                ..PutRequest::default()
+            })
+            .await
+            .unwrap_err();
+        let error = ApiError::from_status(&large);
+        let code = error.as_ref().map(|error| error.code);
+        assert_eq!(code, Some(ErrorCode::ValueTooLarge), "{bytes}: {large:?}");
+        assert_eq!(large.code(), tonic::Code::InvalidArgument, "{large:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leadership_transfer_is_complete_when_the_response_comes() {
+    let bed = healthy_three().await;
+    let transfer = async |at: usize, query: &str| {
+        let path = format!("/v1/cluster/transfer-leadership{query}");
+        call(&bed.cluster.nodes[at], Method::POST, &path, &[], b"").await
+    };
+    let leaders_of = async |at: usize| {
+        let status = bed.cluster.nodes[at].get_json("/v1/cluster").await.unwrap();
+        let groups = status["groups"].as_array().unwrap().clone();
+        let leaders: Vec<_> = groups.iter().map(|group| group["leader"].clone()).collect();
+        (status["leader"].as_str().map(str::to_owned), leaders)
+    };
+    let mut moved = 0;
+    let end = Instant::now() + PATIENCE;
+    for at in [0, 1, 2] {
+        let (before, _) = leaders_of(at).await;
+        let response = transfer(at, "").await;
+        if response.status != 200 {
+            // No follower was up to date at this moment.
+            assert_error(&response, 503, "NOT_READY");
+            continue;
+        }
+        let name = response.json()["leader"].as_str().unwrap().to_owned();
+        assert_eq!(leaders_of(at).await.0.as_ref(), Some(&name), "{response:?}");
+        assert_ne!(Some(&name), before.as_ref());
+        moved += 1;
+    }
+    assert!(moved > 0);
+    // A transfer to a named node moves all groups.
+    for at in [0, 1, 2] {
+        let name = bed.cluster.nodes[at].name.clone();
+        loop {
+            let response = transfer(0, &format!("?to={name}")).await;
+            if response.status == 200 {
+                assert_eq!(response.json()["leader"], name.as_str());
+                break;
+            }
+            assert!(Instant::now() < end, "{response:?}");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let (_, leaders) = leaders_of(0).await;
+        assert!(leaders.iter().all(|leader| *leader == name.as_str()), "{leaders:?}");
+        // It leads already.
+        let again = transfer(0, &format!("?to={name}")).await;
+        assert_eq!(again.status, 200, "{again:?}");
+    }
+    let nobody = transfer(0, "?to=nobody").await;
+    assert_error(&nobody, 404, "NOT_FOUND");
+    // A leader that hangs is not waited for longer than the timeout.
+    let leader = bed.cluster.leader().await.unwrap();
+    bed.cluster.nodes[leader].signal_daemon("consensusd", Signal::SIGSTOP);
+    let began = Instant::now();
+    let late = transfer((leader + 1) % 3, "?timeout_ms=300").await;
+    assert!(began.elapsed() < Duration::from_secs(2), "{late:?}");
+    assert_error(&late, 504, "OUTCOME_UNKNOWN");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_node_has_no_other_to_transfer_leadership_to() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let path = "/v1/cluster/transfer-leadership";
+    let alone = call(node, Method::POST, path, &[], b"").await;
+    assert_error(&alone, 412, "PRECONDITION_FAILED");
+    let itself = call(node, Method::POST, &format!("{path}?to={}", node.name), &[], b"").await;
+    assert_eq!(itself.status, 200, "{itself:?}");
+}

@@ -1,0 +1,289 @@
+//! TamperLock over REST and gRPC: what nodes answer verifies, is as described, and bad input is refused.
+
+use super::*;
+use crate::support::description::Description;
+use crate::support::healthy_three;
+use mareedb_api::v1::trust_client::TrustClient;
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_trust::Hash;
+use mareedb_trust::checkpoint::Checkpoint;
+use mareedb_trust::hash::leaf_hash;
+use mareedb_trust::keys::Keys;
+use mareedb_trust::leaf::{LEAF_BYTES, Leaf, Write};
+use mareedb_trust::merkle::{root_of, verify_consistency, verify_inclusion};
+use mareedb_trust::note::Note;
+use serde::de::DeserializeOwned;
+use std::time::Instant;
+use tonic::transport::Channel;
+
+/// A node's REST API below `/v1/tamperlock`, whose documents are held to the description.
+struct Api<'a> {
+    node: &'a Node,
+    description: Description,
+}
+
+impl<'a> Api<'a> {
+    /// Waits until the node knows that all its copies agree with all others.
+    async fn of(node: &'a Node) -> Api<'a> {
+        let description = Description::of(node).await;
+        let api = Api { node, description };
+        let agree = |chain: &v1::Chain| chain.agreeing as usize == chain.nodes.len();
+        api.await_status(|status| status.groups.len() == 2 && status.groups.iter().all(agree)).await;
+        api
+    }
+
+    async fn get_raw(&self, path: &str) -> Response {
+        let path = format!("/v1/tamperlock{path}");
+        call(self.node, Method::GET, &path, &[], b"").await
+    }
+
+    async fn send(&self, method: Method, path: &str) -> Response {
+        let whole = format!("/v1/tamperlock{path}");
+        let response = call(self.node, method.clone(), &whole, &[], b"").await;
+        let parts: Vec<&str> = path.split(['/', '?']).skip(1).collect();
+        let template = match parts[..] {
+            [] => String::new(),
+            [order, ..] if method == Method::POST => format!("/{order}"),
+            [_, "tile", ..] => "/{group}/tile/{level}/{index}".to_owned(),
+            [_, what, ..] => format!("/{{group}}/{what}"),
+            [_] => panic!("{path}"),
+        };
+        let template = format!("/v1/tamperlock{template}");
+        self.description.check(&method, &template, &response);
+        response
+    }
+
+    async fn document<T: DeserializeOwned>(&self, method: Method, path: &str) -> T {
+        let response = self.send(method, path).await;
+        assert_eq!(response.status, 200, "{path}: {response:?}");
+        serde_json::from_slice(&response.body).expect(path)
+    }
+
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> T {
+        self.document(Method::GET, path).await
+    }
+
+    async fn await_status(&self, accept: impl Fn(&v1::TrustStatus) -> bool) -> v1::TrustStatus {
+        let end = Instant::now() + PATIENCE;
+        loop {
+            let status = self.get("").await;
+            if accept(&status) {
+                return status;
+            }
+            assert!(Instant::now() < end, "{status:?}\n{}", self.node.log_tail());
+            // Polled, as an operator would: a node sends no event to wait for.
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+async fn grpc(node: &Node) -> TrustClient<Channel> {
+    let client = TrustClient::connect(format!("http://{}", node.grpc()));
+    client.await.expect("a connection")
+}
+
+/// Returns the write's revision.
+async fn put(node: &Node, key: &str, value: &[u8]) -> u64 {
+    let put = node.client().put(key, value).await.unwrap();
+    assert_eq!(put.status, 200, "{put:?}");
+    put.json()["revision"].as_str().unwrap().parse().unwrap()
+}
+
+/// The head of a note that a majority has signed.
+fn verified(note: &str, keys: &Keys) -> Checkpoint {
+    let note: Note = note.parse().expect("a signed note");
+    keys.verify(&note).expect("signatures of a majority");
+    note.checkpoint
+}
+
+fn hashes(path: &[Bytes]) -> Vec<Hash> {
+    let hash = |bytes: &Bytes| bytes[..].try_into().expect("32 bytes");
+    path.iter().map(hash).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_one_node_has_acknowledged_the_others_prove() {
+    let bed = healthy_three().await;
+    let [first, second, third] = &bed.cluster.nodes[..] else {
+        panic!("three nodes");
+    };
+    let api = Api::of(second).await;
+    let before: v1::Checkpoint = api.get("/1/checkpoint?format=json").await;
+    assert_eq!((before.keys.len(), before.voters), (3, 3));
+    let keys = Keys::parse(&before.keys, 3).unwrap();
+    let before = verified(&before.checkpoint, &keys);
+
+    let revision = put(first, "order", b"one bell").await;
+    let plain = api.get_raw("/1/checkpoint").await;
+    assert_eq!(plain.headers["content-type"], "text/plain; charset=utf-8");
+    let after = verified(std::str::from_utf8(&plain.body).unwrap(), &keys);
+
+    let receipt: v1::Receipt = api.get(&format!("/1/receipt?revision={revision}")).await;
+    assert!((before.size..after.size).contains(&receipt.leaf));
+    let leaf = Leaf::decode(&receipt.data).expect("a leaf");
+    let write = Write { key: b"order", value: Some(b"one bell") };
+    assert_eq!((leaf.revision, leaf.writes), (revision, write.hash()));
+    let is_in = |head: &Checkpoint, path: &[Bytes]| {
+        let (leaf, tree) = ((receipt.leaf, &leaf.hash()), (head.size, &head.root));
+        verify_inclusion(leaf, tree, &hashes(path)).expect("the leaf is in the tree");
+    };
+    is_in(&verified(&receipt.checkpoint, &keys), &receipt.path);
+
+    let (index, from, to) = (receipt.leaf, before.size, after.size);
+    let proof: v1::InclusionProof = api.get(&format!("/1/proof?index={index}&size={to}")).await;
+    is_in(&after, &proof.path);
+    let grown: v1::ConsistencyProof = api.get(&format!("/1/consistency?from={from}&to={to}")).await;
+    assert_eq!((&grown.from_root[..], &grown.to_root[..]), (&before.root[..], &after.root[..]));
+    verify_consistency((from, &before.root), (to, &after.root), &hashes(&grown.path)).unwrap();
+
+    // Another node says the same over gRPC, of the data group unless another one is named.
+    let mut client = grpc(third).await;
+    let (group, timeout_ms) = (None, 0);
+    let request = v1::ProofRequest { group, index, size: to, timeout_ms };
+    assert_eq!(client.proof(request).await.unwrap().into_inner(), proof);
+    let request = v1::ConsistencyRequest { group, from, to, timeout_ms };
+    assert_eq!(client.consistency(request).await.unwrap().into_inner(), grown);
+    let request = v1::ReceiptRequest { group, revision, timeout_ms, key: "order".into() };
+    assert_eq!(client.receipt(request).await.unwrap().into_inner().data, receipt.data);
+    let request = v1::CheckpointRequest { group: Some(0), timeout_ms };
+    let meta = client.checkpoint(request).await.unwrap().into_inner();
+    assert_eq!(verified(&meta.checkpoint, &keys).group(), Some(0));
+
+    // The head in the status is signed by its node alone.
+    let status = client.status(v1::TrustStatusRequest {}).await.unwrap().into_inner();
+    let own = &status.groups[1].nodes.iter().find(|copy| copy.node == third.name).unwrap();
+    let key = Keys::parse(std::slice::from_ref(&own.key), 1).unwrap();
+    assert_eq!(verified(&own.signed_head, &key).size, own.size);
+    assert_eq!(status.state, "on");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_root_of_a_checkpoint_follows_from_its_tiles() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let api = Api::of(node).await;
+    for _ in 0..15 {
+        futures::future::join_all((0..20).map(|_| put(node, "k", b"v"))).await;
+    }
+    let accept = [("accept", "application/json")];
+    let signed = call(node, Method::GET, "/v1/tamperlock/1/checkpoint", &accept, b"").await;
+    let signed: v1::Checkpoint = serde_json::from_slice(&signed.body).unwrap();
+    let head = verified(&signed.checkpoint, &Keys::parse(&signed.keys, 1).unwrap());
+    let tile = async |path: &str| {
+        let tile = api.get_raw(&format!("/1/tile/{path}")).await;
+        assert_eq!(tile.status, 200, "{path}: {tile:?}");
+        assert_eq!(tile.headers["content-type"], "application/octet-stream");
+        tile.body
+    };
+    let last = format!("001.p/{}", head.size - 256);
+    let stored = [tile("0/000").await, tile(&format!("0/{last}")).await].concat();
+    let bundles = [tile("entries/000").await, tile(&format!("entries/{last}")).await].concat();
+    let entries = bundles.chunks(2 + LEAF_BYTES);
+    let leaves = entries.map(|entry| leaf_hash(entry.strip_prefix(&[0, 50]).unwrap()));
+    let leaves: Vec<Hash> = leaves.collect();
+    assert_eq!(leaves.concat(), stored);
+    assert_eq!(root_of(leaves.iter().copied()), head.root);
+    let above = tile("1/000.p/1").await;
+    assert_eq!(above[..], root_of(leaves[..256].iter().copied()));
+    let request = v1::TileRequest { level: Some(1), width: 1, ..v1::TileRequest::default() };
+    let over_grpc = grpc(node).await.tile(request).await.unwrap();
+    assert_eq!(over_grpc.into_inner().data, above);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_seal_and_a_rebuild_are_ordered_through_a_node_that_does_not_lead() {
+    let bed = healthy_three().await;
+    let leader = bed.cluster.leader().await.expect("a leader");
+    let [asked, rebuilt] = [1, 2].map(|next| &bed.cluster.nodes[(leader + next) % 3]);
+    put(asked, "order", b"one bell").await;
+    let api = Api::of(asked).await;
+    let begun: v1::SealResponse = api.document(Method::POST, "/seal").await;
+    assert_eq!(begun.seals.len(), 2);
+    api.await_status(|status| {
+        status.groups.iter().zip(&begun.seals).all(|(chain, begun)| {
+            let seal = chain.seal.as_ref();
+            seal.is_some_and(|seal| seal.size >= begun.size && seal.agreeing == 3)
+        })
+    })
+    .await;
+
+    let order = format!("/rebuild?node={}", rebuilt.name);
+    let taken: v1::OrderResponse = api.document(Method::POST, &order).await;
+    assert_eq!(taken.groups, [1]);
+    api.await_status(|status| {
+        let copies = status.groups[1].nodes.iter();
+        let mut rebuilds = copies.filter_map(|copy| Some((&copy.node, copy.last_rebuild.as_ref()?)));
+        rebuilds.any(|(node, last)| {
+            *node == rebuilt.name && last.cause == "ordered" && rebuilt.data.join(&last.old_files).exists()
+        })
+    })
+    .await;
+    let is_told = |status: &Value| {
+        let mut notices = status["notices"].as_array().into_iter().flatten();
+        status["verdict"] == "healthy" && notices.any(|notice| notice["code"] == "COPY_REBUILT")
+    };
+    let told = bed.cluster.await_status(PATIENCE, is_told).await;
+    told.unwrap_or_else(|why| panic!("{why}"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bad_input_is_refused_and_ends_no_daemon() {
+    let bed = one_node().await;
+    let node = &bed.cluster.nodes[0];
+    let api = Api::of(node).await;
+    let pids = || ["consensusd", "storaged", "gatewayd"].map(|daemon| node.daemon_pid(daemon));
+    let before = pids();
+    let (name, max) = (&node.name, u64::MAX);
+    let (get, post) = (&Method::GET, &Method::POST);
+    for (method, path, code) in [
+        (get, "/7/checkpoint", "NOT_FOUND"),
+        (get, "/data/checkpoint", "NOT_FOUND"),
+        (get, "/1/checkpoint?format=xml", "BAD_REQUEST"),
+        (get, "/1/checkpoint?size=1", "BAD_REQUEST"),
+        (get, "/1/receipt", "BAD_REQUEST"),
+        (get, "/1/receipt?revision=0", "BAD_REQUEST"),
+        (get, "/1/receipt?revision=1", "REVISION_COMPACTED"),
+        (get, &format!("/1/receipt?revision={max}"), "NOT_FOUND"),
+        (get, "/1/proof?index=1&size=1", "BAD_REQUEST"),
+        (get, "/1/proof?index=-1&size=1", "BAD_REQUEST"),
+        (get, &format!("/1/proof?index=0&size={max}"), "NOT_FOUND"),
+        (get, "/1/consistency?from=2&to=1", "BAD_REQUEST"),
+        (get, "/1/consistency?from=0&to=1", "BAD_REQUEST"),
+        (get, &format!("/1/consistency?from=1&to={max}"), "NOT_FOUND"),
+        (get, "/1/tile/0/0", "NOT_FOUND"),
+        (get, "/1/tile/0/000", "NOT_FOUND"),
+        (get, "/1/tile/7/000.p/255", "NOT_FOUND"),
+        (get, "/1/tile/63/000", "NOT_FOUND"),
+        (post, "/rebuild", "BAD_REQUEST"),
+        (post, "/rebuild?node=nobody", "NOT_FOUND"),
+        (post, &format!("/rebuild?node={name}&from={name}"), "BAD_REQUEST"),
+        // Nobody could give it a copy.
+        (post, &format!("/rebuild?node={name}"), "PRECONDITION_FAILED"),
+        (post, &format!("/release?node={name}"), "PRECONDITION_FAILED"),
+    ] {
+        let refused = api.send(method.clone(), path).await;
+        assert_eq!(refused.json()["code"], code, "{path}: {refused:?}");
+        assert_ne!(refused.json()["remedy"], "", "{path}");
+    }
+    let seal = async |headers, body| call(node, Method::POST, "/v1/tamperlock/seal", headers, body).await;
+    assert_error(&seal(&[], b"{}").await, 400, "BAD_REQUEST");
+    let foreign = [("origin", "http://other.example")];
+    assert_error(&seal(&foreign, b"").await, 403, "FORBIDDEN");
+    assert_error(&api.get_raw("/seal").await, 405, "BAD_REQUEST");
+
+    let mut client = grpc(node).await;
+    let wide = v1::TileRequest { width: 257, ..v1::TileRequest::default() };
+    for status in [
+        client.tile(wide).await.unwrap_err(),
+        client.receipt(v1::ReceiptRequest::default()).await.unwrap_err(),
+        client.proof(v1::ProofRequest::default()).await.unwrap_err(),
+        client.consistency(v1::ConsistencyRequest::default()).await.unwrap_err(),
+        client.rebuild(v1::RebuildRequest::default()).await.unwrap_err(),
+        client.release(v1::ReleaseRequest::default()).await.unwrap_err(),
+    ] {
+        let code = ApiError::from_status(&status).map(|error| error.code);
+        assert_eq!(code, Some(ErrorCode::BadRequest), "{status}");
+    }
+    put(node, "after", b"v").await;
+    assert_eq!(pids(), before, "{}", node.log_tail());
+}

@@ -1,0 +1,117 @@
+//! What the command line client tells somebody who looks for a fault: the doctor, the bundle, and the steps below each reason.
+
+use crate::support::{PATIENCE, cli, healthy_three, says};
+use flate2::read::GzDecoder;
+use mareedb_testbed::cluster::Node;
+use serde_json::Value;
+use std::io::Read;
+use std::path::Path;
+use std::process::Output;
+
+/// A key and a value that are in no bundle, as text and in base64.
+const KEY: &str = "orders/magnolia";
+const VALUE: &str = "seventeen-bells";
+const HIDDEN: [&str; 4] = ["magnolia", "seventeen-bells", "b3JkZXJz", "c2V2ZW50"];
+
+/// The findings on a node's machine, `check: level: what` each.
+fn doctor(node: &Node) -> (Output, Vec<String>) {
+    let config = node.config.to_str().expect("a path");
+    let output = cli(&node.grpc(), &["--config", config, "doctor", "-o", "json"]);
+    let report: Value = serde_json::from_slice(&output.stdout).expect("a document");
+    let text = |finding: &Value| {
+        let field = |name: &str| finding[name].as_str().expect("a text").to_owned();
+        format!("{}: {}: {}", field("check"), field("level"), field("what"))
+    };
+    let findings = report["findings"].as_array().expect("findings");
+    let findings = findings.iter().map(text).collect();
+    (output, findings)
+}
+
+/// The texts in a bundle by their names.
+fn unpacked(path: &Path) -> Vec<(String, String)> {
+    let file = std::fs::File::open(path).expect("a bundle");
+    let mut archive = tar::Archive::new(GzDecoder::new(file));
+    let entries = archive.entries().expect("an archive");
+    let files = entries.map(|entry| {
+        let mut entry = entry.expect("a file");
+        let name = entry.path().expect("a name").display().to_string();
+        let (_, name) = name.split_once('/').expect("a folder");
+        let name = name.to_owned();
+        let mut text = String::new();
+        entry.read_to_string(&mut text).expect("a text");
+        (name, text)
+    });
+    files.collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_down_is_found_with_what_to_do() {
+    let mut bed = healthy_three().await;
+    let first = &bed.cluster.nodes[0];
+    let put = cli(&first.grpc(), &["put", KEY, VALUE]);
+    assert!(put.status.success(), "{put:?}");
+
+    let (_, found) = doctor(first);
+    let has = |found: &[String], start: &str, end: &str| {
+        let is_it = |finding: &String| finding.starts_with(start) && finding.ends_with(end);
+        assert!(found.iter().any(is_it), "{start} ... {end}: {found:#?}");
+    };
+    has(&found, "ports: ok: ", ":8080 is held by this node");
+    has(&found, "ports: ok: ", ":7001 is held by this node");
+    has(&found, "clock: ok: it differs from that of ", " ms");
+    has(&found, "versions: ok: node1, node2, node3 run ", "");
+    has(&found, "cluster: ok: node1 says that it is healthy", "");
+
+    bed.cluster.nodes[2].kill9().expect("it is killed");
+    let is_down = |status: &Value| says(status, "MEMBER_DOWN", "node3");
+    let down = bed.cluster.await_status(PATIENCE, is_down).await;
+    down.unwrap_or_else(|why| panic!("{why}"));
+    let (output, found) = doctor(&bed.cluster.nodes[0]);
+    assert_eq!(output.status.code(), Some(12));
+    has(&found, "other nodes: warn: the machine of ", "and no node listens there");
+    has(&found, "cluster: warn: ", "");
+
+    let first = &bed.cluster.nodes[0];
+    let status = cli(&first.grpc(), &["cluster", "status"]);
+    let text = String::from_utf8(status.stdout).expect("a text");
+    let (_, below) = text.split_once("\nMEMBER_DOWN: ").expect("a reason");
+    assert!(below.contains(":\n    systemctl start mareedb\n"), "{text}");
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("bundle.tar.gz");
+    let bundle = ["debug", "bundle", path.to_str().expect("a path")];
+    let output = cli(&first.grpc(), &bundle);
+    assert!(output.status.success(), "{output:?}");
+    let files = unpacked(&path);
+    for name in [
+        "cluster/status.json",
+        "cluster/overview.json",
+        "cluster/tamperlock.json",
+        "cluster/history-10m.json",
+        "cluster/history-7d.json",
+        "nodes/node1/node.json",
+        "nodes/node2/elections.json",
+        "nodes/node2/metrics.txt",
+    ] {
+        assert!(files.iter().any(|(known, _)| known == name), "{name}");
+    }
+    let (first_name, missing) = &files[0];
+    assert_eq!(first_name, "missing.json");
+    assert!(missing.contains("nodes/node3/"), "{missing}");
+    for (name, text) in &files {
+        let shown = HIDDEN.iter().find(|hidden| text.contains(*hidden));
+        assert_eq!(shown, None, "{name}");
+    }
+
+    let wait = |limit: &str| {
+        let wait = ["cluster", "wait", "--healthy", "--timeout", limit];
+        cli(&first.grpc(), &wait).status.code()
+    };
+    assert_eq!(wait("300ms"), Some(10), "as cluster status says");
+    bed.cluster.start_all().expect("node3 starts");
+    let first = &bed.cluster.nodes[0];
+    let wait = ["cluster", "wait", "--healthy", "--timeout", "60s"];
+    let output = cli(&first.grpc(), &wait);
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    assert_eq!(output.stdout, b"Cluster: HEALTHY\n");
+}

@@ -1,0 +1,8 @@
+//! REST, gRPC and the command line, as clients use them.
+
+mod contract;
+mod diagnosis;
+mod licence;
+mod receipts;
+mod staleness;
+mod vertical;

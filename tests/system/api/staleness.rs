@@ -1,0 +1,135 @@
+//! Reads with `max_staleness_ms` at a node that is alone, cut off, or has lost a daemon.
+
+use crate::support::{PATIENCE, bed_at, block_on, cli, healthy, healthy_three};
+use mareedb_testbed::cluster::Node;
+use mareedb_testbed::http::Response;
+use mareedb_testbed::net::Network;
+use nix::sys::signal::Signal;
+use std::time::{Duration, Instant};
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// Reads a key with a limit.
+async fn read(node: &Node, max_staleness_ms: u64, more: &str) -> Response {
+    let path = format!("/v1/kv/k?max_staleness_ms={max_staleness_ms}{more}");
+    node.client().get(&path).await.expect("an answer")
+}
+
+async fn write(node: &Node, value: &str) -> String {
+    let written = node.client().put("k", value.as_bytes()).await.unwrap();
+    assert_eq!(written.status, 200, "{written:?}");
+    written.json()["revision"].as_str().unwrap().to_owned()
+}
+
+/// Has a node learn a read index, and then writes something that it has applied, so that it has applied that index, too.
+async fn prepare(node: &Node, max_staleness_ms: u64, leader: &Node, value: &str) -> String {
+    let before = read(node, max_staleness_ms, "").await;
+    assert_eq!(before.status, 404, "{before:?}");
+    let revision = write(leader, value).await;
+    let path = format!("/v1/kv/k?consistency=stale&revision={revision}");
+    let applied = node.client().get(&path).await.unwrap();
+    assert_eq!(applied.body, value.as_bytes());
+    revision
+}
+
+/// How many requests other nodes have carried out for this one.
+async fn forwarded(node: &Node) -> u64 {
+    let metrics = node.client().get("/metrics").await.unwrap();
+    let name = r#"mareedb_hop_seconds_count{hop="forward"} "#;
+    let text = String::from_utf8_lossy(&metrics.body);
+    let mut counts = text.lines().filter_map(|line| line.strip_prefix(name));
+    counts.next().map_or(0, |count| count.parse().unwrap())
+}
+
+fn value(read: &Response) -> &str {
+    assert_eq!(read.status, 200, "{read:?}");
+    std::str::from_utf8(&read.body).expect("text")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_left_alone_serves_what_is_new_enough() {
+    let mut bed = healthy_three().await;
+    let leader = bed.cluster.leader().await.unwrap();
+    let alone = (leader + 1) % 3;
+    let nodes = &bed.cluster.nodes;
+    let revision = prepare(&nodes[alone], HOUR_MS, &nodes[leader], "v").await;
+    let before = forwarded(&nodes[alone]).await;
+    for _ in 0..100 {
+        assert_eq!(value(&read(&nodes[alone], HOUR_MS, "").await), "v");
+    }
+    let after = forwarded(&nodes[alone]).await;
+    assert!(after - before < 50, "the leader serves {before} to {after}");
+    for at in (0..3).filter(|at| *at != alone) {
+        bed.cluster.nodes[at].kill9().unwrap();
+    }
+    let node = &bed.cluster.nodes[alone];
+    assert_eq!(value(&read(node, HOUR_MS, "").await), "v");
+    let past = format!("&revision={revision}");
+    assert_eq!(value(&read(node, 1, &past).await), "v");
+    let from_cli = cli(&node.grpc(), &["get", "k", "--max-staleness", "1h"]);
+    assert_eq!(from_cli.stdout, b"v", "{from_cli:?}");
+    let refused = read(node, 1, "&timeout_ms=300").await;
+    assert_eq!(refused.status, 503, "{refused:?}");
+    let refused = refused.json();
+    assert_eq!(refused["code"], "NOT_READY", "{refused}");
+    let message = refused["message"].as_str().unwrap();
+    assert!(message.contains("max_staleness_ms"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_serves_for_a_node_whose_storaged_hangs() {
+    let bed = healthy_three().await;
+    let leader = &bed.cluster.nodes[bed.cluster.leader().await.unwrap()];
+    let mut others = bed.cluster.nodes.iter();
+    let hangs = others.find(|node| node.name != leader.name).unwrap();
+    prepare(hangs, HOUR_MS, leader, "1").await;
+    hangs.signal_daemon("storaged", Signal::SIGSTOP).unwrap();
+    write(leader, "2").await;
+    assert_eq!(value(&read(hangs, HOUR_MS, "").await), "2");
+    hangs.signal_daemon("storaged", Signal::SIGKILL).unwrap();
+    assert!(["1", "2"].contains(&value(&read(hangs, HOUR_MS, "").await)));
+}
+
+/// LIN-4: a follower without a leader goes on for so long, and not longer. The limit is its own clock's, and this process has the same one.
+#[test]
+fn lin_4_a_node_that_is_cut_off_shows_nothing_older_than_allowed() {
+    if !Network::is_available() {
+        eprintln!("SKIPPED: network namespaces need root, ip and nsenter");
+        return;
+    }
+    const LIMIT: Duration = Duration::from_secs(3);
+    let network = Network::new(3).expect("namespaces can be made");
+    block_on(async {
+        let bed = healthy(bed_at(network.placements())).await;
+        let leader = bed.cluster.leader().await.unwrap();
+        let cut_off = (leader + 1) % 3;
+        let (leader, node) = (&bed.cluster.nodes[leader], &bed.cluster.nodes[cut_off]);
+        let limit_ms = u64::try_from(LIMIT.as_millis()).unwrap();
+        prepare(node, limit_ms, leader, "old").await;
+        for other in (0..3).filter(|other| *other != cut_off) {
+            network.switch.change(cut_off, other, |link| link.cut = true);
+            network.switch.change(other, cut_off, |link| link.cut = true);
+        }
+        write(leader, "new").await;
+        let written = Instant::now();
+        let mut served = 0;
+        let refused = loop {
+            let began = Instant::now();
+            let read = read(node, limit_ms, "&timeout_ms=200").await;
+            if read.status != 200 {
+                break read.json();
+            }
+            // It cannot know of the new one.
+            assert_eq!(value(&read), "old");
+            assert!(began < written + LIMIT, "{:?}", began - written);
+            served += 1;
+        };
+        assert_eq!(refused["code"], "NOT_READY", "{refused}");
+        assert!(served > 0, "it serves alone for a while");
+        network.switch.heal();
+        let end = Instant::now() + PATIENCE;
+        while read(node, limit_ms, "").await.body != "new" {
+            assert!(Instant::now() < end, "it is back, and does not serve");
+        }
+    });
+}

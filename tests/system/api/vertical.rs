@@ -1,0 +1,222 @@
+//! The main paths through a cluster of three nodes and all their processes, by REST and the command line.
+
+use crate::support::{await_one_leader, bed, cli, healthy, healthy_three};
+use bytes::Bytes;
+use http::Method;
+use mareedb_testbed::http::json_u64;
+use serde_json::json;
+use std::time::Duration;
+
+const SECONDS_10: Duration = Duration::from_secs(10);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_through_one_node_is_read_through_every_other() {
+    let bed = healthy_three().await;
+    let nodes = &bed.cluster.nodes;
+    for (at, node) in nodes.iter().enumerate() {
+        let key = format!("k{at}");
+        let written = node.client().put(&key, b"value").await.unwrap();
+        assert_eq!(written.status, 200, "{written:?}");
+        let revision = json_u64(&written.json()["revision"]).expect("a revision");
+        for reader in nodes {
+            // LIN-1: no wait between the acknowledgement and the read, whatever the node.
+            let read = reader.client().get(&format!("/v1/kv/{key}")).await.unwrap();
+            assert_eq!(read.status, 200, "{read:?}");
+            assert_eq!(&read.body[..], b"value");
+            assert_eq!(read.headers["mareedb-revision"].to_str().unwrap(), revision.to_string());
+        }
+    }
+    let absent = nodes[0].client().get("/v1/kv/absent").await.unwrap();
+    assert_eq!(absent.status, 404);
+    assert_eq!(absent.json()["code"], "NOT_FOUND");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeat_with_the_same_idempotency_key_gets_the_first_response_through_any_node() {
+    let bed = healthy_three().await;
+    let nodes = &bed.cluster.nodes;
+    let mut revisions = Vec::new();
+    for node in nodes {
+        // ONCE-1
+        let response = node
+            .client()
+            .request(
+                Method::PUT,
+                "/v1/kv/once",
+                &[("idempotency-key", "order-17")],
+                Bytes::from_static(b"v"),
+                SECONDS_10,
+            )
+            .await
+            .unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
+        revisions.push(json_u64(&response.json()["revision"]).unwrap());
+    }
+    assert_eq!(revisions[0], revisions[1]);
+    assert_eq!(revisions[0], revisions[2]);
+    let other = nodes[1]
+        .client()
+        .request(
+            Method::PUT,
+            "/v1/kv/once",
+            &[("idempotency-key", "order-17")],
+            Bytes::from_static(b"something else"),
+            SECONDS_10,
+        )
+        .await
+        .unwrap();
+    assert_eq!(other.status, 422, "{other:?}");
+    assert_eq!(other.json()["code"], "IDEMPOTENCY_KEY_REUSED");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preconditions_transactions_and_scans_hold_through_followers() {
+    let bed = healthy_three().await;
+    let nodes = &bed.cluster.nodes;
+    let first = nodes[1].client().put("a", b"1").await.unwrap();
+    let revision = first.json()["revision"].as_str().unwrap().to_owned();
+    let stale = nodes[2]
+        .client()
+        .request(Method::PUT, "/v1/kv/a", &[("if-none-match", "*")], Bytes::from_static(b"2"), SECONDS_10)
+        .await
+        .unwrap();
+    assert_eq!(stale.status, 412, "{stale:?}");
+    let matched = nodes[2]
+        .client()
+        .request(Method::PUT, "/v1/kv/a", &[("if-match", &revision)], Bytes::from_static(b"2"), SECONDS_10)
+        .await
+        .unwrap();
+    assert_eq!(matched.status, 200, "{matched:?}");
+    let txn = br#"{"compare":[{"key":"a","target":"version","op":"==","value":"2"}],
+            "success":[{"put":{"key":"b","value":"3"}},{"range":{"prefix":"","limit":10}}],"failure":[]}"#;
+    let done = nodes[0]
+        .client()
+        .request(
+            Method::POST,
+            "/v1/txn?encoding=utf8",
+            &[("content-type", "application/json")],
+            Bytes::from_static(txn),
+            SECONDS_10,
+        )
+        .await
+        .unwrap();
+    assert_eq!(done.status, 200, "{done:?}");
+    let done = done.json();
+    assert_eq!(done["succeeded"], true, "{done}");
+    assert_eq!(
+        done["results"][1]["range"]["items"].as_array().unwrap().len(),
+        2,
+        "a later operation sees the earlier one: {done}"
+    );
+    let page = nodes[2].client().get("/v1/kv?prefix=&limit=1&encoding=utf8").await.unwrap();
+    let page = page.json();
+    assert_eq!(page["items"][0]["key"], "a", "{page}");
+    assert!(page["next_page_token"].is_string(), "{page}");
+    let deleted = nodes[1].client().request(Method::DELETE, "/v1/kv/a", &[], Bytes::new(), SECONDS_10).await.unwrap();
+    assert_eq!(deleted.json()["deleted"], true, "{deleted:?}");
+    let then = nodes[0].client().get(&format!("/v1/kv/a?revision={revision}")).await.unwrap();
+    assert_eq!(&then.body[..], b"1", "the past is kept: {then:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_scan_goes_on_at_the_leader() {
+    let bed = healthy(bed(3, "[limits]\npage_items_max = 10\n")).await;
+    await_one_leader(&bed).await;
+    let leader = bed.cluster.leader().await.unwrap();
+    let (leader, follower) = (&bed.cluster.nodes[leader], &bed.cluster.nodes[(leader + 1) % 3]);
+    let keys: Vec<String> = (0..5_000).map(|at| format!("k{at:04}")).collect();
+    for keys in keys.chunks(100) {
+        let puts: Vec<_> = keys.iter().map(|key| json!({"put": {"key": key, "value": ""}})).collect();
+        let body = json!({"success": puts}).to_string();
+        let path = "/v1/txn?encoding=utf8";
+        let mut client = leader.client();
+        let done = client.request(Method::POST, path, &[], body.into(), SECONDS_10);
+        assert_eq!(done.await.unwrap().status, 200);
+    }
+    let output = cli(&follower.grpc(), &["scan", "k", "--keys-only"]);
+    let scanned = String::from_utf8_lossy(&output.stdout);
+    assert!(scanned.lines().eq(&keys), "{output:?}");
+    let metrics = leader.client().get("/metrics").await.unwrap();
+    let metrics = String::from_utf8_lossy(&metrics.body);
+    let pages = r#"mareedb_requests_total{operation="range",code="OK"}"#;
+    assert!(metrics.contains(pages), "the leader was not asked");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_command_line_shows_the_status_as_in_the_guide() {
+    let bed = healthy_three().await;
+    let node = &bed.cluster.nodes[0];
+    // The leader has measured the replication lag.
+    bed.cluster
+        .await_status(crate::support::PATIENCE, |status| status["replication_lag_ms_max"].is_u64())
+        .await
+        .unwrap_or_else(|why| panic!("{why}"));
+    let output = cli(&node.grpc(), &["cluster", "status"]);
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    let leader = &bed.cluster.nodes[bed.cluster.leader().await.unwrap()];
+    let lines: Vec<&str> = text.lines().collect();
+    assert_eq!(lines[0], "Cluster: HEALTHY", "{text}");
+    assert_eq!(lines[1], format!("Leader: {} ({})", leader.name, leader.host), "{text}");
+    assert_eq!(lines[2], "Members: 3/3 online", "{text}");
+    assert!(text.contains(&format!("★ {}", leader.name)), "{text}");
+    assert!(text.contains("Replication lag: max "), "{text}");
+    assert!(text.contains("Cluster operational. Quorum: 2/3."), "{text}");
+    assert!(text.contains("Can still lose: 1 node."), "{text}");
+
+    for (arguments, expected) in [
+        (&["put", "color", "blue"][..], ""),
+        (&["get", "color"][..], "blue"),
+        (&["scan", "co"][..], "color"),
+        (&["del", "color"][..], ""),
+    ] {
+        let output = cli(&node.grpc(), arguments);
+        assert_eq!(output.status.code(), Some(0), "{arguments:?}: {output:?}");
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.contains(expected), "{arguments:?}: {text}");
+    }
+    assert_eq!(cli(&node.grpc(), &["get", "color"]).status.code(), Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heartbeats_do_not_interrupt_a_stream_of_appends() {
+    let bed = healthy_three().await;
+    let cluster = &bed.cluster;
+    let leader = cluster.leader().await.unwrap();
+    let streams_opened = || -> usize {
+        let logs = cluster.nodes.iter().map(|node| {
+            let log = std::fs::read_to_string(&node.log).unwrap();
+            log.matches("a stream of appends begins").count()
+        });
+        logs.sum()
+    };
+    // The first write opens the streams.
+    let mut client = cluster.nodes[leader].client();
+    client.put("k", b"first").await.unwrap();
+    let before = streams_opened();
+    // Heartbeats come every 100 ms; these writes come between them.
+    let mut ticks = tokio::time::interval(Duration::from_millis(30));
+    for _ in 0..70 {
+        ticks.tick().await;
+        let written = client.put("k", b"again").await.unwrap();
+        assert_eq!(written.status, 200, "{written:?}");
+    }
+    assert_eq!(streams_opened(), before, "{}", cluster.nodes[leader].log_tail());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_node_forms_a_cluster_and_keeps_its_data() {
+    let mut bed = crate::support::bed(1, "");
+    bed.cluster.start_all().unwrap();
+    bed.cluster.await_healthy(crate::support::PATIENCE).await.unwrap();
+    let node = &bed.cluster.nodes[0];
+    let written = node.client().put("k", b"v").await.unwrap();
+    assert_eq!(written.status, 200, "{written:?}");
+    let read = node.client().get("/v1/kv/k").await.unwrap();
+    assert_eq!(&read.body[..], b"v");
+    bed.cluster.stop_all(crate::support::PATIENCE).unwrap();
+    bed.cluster.start_all().unwrap();
+    bed.cluster.await_healthy(crate::support::PATIENCE).await.unwrap();
+    let read = bed.cluster.nodes[0].client().get("/v1/kv/k").await.unwrap();
+    assert_eq!(&read.body[..], b"v", "it survives a graceful stop");
+}

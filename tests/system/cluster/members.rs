@@ -1,0 +1,328 @@
+//! Real nodes that come and go under load, by the commands and with the screens of docs/members.md; and a cluster that has lost its majority.
+
+use crate::support::{Bed, bed, cli, recover, run_recover};
+use mareedb_testbed::cluster::{GRPC_PORT, Node, Placement};
+use mareedb_testbed::load::{Load, Plan, check};
+use std::fs;
+
+/// The nodes that form the cluster.
+const FOUNDERS: usize = 3;
+
+/// Prepares nodes that know the first ones only.
+fn with_spares(count: u8) -> Bed {
+    let bed = bed(count, "");
+    let nodes = &bed.cluster.nodes;
+    let founders: Vec<_> = nodes[..FOUNDERS].iter().map(|node| node.host).collect();
+    for node in nodes {
+        node.set_peers(&founders).expect("a configuration");
+    }
+    bed
+}
+
+/// Starts the nodes that form the cluster.
+async fn found(bed: &mut Bed) {
+    for node in &mut bed.cluster.nodes[..FOUNDERS] {
+        node.start().expect("it starts");
+    }
+    await_members(bed, 0, &["node1", "node2", "node3"]).await;
+}
+
+async fn await_members(bed: &Bed, asked: usize, names: &[&str]) {
+    crate::support::shown(&bed.cluster.nodes[asked], "/v1/cluster", |status| {
+        let members = status["members"].as_array().into_iter().flatten();
+        status["verdict"] == "healthy" && members.filter_map(|member| member["name"].as_str()).eq(names.iter().copied())
+    })
+    .await;
+}
+
+/// Waits until a node names this reason for not serving.
+async fn await_reason(node: &Node, code: &str) {
+    crate::support::shown(node, "/v1/cluster", |status| {
+        status["reasons"].as_array().into_iter().flatten().any(|reason| reason["code"] == code)
+    })
+    .await;
+}
+
+/// Waits until a node knows that it was removed. It serves nothing any more, stale reads included.
+async fn await_out(node: &Node) {
+    await_reason(node, "REMOVED").await;
+    for path in ["/v1/kv?consistency=stale", "/readyz"] {
+        let answer = node.get_json(path).await;
+        assert!(answer.is_err(), "{path}: {answer:?}");
+    }
+}
+
+/// Runs a command at the first node, and returns its lines.
+fn lines(bed: &Bed, arguments: &[&str]) -> Vec<String> {
+    let output = cli(&bed.cluster.nodes[0].grpc(), arguments);
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    assert!(output.status.success(), "{arguments:?}: {}{}", text(&output.stdout), text(&output.stderr));
+    text(&output.stdout).lines().map(str::to_owned).collect()
+}
+
+/// Runs a command at the first node that is refused with these words.
+fn refused(bed: &Bed, arguments: &[&str], why: &str) {
+    let output = cli(&bed.cluster.nodes[0].grpc(), arguments);
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{arguments:?}: {text}");
+    assert!(text.contains(why), "{arguments:?}: {text}");
+}
+
+/// Adds a node that runs, and compares the screen with that of docs/members.md.
+fn add(bed: &Bed, at: usize, more: &[&str], members: usize) {
+    let node = &bed.cluster.nodes[at];
+    let (host, addr) = (node.host, format!("{}:{GRPC_PORT}", node.host));
+    let arguments = [&["cluster", "add-node", &addr], more].concat();
+    let screen = lines(bed, &arguments);
+    assert_eq!(screen[0], format!("Node {host} joining cluster..."));
+    let size = screen[1].strip_prefix("Syncing data (");
+    assert!(size.is_some_and(|size| size.ends_with("B)...")), "{screen:?}");
+    let joined = format!("Node {} ({host}) joined. Cluster: {members} nodes.", node.name);
+    assert_eq!(screen[2], joined);
+}
+
+fn restart_empty(node: &mut Node) {
+    node.kill9().expect("it dies");
+    fs::remove_dir_all(&node.data).expect("it has data");
+    node.start().expect("it starts");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_come_and_go_under_load() {
+    let mut bed = with_spares(5);
+    found(&mut bed).await;
+    let stays = [0, 1].map(|at: usize| bed.cluster.nodes[at].rest());
+    let load = Load::start(Plan {
+        targets: stays.to_vec(),
+        clients: 8,
+        rate: 400,
+        value_bytes: 500,
+        prefix: "members-".into(),
+    });
+    bed.cluster.nodes[3].start().expect("it starts");
+    add(&bed, 3, &[], 4);
+    bed.cluster.nodes[4].start().expect("it starts");
+    add(&bed, 4, &[], 5);
+    let names = ["node1", "node2", "node3", "node4", "node5"];
+    await_members(&bed, 4, &names).await;
+    let screen = lines(&bed, &["cluster", "remove-node", "node3"]);
+    let removed = ["Draining node3... reassigning partitions...", "node3 removed. Cluster: 4 nodes."];
+    assert_eq!(screen, removed);
+    await_out(&bed.cluster.nodes[2]).await;
+    // Whoever names it beside members still sees the cluster.
+    let endpoints = [2, 0].map(|at: usize| bed.cluster.nodes[at].grpc()).join(",");
+    let status = cli(&endpoints, &["cluster", "status"]).stdout;
+    let status = String::from_utf8_lossy(&status);
+    assert!(status.contains("node4"), "{status}");
+    let addr = bed.cluster.nodes[2].peer_addr();
+    refused(&bed, &["cluster", "add-node", &addr], "was removed from");
+    // The leader hands over, and stays a member.
+    lines(&bed, &["cluster", "drain", "node1"]);
+    let to_node1 = ["cluster", "transfer-leadership", "--to", "node1"];
+    refused(&bed, &to_node1, "cluster undrain node1");
+    lines(&bed, &["cluster", "undrain", "node1"]);
+    // The disk of one is lost, and another one dies for good.
+    restart_empty(&mut bed.cluster.nodes[4]);
+    add(&bed, 4, &["--replace", "node5"], 4);
+    bed.cluster.nodes[3].kill9().expect("it dies");
+    // Until then it can be removed as if it were there.
+    await_reason(&bed.cluster.nodes[0], "MEMBER_DOWN").await;
+    refused(&bed, &["cluster", "remove-node", "node4"], "--force");
+    refused(&bed, &["cluster", "drain", "node4"], "does not answer");
+    let screen = lines(&bed, &["cluster", "remove-node", "node4", "--force"]);
+    assert_eq!(screen[0], "node4 forcefully removed from cluster membership.");
+    assert!(screen[1].starts_with("Warning: Forcing removal"), "{screen:?}");
+    // It was down then, and learns of it when it comes back.
+    bed.cluster.nodes[3].start().expect("it starts");
+    await_out(&bed.cluster.nodes[3]).await;
+    // A removed machine comes back as a new node.
+    restart_empty(&mut bed.cluster.nodes[2]);
+    add(&bed, 2, &[], 4);
+    await_members(&bed, 2, &["node1", "node2", "node5", "node3"]).await;
+    let plan = load.plan().clone();
+    let summary = load.stop().await;
+    assert_eq!(summary.failures, Vec::<String>::new(), "failed requests");
+    for at in [0, 1, 2, 4] {
+        let node = &bed.cluster.nodes[at];
+        let verdict = check(&plan, &summary, node.rest()).await.expect("it reads");
+        assert_eq!(verdict.lost, Vec::<String>::new(), "lost, by {}", node.name);
+        assert_eq!(verdict.twice, Vec::<String>::new(), "twice, by {}", node.name);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_node_moves_to_another_machine() {
+    let mut bed = crate::support::healthy(with_spares(3)).await;
+    lines(&bed, &["put", "kept", "1"]);
+    for name in ["node3", "node2"] {
+        lines(&bed, &["cluster", "remove-node", name]);
+    }
+    restart_empty(&mut bed.cluster.nodes[1]);
+    let new = bed.cluster.nodes[1].peer_addr();
+    // The node that is asked leaves meanwhile.
+    let screen = lines(&bed, &["cluster", "add-node", &new, "--replace", "node1"]);
+    assert!(screen[2].ends_with("joined. Cluster: 1 node."), "{screen:?}");
+    await_reason(&bed.cluster.nodes[0], "REMOVED").await;
+    let kept = cli(&bed.cluster.nodes[1].grpc(), &["get", "kept"]);
+    assert_eq!(String::from_utf8_lossy(&kept.stdout).trim(), "1");
+}
+
+/// Nobody is told to stop or to give up what the others need.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_works_is_neither_drained_away_nor_recovered() {
+    let mut bed = crate::support::healthy(with_spares(3)).await;
+    let drained: Vec<bool> = std::thread::scope(|scope| {
+        let drain = |node: &Node| {
+            let (name, addr) = (node.name.clone(), node.grpc());
+            scope.spawn(move || cli(&addr, &["cluster", "drain", &name]).status.success())
+        };
+        let all: Vec<_> = bed.cluster.nodes.iter().map(drain).collect();
+        all.into_iter().map(|one| one.join().unwrap()).collect()
+    });
+    let count = drained.iter().filter(|is_drained| **is_drained).count();
+    assert!(count <= 1, "{drained:?} may all be stopped");
+    for node in &bed.cluster.nodes {
+        lines(&bed, &["cluster", "undrain", &node.name]);
+    }
+    let status = cli(&bed.cluster.nodes[0].grpc(), &["cluster", "status", "-o", "json"]);
+    let status: serde_json::Value = serde_json::from_slice(&status.stdout).expect("JSON");
+    let id = status["cluster_id"].as_str().expect("an id");
+    bed.cluster.nodes[2].kill9().expect("it dies");
+    for arguments in [&["plan"][..], &["apply", "--cluster", id]] {
+        let output = run_recover(&bed.cluster.nodes[2], arguments);
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(text.contains("serve this cluster"), "{output:?}");
+    }
+    bed.cluster.nodes[2].start().expect("it starts");
+    await_members(&bed, 2, &["node1", "node2", "node3"]).await;
+}
+
+/// MEM-1: it knows neither who leads nor what is written.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_the_others_do_not_find_serves_nothing() {
+    let mut bed = with_spares(4);
+    found(&mut bed).await;
+    let place = bed.cluster.nodes[3].host;
+    let moved = &mut bed.cluster.nodes[2];
+    moved.kill9().expect("it dies");
+    moved.move_to(&Placement::on(place)).expect("a configuration");
+    moved.start().expect("it starts");
+    let moved = &bed.cluster.nodes[2];
+    await_reason(moved, "MEMBER_MOVED").await;
+    let status = moved.get_json("/v1/cluster").await.expect("a status");
+    assert_ne!(status["verdict"], "healthy", "{status}");
+    for path in ["/v1/kv?consistency=stale", "/readyz"] {
+        let answer = moved.get_json(path).await;
+        assert!(answer.is_err(), "{path}: {answer:?}");
+    }
+    let drain = ["cluster", "drain", "node2", "--dry-run"];
+    assert!(!cli(&moved.grpc(), &drain).status.success());
+    // The others are told where it is.
+    let hosts: Vec<_> = bed.cluster.nodes[..3].iter().map(|node| node.host).collect();
+    for at in 0..2 {
+        bed.cluster.nodes[at].set_peers(&hosts).expect("a configuration");
+        bed.cluster.nodes[at].kill9().expect("it dies");
+        bed.cluster.nodes[at].start().expect("it starts");
+    }
+    await_members(&bed, 2, &["node1", "node2", "node3"]).await;
+}
+
+/// REC-2: it gets a vote, and the cluster grows again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_goes_on_from_a_node_that_never_voted() {
+    let mut bed = with_spares(5);
+    found(&mut bed).await;
+    bed.cluster.nodes[3].start().expect("it starts");
+    add(&bed, 3, &["--reads-only"], 4);
+    bed.cluster.nodes[4].start().expect("it starts");
+    add(&bed, 4, &[], 5);
+    lines(&bed, &["put", "kept", "1"]);
+    await_members(&bed, 3, &["node1", "node2", "node3", "node4", "node5"]).await;
+    for node in &mut bed.cluster.nodes {
+        node.kill9().expect("it dies");
+    }
+    recover(&mut bed.cluster.nodes[3]);
+    await_members(&bed, 3, &["node4"]).await;
+    // The first node is asked by this test's commands.
+    bed.cluster.nodes.swap(0, 3);
+    assert_eq!(lines(&bed, &["get", "kept"]), ["1"]);
+    for (at, members) in [(1, 2), (2, 3)] {
+        restart_empty(&mut bed.cluster.nodes[at]);
+        add(&bed, at, &[], members);
+    }
+    await_members(&bed, 2, &["node4", "node2", "node3"]).await;
+    lines(&bed, &["put", "kept", "2"]);
+}
+
+/// REC-1, REC-2
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_goes_on_without_its_majority() {
+    let mut bed = crate::support::healthy(with_spares(3)).await;
+    lines(&bed, &["put", "kept", "before"]);
+    for node in &mut bed.cluster.nodes {
+        node.kill9().expect("it dies");
+    }
+    recover(&mut bed.cluster.nodes[0]);
+    await_members(&bed, 0, &["node1"]).await;
+    assert_eq!(lines(&bed, &["get", "kept"]), ["before"]);
+    // REC-1: the lost ones are another cluster, and are told so.
+    for at in [1, 2] {
+        bed.cluster.nodes[at].start().expect("it starts");
+    }
+    lines(&bed, &["put", "kept", "after"]);
+    for node in &bed.cluster.nodes[1..] {
+        await_reason(node, "RECOVERED").await;
+        // They are a majority of the old cluster, and acknowledge nothing.
+        let written = node.client().put("kept", b"elsewhere").await;
+        assert!(written.is_ok_and(|written| written.status != 200));
+    }
+    // After a restart, when nobody can tell them so again, neither.
+    for node in &mut bed.cluster.nodes {
+        node.kill9().expect("it dies");
+    }
+    for node in &mut bed.cluster.nodes[1..] {
+        node.start().expect("it starts");
+    }
+    for node in &bed.cluster.nodes[1..] {
+        await_reason(node, "RECOVERED").await;
+        let written = node.client().put("kept", b"elsewhere").await;
+        assert!(written.is_ok_and(|written| written.status != 200));
+    }
+    bed.cluster.nodes[0].start().expect("it starts");
+    await_members(&bed, 0, &["node1"]).await;
+    for at in [1, 2] {
+        restart_empty(&mut bed.cluster.nodes[at]);
+        add(&bed, at, &[], at + 1);
+    }
+    assert_eq!(lines(&bed, &["get", "kept"]), ["after"]);
+    // A restart does not begin it again.
+    bed.cluster.nodes[0].kill9().expect("it dies");
+    bed.cluster.nodes[0].start().expect("it starts");
+    await_members(&bed, 2, &["node1", "node2", "node3"]).await;
+}
+
+/// LEASE-5: revisions that are ahead of the wall clock, as after a restore, count up by one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_survivor_gives_out_no_revision_of_the_lost_writes() {
+    let mut bed = crate::support::healthy(crate::support::bed_of(crate::support::server_with_faults(), 3, "")).await;
+    let put = |bed: &Bed| lines(bed, &["put", "k", "v"])[0].rsplit(' ').next().unwrap().parse::<u64>().unwrap();
+    put(&bed);
+    bed.cluster.stop_all(crate::support::PATIENCE).unwrap();
+    bed.cluster.nodes.iter().for_each(|node| crate::support::put_file(node, "clock", "3600000"));
+    let mut bed = crate::support::healthy(bed).await;
+    put(&bed);
+    bed.cluster.nodes.iter().for_each(|node| crate::support::put_file(node, "clock", "0"));
+    let ahead = put(&bed);
+    crate::support::until(async || {
+        bed.cluster.nodes[2].get_json(&format!("/v1/kv?consistency=stale&revision={ahead}")).await
+    })
+    .await;
+    bed.cluster.nodes[2].kill9().unwrap();
+    // More than the survivor logs of its own.
+    let lost = (0..30).map(|_| put(&bed)).max().unwrap();
+    bed.cluster.nodes[..2].iter_mut().for_each(|node| node.kill9().unwrap());
+    bed.cluster.nodes.swap(0, 2);
+    recover(&mut bed.cluster.nodes[0]);
+    await_members(&bed, 0, &["node3"]).await;
+    assert!(put(&bed) > lost);
+}

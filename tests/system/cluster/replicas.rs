@@ -1,0 +1,188 @@
+//! Replicas have the same state, even when their settings differ, or one was down for long.
+
+use crate::support::{PATIENCE, bed};
+use http::Method;
+use mareedb_testbed::cluster::Cluster;
+use mareedb_testbed::http::json_u64;
+use std::time::{Duration, Instant};
+
+/// Keeps only two segments of the log.
+const SMALL_LOG: &str = "[storage]\nsegment_bytes = 8388608\nlog_retain_bytes = 16777216\n";
+
+/// Each node's applied index and digest of the data group.
+async fn digests(cluster: &Cluster) -> Vec<(u64, String)> {
+    let mut digests = Vec::new();
+    for node in &cluster.nodes {
+        let status = node.get_json("/v1/node").await.unwrap();
+        let group = &status["groups"][1];
+        digests.push((
+            json_u64(&group["applied_index"]).unwrap_or(0),
+            group["digest"].as_str().unwrap_or_default().to_owned(),
+        ));
+    }
+    digests
+}
+
+/// DET-1: waits until all nodes have the same applied index and digest.
+async fn await_same_state(cluster: &Cluster) {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let digests = digests(cluster).await;
+        if digests.iter().all(|digest| *digest == digests[0]) {
+            return;
+        }
+        let index = digests[0].0;
+        assert!(Instant::now() < end, "DET-1 at {index}: {digests:?}\n{}", cluster.nodes[0].log_tail());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// The list of elections, once it is the same on all nodes and ends with `leader` for both groups.
+async fn elections(cluster: &Cluster, leader: &str) -> serde_json::Value {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let mut lists = Vec::new();
+        for node in &cluster.nodes {
+            lists.push(node.get_json("/v1/cluster/elections").await.unwrap());
+        }
+        let newest = |group: &str| {
+            let items = lists[0]["items"].as_array().unwrap();
+            items.iter().find(|item| item["group"] == group).cloned()
+        };
+        let known = ["0", "1"].iter().all(|group| newest(group).is_some_and(|item| item["leader"] == leader));
+        if known && lists.iter().all(|list| *list == lists[0]) {
+            return lists.swap_remove(0);
+        }
+        assert!(Instant::now() < end, "{lists:#?}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Transfers the leadership of all groups to a node.
+async fn make_leader(cluster: &Cluster, name: &str) {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let response = cluster.nodes[0]
+            .client()
+            .request(
+                Method::POST,
+                &format!("/v1/cluster/transfer-leadership?to={name}"),
+                &[],
+                bytes::Bytes::new(),
+                PATIENCE,
+            )
+            .await
+            .unwrap();
+        let status = cluster.nodes[0].get_json("/v1/cluster").await.unwrap();
+        let groups = status["groups"].as_array().unwrap();
+        if groups.iter().all(|group| group["leader"] == name) {
+            return;
+        }
+        assert!(Instant::now() < end, "{name} does not lead: {response:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leaders_settings_apply_on_all_nodes_until_another_leads() {
+    let mut bed = bed(3, "");
+    // Only the second node has a small quota.
+    bed.cluster.nodes[1].add_setting("storage", "quota_bytes = 1000").unwrap();
+    bed.cluster.start_all().unwrap();
+    bed.cluster.await_healthy(PATIENCE).await.unwrap();
+    let large = vec![b'v'; 2000];
+    for (leader, status) in [("node1", 200), ("node2", 507), ("node3", 200)] {
+        make_leader(&bed.cluster, leader).await;
+        for (at, node) in bed.cluster.nodes.iter().enumerate() {
+            let key = format!("{leader}-{at}");
+            let written = node.client().put(&key, &large).await.unwrap();
+            assert_eq!(written.status, status, "{leader} leads: {written:?}");
+        }
+        await_same_state(&bed.cluster).await;
+    }
+    // The list of elections has these transfers.
+    let elections_before = elections(&bed.cluster, "node3").await;
+    let items = elections_before["items"].as_array().unwrap();
+    for group in ["0", "1"] {
+        let of: Vec<_> = items.iter().filter(|item| item["group"] == group).collect();
+        assert_eq!(of[0]["leader"], "node3", "{elections_before:#}");
+        assert_eq!(of[0]["reason"], "node2 handed over", "{elections_before:#}");
+        assert_eq!(of[1]["leader"], "node2", "{elections_before:#}");
+        let first = of.last().unwrap();
+        assert_eq!(first["reason"], "no leader was known", "{elections_before:#}");
+    }
+    // Restoring the leader after a restart of its consensusd is no election.
+    let leader = &bed.cluster.nodes[2];
+    let before = leader.signal_daemon("consensusd", nix::sys::signal::Signal::SIGKILL).unwrap();
+    leader.await_restart("consensusd", before, PATIENCE).await.unwrap();
+    let written = leader.client().put("after", b"v").await.unwrap();
+    assert_eq!(written.status, 200, "{written:?}");
+    assert_eq!(elections(&bed.cluster, "node3").await, elections_before);
+}
+
+/// A follower takes no leadership before it has appended something since its start.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_is_handed_to_a_node_that_has_just_started() {
+    let mut bed = bed(3, "");
+    bed.cluster.start_all().unwrap();
+    bed.cluster.await_healthy(PATIENCE).await.unwrap();
+    make_leader(&bed.cluster, "node1").await;
+    let node = &mut bed.cluster.nodes[1];
+    node.signal(nix::sys::signal::Signal::SIGTERM);
+    node.await_exit(PATIENCE).unwrap();
+    node.start().unwrap();
+    bed.cluster.await_healthy(PATIENCE).await.unwrap();
+    make_leader(&bed.cluster, "node2").await;
+    let elections = elections(&bed.cluster, "node2").await;
+    let items = elections["items"].as_array().unwrap();
+    for group in ["0", "1"] {
+        let newest = items.iter().find(|item| item["group"] == group).unwrap();
+        assert_eq!(newest["reason"], "node1 handed over", "{elections:#}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_data_directory_without_its_log_is_damaged_not_new() {
+    let mut bed = bed(1, "");
+    bed.cluster.start_all().unwrap();
+    bed.cluster.await_healthy(PATIENCE).await.unwrap();
+    let written = bed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
+    assert_eq!(written.status, 200, "{written:?}");
+    // A graceful stop has flushed the state to files.
+    bed.cluster.stop_all(PATIENCE).unwrap();
+    let node = &mut bed.cluster.nodes[0];
+    std::fs::remove_dir_all(node.data.join("log")).unwrap();
+    node.start().unwrap();
+    // DUR-2
+    let code = node.await_exit(PATIENCE).unwrap();
+    let log = node.log_tail();
+    assert_eq!(code, Some(81), "{log}");
+    assert!(log.contains("no log knows of it"), "{log}");
+    // The message must not suggest to empty the directory: the node could not join again.
+    assert!(!log.contains("empty"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_was_down_for_too_long_catches_up_by_a_snapshot() {
+    let mut bed = bed(3, SMALL_LOG);
+    bed.cluster.start_all().unwrap();
+    bed.cluster.await_healthy(PATIENCE).await.unwrap();
+    let leader = bed.cluster.leader().await.unwrap();
+    let (down, writer) = ((leader + 1) % 3, &bed.cluster.nodes[leader]);
+    let addr = writer.rest();
+    bed.cluster.nodes[down].kill9().unwrap();
+    let mut client = mareedb_testbed::http::Client::new(addr);
+    let value = vec![b'v'; 512 << 10];
+    for round in 0..120u32 {
+        // Overwrites ten keys, so that the log grows but the state does not.
+        let written = client.put(&format!("large-{}", round % 10), &value).await.unwrap();
+        assert_eq!(written.status, 200, "{written:?}");
+    }
+    bed.cluster.nodes[down].start().unwrap();
+    crate::support::await_healthy(&bed).await;
+    await_same_state(&bed.cluster).await;
+    let log = std::fs::read_to_string(&bed.cluster.nodes[down].log).unwrap();
+    assert!(log.contains("snapshot installed"), "it caught up from the log:\n{}", bed.cluster.nodes[down].log_tail());
+    let read = bed.cluster.nodes[down].client().get("/v1/kv/large-9?consistency=stale").await.unwrap();
+    assert_eq!(read.body.len(), value.len());
+}

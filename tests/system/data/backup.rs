@@ -1,0 +1,152 @@
+//! Backups and restores.
+
+use super::{cli, cluster, done};
+use crate::support::{PATIENCE, cli_path};
+use futures::FutureExt;
+use mareedb_client::{Client, ErrorCode, backup, prefix, v1};
+use std::cell::Cell;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// Some pages of a backup.
+async fn fill(db: &Client) {
+    for part in 0..8 {
+        (0..100).fold(db.txn(), |txn, number| txn.put(format!("k/{part}/{number}"), vec![part; 5_000])).await.unwrap();
+    }
+    db.put("k/0/0", "again").await.unwrap();
+}
+
+/// The items without when they end, which counts from the restore on.
+async fn items(db: &Client, revision: u64) -> Vec<v1::Item> {
+    let items = db.list_by(v1::RangeRequest { revision, ..v1::RangeRequest::default() }).await.unwrap().items;
+    items.into_iter().map(|item| v1::Item { expires_unix_ms: item.expires_unix_ms.min(1), ..item }).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, key_file) = (dir.path().join("backup"), dir.path().join("key"));
+    std::fs::write(&key_file, "\u{feff}a long passphrase\r\n").unwrap();
+    let secret = Some(&b"a long passphrase"[..]);
+    let (mut old, db) = cluster(3, "").await;
+    fill(&db).await;
+    let lease = db.lease(Duration::from_secs(600)).await.unwrap();
+    db.put("leased", "").lease(&lease).on_expiry("back", None).await.unwrap();
+    db.put("timed", "").ttl(Duration::from_secs(600)).await.unwrap();
+    let once = db.put("once", "").idempotency_key("order 17").await.unwrap();
+    let cluster_id = db.watch(prefix("")).await.unwrap().cluster_id().to_owned();
+    let leader = old.cluster.nodes[old.cluster.leader().await.unwrap()].name.clone();
+    // It is broken off, and its node dies: another one goes on.
+    let (half, source) = (Notify::new(), Cell::new(String::new()));
+    let load = async {
+        for number in 0_u32.. {
+            db.txn().put("a", number.to_be_bytes()).put("z", number.to_be_bytes()).await.unwrap();
+        }
+    };
+    let progress = |moment: &v1::BackupMoment, counts: backup::Counts| {
+        source.set(moment.node.clone());
+        if counts.keys > 300 {
+            half.notify_one();
+        }
+    };
+    tokio::select! {
+        biased;
+        () = half.notified() => {}
+        () = load => {}
+        _ = db.backup(&path, secret, progress) => panic!("it has several pages"),
+    }
+    let source = source.take();
+    assert!(source != leader && !path.exists());
+    old.cluster.nodes.iter_mut().find(|node| node.name == source).unwrap().kill9().unwrap();
+    let last = db.delete_range(prefix("k/7/")).then(async |_| db.put("after", "").await).await.unwrap();
+    let taken = db.backup(&path, secret, |_, _| {}).await.unwrap();
+    assert!(taken.resumed_at > 0, "{taken:?}");
+    let expected = items(&db, taken.moment.revision).await;
+    drop(old);
+
+    let (new, db) = cluster(5, "").await;
+    let (node, file, key_file) = (&new.cluster.nodes[0], path.to_str().unwrap(), key_file.to_str().unwrap());
+    let half = Notify::new();
+    tokio::select! {
+        biased;
+        () = half.notified() => {}
+        _ = db.restore(&path, secret, mareedb_client::backup::Users::Restore, |_, _| half.notify_one()) => panic!("it has several pages"),
+    }
+    assert!(cli(node, &["get", "a"]).1.contains("a restore is under way"));
+    let patience = Instant::now() + PATIENCE;
+    while !cli(node, &["cluster", "status"]).1.contains("RESTORING") {
+        assert!(Instant::now() < patience);
+    }
+    assert!(done(node, &["restore", file, "--key-file", key_file]).contains("from an earlier run"));
+    assert_eq!(items(&db, 0).await, expected);
+    let (code, text) = cli(node, &["restore", file, "--key-file", key_file]);
+    assert!(code == 1 && text.contains("nothing was written now"), "{text}");
+    // A key of a lease is to end, also when it is imported.
+    let lines = done(node, &["backup", "cat", file, "--key-file", key_file]);
+    let leased = lines.lines().find(|line| line.contains("\"leased\""));
+    assert!(leased.unwrap().contains("expires_unix_ms"));
+    assert_eq!(db.put("once", "").idempotency_key("order 17").await, Ok(once));
+    assert!(db.put("new", "").await.unwrap() > last, "WATCH-5");
+    db.keep_alive(lease.id()).await.unwrap().revoke().await.unwrap();
+    assert!(db.get("back").await.unwrap().is_some());
+    for (from_revision, cluster_id) in
+        [(last, String::new()), (taken.moment.revision, String::new()), (last, cluster_id)]
+    {
+        let request =
+            v1::WatchRequest { ranges: vec![prefix("")], from_revision, cluster_id, ..v1::WatchRequest::default() };
+        assert_eq!(db.watch_by(request).await.err().unwrap().code(), Some(ErrorCode::RevisionCompacted), "WATCH-5");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_no_whole_backup_is_named_and_changes_nothing() {
+    let (dir, (bed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "").await);
+    let (node, folder) = (&bed.cluster.nodes[0], dir.path().to_str().unwrap());
+    fill(&db).await;
+    for _ in 0..3 {
+        done(node, &["backup", folder, "--keep", "2"]);
+    }
+    let files = || Vec::from_iter(std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()));
+    let (kept, bad) = (files(), format!("{folder}/bad"));
+    assert_eq!(kept.len(), 2);
+    // A disk that is full half-way.
+    let limited = Command::new("sh")
+        .args(["-c", "trap '' XFSZ; ulimit -f 3000; exec \"$@\"", "sh"])
+        .arg(cli_path())
+        .args(["--endpoint", &node.grpc(), "backup", &bad])
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&limited.stderr).contains("there is no new backup"), "{limited:?}");
+    assert_eq!(files(), kept);
+    let whole = std::fs::read(&kept[0]).unwrap();
+    let with = |at: usize, byte| [&whole[..at], &[byte], &whole[at + 1..]].concat();
+    for (file, cause) in [
+        (whole[..whole.len() / 2].to_vec(), "cut short"),
+        (with(2_000_000, 0xff), "damaged or edited at byte"),
+        (with(8, 2), "format 2"),
+        (b"SQLite format 3\0".to_vec(), "no backup of Maree-DB"),
+        (whole.clone(), "the cluster is not empty"),
+    ] {
+        std::fs::write(&bad, &file).unwrap();
+        let (code, text) = cli(node, &["restore", &bad]);
+        assert!(code == 1 && text.contains(cause), "{text}");
+        assert_eq!(cli(node, &["backup", "verify", &bad]).0, i32::from(file != whole));
+    }
+    assert_eq!(db.count(prefix("")).await, Ok(800));
+    std::fs::write(&bad, "notes").unwrap();
+    assert_eq!(cli(node, &["backup", &bad]).0, 64);
+    let first = kept[0].to_str().unwrap();
+    assert_eq!(done(node, &["backup", "cat", first, "--prefix", "k/1/"]).lines().count(), 100);
+
+    // Another cluster, which has no room for it.
+    let (small, db) = cluster(1, "[storage]\nquota_bytes = 2000000\n").await;
+    let node = &small.cluster.nodes[0];
+    done(node, &["backup", folder, "--keep", "1"]);
+    assert!(kept.iter().all(|file| file.exists()));
+    assert!(cli(node, &["restore", first]).1.contains("Raise storage.quota_bytes"));
+    assert!(cli(node, &["restore", kept[1].to_str().unwrap()]).1.contains("another backup"));
+    let told = done(node, &["restore", "--abandon"]);
+    let keys = db.count(prefix("")).await.unwrap();
+    assert!(told.contains(&format!("only {keys} keys")), "{told}");
+}

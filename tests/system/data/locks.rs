@@ -1,0 +1,139 @@
+//! Locks and elections.
+
+use super::watch::next;
+use super::{Running, cli, client_at, cluster, done, rest};
+use crate::support::{PATIENCE, cli_path};
+use http::Method;
+use mareedb_client::{Client, Lock};
+use mareedb_history::{Report, check::locks};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::io::Write;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_goes_to_the_next_one_and_its_token_fences_the_last() {
+    let (mut bed, db) = cluster(3, "").await;
+    let (ttl, other) = (Duration::from_secs(2), client_at(&bed, 1));
+    let lease = db.lease(ttl).await.unwrap();
+    let old = db.campaign("leader", "first", &lease, None).await.unwrap();
+    let refused =
+        rest(&bed.cluster.nodes[0], Method::POST, "/v1/locks/leader", r#"{"ttl_ms": 5000, "wait_ms": 50}"#).await;
+    assert_eq!(refused.status, 412, "{refused:?}");
+    // LEASE-5: the same program, come back within its TTL, waits like any other.
+    let again = other.lease(PATIENCE).await.unwrap();
+    let (new, holder) = tokio::join!(other.campaign("leader", "second", &again, None), async {
+        while db.holders("leader").await.unwrap().items.len() < 2 {}
+        // The node at which the other one waits.
+        bed.cluster.nodes[1].kill9().unwrap();
+        drop(lease);
+        db.next_holder("leader", old.token()).await
+    });
+    let new = new.unwrap();
+    assert!(new.token() > old.token());
+    assert_eq!(holder.unwrap().unwrap().value, "second");
+    assert!(!db.txn().when(old.is_held()).put("k", "old").await.unwrap().succeeded);
+    assert!(db.txn().when(new.is_held()).put("k", "new").await.unwrap().succeeded);
+    assert_eq!((old.release().await, new.release().await), (Ok(false), Ok(true)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_runs_under_a_lock_and_ends_with_it() {
+    let (bed, _) = cluster(1, "").await;
+    let node = &bed.cluster.nodes[0];
+    assert_eq!(cli(node, &["lock", "job", "--", "sh", "-c", "exit 7"]).0, 7);
+    // Its output stays open as long as the shell's child lives.
+    let script = "echo $MAREEDB_LOCK_KEY; sleep 600; echo too late";
+    let mut holder = Running::start(Command::new(cli_path()).args(["lock", "job", "--", "sh", "-c", script]), &bed);
+    let key = holder.line();
+    let (code, text) = cli(node, &["lock", "job", "--wait", "0", "--", "true"]);
+    assert!(code == 1 && text.contains(&key), "{text}");
+    done(node, &["del", &key]);
+    assert_eq!(holder.end(), (Vec::new(), Some(14)));
+    // A signal ends the shell only. The lock is held until its child has ended, too.
+    // So is a process that the child leaves behind after the signal. The key is printed where the trap is no longer set.
+    let script = "sh -c 'trap \"echo ending; read _ < $0; echo ended; trap - TERM; sleep 600 & exit\" TERM; (echo $MAREEDB_LOCK_KEY; exec sleep 600) & wait' $0; echo too late";
+    let dir = tempfile::tempdir().unwrap();
+    let fifo = dir.path().join("fifo");
+    nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let mut holder =
+        Running::start(Command::new(cli_path()).args(["lock", "job", "--", "sh", "-c", script]).arg(&fifo), &bed);
+    let key = holder.line();
+    kill(Pid::from_raw(holder.child.id().cast_signed()), Signal::SIGTERM).unwrap();
+    assert_eq!(holder.line(), "ending");
+    assert!(cli(node, &["lock", "job", "--wait", "300ms", "--", "true"]).1.contains(&key));
+    std::fs::write(&fifo, "\n").unwrap();
+    assert_eq!(holder.end(), (vec!["ended".into()], Some(143)));
+    // An orphan is reaped, and a signal that nohup ignores stays so.
+    let script = "pid=$(sh -c 'sleep 600 >&- & echo $!'); kill $pid; while kill -0 $pid 2>&-; do :; done; kill -HUP $PPID $$; echo alive";
+    let mut holder =
+        Running::start(Command::new("nohup").arg(cli_path()).args(["lock", "job", "--", "sh", "-c", script]), &bed);
+    assert_eq!(holder.end(), (vec!["alive".into()], Some(0)));
+    // A key of a program is none of the lock.
+    done(node, &["put", "job/0", "the first job"]);
+    let token = done(node, &["lock", "job", "--wait", "0", "--", "sh", "-c", "echo $MAREEDB_LOCK_TOKEN"]);
+    assert!(token.trim().parse::<u64>().is_ok(), "{token}");
+}
+
+/// A program holds a lock, dies, and comes back within its TTL, while another one waits. Returns what the checker says.
+async fn come_back(db: &Client, name: &str) -> Report {
+    let began = Instant::now();
+    let now_ns = || u64::try_from(began.elapsed().as_nanos()).unwrap();
+    let hold = |lock: &Lock| locks::Hold {
+        token: lock.token(),
+        from_ns: now_ns(),
+        sure_ns: Some(now_ns()),
+        writes: Vec::new(),
+    };
+    let (first, again, other) =
+        (db.lease(PATIENCE).await.unwrap(), db.lease(PATIENCE).await.unwrap(), db.lease(PATIENCE).await.unwrap());
+    db.campaign(name, "program", &first, None).await.unwrap();
+    let back = db.campaign(name, "program", &again, Some(Duration::ZERO)).await;
+    let mut holds = Vec::from_iter(back.as_ref().map(hold));
+    // Its old lease ends.
+    first.revoke().await.unwrap();
+    holds.push(hold(&db.campaign(name, "other", &other, None).await.unwrap()));
+    if back.is_ok() && !again.is_lost() {
+        holds[0].sure_ns = Some(now_ns());
+    }
+    locks::check(&holds, &[])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_5_a_program_that_comes_back_does_not_take_its_old_key_and_the_checker_would_find_it() {
+    let bed = crate::support::healthy(crate::support::bed_of(crate::support::server_with_faults(), 1, "")).await;
+    let db = client_at(&bed, 0);
+    assert_eq!(come_back(&db, "a").await.violations, []);
+    crate::support::put_file(&bed.cluster.nodes[0], "lock-keys-adopted", "");
+    assert_eq!(come_back(&db, "b").await.violations.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_whose_client_has_gone_leaves_the_queue() {
+    let (bed, db) = cluster(1, "").await;
+    let (first, second) = (db.lease(PATIENCE).await.unwrap(), db.lease(PATIENCE).await.unwrap());
+    db.lock("job", &first).await.unwrap();
+    let mut queue = db.watch(mareedb_client::prefix("job/")).await.unwrap();
+    for query in ["ttl_ms=3600000&wait_ms=60000".into(), format!("lease={}&wait_ms=500", second.id())] {
+        let mut stream = std::net::TcpStream::connect(bed.cluster.nodes[0].rest()).unwrap();
+        write!(stream, "POST /v1/locks/job?{query} HTTP/1.1\r\nhost: db\r\ncontent-length: 0\r\n\r\n").unwrap();
+        assert!(next(&mut queue).await[0].item.is_some());
+        drop(stream);
+        assert!(next(&mut queue).await[0].item.is_none());
+    }
+    // But not when it was repeated meanwhile, by a request that waits for longer.
+    let short = Some(Duration::from_secs(2));
+    let (gone, held) = tokio::join!(
+        async {
+            let gone = db.campaign("job", "", &second, short).await;
+            first.revoke().await.unwrap();
+            gone
+        },
+        async {
+            next(&mut queue).await;
+            db.campaign("job", "", &second, None).await
+        }
+    );
+    assert!(gone.is_err() && held.is_ok());
+}

@@ -1,0 +1,92 @@
+//! What programs expect of their data, on real nodes: watches, expiry, locks, the past, backups, and the example programs.
+
+mod backup;
+mod expiry;
+mod locks;
+mod past;
+mod programs;
+mod transfer;
+mod watch;
+
+use crate::support::{Bed, PATIENCE};
+use crate::support::{cli_at as cli, done};
+use http::Method;
+use mareedb_client::{Client, Connection};
+use mareedb_testbed::cluster::{Cluster, DAEMONS, Node};
+use mareedb_testbed::http::Response;
+use nix::sys::signal::Signal;
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+
+/// A healthy cluster that has all operations, and a client of all its nodes.
+async fn cluster(nodes: u8, config: &str) -> (Bed, Client) {
+    let bed = crate::support::healthy(crate::support::bed(nodes, config)).await;
+    let client = client_at(&bed, 0);
+    drop(client.watch(mareedb_client::key("k")).await.unwrap());
+    (bed, client)
+}
+
+/// A client of all nodes that asks this one first.
+fn client_at(bed: &Bed, at: usize) -> Client {
+    let nodes = &bed.cluster.nodes;
+    Client::from(Connection::new(nodes.iter().map(Node::grpc).collect(), PATIENCE / 4).with_first(nodes[at].grpc()))
+}
+
+async fn rest(node: &Node, method: Method, path: &str, body: &str) -> Response {
+    node.client().request(method, path, &[], body.to_owned().into(), PATIENCE).await.unwrap()
+}
+
+/// Kills each daemon of a node, and then the node, which is started again. `between` is awaited after each kill.
+async fn kill_all_of(cluster: &mut Cluster, at: usize, mut between: impl AsyncFnMut()) {
+    for daemon in DAEMONS {
+        let pid = cluster.nodes[at].signal_daemon(daemon, Signal::SIGKILL).unwrap();
+        between().await;
+        cluster.nodes[at].await_restart(daemon, pid, PATIENCE).await.unwrap();
+    }
+    cluster.nodes[at].kill9().unwrap();
+    between().await;
+    cluster.start_all().unwrap();
+    cluster.await_healthy(PATIENCE).await.unwrap();
+}
+
+/// A program whose lines are read as they come. It is killed when this is dropped.
+struct Running {
+    child: Child,
+    lines: mpsc::Receiver<String>,
+}
+
+impl Running {
+    fn start(command: &mut Command, bed: &Bed) -> Running {
+        let endpoints: Vec<String> = bed.cluster.nodes.iter().map(Node::grpc).collect();
+        let mut child = command
+            .env("MAREEDB_ENDPOINT", endpoints.join(","))
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let (output, (sender, lines)) = (BufReader::new(child.stdout.take().unwrap()), mpsc::channel());
+        std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        Running { child, lines }
+    }
+
+    fn line(&self) -> String {
+        self.lines.recv_timeout(PATIENCE).expect("a line")
+    }
+
+    /// Its other lines, and its exit code.
+    fn end(&mut self) -> (Vec<String>, Option<i32>) {
+        let rest = std::iter::from_fn(|| match self.lines.recv_timeout(PATIENCE) {
+            Err(mpsc::RecvTimeoutError::Timeout) => panic!("it does not end"),
+            line => line.ok(),
+        });
+        (rest.collect(), self.child.wait().unwrap().code())
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}

@@ -1,0 +1,84 @@
+//! Export and import.
+
+use super::{Running, cli, cluster, done};
+use crate::support::{PATIENCE, block_on};
+use http::Method;
+use mareedb_client::{Client, prefix, time};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+async fn contents(db: &Client) -> Vec<(bytes::Bytes, bytes::Bytes, bool)> {
+    let items = db.list(prefix("")).await.unwrap().items;
+    items.into_iter().map(|item| (item.key, item.value, item.expires_unix_ms != 0)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_exported_is_imported_and_a_broken_line_imports_nothing() {
+    let (dir, (bed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "[limits]\ntxn_operations_max = 3\n").await);
+    let node = &bed.cluster.nodes[0];
+    for (number, value) in
+        [&b"007"[..], b"=1+1", b"a,\"b\"\r\n", b"\xff\0", b"", "grün".as_bytes()].into_iter().enumerate()
+    {
+        db.put(number.to_string(), value).await.unwrap();
+    }
+    db.put("timed", "").ttl(Duration::from_secs(600)).await.unwrap();
+    let expected = contents(&db).await;
+    for name in ["keys.jsonl", "keys.csv"] {
+        let path = dir.path().join(name);
+        let file = path.to_str().unwrap();
+        done(node, &["export", file]);
+        done(node, &["del", "--prefix", "--all", ""]);
+        let whole = std::fs::read(&path).unwrap();
+        std::fs::write(&path, [&whole[..], b"broken\n"].concat()).unwrap();
+        let (code, text) = cli(node, &["import", file]);
+        let line = if name == "keys.csv" { 9 } else { 8 };
+        assert!(code == 1 && text.contains(&format!("{name}:{line}: ")), "{text}");
+        assert_eq!(contents(&db).await, []);
+        std::fs::write(&path, whole).unwrap();
+        assert_eq!(done(node, &["import", file]), "imported 7 keys\n");
+        assert_eq!(contents(&db).await, expected, "{name}");
+    }
+    // A key of the past whose lease has ended does not come back for good.
+    let lease = db.lease(PATIENCE).await.unwrap();
+    let at = time::of_revision(db.put("leased", "").lease(&lease).await.unwrap());
+    while time::of_revision(db.put("timed", "").ttl(PATIENCE).await.unwrap()) == at {}
+    lease.revoke().await.unwrap();
+    let path = dir.path().join("past.csv");
+    done(node, &["export", path.to_str().unwrap(), "--prefix", "leased", "--at", &time::show(at)]);
+    assert!(done(node, &["import", path.to_str().unwrap()]).contains("1 had expired"));
+    // What only the cluster refuses is found first, too.
+    let path = dir.path().join("long.csv");
+    std::fs::write(&path, format!("key,value\nnew,1\n{},2\n", "k".repeat(5_000))).unwrap();
+    let (code, text) = cli(node, &["import", path.to_str().unwrap()]);
+    assert!(code == 1 && text.contains("long.csv:3: "), "{text}");
+    assert_eq!(contents(&db).await, expected);
+}
+
+#[test]
+fn the_keys_of_an_etcd_are_imported() {
+    if Command::new("etcd").arg("--version").output().is_err() {
+        return eprintln!("SKIPPED the_keys_of_an_etcd_are_imported: there is no etcd");
+    }
+    block_on(async {
+        let (dir, (bed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "").await);
+        let node = &bed.cluster.nodes[0];
+        let (url, peer) = (format!("http://{}:2379", node.host), format!("http://{}:2380", node.host));
+        let mut etcd = Command::new("etcd");
+        etcd.args(["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer]);
+        etcd.args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")]);
+        let _etcd = Running::start(etcd.arg("--data-dir").arg(dir.path().join("etcd")).stderr(Stdio::null()), &bed);
+        let (mut http, end) = (mareedb_testbed::http::Client::new((node.host, 2379).into()), Instant::now() + PATIENCE);
+        for (path, body) in [
+            ("/v3/lease/grant", r#"{"ID": 7, "TTL": 600}"#),
+            ("/v3/kv/put", r#"{"key": "YQ==", "value": "/wA="}"#),
+            ("/v3/kv/put", r#"{"key": "Yg==", "value": "dg==", "lease": 7}"#),
+        ] {
+            while !http.request(Method::POST, path, &[], body.into(), PATIENCE).await.is_ok_and(|it| it.status == 200) {
+                assert!(Instant::now() < end, "etcd does not answer {path}");
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+        assert!(done(node, &["import", "--etcd", &url]).starts_with("imported 2 keys"));
+        assert_eq!(contents(&db).await, [("a".into(), vec![255, 0].into(), false), ("b".into(), "v".into(), true)]);
+    });
+}

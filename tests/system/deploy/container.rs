@@ -1,0 +1,170 @@
+//! The image of packaging/Containerfile, built without a registry: the files that its last stage copies, run as its user, with a read-only root,
+//! as pid 1, and without io_uring, which the default seccomp profiles of Docker, Podman and Kubernetes deny.
+
+use mareedb_testbed::net::Network;
+use nix::libc;
+use std::fs;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The instructions of the Containerfile's last stage.
+#[derive(Debug, Default)]
+struct Image {
+    /// Sources and their destinations.
+    copies: Vec<(String, String)>,
+    user: String,
+    health: Vec<String>,
+    entry: Vec<String>,
+}
+
+fn parse_last_stage(containerfile: &str) -> Image {
+    let containerfile = containerfile.replace("\\\n", "");
+    let last = containerfile.rfind("\nFROM ").expect("a last stage");
+    let mut image = Image::default();
+    let list = |text: &str| serde_json::from_str(text).expect("a list of words");
+    for line in containerfile[last..].lines() {
+        let (instruction, rest) = line.split_once(' ').unwrap_or((line, ""));
+        match instruction {
+            "COPY" => {
+                let words: Vec<&str> = rest.split(' ').filter(|word| !word.starts_with("--")).collect();
+                let (to, from) = words.split_last().expect("something to copy");
+                image.copies.extend(from.iter().map(|from| ((*from).to_owned(), (*to).to_owned())));
+            }
+            "USER" => image.user = rest.to_owned(),
+            "HEALTHCHECK" => image.health = list(rest.split_once("CMD ").expect("a command").1),
+            "ENTRYPOINT" => image.entry = list(rest),
+            _ => {}
+        }
+    }
+    image
+}
+
+/// Copies a program and its shared libraries; in the image, these come from the base.
+fn install(program: &Path, root: &Path, to: &str) {
+    fs::create_dir_all(root.join(to.trim_matches('/'))).unwrap();
+    let name = program.file_name().unwrap();
+    fs::copy(program, root.join(to.trim_matches('/')).join(name)).unwrap();
+    let output = Command::new("ldd").arg(program).output().unwrap();
+    let libraries = String::from_utf8(output.stdout).unwrap();
+    for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
+        let destination = root.join(library.trim_start_matches('/'));
+        fs::create_dir_all(destination.parent().unwrap()).unwrap();
+        fs::copy(library, destination).unwrap();
+    }
+}
+
+/// Installs a seccomp filter with which all system calls of io_uring fail with EPERM, as in the default profiles.
+fn deny_io_uring() -> io::Result<()> {
+    // Instructions of classic BPF.
+    const LOAD: u16 = 0x20;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    // io_uring_setup, io_uring_enter and io_uring_register; the same on every architecture.
+    const CALLS: [u32; 3] = [425, 426, 427];
+    let deny = libc::SECCOMP_RET_ERRNO | libc::EPERM.unsigned_abs();
+    // SAFETY: these functions only build the instructions.
+    let mut filter = unsafe {
+        [
+            libc::BPF_STMT(LOAD, 0),
+            libc::BPF_JUMP(JUMP_IF_EQUAL, CALLS[0], 3, 0),
+            libc::BPF_JUMP(JUMP_IF_EQUAL, CALLS[1], 2, 0),
+            libc::BPF_JUMP(JUMP_IF_EQUAL, CALLS[2], 1, 0),
+            libc::BPF_STMT(RETURN, libc::SECCOMP_RET_ALLOW),
+            libc::BPF_STMT(RETURN, deny),
+        ]
+    };
+    let program = libc::sock_fprog { len: 6, filter: filter.as_mut_ptr() };
+    // SAFETY: the kernel copies the filter during the call.
+    let done = unsafe {
+        libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
+            && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) == 0
+    };
+    if done { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+#[test]
+fn the_image_runs_under_a_default_container_profile() {
+    if !Network::is_available() {
+        eprintln!("SKIPPED the_image_runs_under_a_default_container_profile: it wants root, and the command ip");
+        return;
+    }
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let image = parse_last_stage(&fs::read_to_string(source.join("packaging/Containerfile")).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("root");
+    for (from, to) in &image.copies {
+        match from.strip_prefix("/src/target/release/") {
+            Some("maree-db-server") => install(env!("CARGO_BIN_EXE_maree-db-server").as_ref(), &root, to),
+            Some("maree-db-cli") => install(&crate::support::cli_path(), &root, to),
+            // The empty directory on which the volume is mounted.
+            _ if from == "/src/data" => fs::create_dir_all(root.join(to.trim_matches('/'))).unwrap(),
+            _ => {
+                let destination = root.join(to.trim_matches('/'));
+                fs::create_dir_all(destination.parent().unwrap()).unwrap();
+                fs::copy(source.join(from), destination).unwrap();
+            }
+        }
+    }
+    for own in ["proc", "sys", "dev"] {
+        fs::create_dir_all(root.join(own)).unwrap();
+    }
+    let data = dir.path().join("volume");
+    fs::create_dir(&data).unwrap();
+    let (user, group) = image.user.split_once(':').unwrap();
+    let owner = |id: &str| Some(id.parse().unwrap());
+    std::os::unix::fs::chown(&data, owner(user), owner(group)).unwrap();
+    // What a container engine does: namespaces, mounts and the user, then the entry point, and the health check beside it, as by `docker exec`.
+    let script = r#"
+        set -e
+        mount --make-rprivate /
+        ip link set lo up
+        mount --bind "$ROOT" "$ROOT"
+        for own in sys dev; do mount --rbind /$own "$ROOT/$own"; done
+        mount --bind "$VOLUME" "$ROOT/var/lib/mareedb"
+        mount -o remount,ro,bind "$ROOT"
+        inside() { chroot --userspec="$AS" "$ROOT" "$@"; }
+        unshare --pid --fork --kill-child sh -c 'mount -t proc proc "$ROOT/proc"; exec chroot --userspec="$AS" "$ROOT" '"$ENTRY" &
+        node=$!
+        until=$(($(date +%s) + 60))
+        until inside $HEALTH > /dev/null 2>&1 && inside /usr/local/bin/maree-db-cli --timeout 1s put k v > /dev/null 2>&1; do
+          kill -0 $node
+          [ $(date +%s) -lt $until ]
+          sleep 0.1
+        done
+        inside /usr/local/bin/maree-db-cli get k
+        inside /usr/local/bin/maree-db-cli node status
+        kill -TERM $(cat /proc/$node/task/$node/children)
+        wait $node
+    "#;
+    let mut engine = Command::new("unshare");
+    engine
+        .args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", script])
+        .env("ROOT", &root)
+        .env("VOLUME", &data)
+        .env("AS", &image.user)
+        .env("ENTRY", image.entry.join(" "))
+        .env("HEALTH", image.health.join(" "));
+    // SAFETY: between fork and exec only two system calls are made.
+    unsafe { engine.pre_exec(deny_io_uring) };
+    let output = engine.output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stdout}\n{log}");
+    assert!(stdout.starts_with('v'), "{stdout}");
+    assert!(stdout.contains("The log is written by threads"), "{stdout}");
+    assert!(log.contains("seccomp"), "{log}");
+}
+
+/// The configuration file in packaging/kubernetes.yaml.
+#[test]
+fn the_settings_of_the_kubernetes_manifest_are_valid() {
+    let source: PathBuf = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging");
+    let manifests = fs::read_to_string(source.join("kubernetes.yaml")).unwrap();
+    let (_, settings) = manifests.split_once("maree-db.toml: |\n").unwrap();
+    let lines = settings.lines().take_while(|line| line.starts_with("    "));
+    let text: Vec<&str> = lines.map(|line| &line[4..]).collect();
+    let config = mareedb_config::parse(&text.join("\n"), "kubernetes.yaml");
+    assert!(config.unwrap().cluster.enabled);
+}

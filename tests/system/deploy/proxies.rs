@@ -1,0 +1,134 @@
+//! HAProxy and nginx with the settings of docs/proxies.md: during a rolling restart of three nodes no request fails, although clients do not retry.
+
+use crate::support::{Bed, PATIENCE, block_on, healthy_three};
+use bytes::Bytes;
+use http::Method;
+use mareedb_testbed::http::Client;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+const CLIENTS: usize = 16;
+
+/// A running proxy; it is stopped when dropped.
+struct Proxy(Child);
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        let pid = i32::try_from(self.0.id()).expect("a pid");
+        let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+        let _ = self.0.wait();
+    }
+}
+
+/// The settings in this section of docs/proxies.md, with the nodes' addresses, and `listen` as the proxy's own.
+fn settings(section: &str, bed: &Bed, listen: SocketAddr) -> String {
+    let page = include_str!("../../../docs/proxies.md");
+    let (_, rest) = page.split_once(&format!("\n## {section}\n")).expect(section);
+    let lines = rest.lines().skip_while(|line| line.is_empty());
+    let lines = lines.take_while(|line| line.starts_with("    ") || line.is_empty());
+    let mut text: String = lines.map(|line| format!("{}\n", line.strip_prefix("    ").unwrap_or(line))).collect();
+    for node in &bed.cluster.nodes {
+        text = text.replace(&format!("{}:", node.name), &format!("{}:", node.rest().ip()));
+    }
+    text.replace("bind :80", &format!("bind {listen}")).replace("listen 80", &format!("listen {listen}"))
+}
+
+/// `None`: the proxy is not installed.
+fn start(program: &str, arguments: &[&str], dir: &Path) -> Option<Proxy> {
+    let log = std::fs::File::create(dir.join("proxy.log")).unwrap();
+    let child = Command::new(program)
+        .args(arguments)
+        .env("PATH", format!("{}:/usr/sbin", std::env::var("PATH").unwrap_or_default()))
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
+        .spawn();
+    child.ok().map(Proxy)
+}
+
+/// Reads and writes through the proxy until `stop` is set; returns how many requests succeeded, and the responses of the others.
+async fn run_client(at: usize, proxy: SocketAddr, stop: Arc<AtomicBool>) -> (u32, Vec<String>) {
+    let mut client = Client::new(proxy);
+    let (mut succeeded, mut failures) = (0, Vec::new());
+    let path = format!("/v1/kv/k{at}");
+    while !stop.load(Ordering::Relaxed) {
+        for method in [Method::PUT, Method::GET] {
+            let body = Bytes::from_static(if method == Method::PUT { b"v" } else { b"" });
+            match client.request(method.clone(), &path, &[], body, PATIENCE).await {
+                Ok(response) if response.status == 200 => succeeded += 1,
+                Ok(response) => failures.push(format!("{method}: {response:?}")),
+                Err(error) => failures.push(format!("{method}: {error}")),
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    (succeeded, failures)
+}
+
+async fn rolling_restart_behind(start: impl FnOnce(&Bed, SocketAddr, &Path) -> Option<Proxy>) {
+    let mut bed = healthy_three().await;
+    let dir = tempfile::tempdir().unwrap();
+    let listen = SocketAddr::new(bed.cluster.nodes[0].rest().ip(), 8088);
+    let Some(_proxy) = start(&bed, listen, dir.path()) else {
+        eprintln!("SKIPPED: the proxy is not installed");
+        return;
+    };
+    let log = || std::fs::read_to_string(dir.path().join("proxy.log")).unwrap_or_default();
+    let mut first = Client::new(listen);
+    let began = std::time::Instant::now();
+    while !matches!(first.get("/readyz").await, Ok(response) if response.status == 200) {
+        assert!(began.elapsed() < PATIENCE, "{}", log());
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let stop = Arc::new(AtomicBool::new(false));
+    let clients = (0..CLIENTS).map(|at| tokio::spawn(run_client(at, listen, stop.clone())));
+    let clients: Vec<_> = clients.collect();
+    for at in 0..bed.cluster.nodes.len() {
+        // Proxies check health once a second. A node whose health is not checked would stop at once, without draining.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let node = &mut bed.cluster.nodes[at];
+        node.signal(Signal::SIGTERM);
+        assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(0), "{}", node.log_tail());
+        node.start().unwrap();
+        crate::support::await_healthy(&bed).await;
+    }
+    stop.store(true, Ordering::Relaxed);
+    let (mut succeeded, mut failures) = (0, Vec::new());
+    for client in clients {
+        let (of_client, failed) = client.await.unwrap();
+        succeeded += of_client;
+        failures.extend(failed);
+    }
+    assert_eq!(failures, Vec::<String>::new(), "of {succeeded}\n{}", log());
+    assert!(succeeded > 1000, "{succeeded}");
+}
+
+#[test]
+fn a_rolling_restart_behind_haproxy_fails_no_request() {
+    block_on(rolling_restart_behind(|bed, listen, dir| {
+        let file = dir.join("haproxy.cfg");
+        std::fs::write(&file, settings("HAProxy", bed, listen)).unwrap();
+        start("haproxy", &["-db", "-f", file.to_str().unwrap()], dir)
+    }));
+}
+
+#[test]
+fn a_rolling_restart_behind_nginx_fails_no_request() {
+    block_on(rolling_restart_behind(|bed, listen, dir| {
+        let file = dir.join("nginx.conf");
+        // Its temporary files go into this directory, too.
+        let dir_path = dir.display();
+        let own = format!(
+            "http {{\n  access_log off; client_body_temp_path {dir_path}/body; proxy_temp_path {dir_path}/proxy;"
+        );
+        std::fs::write(&file, settings("nginx", bed, listen).replace("http {", &own)).unwrap();
+        let global = format!("daemon off; user root; pid {dir_path}/pid; error_log stderr;");
+        start("nginx", &["-c", file.to_str().unwrap(), "-g", &global], dir)
+    }));
+}

@@ -1,0 +1,61 @@
+//! Runs the checks that are written in other languages: the console in a browser, the alerts in Prometheus, and the proofs in Go's verifier.
+
+use crate::support::cli_path;
+use mareedb_testbed::net::Network;
+use std::path::Path;
+use std::process::Command;
+
+/// Runs a command in the root of the repository, with this build's executables in `MAREEDB_BIN`.
+fn check(command: &mut Command) {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let status = command.current_dir(root).env("MAREEDB_BIN", cli_path().parent().unwrap()).status();
+    assert!(status.as_ref().is_ok_and(|status| status.success()), "{command:?}: {status:?}");
+}
+
+/// Runs one file of `web/test/`.
+fn check_console(file: &str) {
+    let mut command = Command::new("sh");
+    let mut script = format!("exec web/tools/run test/{file}.ts");
+    // Chromium aborts its requests when a network interface appears, and other tests create some.
+    if Network::is_available() {
+        command = Command::new("unshare");
+        command.args(["--net", "sh"]);
+        script.insert_str(0, "ip link set lo up && ");
+    }
+    check(command.args(["-c", &script]).env("NODE_OPTIONS", "--test-reporter=spec"));
+}
+
+#[test]
+fn console_units() {
+    check_console("unit");
+}
+
+#[test]
+fn console_looks() {
+    check_console("looks");
+}
+
+#[test]
+fn console_behaviour() {
+    check_console("behaviour");
+}
+
+#[test]
+fn console_on_real_nodes() {
+    check_console("nodes");
+}
+
+#[test]
+fn console_with_tls_and_users() {
+    check_console("secure");
+}
+
+#[test]
+fn alerts_and_dashboard_queries_work_on_real_nodes() {
+    check(Command::new("python3").arg("packaging/check"));
+}
+
+#[test]
+fn an_independent_verifier_accepts_the_proofs() {
+    check(Command::new("bash").arg("scripts/outside-verifier"));
+}

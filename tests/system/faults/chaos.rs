@@ -1,0 +1,140 @@
+//! A short chaos run with fixed seeds, and tests that the runner notices a lost write and processes that end by themselves.
+
+use crate::support::server_with_faults;
+use mareedb_chaos::cluster::{Setup, TestCluster};
+use mareedb_chaos::fault::parse_list;
+use mareedb_chaos::judge::LogCursors;
+use mareedb_chaos::round::{Plan, Round, run};
+use mareedb_chaos::workload::PlantedFault;
+use mareedb_testbed::disk::Disk;
+use mareedb_testbed::net::Network;
+use nix::sys::signal::Signal;
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+fn plan(seed: u64, faults: &str, planted_fault: PlantedFault) -> Plan {
+    Plan {
+        seed,
+        load: Duration::from_secs(8),
+        rate: 400,
+        clients: 4,
+        faults: parse_list(faults).expect("names of the table"),
+        planted_fault,
+        keep_keys: false,
+    }
+}
+
+/// Runs rounds on one cluster of three.
+async fn rounds(plans: &[Plan]) -> Vec<Round> {
+    rounds_after(|_| (), plans).await
+}
+
+/// Runs rounds on one cluster of three, once something was done to it.
+async fn rounds_after(before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<Round> {
+    rounds_on(false, before, plans).await
+}
+
+/// With partitions the cluster has four nodes.
+async fn rounds_on(has_partitions: bool, before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<Round> {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let setup = Setup {
+        server: server_with_faults(),
+        dir: dir.path().join("nodes"),
+        nodes: if has_partitions { 4 } else { 3 },
+        network: Network::is_available(),
+        disks: Disk::is_available(dir.path()),
+        is_bft: false,
+        has_partitions,
+    };
+    let (cluster, _tasks): (Arc<TestCluster>, _) = TestCluster::start(&setup).await.expect("a cluster");
+    before(&cluster);
+    let mut cursors = LogCursors::default();
+    let mut done = Vec::new();
+    for plan in plans {
+        done.push(run(&cluster, plan, &mut cursors).await.expect("a history"));
+    }
+    cluster.stop().expect("nodes stop");
+    done
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn promises_hold_under_seeded_faults() {
+    // Chosen so that each manner and most faults occur.
+    let plans: Vec<Plan> = [11, 12, 13, 14].map(|seed| plan(seed, "all", PlantedFault::None)).into();
+    let rounds = rounds(&plans).await;
+    for round in &rounds {
+        assert!(
+            round.findings.is_empty(),
+            "cargo chaos --seed {} --rounds 1 --load-s 8 --rate 400\n{:#?}\n{:#?}",
+            round.line.seed,
+            round.findings,
+            round.schedule
+        );
+        // Fewer than on an idle machine, and enough to show something.
+        assert!(round.line.ops["ok"] > 100, "{:?}", round.line);
+        assert_eq!(round.line.undecided, 0, "{:?}", round.line);
+    }
+    let faults: u64 = rounds.iter().flat_map(|round| round.line.faults.values()).sum();
+    assert!(faults >= 8, "{faults} faults in four rounds");
+    for what in ["events", "locks", "backups"] {
+        assert!(rounds.iter().any(|round| round.line.programs[what] > 0), "{what}");
+    }
+}
+
+/// PART-6: in the second round the nodes read ranges at too early a revision.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn promises_hold_while_partitions_are_split_and_moved_and_a_stale_scan_would_be_noticed() {
+    let plans = [plan(3, "partition", PlantedFault::None), plan(4, "partition-split", PlantedFault::ScanAtOldestClock)];
+    let rounds = rounds_on(true, |_| (), &plans).await;
+    assert!(rounds[0].findings.is_empty(), "{:#?}", rounds[0].findings);
+    assert!(rounds[0].line.faults.contains_key("partition-split"), "{:?}", rounds[0].line);
+    let found = &rounds[1].line.violations;
+    assert!(found.iter().any(|id| ["set", "bank"].contains(&&**id)), "{found:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_that_are_tampered_with_are_found_named_and_healed() {
+    let faults = [(3, "odd-outcome"), (4, "tree-edited")];
+    let plans = faults.map(|(seed, fault)| plan(seed, fault, PlantedFault::None));
+    for (round, (_, fault)) in rounds(&plans).await.iter().zip(faults) {
+        assert!(round.findings.is_empty(), "{fault}: {:#?}", round.findings);
+        assert!(round.line.faults.contains_key(fault), "{:?}", round.line);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_write_would_be_noticed() {
+    let plan = Plan {
+        // To show that no order explains a history, the judge tries them all, and few clients leave few.
+        load: Duration::from_secs(3),
+        clients: 1,
+        ..plan(1, "none", PlantedFault::LostWrite)
+    };
+    let rounds = rounds(&[plan]).await;
+    let findings = &rounds[0].findings;
+    assert!(findings.iter().any(|finding| finding.promise == "register"), "{findings:?}");
+    // Nothing but the hidden write is wrong.
+    assert!(
+        findings.iter().all(|finding| ["register", "committed", "revisions"].contains(&finding.promise.as_str())),
+        "{findings:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_ends_that_nobody_has_ended_would_be_noticed() {
+    let plan = Plan { load: Duration::from_secs(2), ..plan(2, "none", PlantedFault::None) };
+    let plant = |cluster: &TestCluster| {
+        let (_, log) = cluster.logs().swap_remove(0);
+        let mut log = File::options().append(true).open(log).expect("a log");
+        writeln!(log, "storaged ended: exit code 70 (why): it was planted").expect("a line");
+        cluster.node(1).signal(Signal::SIGKILL);
+    };
+    let rounds = rounds_after(plant, &[plan]).await;
+    let findings = &rounds[0].findings;
+    let promises: BTreeSet<&str> = findings.iter().map(|finding| finding.promise.as_str()).collect();
+    assert_eq!(promises, BTreeSet::from(["ENDS", "EXIT"]), "{findings:?}");
+    assert!(findings.iter().any(|finding| finding.evidence.contains("it was planted")), "{findings:?}");
+}

@@ -1,0 +1,7 @@
+//! Clusters under load while processes, disks, clocks and networks fail.
+
+mod chaos;
+mod clock;
+mod disk;
+mod kills;
+mod pauses;

@@ -1,0 +1,169 @@
+//! Nodes that are paused (SIGSTOP) and continue while requests wait.
+
+use crate::support::{PATIENCE, bed_of, healthy, healthy_three, put_file, server_with_faults};
+use mareedb_api::v1::PutRequest;
+use mareedb_api::v1::kv_client::KvClient;
+use mareedb_history::check::late;
+use mareedb_history::{Answer, Call, Consistency, Outcome, Recorder, Verdict};
+use mareedb_testbed::cluster::{DAEMONS, Node};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+/// Longer than what a gateway takes for a pause.
+const PAUSE: Duration = Duration::from_millis(2_500);
+
+/// Signals all four processes, the supervisor last: it would otherwise miss their heartbeats.
+fn signal_all(node: &Node, signal: Signal) {
+    let mut pids: Vec<u32> = DAEMONS.iter().filter_map(|daemon| node.daemon_pid(daemon)).collect();
+    pids.extend(node.pid());
+    assert_eq!(pids.len(), 4);
+    for pid in pids {
+        kill(Pid::from_raw(pid.cast_signed()), signal).expect("it runs");
+    }
+}
+
+fn connect(node: &Node) -> TcpStream {
+    let stream = TcpStream::connect(node.rest()).expect("a connection");
+    stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
+    stream
+}
+
+fn send_put(mut stream: &TcpStream, key: &str, value: &str) {
+    let length = value.len();
+    let request = format!("PUT /v1/kv/{key} HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{value}");
+    stream.write_all(request.as_bytes()).expect("it is sent");
+}
+
+async fn put(node: &Node, key: &str, value: &str) {
+    let response = node.client().put(key, value.as_bytes()).await;
+    let status = response.map(|response| response.status.as_u16());
+    assert!(matches!(status, Ok(200)), "{key}: {status:?}");
+}
+
+/// ONCE-2: they get 503 with the reason, and their connections are closed; requests over new connections are served.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_waited_while_their_node_was_paused_are_not_applied() {
+    let bed = healthy_three().await;
+    let leader = bed.cluster.leader().await.expect("a leader");
+    for frozen in [(leader + 1) % 3, leader] {
+        let node = &bed.cluster.nodes[frozen];
+        let other = &bed.cluster.nodes[(leader + 2) % 3];
+        // One connection is in use before the pause, the kernel accepts the other one during it.
+        let before = connect(node);
+        send_put(&before, "before", "first");
+        let mut response = [0; 12];
+        (&before).read_exact(&mut response).expect("an answer");
+        assert_eq!(&response, b"HTTP/1.1 200");
+        put(other, "meanwhile", "first").await;
+        signal_all(node, Signal::SIGSTOP);
+        let meanwhile = connect(node);
+        send_put(&before, "before", "old");
+        send_put(&meanwhile, "meanwhile", "old");
+        tokio::time::sleep(PAUSE).await;
+        for key in ["before", "meanwhile"] {
+            put(other, key, "new").await;
+        }
+        signal_all(node, Signal::SIGCONT);
+        for mut waited in [before, meanwhile] {
+            let mut response = String::new();
+            waited.read_to_string(&mut response).expect("it is closed");
+            assert!(response.contains("HTTP/1.1 503"), "{response}");
+            assert!(response.contains("has stood still"), "{response}");
+            assert!(response.contains("\"retryable\":true"), "{response}");
+        }
+        for key in ["before", "meanwhile"] {
+            let response = other.client().get(&format!("/v1/kv/{key}")).await.unwrap();
+            assert_eq!(response.body, "new", "{key}");
+        }
+        put(node, "after", "it serves").await;
+    }
+}
+
+/// The client is asked to make a new connection at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_over_grpc_gets_few_refusals_after_a_pause() {
+    let bed = healthy_three().await;
+    let node = &bed.cluster.nodes[0];
+    let url = format!("http://{}", node.grpc());
+    let mut client = KvClient::connect(url).await.expect("a connection");
+    let request = || PutRequest { key: b"key".to_vec().into(), ..PutRequest::default() };
+    client.put(request()).await.expect("it is written");
+    signal_all(node, Signal::SIGSTOP);
+    let pause = async {
+        tokio::time::sleep(PAUSE).await;
+        signal_all(node, Signal::SIGCONT);
+    };
+    let (waited, ()) = tokio::join!(client.put(request()), pause);
+    let refusal = waited.expect_err("it has waited through the pause");
+    assert!(refusal.message().contains("has stood still"), "{refusal}");
+    // None, if the client has moved by now.
+    let mut refused = 0;
+    while let Err(status) = client.put(request()).await {
+        refused += u32::from(status.message().contains("has stood still"));
+    }
+    assert!(refused < 10, "{refused} writes were refused");
+}
+
+/// Sends writes to a paused node, gives them up, and overwrites the keys through another node before the first one continues. Returns the
+/// verdict of the checker `late` on that history.
+async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) -> Verdict {
+    let recorder = Recorder::in_memory();
+    let call = |key: &String, value: &str| Call::Put { key: key.clone(), value: value.to_owned() };
+    for key in keys {
+        put(frozen, key, "first").await;
+    }
+    signal_all(frozen, Signal::SIGSTOP);
+    // The connections stay open, so that the node cannot see that the clients have given up.
+    let mut connections = Vec::new();
+    for (process, key) in (0..).zip(keys) {
+        let given_up = recorder.start(process, "frozen", call(key, "old"));
+        let connection = connect(frozen);
+        send_put(&connection, key, "old");
+        connections.push(connection);
+        given_up.finish(Outcome::Unknown("given up".into()));
+    }
+    tokio::time::sleep(Duration::from_nanos(late::ALLOWED_NS) + PAUSE).await;
+    let revision = |text: Option<&str>| text.and_then(|text| text.parse().ok());
+    for (process, key) in (0..).zip(keys) {
+        let newer = recorder.start(process, "other", call(key, "new"));
+        let response = other.client().put(key, b"new").await.expect("an answer");
+        let revision = revision(response.json()["revision"].as_str());
+        newer.finish(Outcome::Ok(Answer::Written { revision }));
+    }
+    signal_all(frozen, Signal::SIGCONT);
+    // By then the node has applied or refused the waiting writes.
+    tokio::time::sleep(PAUSE).await;
+    for (process, key) in (0..).zip(keys) {
+        let read =
+            recorder.start(process, "other", Call::Get { key: key.clone(), consistency: Consistency::Linearizable });
+        let path = format!("/v1/kv/{key}");
+        let response = other.client().get(&path).await.expect("an answer");
+        let header = response.headers.get("mareedb-revision");
+        read.finish(Outcome::Ok(Answer::Value {
+            value: Some(String::from_utf8_lossy(&response.body).into_owned()),
+            revision: revision(header.and_then(|value| value.to_str().ok())),
+        }));
+    }
+    late::check(&recorder.take().expect("a history")).verdict()
+}
+
+/// ONCE-2: the checker `late` finds the late writes of nodes that do not notice their pauses, and none with the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_is_applied_late_is_found() {
+    let bed = healthy(bed_of(server_with_faults(), 3, "")).await;
+    let leader = bed.cluster.leader().await.expect("a leader");
+    let frozen = &bed.cluster.nodes[(leader + 1) % 3];
+    let other = &bed.cluster.nodes[(leader + 2) % 3];
+    let keys = |round: usize| (0..20).map(|n| format!("k{round}.{n}")).collect::<Vec<_>>();
+    assert_eq!(overwrite_during_pause(frozen, other, &keys(0)).await, Verdict::Holds);
+    put_file(frozen, "pauses-overlooked", "");
+    for round in 1..=8 {
+        if overwrite_during_pause(frozen, other, &keys(round)).await == Verdict::Violated {
+            return;
+        }
+    }
+    panic!("no write is applied late");
+}

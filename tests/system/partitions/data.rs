@@ -1,0 +1,166 @@
+//! What programs rely on holds over borders: scans, watches, idempotency keys, leases, backups, TamperLock.
+
+use super::{are_at_rest, await_partitions, cli, client_at, done};
+use crate::support::{PATIENCE, bed, healthy, healthy_three};
+use mareedb_api::{ErrorCode, v1};
+use mareedb_client::{Client, Watch, prefix};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+async fn keys(client: &Client, request: v1::RangeRequest) -> Vec<String> {
+    let mut request = v1::RangeRequest { prefix: Some("k/".into()), ..request };
+    let mut all = Vec::new();
+    loop {
+        let page = client.next_page(&mut request).await.unwrap();
+        if page.items.is_empty() {
+            return all;
+        }
+        all.extend(page.items.iter().map(|item| String::from_utf8_lossy(&item.key).into_owned()));
+    }
+}
+
+/// The next so many changes.
+async fn changes(watch: &mut Watch, count: usize) -> Vec<(u64, String)> {
+    let mut all = Vec::new();
+    while all.len() < count {
+        let next = tokio::time::timeout(PATIENCE, watch.changes()).await.expect("a change").unwrap();
+        all.extend(next.iter().map(|change| (change.revision, String::from_utf8_lossy(&change.key).into_owned())));
+    }
+    all
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() {
+    let mut bed = healthy_three().await;
+    let nodes = &bed.cluster.nodes;
+    let (client, other) = (client_at(&nodes[0]), client_at(&nodes[1]));
+    let mut watch = other.watch(prefix("k/")).await.unwrap();
+    let mut written = Vec::new();
+    for key in ["k/z", "k/a", "k/p"] {
+        written.push((client.put(key, "1").idempotency_key(key).await.unwrap(), key.to_owned()));
+    }
+    let lease = client.lease(Duration::from_secs(60)).await.unwrap();
+    client.put("z/before", "1").lease(&lease).await.unwrap();
+
+    assert_eq!(
+        done(&nodes[2], &["partition", "split", "k/m", "k/t"]),
+        "Partition 2 begins at k/m.\nPartition 3 begins at k/t.\n"
+    );
+    assert_eq!(done(&nodes[0], &["partition", "split", "k/m"]), "Partition 2 begins at k/m.\n");
+    let leaders = |all: &[v1::PartitionStatus]| all.iter().map(|it| it.leader.clone()).collect::<BTreeSet<_>>().len();
+    await_partitions(&nodes[0], "a leader on each node", |all| are_at_rest(all) && leaders(all) == 3).await;
+
+    // ONCE-1: the child knows the idempotency keys.
+    assert_eq!(other.put("k/z", "1").idempotency_key("k/z").await.unwrap(), written[0].0);
+    // PART-6: through one node revisions grow, whatever the partition.
+    for key in ["k/u", "k/b", "k/n"] {
+        written.push((client.put(key, "1").await.unwrap(), key.to_owned()));
+    }
+    assert!(written.is_sorted(), "{written:?}");
+    // WATCH-7: a watch from before the split, and one that begins there.
+    assert_eq!(changes(&mut watch, 6).await, written);
+    let request = v1::WatchRequest { ranges: vec![prefix("k/")], from_revision: written[1].0, ..Default::default() };
+    assert_eq!(changes(&mut client.watch_by(request).await.unwrap(), 4).await, written[2..]);
+
+    // Its progress reaches the revision of one partition, although nothing has changed there.
+    let request = v1::WatchRequest { ranges: vec![prefix("k/")], progress_ms: 100, ..Default::default() };
+    let mut calm = client.watch_by(request).await.unwrap();
+    let elsewhere = client.put("a/0", "1").await.unwrap();
+    let reached = async {
+        while !matches!(calm.next().await.unwrap(), mareedb_client::Event::Progress(at) if at >= elsewhere) {}
+    };
+    tokio::time::timeout(PATIENCE, reached).await.expect("progress");
+    drop(calm);
+
+    let in_order =
+        |order: v1::Order| keys(&other, v1::RangeRequest { limit: 2, order: order.into(), ..Default::default() });
+    assert_eq!(in_order(v1::Order::Key).await, ["k/a", "k/b", "k/n", "k/p", "k/u", "k/z"]);
+    assert_eq!(in_order(v1::Order::KeyDescending).await, ["k/z", "k/u", "k/p", "k/n", "k/b", "k/a"]);
+    assert_eq!(in_order(v1::Order::Oldest).await, ["k/z", "k/a", "k/p", "k/u", "k/b", "k/n"]);
+    assert_eq!(
+        keys(&other, v1::RangeRequest { revision: written[3].0, ..Default::default() }).await,
+        ["k/a", "k/p", "k/u", "k/z"]
+    );
+
+    // PART-6: a revision that a client has made up moves no clock, also where no partition is left to refuse it.
+    let made_up = v1::RangeRequest {
+        prefix: Some("k/".into()),
+        order: v1::Order::KeyDescending.into(),
+        revision: 1 << 62,
+        after: Some(Default::default()),
+        ..Default::default()
+    };
+    drop(client.next_page(&mut { made_up }).await);
+    let hour = 3_600_000 << 18;
+    assert!(client.put("a/0", "1").await.unwrap() < written[5].0 + hour);
+
+    let refused = client.txn().put("k/a", "2").put("k/z", "2").await.unwrap_err();
+    assert_eq!(refused.code(), Some(ErrorCode::TxnSpansPartitions), "{refused}");
+    assert_eq!(client.get("k/a").await.unwrap().unwrap().value, "1");
+    assert!(cli(&nodes[0], &["partition", "merge", "2"]).1.contains("cannot be merged"));
+
+    // LEASE-6: a lease has keys in any partition, and takes them along when it is revoked, or is not renewed.
+    other.put("k/o", "1").lease(&lease).await.unwrap();
+    let exported = done(&nodes[0], &["export", "--prefix", "k/o"]);
+    let exported: serde_json::Value = serde_json::from_str(exported.lines().next().unwrap()).unwrap();
+    assert!(mareedb_testbed::http::json_u64(&exported["expires_unix_ms"]) > Some(1), "{exported}");
+    lease.revoke().await.unwrap();
+    assert_eq!((other.get("k/o").await.unwrap(), other.get("z/before").await.unwrap()), (None, None));
+    let short = done(&nodes[0], &["lease", "grant", "2s"]);
+    let short = short.split_whitespace().find(|word| word.len() > 12).unwrap();
+    let mut ends = other.watch(prefix("y/")).await.unwrap();
+    done(&nodes[0], &["put", "y/lease", "1", "--lease", short]);
+    client.put("y/ttl", "1").ttl(Duration::from_secs(1)).await.unwrap();
+    changes(&mut ends, 4).await;
+    assert_eq!(client.count(prefix("y/")).await.unwrap(), 0);
+
+    // A key whose end would write over the border keeps it from being drawn.
+    client.put("a/1", "1").ttl(Duration::from_secs(600)).on_expiry("a/9", None).await.unwrap();
+    let (code, text) = cli(&nodes[0], &["partition", "split", "a/5"]);
+    assert!(code != 0 && text.contains("on_expiry"), "{text}");
+
+    done(&nodes[0], &["tamperlock", "verify"]);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup").to_string_lossy().into_owned();
+    done(&nodes[1], &["backup", &file]);
+    let all = client.list(prefix("k/")).await.unwrap().items;
+
+    // LIVE-8: a sleeping partition gets a new leader, too. One that is watched stays awake.
+    drop((watch, ends));
+    let asleep = await_partitions(&nodes[0], "sleep", |all| all[1].state == "asleep" && are_at_rest(all)).await;
+    let at = nodes.iter().position(|node| Some(&node.name) == asleep[1].leader.as_ref()).unwrap();
+    bed.cluster.nodes[at].kill9().unwrap();
+    assert_eq!(client_at(&bed.cluster.nodes[(at + 1) % 3]).delete_range(prefix("k/")).await.unwrap(), 6);
+
+    let new = healthy(crate::support::bed(1, "")).await;
+    done(&new.cluster.nodes[0], &["restore", &file]);
+    assert_eq!(client_at(&new.cluster.nodes[0]).list(prefix("k/")).await.unwrap().items, all);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitions_split_by_size_where_that_is_switched_on_and_an_import_crosses_their_borders() {
+    let bed = bed(1, "");
+    bed.cluster.nodes[0].add_setting("cluster", "split_bytes = 100000").unwrap();
+    let mut bed = healthy(bed).await;
+    let node = &mut bed.cluster.nodes[0];
+    let lines: String = (0..100)
+        .map(|at| format!("{{\"key\":\"k/{at:03}\",\"value\":\"{}\"}}\n", "v".repeat(3_000 + at * 20)))
+        .collect();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, lines).unwrap();
+    let import = ["import", file.path().to_str().unwrap()];
+    done(node, &import);
+    let are_small = |all: &[v1::PartitionStatus]| {
+        are_at_rest(all) && all.iter().all(|it| it.bytes.is_some_and(|bytes| bytes <= 100_000))
+    };
+    let all = await_partitions(node, "splits by size", |all| all.len() > 1 && are_small(all)).await;
+    assert!((4..=8).contains(&all.len()), "{all:?}");
+    // SM-5: each has swept the others' keys.
+    assert_eq!(all.iter().filter_map(|it| it.bytes).sum::<u64>(), (0..100).map(|at| 5 + 3_000 + at * 20).sum::<u64>());
+    done(node, &import);
+    node.kill9().unwrap();
+    node.start().unwrap();
+    let items = client_at(node).list(prefix("k/")).await.unwrap().items;
+    assert_eq!(items.len(), 100);
+    assert!(items.iter().enumerate().all(|(at, item)| item.value.len() == 3_000 + at * 20 && item.version == 2));
+}

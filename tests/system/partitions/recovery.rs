@@ -1,0 +1,70 @@
+//! All nodes are killed while partitions are being split. They come back, or one goes on alone.
+
+use super::{are_at_rest, await_partitions, client_at};
+use crate::support::{Bed, healthy_three, recover, run_recover};
+use mareedb_client::prefix;
+use mareedb_testbed::cluster::Node;
+
+const KEYS: usize = 40;
+
+fn key(number: usize) -> String {
+    format!("k/{number:02}")
+}
+
+/// Writes the keys, splits at one after the other, and kills all nodes once there are so many partitions.
+async fn killed_while_splitting(partitions: usize) -> Bed {
+    let mut bed = healthy_three().await;
+    let nodes = &mut bed.cluster.nodes;
+    let client = client_at(&nodes[0]);
+    for number in 0..KEYS {
+        client.put(key(number), "1").await.unwrap();
+    }
+    let mut rest = nodes[0].client();
+    let splits = async {
+        for number in 1..KEYS {
+            let path = format!("/v1/cluster/partitions/split?key={}", key(number));
+            let limit = crate::support::PATIENCE;
+            let _ = rest.request(http::Method::POST, &path, &[], bytes::Bytes::new(), limit).await;
+        }
+    };
+    tokio::select! {
+        _ = await_partitions(&nodes[1], "splits", |all| all.len() >= partitions) => {}
+        () = splits => {}
+    }
+    nodes.iter_mut().for_each(|node| node.kill9().unwrap());
+    bed
+}
+
+/// Each key is there, and can be written.
+async fn check_keys(node: &Node) {
+    let client = client_at(node);
+    assert_eq!(client.count(prefix("k/")).await.unwrap(), KEYS as u64);
+    for number in 0..KEYS {
+        client.put(key(number), "2").await.unwrap();
+    }
+}
+
+/// LIVE-8: more partitions than a node campaigns for at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_partitions_elect_leaders_after_a_restart_of_all_nodes() {
+    let mut bed = killed_while_splitting(KEYS / 2).await;
+    bed.cluster.start_all().unwrap();
+    check_keys(&bed.cluster.nodes[2]).await;
+    let sleep =
+        |all: &[mareedb_api::v1::PartitionStatus]| are_at_rest(all) && all[1..].iter().all(|it| it.state == "asleep");
+    await_partitions(&bed.cluster.nodes[2], "sleep", sleep).await;
+}
+
+/// REC-3
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_survivor_ends_the_splits_that_it_was_in() {
+    let mut bed = killed_while_splitting(4).await;
+    // One may know of a partition that it has not cut yet.
+    let has_all = |node: &&mut Node| run_recover(node, &["plan"]).status.success();
+    let node = bed.cluster.nodes.iter_mut().find(has_all).expect("a node with all partitions");
+    recover(node);
+    let name = node.name.clone();
+    await_partitions(node, "one voter", |all| are_at_rest(all) && all.iter().all(|it| it.voters == [name.clone()]))
+        .await;
+    check_keys(node).await;
+}

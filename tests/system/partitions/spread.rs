@@ -1,0 +1,94 @@
+//! `placement = "spread"` under load: nothing is lost, done twice or refused while partitions are split, moved and healed.
+
+use super::{are_at_rest, await_partitions, client_at, done};
+use crate::support::{Bed, PATIENCE, bed};
+use mareedb_api::v1::PartitionStatus;
+use mareedb_client::prefix;
+use mareedb_testbed::load::{Load, Plan, check};
+
+fn held_by(all: &[PartitionStatus], node: &str) -> usize {
+    all.iter().filter(|it| it.voters.iter().any(|voter| voter == node)).count()
+}
+
+pub fn are_whole(all: &[PartitionStatus]) -> bool {
+    are_at_rest(all)
+        && all.iter().all(|it| it.voters.len() == 3 && it.learners.is_empty() && it.failures_tolerated == 1)
+}
+
+/// Five nodes, of which four have formed a cluster.
+async fn four_of_five() -> Bed {
+    let mut bed = bed(5, "");
+    let hosts: Vec<_> = bed.cluster.nodes[..4].iter().map(|node| node.host).collect();
+    for node in &bed.cluster.nodes {
+        node.set_peers(&hosts).unwrap();
+        node.add_setting("cluster", "placement = \"spread\"").unwrap();
+        node.add_setting("cluster", "heal_after_ms = 3000").unwrap();
+    }
+    for node in &mut bed.cluster.nodes[..4] {
+        node.start().unwrap();
+    }
+    await_partitions(&bed.cluster.nodes[0], "three replicas of four", are_whole).await;
+    bed
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitions_follow_the_nodes_that_come_and_go() {
+    let mut bed = four_of_five().await;
+    let nodes = &mut bed.cluster.nodes;
+    let plan = Plan {
+        targets: vec![nodes[0].rest(), nodes[1].rest()],
+        clients: 6,
+        rate: 200,
+        value_bytes: 100,
+        prefix: "load/".into(),
+    };
+    let load = Load::start(plan.clone());
+    let mut watch = client_at(&nodes[0]).watch(prefix("mark/")).await.unwrap();
+    done(
+        &nodes[0],
+        &["partition", "split", "load/003", "load/001", "load/002", "load/004", "load/005", "mark/", "mark/m"],
+    );
+    let is_even = |all: &[PartitionStatus], names: &[&str]| {
+        are_whole(all) && names.iter().all(|name| held_by(all, name).abs_diff(24 / names.len()) <= 1)
+    };
+    await_partitions(&nodes[0], "spread over four", |all| is_even(all, &["node1", "node2", "node3", "node4"])).await;
+
+    nodes[4].start().unwrap();
+    done(&nodes[0], &["cluster", "add-node", &nodes[4].peer_addr()]);
+    let all = await_partitions(&nodes[0], "spread over five", |all| {
+        is_even(all, &["node1", "node2", "node3", "node4", "node5"])
+    })
+    .await;
+
+    let (id, voters) = (all[1].id.to_string(), &all[1].voters);
+    let to = &nodes.iter().find(|node| !voters.contains(&node.name)).unwrap().name;
+    assert_eq!(
+        done(&nodes[1], &["partition", "move", &id, "--from", &voters[0], "--to", to]),
+        format!("Partition {id} has moved from {} to {to}.\n", voters[0])
+    );
+    assert_eq!(done(&nodes[1], &["partition", "move", &id, "--leader", to]), format!("{to} leads partition {id}.\n"));
+
+    done(&nodes[0], &["cluster", "drain", "node3"]);
+    assert_eq!(held_by(&await_partitions(&nodes[0], "an answer", |_| true).await, "node3"), 0);
+    assert!(done(&nodes[0], &["cluster", "remove-node", "node3"]).contains("node3 removed"));
+
+    // PART-7: the replicas of a dead node are made anew.
+    nodes[3].kill9().unwrap();
+    await_partitions(&nodes[0], "healed", |all| are_whole(all) && held_by(all, "node4") == 0).await;
+
+    for key in ["mark/z", "mark/a"] {
+        client_at(&nodes[4]).put(key, "1").await.unwrap();
+        assert_eq!(tokio::time::timeout(PATIENCE, watch.changes()).await.unwrap().unwrap()[0].key, key);
+    }
+    let summary = load.stop().await;
+    assert_eq!(summary.failures, Vec::<String>::new(), "failed requests");
+    for at in [0, 1, 4] {
+        // PART-1, PART-4
+        let verdict = check(&plan, &summary, nodes[at].rest()).await.unwrap();
+        assert_eq!((verdict.lost, verdict.twice, verdict.found), (Vec::new(), Vec::new(), summary.acknowledged));
+    }
+
+    // PART-5: it drops what has moved away, and gets new replicas.
+    nodes[3].start().unwrap();
+    await_partitions(&nodes[3], "back", |all| is_even(all, &["node1", "node2", "node4", "node5"])).await;
+}

@@ -1,0 +1,30 @@
+//! Runs the fuzz targets on their committed corpora and seeds, as a regression test for what fuzzing has found.
+
+// Only the fuzzer uses some of it.
+#[allow(dead_code)]
+#[path = "../../../fuzz/src/lib.rs"]
+mod targets;
+
+use std::path::Path;
+
+#[test]
+fn no_input_of_the_corpora_makes_a_target_panic() {
+    let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+    for target in targets::TARGETS {
+        let dir = corpora.join(target.name);
+        let mut inputs: Vec<_> = std::fs::read_dir(&dir)
+            .unwrap_or_else(|error| panic!("{}: {error}", dir.display()))
+            .map(|entry| entry.expect("an entry").path())
+            .collect();
+        assert!(!inputs.is_empty(), "{}", dir.display());
+        inputs.sort();
+        for input in inputs {
+            // Printed only when the test fails: the last one is the culprit.
+            eprintln!("{}", input.display());
+            (target.run)(&std::fs::read(&input).expect("an input"));
+        }
+        for seed in (target.seeds)() {
+            (target.run)(&seed);
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Checks docs/invariants.md, and the lists that it points to, against the code: each id stands at its rule and in a test, and no
+//! id stands in the code that the page does not have.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+const PAGE: &str = "docs/invariants.md";
+/// Pages with a row for each id of the page's ranges.
+const LISTS: [&str; 3] = ["docs/formats/ring.md", "docs/formats/log.md", "docs/formats/state.md"];
+/// Folders that hold nothing but tests of the others.
+const TEST_FOLDERS: [&str; 5] = ["bench", "fuzz", "history", "sim", "tests"];
+/// Names of files and folders of tests.
+const TEST_NAMES: [&str; 5] = ["hostile", "model", "random", "testing", "tests"];
+/// Names of files whose ids are neither rule nor test: failpoints break rules.
+const FAILPOINT_NAMES: [&str; 2] = ["failpoint", "world"];
+
+/// A row of a table whose first cell has ids.
+struct Row {
+    ids: Vec<String>,
+    /// The cell with the files that enforce the rule.
+    enforced_by: String,
+    line: String,
+}
+
+/// The ids in a cell: `A-1 to A-3, B-X` are four. `None`: the cell has something else.
+fn ids_in_cell(cell: &str) -> Option<Vec<String>> {
+    let mut ids = Vec::new();
+    for part in cell.split(", ") {
+        let (first, last) = part.split_once(" to ").unwrap_or((part, part));
+        let (family, from) = first.split_once('-')?;
+        if family.is_empty() || !family.chars().all(|c| c.is_ascii_uppercase()) {
+            return None;
+        }
+        if first == last {
+            ids.push(first.to_owned());
+            continue;
+        }
+        let (_, to) = last.split_once('-')?;
+        let (from, to) = (from.parse::<u32>().ok()?, to.parse::<u32>().ok()?);
+        ids.extend((from..=to).map(|number| format!("{family}-{number}")));
+    }
+    Some(ids)
+}
+
+fn rows(page: &str) -> Vec<Row> {
+    page.lines()
+        .filter_map(|line| {
+            let mut cells = line.strip_prefix("| ")?.split(" | ");
+            Some(Row { ids: ids_in_cell(cells.next()?)?, enforced_by: cells.nth(1)?.to_owned(), line: line.to_owned() })
+        })
+        .collect()
+}
+
+/// A file of code.
+struct Source {
+    path: String,
+    text: String,
+}
+
+impl Source {
+    fn is(&self, name: &str) -> bool {
+        self.path == name || self.path.ends_with(&format!("/{name}"))
+    }
+
+    /// The text outside of its tests, and that of its tests.
+    fn parts(&self) -> (&str, &str) {
+        let text = self.text.as_str();
+        let names: Vec<&str> = self.path.split('/').map(|name| name.trim_end_matches(".rs")).collect();
+        let any = |of: &[&str]| names.iter().any(|name| of.contains(name));
+        if TEST_FOLDERS.contains(&names[0]) || any(&TEST_NAMES) {
+            return ("", text);
+        }
+        if any(&FAILPOINT_NAMES) {
+            return ("", "");
+        }
+        let tests = "#[cfg(test)]\nmod tests {";
+        text.split_once(tests).unwrap_or((text, ""))
+    }
+}
+
+fn sources(dir: &Path, root: &Path, found: &mut Vec<Source>) {
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_name().unwrap().to_string_lossy();
+        if path.is_dir() && name != "target" && name != "node_modules" && !name.starts_with('.') {
+            sources(&path, root, found);
+        } else if name.ends_with(".rs") {
+            found.push(Source {
+                text: std::fs::read_to_string(&path).unwrap(),
+                path: path.strip_prefix(root).unwrap().to_string_lossy().into(),
+            });
+        }
+    }
+}
+
+/// The ids of these families in a text.
+fn ids<'a>(text: &'a str, families: &BTreeSet<&str>) -> BTreeSet<&'a str> {
+    text.split(|c: char| !c.is_ascii_uppercase() && !c.is_ascii_digit() && c != '-')
+        .filter(|word| {
+            word.split_once('-').is_some_and(|(family, number)| families.contains(family) && !number.is_empty())
+        })
+        .collect()
+}
+
+#[test]
+fn each_id_stands_at_its_rule_and_in_a_test() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let table = |page: &str| rows(&std::fs::read_to_string(root.join(page)).unwrap());
+    let page = table(PAGE);
+    let lists: Vec<Row> = LISTS.into_iter().flat_map(table).collect();
+    let all = |rows: &[Row]| -> BTreeSet<String> { rows.iter().flat_map(|row| row.ids.clone()).collect() };
+    let (on_page, listed) = (all(&page), all(&lists));
+    let families: BTreeSet<&str> = on_page.iter().filter_map(|id| id.split('-').next()).collect();
+    let mut files = Vec::new();
+    sources(&root, &root, &mut files);
+    let mut errors = Vec::new();
+    let (mut ruled, mut tested) = (BTreeSet::<&str>::new(), BTreeSet::<&str>::new());
+    for file in &files {
+        let (rules, tests) = file.parts();
+        ruled.extend(ids(rules, &families));
+        tested.extend(ids(tests, &families));
+        // A test may have an id at the start of its name.
+        for name in tests.lines().filter_map(|line| Some(line.split_once("fn ")?.1)) {
+            if let [family, number, _] = name.splitn(3, '_').collect::<Vec<_>>()[..] {
+                tested.extend(on_page.get(&format!("{family}-{number}").to_uppercase()).map(String::as_str));
+            }
+        }
+        for id in ids(&file.text, &families) {
+            if !on_page.contains(id) {
+                errors.push(format!("{}: {id} is no promise", file.path));
+            }
+        }
+    }
+    for id in &on_page {
+        // No assertion can check that a cluster is live.
+        if !id.starts_with("LIVE-") && !ruled.contains(id.as_str()) {
+            errors.push(format!("{id} stands at no rule"));
+        }
+        if !tested.contains(id.as_str()) {
+            errors.push(format!("{id} stands in no test"));
+        }
+    }
+    for row in page.iter().chain(&lists) {
+        for id in &row.ids {
+            if !on_page.contains(id) || (row.ids.len() > 1 && !listed.contains(id)) {
+                errors.push(format!("{id} stands on one page and not on the other"));
+            }
+        }
+        for name in row.line.split('`').filter(|word| word.ends_with(".rs")) {
+            let of: Vec<&Source> = files.iter().filter(|file| file.is(name)).collect();
+            let stands = |id: &str| of.iter().any(|file| ids(&file.text, &families).contains(id));
+            for id in &row.ids {
+                if of.is_empty() || (row.enforced_by.contains(name) && !stands(id)) {
+                    errors.push(format!("{id} does not stand in {name}, or there is none"));
+                }
+            }
+        }
+    }
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+}
+
+#[test]
+fn each_test_of_the_threat_model_exists() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let page = std::fs::read_to_string(root.join("docs/threat-model.md")).unwrap();
+    let mut files = Vec::new();
+    sources(&root, &root, &mut files);
+    let cells = page.lines().filter_map(|line| line.split('|').nth(3));
+    let names: Vec<&str> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+    assert!(names.len() > 15);
+    for name in names {
+        assert!(files.iter().any(|file| file.text.contains(&format!("fn {name}("))), "{name}");
+    }
+}
+
+#[test]
+fn each_promise_names_tests_that_are_there() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let page = std::fs::read_to_string(root.join("docs/promises.md")).unwrap();
+    for row in page.lines().filter(|line| line.starts_with("| **")) {
+        let quoted: Vec<&str> = row.split(" | ").nth(2).unwrap().split('`').skip(1).step_by(2).collect();
+        assert!(!quoted.is_empty(), "{row}");
+        for pair in quoted.chunks(2) {
+            let code = std::fs::read_to_string(root.join(pair[0])).unwrap_or_default();
+            assert!(code.contains(&format!("fn {}(", pair[1])), "{pair:?}");
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Checks of the repository itself: its structure, its docs and its fuzz corpora.
+
+mod corpora;
+mod invariants;
+mod structure;

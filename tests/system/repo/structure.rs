@@ -1,0 +1,161 @@
+//! Checks rules of ARCHITECTURE.md: some libraries are used in one folder only, and links between pages lead somewhere.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// Libraries that only these folders may use, so that they can be replaced there.
+const ONLY_IN: [(&str, &[&str]); 4] = [
+    ("malachite", &["consensusd/src/bft/core/"]),
+    ("openraft", &["consensusd/src/raft/"]),
+    ("glommio", &["storaged/src/shard/"]),
+    ("lsm_tree", &["storaged/src/state/", "storaged/tests/crash/"]),
+];
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace")
+}
+
+/// Folders of what is built or installed.
+fn built(name: &str) -> bool {
+    name == "target" || name == "node_modules"
+}
+
+/// All files with this ending, without what is built.
+fn files(ending: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    let mut folders = vec![root().to_owned()];
+    while let Some(folder) = folders.pop() {
+        for entry in std::fs::read_dir(&folder).expect("a folder") {
+            let path = entry.expect("an entry").path();
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if path.is_dir() && !built(&name) && !name.starts_with('.') {
+                folders.push(path);
+            } else if name.ends_with(ending) {
+                found.push(path);
+            }
+        }
+    }
+    assert!(found.len() > 10, "{ending}: {found:?}");
+    found
+}
+
+fn relative(path: &Path) -> String {
+    let path = path.strip_prefix(root()).expect("in the workspace");
+    path.display().to_string()
+}
+
+#[test]
+fn libraries_are_used_only_in_their_folders() {
+    let mut violations = Vec::new();
+    for path in files(".rs") {
+        let name = relative(&path);
+        let text = std::fs::read_to_string(&path).expect("a source");
+        for (library, folders) in ONLY_IN {
+            let is_inside = folders.iter().any(|folder| name.starts_with(folder));
+            if text.contains(library) && !is_inside && !name.ends_with("repo/structure.rs") {
+                violations.push(format!("{name} names {library}"));
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{violations:#?}");
+}
+
+/// SEC-16. Nothing depends on the licence: nodes carry its text, and one file reads it for the status.
+#[test]
+fn the_licence_is_only_shown() {
+    // Who names it, beside the crate itself, the client and tests: the row, the request, the view, and what answers requests.
+    let carriers = [
+        "consensusd/src/host/admin.rs",
+        "consensusd/src/host/bft/approve.rs",
+        "consensusd/src/host/bft/mod.rs",
+        "consensusd/src/members/rows.rs",
+        "consensusd/src/view.rs",
+        "gatewayd/src/access/routes.rs",
+        "gatewayd/src/console/overview.rs",
+        "gatewayd/src/grpc/cluster.rs",
+        "gatewayd/src/lib.rs",
+        "gatewayd/src/licence.rs",
+        "gatewayd/src/rest/members.rs",
+        "gatewayd/src/rest/mod.rs",
+        "gatewayd/src/rest/pages.rs",
+        "gatewayd/src/status.rs",
+        "ipc/src/wire/lasting/members.rs",
+        "ipc/src/wire/view.rs",
+    ];
+    let of_a_node = ["config/", "ipc/", "supervisor/", "consensusd/", "storaged/", "gatewayd/", "server/src/"];
+    let mut readers = Vec::new();
+    let mut named = BTreeSet::new();
+    for path in files(".rs") {
+        let name = relative(&path);
+        let text = std::fs::read_to_string(&path).expect("a source");
+        let is_test = name.contains("/tests");
+        if is_test || !of_a_node.iter().any(|folder| name.starts_with(folder)) {
+            continue;
+        }
+        if text.to_lowercase().contains("licence") {
+            named.insert(name.clone());
+        }
+        if text.contains("Licence::read") {
+            readers.push(name);
+        }
+    }
+    assert_eq!(readers, ["gatewayd/src/licence.rs"]);
+    assert_eq!(named, carriers.map(str::to_owned).into());
+}
+
+#[test]
+fn the_map_names_what_is_there() {
+    let map = std::fs::read_to_string(root().join("ARCHITECTURE.md")).expect("the map");
+    let is_folder = |name: &str| !name.is_empty() && root().join(name).is_dir();
+    let named = map.split('`').skip(1).step_by(2);
+    let paths = named.filter(|name| name.split_once('/').is_some_and(|(top, _)| is_folder(top)));
+    let (there, gone): (Vec<_>, Vec<_>) = paths.partition(|path| root().join(path).exists());
+    assert!(there.len() > 20, "{there:?}");
+    assert!(gone.is_empty(), "{gone:?}");
+}
+
+/// The anchors of a page's headings, as code hosts make them.
+fn anchors(page: &str) -> BTreeSet<String> {
+    let headings = page.lines().filter(|line| line.starts_with('#'));
+    let anchor = |heading: &str| {
+        let words = heading.trim_start_matches('#').trim().to_lowercase();
+        let kept = words.chars().filter_map(|c| match c {
+            ' ' => Some('-'),
+            c if c.is_alphanumeric() || c == '-' || c == '_' => Some(c),
+            _ => None,
+        });
+        kept.collect()
+    };
+    headings.map(anchor).collect()
+}
+
+/// Where the links of a page lead.
+fn links(page: &str) -> Vec<&str> {
+    let after = page.split("](").skip(1);
+    after.filter_map(|rest| rest.split(')').next()).collect()
+}
+
+#[test]
+fn links_between_pages_lead_somewhere() {
+    let mut dead = Vec::new();
+    for path in files(".md") {
+        let page = std::fs::read_to_string(&path).expect("a page");
+        for link in links(&page) {
+            if link.contains("://") || link.contains(' ') {
+                continue;
+            }
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { path.clone() } else { path.parent().expect("a folder").join(file) };
+            let is_there = if anchor.is_empty() {
+                target.exists()
+            } else {
+                let there = std::fs::read_to_string(&target).unwrap_or_default();
+                anchors(&there).contains(anchor)
+            };
+            if !is_there {
+                dead.push(format!("{}: {link}", relative(&path)));
+            }
+        }
+    }
+    assert!(dead.is_empty(), "{dead:#?}");
+}

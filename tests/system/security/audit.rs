@@ -1,0 +1,60 @@
+//! The audit log.
+
+use super::*;
+use crate::support::{bed, healthy};
+use mareedb_client::ErrorCode;
+use serde_json::Value;
+use std::fs;
+use std::path::Path;
+
+/// Waits for a line with these values, and returns all lines.
+async fn await_line(file: &Path, wanted: &[(&str, &str)]) -> Vec<Value> {
+    until(async || {
+        let text = fs::read_to_string(file).unwrap_or_default();
+        let lines: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+        let is_it =
+            |line: &Value| wanted.iter().all(|(name, value)| line[*name].as_str().is_some_and(|it| it.contains(value)));
+        lines.iter().any(is_it).then_some(lines).ok_or(format!("no {wanted:?} in {text}"))
+    })
+    .await
+}
+
+/// SEC-13
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acts_refusals_and_chosen_keys_are_logged_and_strict_nodes_do_nothing_unlogged() {
+    let dir = tempfile::tempdir().unwrap();
+    let (logs, moved) = (dir.path().join("logs"), dir.path().join("moved"));
+    fs::create_dir(&logs).unwrap();
+    let file = logs.join("audit.jsonl");
+    let bed =
+        healthy(bed(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\nstrict = true\n", file.display()))).await;
+    let node = &bed.cluster.nodes[0];
+    let secret = user(node, "anna", "--write pay/ --write other/");
+    root(node, "auth close");
+    let anna = client(node, Security::new(&token(&secret)).unwrap());
+    anna.put("other/k", "v").await.unwrap();
+    for _ in 0..200 {
+        anna.get("hidden").await.unwrap_err();
+    }
+    anna.put("pay/k", "a value").await.unwrap();
+    await_line(&file, &[("event", "act"), ("by", "socket, uid"), ("what", "add the user anna"), ("outcome", "OK")])
+        .await;
+    await_line(&file, &[("event", "refused"), ("user", "anna"), ("outcome", "PERMISSION_DENIED")]).await;
+    let lines = await_line(
+        &file,
+        &[("event", "write"), ("user", "anna"), ("what", "pay/k"), ("by", "token"), ("revision", "")],
+    )
+    .await;
+    let text = Value::from(&lines[..]).to_string();
+    assert!(lines.len() < 20 && ["other/k", "a value", &secret].iter().all(|it| !text.contains(it)), "{text}");
+
+    fs::rename(&logs, &moved).unwrap();
+    anna.put("pay/waits", "v").await.unwrap();
+    until_says(node, "node status", "The audit log is not written").await;
+    let refused = anna.with_timeout(Duration::from_secs(1)).put("pay/refused", "v").await.unwrap_err();
+    assert_eq!(refused.code(), Some(ErrorCode::NotReady), "{refused}");
+    anna.put("other/k", "v").await.unwrap();
+    fs::create_dir(&logs).unwrap();
+    await_line(&file, &[("what", "pay/waits")]).await;
+    assert_eq!(anna.get("pay/refused").await.unwrap(), None);
+}

@@ -1,0 +1,109 @@
+//! The threat model (docs/threat-model.md) on real nodes: TLS, users, the audit log, sandboxes.
+
+mod audit;
+mod peers;
+#[cfg(target_arch = "x86_64")]
+mod sandbox;
+mod tls;
+mod users;
+
+use crate::support::{Bed, PATIENCE};
+use crate::support::{await_healthy, stop, until};
+use mareedb_client::{Client, Connection, Credentials, Security};
+use mareedb_testbed::cluster::Node;
+use mareedb_testbed::load::{Load, Plan};
+use mareedb_testbed::tls::{Authority, reach_by};
+use nix::sys::signal::Signal;
+use std::io::Write;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// Exit code and all output of a program that gets this input.
+fn run(command: &mut Command, input: &str) -> (i32, String) {
+    let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = piped.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    // It need not read it.
+    let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
+    let output = child.wait_with_output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
+}
+
+/// The command line on a node's machine, without the credentials of who runs the tests.
+fn command(node: &Node, line: &str) -> Command {
+    let mut command = Command::new(crate::support::cli_path());
+    command.env_clear().arg("--config").arg(&node.config).args(["--timeout", "30s"]).args(line.split(' '));
+    command
+}
+
+/// The output of a command that succeeds there.
+#[track_caller]
+fn root(node: &Node, line: &str) -> String {
+    let (code, text) = run(&mut command(node, line), "");
+    assert_eq!(code, 0, "{line}: {text}\n{}", node.log_tail());
+    text
+}
+
+#[track_caller]
+fn fails(command: &mut Command, why: &str) {
+    let (code, text) = run(command, "");
+    assert!(code != 0 && text.contains(why), "{command:?}: {code}: {text}");
+}
+
+/// Adds a user, and returns a token.
+fn user(node: &Node, name: &str, rights: &str) -> String {
+    root(node, format!("user add {name} --no-password {rights}").trim_end());
+    root(node, &format!("user token {name}")).lines().next().unwrap().into()
+}
+
+fn token(token: &str) -> Credentials {
+    Credentials { token: Some(token.into()), ..Credentials::default() }
+}
+
+/// A client of one node.
+fn client(node: &Node, security: Security) -> Client {
+    Connection::secured(vec![node.grpc()], PATIENCE / 2, security).into()
+}
+
+fn authority(bed: &Bed, name: &str) -> Authority {
+    Authority::new(crate::support::cli_path(), &bed.cluster.nodes[0].config.with_file_name(name)).unwrap()
+}
+
+/// Lets nodes require TLS from their next start on.
+fn secure(bed: &Bed) -> Authority {
+    let ca = authority(bed, "ca");
+    for node in &bed.cluster.nodes {
+        ca.install(node, "required", &[]).unwrap();
+        reach_by(node, &ca.security(Credentials::default()).unwrap());
+    }
+    ca
+}
+
+/// Closes a cluster. The clients of the testbed go on as a user who may do all.
+fn close(bed: &Bed, ca: &Authority) -> Security {
+    let nodes = &bed.cluster.nodes;
+    let all = ca.security(token(&user(&nodes[0], "all", "--power admin,backup --write="))).unwrap();
+    for node in nodes {
+        reach_by(node, &all);
+    }
+    root(&nodes[0], "auth close");
+    all
+}
+
+fn load(bed: &Bed) -> Load {
+    Load::start(Plan {
+        targets: bed.cluster.nodes.iter().map(Node::rest).collect(),
+        clients: 6,
+        rate: 60,
+        value_bytes: 200,
+        prefix: "load-".into(),
+    })
+}
+
+/// Waits until a command's output has a text.
+async fn until_says(node: &Node, line: &str, wanted: &str) {
+    until(async || {
+        let (_, text) = run(&mut command(node, line), "");
+        text.contains(wanted).then_some(()).ok_or_else(|| format!("{line}: no '{wanted}' in {text}"))
+    })
+    .await;
+}

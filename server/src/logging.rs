@@ -161,9 +161,11 @@ mod tests {
 
     #[test]
     fn a_filter_for_one_daemon_does_not_silence_the_others() {
+        // A filter for trace is lowered to the finest level that this build has.
+        let finest = format!("mareedb_gatewayd::peer={STATIC_MAX_LEVEL}");
         for (text, parts) in [
             ("storaged=debug", ["mareedb_storaged=debug", "info"]),
-            ("warn,gatewayd::peer=trace", ["mareedb_gatewayd::peer=trace", "warn"]),
+            ("warn,gatewayd::peer=trace", [finest.as_str(), "warn"]),
             ("mareedb_storaged=debug", ["mareedb_storaged=debug", "info"]),
         ] {
             let shown = filter(text).unwrap().to_string();

@@ -1,14 +1,14 @@
 //! Clocks, randomness and failpoints of a daemon, which a simulation can replace.
 //!
-//! Without the feature `simulation` they are the machine's, and nothing else is compiled. With it a thread may enter a [`World`]
-//! of its own, in which time is virtual, randomness follows from a seed, and failpoints can be on; a thread that has entered none
-//! has the machine's. No server that is shipped is built with it.
+//! Without the feature `simulation` they are the machine's, and nothing else is compiled. With it a thread may turn a
+//! failpoint on, and may enter a [`World`] of its own, in which time is virtual and randomness follows from a seed. No
+//! server that is shipped is built with it.
 
 #[cfg(feature = "simulation")]
 mod simulated;
 #[cfg(feature = "simulation")]
 pub use simulated::{
-    Timer, World, WorldGuard, clock, current, draw, enter, failpoint, is_simulated, now, up_us, wall_ms,
+    Timer, World, WorldGuard, clock, current, draw, enter, failpoint, is_simulated, now, plant, up_us, wall_ms,
 };
 
 #[cfg(not(feature = "simulation"))]

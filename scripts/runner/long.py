@@ -35,10 +35,8 @@ def fixed(name: str, command: str) -> Step:
 
 
 def planted(_: int) -> list[Step]:
-    """Searches for each planted fault from seed 0 on, the quick ones first."""
-    recorded = [line.split() for line in Path("sim/planted-seeds.txt").read_text().splitlines()]
-    faults = [fault for fault, _ in sorted(recorded, key=lambda line: int(line[1]))]
-    faults += [fault for fault in Path("sim/planted-unrecorded.txt").read_text().split() if fault not in faults]
+    """Searches for each planted fault anew, without its recorded seed."""
+    faults = [line.split()[0] for line in Path("sim/planted-seeds.txt").read_text().splitlines()]
     return [fixed(fault, f"{BIN}/mareedb-sim --planted {fault}") for fault in faults]
 
 
@@ -130,6 +128,8 @@ def main() -> bool:
         # ./test first asks for the limit of the whole run, which also checks the arguments before anything is built.
         print(arguments.minutes + 60)
         return True
+    # A step that is stopped may leave orphans, which must not run beside the next one.
+    processes.adopt_orphans()
     first = random.randrange(10**9) if arguments.seed is None else arguments.seed
     jobs = [job for job in JOBS if job in (arguments.jobs or JOBS)]
     deadline = time.monotonic() + arguments.minutes * 60

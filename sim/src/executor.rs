@@ -5,7 +5,7 @@
 
 use crate::trace::Trace;
 use mareedb_history::Random;
-use mareedb_ipc::world::{Failpoint, World};
+use mareedb_ipc::world::World;
 use mareedb_ipc::{Role, Waiter};
 use parking_lot::Mutex;
 use std::any::Any;
@@ -141,7 +141,6 @@ pub struct Executor {
     stopped: RefCell<BTreeSet<Process>>,
     clocks: RefCell<Vec<Clocks>>,
     bells: RefCell<BTreeMap<(usize, Waiter), Rc<Bell>>>,
-    planted: Option<Failpoint>,
     steps: Cell<u64>,
     cancelled: OnceCell<Arc<AtomicBool>>,
     /// The trace of this run.
@@ -149,8 +148,8 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// `planted`: the failpoint that is set.
-    pub fn new(seed: u64, nodes: usize, planted: Option<Failpoint>) -> Rc<Executor> {
+    /// Creates an executor for this number of nodes.
+    pub fn new(seed: u64, nodes: usize) -> Rc<Executor> {
         Rc::new(Executor {
             base: Instant::now(),
             now: Cell::new(BEGIN_NS),
@@ -168,7 +167,6 @@ impl Executor {
             stopped: RefCell::default(),
             clocks: RefCell::new(vec![Clocks::default(); nodes]),
             bells: RefCell::default(),
-            planted,
             steps: Cell::new(0),
             cancelled: OnceCell::new(),
             trace: Trace::new(),
@@ -500,10 +498,6 @@ impl World for Executor {
         if let Some(process) = self.running.get() {
             self.ring_bell(process.node, waiter);
         }
-    }
-
-    fn failpoint(&self, fault: Failpoint) -> bool {
-        self.planted == Some(fault)
     }
 }
 

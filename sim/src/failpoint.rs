@@ -135,6 +135,33 @@ pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
     }
 }
 
+/// Whether a run is likely to show a failpoint. One run in hundreds shows the rare ones, so a search tries only the
+/// plans that provoke them.
+pub fn is_likely_to_show(fault: Failpoint, plan: &Plan) -> bool {
+    let is_busy = plan.nodes == 3 && plan.spares == 0 && plan.gap_ms <= 1_000 && plan.think_ms <= 150;
+    let has_slow_disks = plan.write_us > 10_000;
+    let provokes = match fault {
+        Failpoint::OldAnswersConfirm => plan.kinds == [Kind::LateResponses] && plan.nodes == 3,
+        Failpoint::ReadsUnapplied => is_busy && plan.share_of(&[Kind::DiskStall]) >= 50,
+        Failpoint::RedeliveryTaken => is_busy && has_slow_disks && plan.share_of(&[Kind::Daemon, Kind::Daemons]) >= 70,
+        Failpoint::RestoredReads => is_busy && has_slow_disks && plan.share_of(&[Kind::Daemons, Kind::Rings]) >= 50,
+        Failpoint::AppendNotAwaited => {
+            is_busy && plan.share_of(&[Kind::Node]) >= 40 && plan.share_of(&[Kind::DiskStall]) >= 25
+        }
+        Failpoint::VoteNotAwaited => {
+            plan.nodes == 3 && has_slow_disks && plan.delay_us <= 1_000 && plan.share_of(&[Kind::AfterElection]) >= 20
+        }
+        // A run that has lost no disk ends with an election, whose entries hide the fault.
+        Failpoint::StartedUnapplied | Failpoint::StartedShown => {
+            plan.nodes == 3 && plan.share_of(&[Kind::StorageAtStart]) >= 30 && plan.kinds.contains(&Kind::DiskFailure)
+        }
+        Failpoint::CopyCounts => plan.faulty_s > 60 && plan.gap_ms >= 3_000,
+        Failpoint::StrangersRefused => plan.ends_with_unknown_leader && plan.gap_ms >= 3_000,
+        _ => true,
+    };
+    provokes && can_show(fault, plan)
+}
+
 /// Whether a violation shows that this failpoint was noticed.
 pub fn shows(fault: Failpoint, violation: &Violation) -> bool {
     let mut signs = signs(fault).iter();

@@ -36,7 +36,8 @@ mod summary;
 mod tamper;
 mod trace;
 
-use crate::failpoint::{can_show, is_of_bft, is_of_partitions};
+use crate::failpoint::{is_of_bft, is_of_partitions};
+use crate::plan::Plan;
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
 use clap::Parser;
@@ -53,7 +54,8 @@ use std::time::Duration;
 #[derive(Parser)]
 #[command(name = "cargo sim")]
 struct Arguments {
-    /// Seeds to run: `A..B`, without B, or one seed. The default is 0..100, or 0..10000 with --planted.
+    /// Seeds to run: `A..B`, without B, or one seed. The default is 0..100. With --planted it is the first 2,000 seeds
+    /// that are likely to show the fault.
     #[arg(long, value_parser = seeds)]
     seeds: Option<Range<u64>>,
     /// Runs clusters of seven nodes in BFT mode, with liars. A failpoint of that mode implies it.
@@ -89,6 +91,19 @@ struct Arguments {
     /// Ends after so many seconds, also if not all seeds were run.
     #[arg(long)]
     limit_s: Option<u64>,
+}
+
+impl Arguments {
+    fn options(&self, planted: Option<Failpoint>) -> Options {
+        Options {
+            planted,
+            bft: self.bft || planted.is_some_and(is_of_bft),
+            partitions: self.partitions || planted.is_some_and(is_of_partitions),
+            verbose: self.verbose,
+            dir: self.dir.clone(),
+            cancelled: Arc::default(),
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -136,11 +151,12 @@ struct Shared {
     summary: Mutex<Summary>,
 }
 
-/// Runs the seeds on as many threads as the arguments say. `each` gets every report, and returns whether to go on.
+/// Runs the seeds whose plan is `wanted`, on as many threads as the arguments say. `each` gets every report, and returns whether to go on.
 fn run_all(
     arguments: &Arguments,
     seeds: Range<u64>,
     planted: Option<Failpoint>,
+    wanted: &(dyn Fn(&Plan) -> bool + Sync),
     each: &(dyn Fn(&Report, &mut Summary) -> bool + Sync),
 ) -> Summary {
     let shared = Shared {
@@ -149,14 +165,7 @@ fn run_all(
         stop: AtomicBool::new(false),
         summary: Mutex::new(Summary::new()),
     };
-    let options = Options {
-        planted,
-        bft: arguments.bft || planted.is_some_and(is_of_bft),
-        partitions: arguments.partitions || planted.is_some_and(is_of_partitions),
-        verbose: arguments.verbose,
-        dir: arguments.dir.clone(),
-        cancelled: Arc::default(),
-    };
+    let options = arguments.options(planted);
     let limit = arguments.limit_s.map(Duration::from_secs);
     let jobs = arguments.jobs.or_else(|| std::thread::available_parallelism().ok()).map_or(1, usize::from);
     std::thread::scope(|scope| {
@@ -167,7 +176,7 @@ fn run_all(
                     if seed >= shared.end {
                         return;
                     }
-                    if planted.is_some_and(|fault| !can_show(fault, &options.plan(seed))) {
+                    if !wanted(&options.plan(seed)) {
                         continue;
                     }
                     let report = run(seed, &options);
@@ -192,9 +201,10 @@ fn run_all(
 
 fn simulate(arguments: &Arguments) -> ExitCode {
     let failed = AtomicBool::new(false);
-    let summary = run_all(arguments, arguments.seeds.clone().unwrap_or(0..100), None, &|report, summary| {
+    let summary = run_all(arguments, arguments.seeds.clone().unwrap_or(0..100), None, &|_| true, &|report, summary| {
         if arguments.digest {
-            println!("seed {}: digest {:016x}", report.seed, report.digest);
+            let Report { seed, digest, steps, virtual_ns, committed, .. } = report;
+            println!("seed {seed}: digest {digest:016x}, {steps} steps, {virtual_ns} ns, {committed} entries");
         }
         if let Some(why) = unsuccessful(
             report,

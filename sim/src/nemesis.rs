@@ -495,7 +495,7 @@ mod tests {
     /// The number of counted faults in a cluster whose nodes were never started.
     fn counted(kinds: &[Kind]) -> u64 {
         let plan = Plan::of(1);
-        let world = Executor::new(1, plan.nodes, None);
+        let world = Executor::new(1, plan.nodes);
         let _entered = world::enter(world.clone());
         let dir = tempfile::tempdir().expect("a directory");
         let mut nemesis = Nemesis {

@@ -6,6 +6,7 @@
 
 use crate::cluster::Cluster;
 use crate::gateway;
+use crate::nemesis;
 use crate::node::Node;
 use crate::partitions;
 use mareedb_history::Random;
@@ -40,6 +41,10 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
         operator.pause(GAP_MS).await;
         if operator.cluster.world.now_ns() > end {
             return;
+        }
+        let is_last = operator.cluster.world.now_ns() + 2 * GAP_MS * 1_000_000 > end;
+        if is_last && operator.cluster.plan.ends_with_unknown_leader {
+            return operator.add_unknown_leader().await;
         }
         operator.act().await;
     }
@@ -160,6 +165,33 @@ impl Operator {
                 let request = AdminRequest::Drain { drains };
                 let _ = gateway::call(&self.cluster, member, |call| ToConsensus::Admin { call, request });
             }
+        }
+    }
+
+    /// MEM-2: stops a member, adds a node, and makes that the leader. The member starts again when the faults end, and
+    /// can learn of the new node only from that node itself.
+    async fn add_unknown_leader(&mut self) {
+        let cluster = self.cluster.clone();
+        let members = cluster.members();
+        let is_unused = |node: &usize| {
+            let is_wiped = cluster.wiped.get().is_some_and(|(wiped, _)| wiped == *node);
+            !cluster.is_shown(*node) && !self.maybe_added.contains(node) && !is_wiped
+        };
+        let follower = members.iter().find(|member| Some(**member) != nemesis::leader(&cluster));
+        let (Some(&absent), Some(added)) = (follower, (cluster.plan.nodes..cluster.nodes.len()).find(is_unused)) else {
+            return;
+        };
+        self.note(format!("node{} stays down while a new leader is added", absent + 1));
+        cluster.kill_node(absent, false);
+        cluster.count_fault();
+        cluster.wipe(added);
+        self.add(added, None).await;
+        while !cluster.nodes[absent].is_up() && nemesis::leader(&cluster) != Some(added) {
+            if let (Some(leader), to @ Some(_)) = (nemesis::leader(&cluster), cluster.member_at(added)) {
+                let request = AdminRequest::TransferLeadership { to };
+                let _ = gateway::call(&cluster, leader, |call| ToConsensus::Admin { call, request });
+            }
+            self.pause(RESTART_MS).await;
         }
     }
 

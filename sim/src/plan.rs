@@ -181,6 +181,8 @@ pub struct Plan {
     pub joins_ns: Option<Vec<u64>>,
     /// Nodes that are no members at first, see [`crate::operator`].
     pub spares: usize,
+    /// Whether the operator's last change is a new leader whose addition one member has missed (MEM-2).
+    pub ends_with_unknown_leader: bool,
     /// If replicas are tampered with, the node that never is and that keeps its disk, see [`crate::tamper`].
     pub honest: Option<usize>,
     /// `storage.proofs_bytes`. 0 is less than a file may set: with it even a short run prunes leaves.
@@ -228,6 +230,7 @@ impl Plan {
             bft: None,
             partitions: None,
             spares,
+            ends_with_unknown_leader: spares > 0 && Random::of(seed, 25).chance(100),
             honest: chains.chance(300).then(|| chains.index(nodes)),
             proofs_bytes: *chains.pick(&[0, 64 << 20]),
             seal_interval_ms: *chains.pick(&[0, 1_000, 10_000, 86_400_000]),
@@ -285,6 +288,11 @@ impl Plan {
             plan.old.resize(plan.machines(), false);
         }
         plan
+    }
+
+    /// Percentage of the faults that are of these kinds.
+    pub fn share_of(&self, kinds: &[Kind]) -> usize {
+        100 * self.kinds.iter().filter(|kind| kinds.contains(kind)).count() / self.kinds.len()
     }
 
     /// How a node lies.

@@ -32,18 +32,11 @@ pub fn record(fault: Failpoint, seed: u64) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    /// Searches have not found a seed for these rare faults yet, so only `./test --long` runs them. The list may only shrink.
-    const UNRECORDED: &str = include_str!("../planted-unrecorded.txt");
-
     #[test]
     fn every_planted_fault_has_a_recorded_seed() {
         for fault in Failpoint::ALL {
-            let is_exempt = UNRECORDED.lines().any(|name| name == format!("{fault:?}"));
             let has_seed = seed_of(fault).unwrap().is_some();
-            assert!(
-                has_seed || is_exempt,
-                "{fault:?} has no seed. Find one: ./test --sim --planted {fault:?} --record"
-            );
+            assert!(has_seed, "{fault:?} has no seed. Find one: ./test --sim --planted {fault:?} --record");
         }
     }
 }

@@ -31,7 +31,8 @@ fn entry(index: u64, command: &Command) -> LogEntry {
 
 /// Copies a store with a session, an outcome and a key by a snapshot. Returns the copy's recount, and whether both have the same digest.
 fn copied(planted: Option<Failpoint>) -> (Result<(), String>, bool) {
-    let _entered = world::enter(Executor::new(1, 1, planted));
+    world::plant(planted);
+    let _entered = world::enter(Executor::new(1, 1));
     let dir = tempfile::tempdir().expect("a directory");
     let first = open(&dir.path().join("first"));
     let session = RandomId(7);

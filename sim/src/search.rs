@@ -1,8 +1,10 @@
 //! Searches for seeds that detect planted faults.
 
-use crate::failpoint::{shows, signs};
+use crate::checks::Violation;
+use crate::failpoint::{can_show, is_likely_to_show, shows, signs};
+use crate::plan::Plan;
 use crate::recorded;
-use crate::run::Report;
+use crate::run::{Options, Report, run};
 use crate::summary::Summary;
 use crate::{Arguments, failure, run_all};
 use mareedb_ipc::world::Failpoint;
@@ -11,8 +13,8 @@ use std::ops::Range;
 use std::process::ExitCode;
 use std::sync::Mutex;
 
-/// The rarest fault is detected by about one seed in a thousand.
-const DEFAULT_SEEDS: Range<u64> = 0..10_000;
+/// A search without --seeds gives up after so many runs.
+const RUNS_MAX: u64 = 2_000;
 
 /// The search for a run that notices a failpoint.
 #[derive(Default)]
@@ -39,33 +41,46 @@ impl Search {
     }
 }
 
-/// Runs seeds with a planted fault until one of them detects it.
-fn search(arguments: &Arguments, fault: Failpoint, seeds: Range<u64>) -> (Search, Summary) {
-    let prints_events = arguments.verbose || (!arguments.record && seeds.end - seeds.start == 1);
+/// Runs seeds with a planted fault until one of them detects it. Without `seeds` it runs those that are likely to.
+fn search(arguments: &Arguments, fault: Failpoint, seeds: Option<Range<u64>>) -> (Search, Summary) {
+    let is_single = seeds.as_ref().is_some_and(|seeds| seeds.end == seeds.start + 1);
+    let prints_events = arguments.verbose || (!arguments.record && is_single);
+    let is_open = seeds.is_none();
+    let wanted = |plan: &Plan| if is_open { is_likely_to_show(fault, plan) } else { can_show(fault, plan) };
     let search = Mutex::new(Search::default());
-    let summary = run_all(arguments, seeds, Some(fault), &|report, summary| {
+    let summary = run_all(arguments, seeds.unwrap_or(0..u64::MAX), Some(fault), &wanted, &|report, summary| {
         if report.violation.is_some() && prints_events {
             println!("{}", failure(report, arguments.tail, &format!(" --planted {fault:?}")));
         }
         if summary.seeds % 100 == 0 {
             println!("{fault:?}: tried {} seeds, now at seed {}", summary.seeds, report.seed);
         }
-        search.lock().expect("no poison").add(fault, report)
+        search.lock().expect("no poison").add(fault, report) && !(is_open && summary.seeds >= RUNS_MAX)
     });
     (search.into_inner().expect("no poison"), summary)
+}
+
+/// Checks that the violation is the planted fault's doing, and not a bug that this seed finds anyway.
+fn passes_unplanted(arguments: &Arguments, fault: Failpoint, seed: u64) -> Result<(), String> {
+    let options = Options { planted: None, ..arguments.options(Some(fault)) };
+    match run(seed, &options).violation {
+        None => Ok(()),
+        Some(Violation { id, what }) => {
+            Err(format!("seed {seed} also fails without {fault:?}, which is a bug: {id}: {what}"))
+        }
+    }
 }
 
 /// Searches for one fault, prints the result, and returns whether a seed has detected it.
 fn find_one(arguments: &Arguments, fault: Failpoint) -> Result<bool, String> {
     if arguments.record
         && let Some(seed) = recorded::seed_of(fault)?
-        && search(arguments, fault, seed..seed + 1).0.found.is_some()
+        && search(arguments, fault, Some(seed..seed + 1)).0.found.is_some()
     {
         println!("{fault:?}: the recorded seed {seed} still detects it");
         return Ok(true);
     }
-    let (Search { found, others }, summary) =
-        search(arguments, fault, arguments.seeds.clone().unwrap_or(DEFAULT_SEEDS));
+    let (Search { found, others }, summary) = search(arguments, fault, arguments.seeds.clone());
     let others = if others.is_empty() { String::new() } else { format!("; other violations: {others:?}") };
     let Some((seed, violation)) = found else {
         println!("{fault:?}: NOT found, of {:?}; {summary}{others}", signs(fault));
@@ -73,6 +88,7 @@ fn find_one(arguments: &Arguments, fault: Failpoint) -> Result<bool, String> {
     };
     println!("{fault:?}: found within {} seeds; seed {seed}: {violation}{others}", summary.seeds);
     if arguments.record {
+        passes_unplanted(arguments, fault, seed)?;
         recorded::record(fault, seed)?;
     }
     Ok(true)
@@ -97,7 +113,6 @@ pub fn find(arguments: &Arguments, faults: &[Failpoint]) -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::Violation;
 
     #[test]
     fn a_failpoint_is_found_by_its_signs_only() {

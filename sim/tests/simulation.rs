@@ -1,16 +1,47 @@
 //! Simulated clusters violate no invariant, and each planted fault is detected by its recorded seed.
 
 use libtest_mimic::{Arguments, Failed, Trial};
-use std::process::Command;
+use std::collections::BTreeSet;
+use std::process::{Command, Stdio};
 
-/// Runs the simulation on one thread, because other tests run beside it.
+/// Runs the simulation on one thread, because other tests run beside it. Returns what it has printed.
+fn output_of(arguments: &[&str]) -> Result<String, Failed> {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_mareedb-sim"));
+    let output = command.args(["--jobs", "1"]).args(arguments).stderr(Stdio::inherit()).output()?;
+    let printed = String::from_utf8(output.stdout)?;
+    if !output.status.success() {
+        return Err(format!("{printed}./test --sim {}: {}", arguments.join(" "), output.status).into());
+    }
+    Ok(printed)
+}
+
 fn simulate(arguments: &[&str]) -> Result<(), Failed> {
-    let status = Command::new(env!("CARGO_BIN_EXE_mareedb-sim")).args(["--jobs", "1"]).args(arguments).status()?;
-    if status.success() { Ok(()) } else { Err(format!("./test --sim {}: {status}", arguments.join(" ")).into()) }
+    output_of(arguments).map(drop)
+}
+
+/// Returns the digest and the counters of each seed's run.
+fn digests(seeds: &str) -> Result<Vec<String>, Failed> {
+    let printed = output_of(&["--digest", "--seeds", seeds])?;
+    Ok(printed.lines().filter_map(|line| Some(line.split_once(": digest ")?.1.to_owned())).collect())
+}
+
+/// The first seeds have three and five nodes, few and many faults. Each runs after the others in one thread, in which
+/// they may have left something behind, and in a process of its own.
+fn a_run_depends_on_its_seed_alone() -> Result<(), Failed> {
+    let together = digests("0..4")?;
+    let digests_only: BTreeSet<&str> = together.iter().filter_map(|run| run.split(',').next()).collect();
+    assert_eq!(digests_only.len(), 4, "different seeds give different runs: {together:?}");
+    for (seed, run) in together.iter().enumerate() {
+        assert_eq!(&digests(&seed.to_string())?[0], run, "seed {seed}");
+        let entries: u64 = run.rsplit(' ').nth(1).expect("a number of entries").parse()?;
+        assert!(entries > 20, "seed {seed}: hardly anything happened");
+    }
+    Ok(())
 }
 
 fn no_seed_breaks_a_promise() -> Result<(), Failed> {
-    simulate(&["--seeds", "0..12"])
+    // The test above runs the seeds before these.
+    simulate(&["--seeds", "4..12"])
 }
 
 /// Seven nodes run in BFT mode, and two of them are Byzantine.
@@ -27,11 +58,12 @@ fn planted_fault_is_detected(fault: &str, seed: &str) -> Result<(), Failed> {
     eprintln!("Any change to a daemon can change what a seed does. To search for a new one, run:");
     eprintln!("    ./test --sim --planted {fault} --record");
     simulate(&["--planted", fault, "--seeds", seed])
-        .map_err(|_| format!("seed {seed} no longer detects {fault}").into())
+        .map_err(|why| format!("seed {seed} no longer detects {fault}:\n{}", why.message().unwrap_or_default()).into())
 }
 
 fn main() {
     let mut trials = vec![
+        Trial::test("a_run_depends_on_its_seed_alone", a_run_depends_on_its_seed_alone),
         Trial::test("no_seed_breaks_a_promise", no_seed_breaks_a_promise),
         Trial::test("no_liar_breaks_a_promise", no_liar_breaks_a_promise),
         Trial::test("no_split_or_move_breaks_a_promise", no_split_or_move_breaks_a_promise),

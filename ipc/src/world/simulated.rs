@@ -1,7 +1,7 @@
 //! Switches between the machine's clocks and those of the simulated world that this thread has entered.
 
 use super::{Failpoint, machine};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -26,12 +26,11 @@ pub trait World {
     fn cancel(&self, timer: (u64, u64));
     /// Rings a doorbell of the node whose process runs now.
     fn ring(&self, waiter: crate::Waiter);
-    /// Whether a failpoint is on.
-    fn failpoint(&self, fault: Failpoint) -> bool;
 }
 
 thread_local! {
     static WORLD: RefCell<Option<Rc<dyn World>>> = const { RefCell::new(None) };
+    static PLANTED: Cell<Option<Failpoint>> = const { Cell::new(None) };
 }
 
 /// Keeps this thread in a world until it is dropped.
@@ -92,9 +91,14 @@ pub fn draw(bytes: &mut [u8]) {
     }
 }
 
-/// Whether a failpoint is on.
+/// Turns one failpoint on for this thread, or none.
+pub fn plant(fault: Option<Failpoint>) {
+    PLANTED.set(fault);
+}
+
+/// Whether a failpoint is on in this thread.
 pub fn failpoint(fault: Failpoint) -> bool {
-    WORLD.with_borrow(|world| world.as_ref().is_some_and(|world| world.failpoint(fault)))
+    PLANTED.get() == Some(fault)
 }
 
 /// A future that ends at a time of the world that this thread is in.

@@ -8,7 +8,6 @@ pub mod bootstrap;
 pub mod clock;
 pub mod command_limit;
 pub mod election_cause;
-mod failpoint;
 pub mod fast_election;
 pub mod gateway_replies;
 pub mod gone_nodes;
@@ -19,9 +18,6 @@ pub mod leader_hint;
 pub mod log_link;
 pub mod members;
 pub mod messages;
-#[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "its time is the machine's")]
-mod model;
 pub mod offsets;
 mod outcomes;
 pub mod partitions;

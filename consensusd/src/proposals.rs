@@ -7,7 +7,6 @@
 use crate::clock::Clock;
 use crate::command_limit::{By, Largest};
 use crate::election_cause::ElectionCause;
-use crate::failpoint::{Failpoint, failpoint};
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::log_link::LogLink;
 use crate::peer_rpc::PeerRpc;
@@ -21,6 +20,7 @@ use mareedb_ipc::wire::gateway::Until;
 use mareedb_ipc::wire::lasting::command::{Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::{NodeId, RandomId, decode};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! Read indexes for linearizable reads: one round to the voters serves all calls that wait for it (LIN-1), and none rests on a lease or on
 //! responses to appends (RAFT-4).
 
-use crate::failpoint::{Failpoint, failpoint};
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::messages::raft::VoteRequest;
 use crate::messages::{Request, Response, Route};
@@ -14,6 +13,7 @@ use futures::{FutureExt, StreamExt};
 use mareedb_ipc::wire::ReplicaId;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::pin::pin;

@@ -4,7 +4,6 @@ mod requests;
 
 use crate::clock::Clock;
 use crate::election_cause::ElectionCause;
-use crate::failpoint::{Failpoint, failpoint};
 use crate::fast_election::FastElection;
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::group::{Group, GroupMember};
@@ -26,6 +25,7 @@ use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

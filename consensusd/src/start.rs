@@ -1,7 +1,6 @@
 //! Starts a replica from the state that storaged has recovered. There is no other way.
 
 use crate::bootstrap::{InitialCluster, Member};
-use crate::failpoint::{Failpoint, failpoint};
 use crate::log_link::LogLink;
 use crate::messages::Route;
 use crate::messages::raft::{Membership, Place};
@@ -20,6 +19,7 @@ use mareedb_ipc::wire::storage::{ReplicaState, ToStorage};
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote, encode};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

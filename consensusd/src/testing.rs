@@ -1,10 +1,11 @@
 //! Fixtures for tests: a running follower, and in place of its neighbours the other ends of its rings.
 
-use crate::bootstrap::{Facts, InitialCluster, Member};
+use crate::bootstrap::InitialCluster;
 use crate::clock::HybridClock;
 use crate::command_limit::CommandLimit;
 use crate::gateway_replies::GatewayReplies;
 use crate::log_link::LogLink;
+pub(crate) use crate::members::testing::formed;
 use crate::messages::raft::{Membership, Place};
 use crate::messages::{Frame, Request, Route};
 use crate::peer_rpc::PeerRpc;
@@ -60,23 +61,6 @@ pub(crate) fn hello(addr: &str, version: &str) -> PeerHello {
         },
         expected: None,
     }
-}
-
-fn member(node: u64) -> Member {
-    Member {
-        id: NodeId(node),
-        facts: Facts {
-            name: format!("node{node}"),
-            incarnation: RandomId(node.into()),
-            addr: format!("10.0.0.{node}:7001"),
-            rest_addr: format!("10.0.0.{node}:8080"),
-        },
-    }
-}
-
-/// A cluster of three nodes, whose incarnations are their numbers.
-pub(crate) fn formed() -> InitialCluster {
-    InitialCluster { cluster: RandomId(1), members: (1..=3).map(member).collect() }
 }
 
 /// The vote of the leader of a term.

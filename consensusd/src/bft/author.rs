@@ -8,11 +8,11 @@ use super::block::{
 use super::pool::{AUTHOR_BUNDLES_MAX, AUTHOR_BYTES_MAX};
 use super::tip::Tip;
 use super::validate::{Judge, Refusal};
-use crate::failpoint::{Failpoint, failpoint};
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::proposals::Proposal;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::VecDeque;
 use std::sync::Arc;
 

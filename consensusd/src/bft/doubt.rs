@@ -4,8 +4,8 @@
 //! nodes hold stays unknown: then this node is one of those that may fail.
 
 use super::config::ClusterConfig;
-use crate::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::{NodeId, RandomId};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeSet;
 
 pub(super) struct Doubt {

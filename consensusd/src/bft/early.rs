@@ -3,8 +3,8 @@
 //! BFT-14: each sender has room for a few, and only its own oldest ones give way.
 
 use super::messages::Message;
-use crate::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Messages of one sender.

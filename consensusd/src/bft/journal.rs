@@ -8,10 +8,10 @@ use super::core::Input;
 use super::messages::Message;
 use super::storage::{Storage, entry_bytes};
 use super::{JOURNAL, To};
-use crate::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{LogPosition, decode_record, encode};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 

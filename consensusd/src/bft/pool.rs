@@ -3,8 +3,8 @@
 use super::block::{BUNDLES_MAX, Body, Bundle, BundleHead, COMMANDS_MAX, SignedBundleHead};
 use super::tip::Tip;
 use super::validate::is_due;
-use crate::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::world::{Failpoint, failpoint};
 
 /// Bytes after which a proposer adds no more bundles.
 const BLOCK_BYTES: usize = 1 << 20;

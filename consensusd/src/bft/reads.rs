@@ -6,9 +6,9 @@
 
 use super::config::ClusterConfig;
 use super::tip::Tip;
-use crate::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::{NodeId, RandomId};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeMap;
 
 /// A question is asked again so often.

@@ -7,10 +7,10 @@ use super::config::ClusterConfig;
 use super::guards;
 use super::keys::{Keys, Purpose};
 use super::tip::Tip;
-use crate::failpoint::{Failpoint, failpoint};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{ClientSignature, Command, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, decode_record};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::ops::RangeInclusive;
 
 /// Requests of one session whose outcomes the state machine may have to keep: twice what a gateway allows itself.

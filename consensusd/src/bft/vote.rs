@@ -2,8 +2,8 @@
 
 use super::config::ClusterConfig;
 use super::keys::{Keys, Purpose, Signature};
-use crate::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::world::{Failpoint, failpoint};
 use mareedb_trust::hash::Hash;
 use serde::{Deserialize, Serialize};
 

@@ -20,12 +20,16 @@ impl Bootstrap {
     }
 
     /// Whether this node is free to accept a cluster.
-    pub(super) fn may_accept(&self) -> bool {
+    pub fn may_accept(&self) -> bool {
         let writes = |name: &str| self.pending.contains_key(name);
         self.viable_cluster().is_none() && self.identity.formed.is_none() && !writes(ACCEPTED) && !writes(IDENTITY)
     }
 
-    pub(super) fn accept(&mut self, proposal: InitialCluster, answer_to: Option<String>) -> Action {
+    /// Accepts a proposal, and returns the record that has to be durable before `answer_to` gets a response.
+    ///
+    /// # Panics
+    /// [`Bootstrap::may_accept`] is false.
+    pub fn accept(&mut self, proposal: InitialCluster, answer_to: Option<String>) -> Action {
         assert!(self.may_accept(), "FORM-1: a second acceptance");
         let record = NodeRecord { name: ACCEPTED.into(), value: Bytes::from(encode(&proposal)) };
         self.accepted = Some(proposal);

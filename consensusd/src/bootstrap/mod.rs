@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A node whose last hello is older does not count as met.
-const SILENCE_MS: u64 = 2_000;
+pub const SILENCE_MS: u64 = 2_000;
 
 /// A message of bootstrap between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -314,6 +314,11 @@ impl Bootstrap {
             Some(Pending::Level { .. }) | None => self.identity.formed.as_ref(),
             Some(_) => None,
         }
+    }
+
+    /// This node's name, incarnation and addresses.
+    pub fn facts(&self) -> &Facts {
+        &self.me
     }
 
     /// This node's name: configured, or the host name when it joined.

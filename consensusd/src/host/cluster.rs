@@ -6,7 +6,6 @@ use crate::bootstrap::{
     Action, Bootstrap, InitialCluster, MEMBERS, Member, Message, RECOVERED_WITHOUT, REMOVED, modes_differ,
     record_damaged, removed,
 };
-use crate::failpoint::{Failpoint, failpoint};
 use crate::members::Rows;
 use crate::messages::Frame;
 use crate::peers::Peers;
@@ -16,6 +15,7 @@ use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeSet;
 
 pub(super) struct Cluster {

@@ -5,7 +5,6 @@ use super::events::Event;
 use super::leadership::TransferReason;
 use super::timer::Timer;
 use crate::bootstrap::{Bootstrap, InitialCluster};
-use crate::failpoint::{Failpoint, failpoint};
 use crate::members::steps::{Group, Step};
 use crate::members::{AllSeen, NodeState, Rows, Seen, plan, voters};
 use crate::messages::raft::Membership;
@@ -17,6 +16,7 @@ use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::PeerHello;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

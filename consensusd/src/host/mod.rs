@@ -30,7 +30,6 @@ pub use rings::Lanes;
 
 use crate::clock::{Clock, HybridClock};
 use crate::command_limit::CommandLimit;
-use crate::failpoint::{Failpoint, failpoint};
 use crate::gateway_replies::GatewayReplies;
 use crate::group::Group;
 use crate::log_link::LogLink;
@@ -50,6 +49,7 @@ use events::Event;
 use groups::Groups;
 use leadership::Leadership;
 use mareedb_config::Config;
+use mareedb_ipc::world::{Failpoint, failpoint};
 use mareedb_ipc::{BoardReader, BoardWriter, Gauge, RingError, Sender};
 use members::RowWatch;
 use reach::Reach;

@@ -7,10 +7,10 @@
 //! a member's disk vote in its place.
 
 use super::Host;
-use crate::failpoint::{Failpoint, failpoint};
 use crate::peers::PEERS_MAX;
 use crate::replica::Replica;
 use mareedb_config::TlsMode;
+use mareedb_ipc::world::{Failpoint, failpoint};
 
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PeerHello};
 use mareedb_ipc::wire::view::ClusterView;

@@ -8,8 +8,7 @@ pub mod plan;
 pub mod requests;
 pub mod rows;
 pub mod steps;
-#[cfg(test)]
-pub(crate) mod testing;
+pub mod testing;
 pub mod voters;
 
 pub use rows::{ClusterRow, NodeRow, NodeState, Rows};

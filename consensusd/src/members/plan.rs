@@ -1,11 +1,11 @@
 //! The next rows, by what has become of the last ones.
 
 use super::{AllSeen, NodeRow, NodeState, Rows, Seen, is_known_to_all};
-use crate::failpoint::{Failpoint, failpoint};
 use mareedb_config::is_loopback;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
+use mareedb_ipc::world::{Failpoint, failpoint};
 
 /// A node that has been asked to join and is not heard for so long is given up.
 const JOIN_MS: u64 = 600_000;

@@ -3,7 +3,6 @@
 //! A value is a version and a row. Later versions add fields at the end, which earlier ones ignore. Format: docs/formats/rows.md.
 
 use crate::bootstrap::{Facts, InitialCluster, Member};
-use crate::failpoint::{Failpoint, failpoint};
 use crate::partitions::PartitionRow;
 use bytes::Bytes;
 use mareedb_ipc::wire::GroupId;
@@ -11,6 +10,7 @@ use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Op,
 use mareedb_ipc::wire::lasting::members::{ACT_ROWS, Act, POLICY_ROW};
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{NodeId, RandomId, WireError, decode_first, encode};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -275,9 +275,10 @@ impl Rows {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{plant, storage::carry_out};
+    use crate::members::testing::carry_out;
     use crate::testing::formed;
     use mareedb_ipc::testing::hex;
+    use mareedb_ipc::world::plant;
     use proptest::prelude::*;
 
     fn written(rows: &Rows) -> BTreeMap<Bytes, Bytes> {

@@ -5,9 +5,9 @@
 
 use super::{AllSeen, NodeState, Rows, Seen};
 use crate::bootstrap::InitialCluster;
-use crate::failpoint::{Failpoint, failpoint};
 use crate::messages::raft::{Membership, Place};
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeSet;
 
 /// What the leader of a group does next.

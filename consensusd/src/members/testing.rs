@@ -1,23 +1,36 @@
-//! Fixtures for tests.
+//! Fixtures for the unit tests and for `tests/model`.
 
 use super::{AllSeen, NodeRow, NodeState, Rows, Seen};
-use crate::bootstrap::Facts;
+use crate::bootstrap::{Facts, InitialCluster, Member};
 use crate::messages::report::NodeReport;
-use mareedb_ipc::wire::lasting::command::LEVEL;
+use bytes::Bytes;
+use mareedb_ipc::wire::lasting::command::{Compare, CompareTarget, LEVEL, Op, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId};
+use std::collections::BTreeMap;
 
-/// A cluster of so many members, at the highest level.
-pub(crate) fn rows_of(nodes: usize) -> Rows {
-    let mut rows = Rows::of(&crate::testing::formed());
-    rows.nodes.clear();
-    for node in 1..=nodes as u64 {
-        let facts = Facts {
+fn member(node: u64) -> Member {
+    Member {
+        id: NodeId(node),
+        facts: Facts {
             name: format!("node{node}"),
             incarnation: RandomId(node.into()),
             addr: format!("10.0.0.{node}:7001"),
             rest_addr: format!("10.0.0.{node}:8080"),
-        };
-        let row = NodeRow::new(facts, NodeState::Member);
+        },
+    }
+}
+
+/// A cluster of three nodes, whose incarnations are their numbers.
+pub fn formed() -> InitialCluster {
+    InitialCluster { cluster: RandomId(1), members: (1..=3).map(member).collect() }
+}
+
+/// A cluster of so many members, at the highest level.
+pub fn rows_of(nodes: usize) -> Rows {
+    let mut rows = Rows::of(&formed());
+    rows.nodes.clear();
+    for node in 1..=nodes as u64 {
+        let row = NodeRow::new(member(node).facts, NodeState::Member);
         rows.nodes.insert(NodeId(node), row);
     }
     rows.cluster.next_node = NodeId(nodes as u64 + 1);
@@ -26,7 +39,7 @@ pub(crate) fn rows_of(nodes: usize) -> Rows {
 }
 
 /// A sound node with all data.
-pub(crate) fn heard() -> Seen {
+pub fn heard() -> Seen {
     Seen {
         silence_ms: Some(10),
         writes: true,
@@ -44,6 +57,25 @@ pub(crate) fn heard() -> Seen {
 }
 
 /// All of these nodes are sound.
-pub(crate) fn seen_of(rows: &Rows) -> AllSeen {
+pub fn seen_of(rows: &Rows) -> AllSeen {
     rows.nodes.keys().map(|id| (*id, heard())).collect()
+}
+
+/// Applies a transaction to a map of rows, and returns whether its comparisons held.
+///
+/// # Panics
+/// It compares anything but a value or the absence of a key.
+pub fn carry_out(map: &mut BTreeMap<Bytes, Bytes>, txn: Txn) -> bool {
+    let holds = |compare: &Compare| match &compare.target {
+        CompareTarget::Value(value) => map.get(&compare.key) == Some(value),
+        CompareTarget::Version(0) => !map.contains_key(&compare.key),
+        other => panic!("the model does not know {other:?}"),
+    };
+    let succeeded = txn.compare.iter().all(holds);
+    for op in if succeeded { txn.success } else { txn.failure } {
+        if let Op::Put { key, value } = op {
+            map.insert(key, value);
+        }
+    }
+    succeeded
 }

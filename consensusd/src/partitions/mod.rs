@@ -8,8 +8,6 @@ pub mod plan;
 pub mod requests;
 pub mod splits;
 pub mod steps;
-#[cfg(test)]
-mod tests;
 
 use crate::bootstrap::InitialCluster;
 use crate::members::Rows;

@@ -3,9 +3,9 @@
 
 use super::C;
 use super::status::Members;
-use crate::failpoint::{Failpoint, failpoint};
 use crate::rt;
 use mareedb_ipc::wire::ReplicaId;
+use mareedb_ipc::world::{Failpoint, failpoint};
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;

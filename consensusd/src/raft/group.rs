@@ -10,7 +10,6 @@ use super::state_machine::{SnapshotHandle, StateMachine};
 use super::status::{Leadership, Members, State, Status};
 use super::timeline::Timeline;
 use super::{C, Payload};
-use crate::failpoint::{Failpoint, failpoint};
 use crate::messages::raft::{
     AppendRequest, AppendResponse, Appended, Membership, TransferError, VoteRequest, VoteResponse,
 };
@@ -21,6 +20,7 @@ use mareedb_config::Config;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::{LogPosition, NodeId, RandomId, ReplicaId, Vote};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use openraft::alias::SnapshotOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};

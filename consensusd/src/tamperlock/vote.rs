@@ -1,9 +1,9 @@
 //! Counts the roots that replicas have for one tree, and names those that differ from the majority (TL-2, TL-3).
 
-use crate::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::tamperlock::{Difference, Hash};
 use mareedb_ipc::wire::tamperlock::Mismatch;
+use mareedb_ipc::world::{Failpoint, failpoint};
 
 /// The root of a replica that serves.
 #[derive(Clone, Copy, Debug)]

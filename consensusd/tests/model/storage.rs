@@ -3,11 +3,10 @@
 //! An operation is on the disk when the ring's head has passed it, and not before. A paused storaged takes operations off the ring and makes none
 //! durable, as with a slow device. The state machine is a map, durable at once.
 
-use super::lock;
+use crate::cluster::{PATIENCE, lock};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{
-    Command, Compare, CompareTarget, Item, Op, Outcome, Txn, TxnResult, unstamp,
-};
+use mareedb_consensusd::members::testing::carry_out;
+use mareedb_ipc::wire::lasting::command::{Command, Item, Outcome, TxnResult, unstamp};
 use mareedb_ipc::wire::lasting::forwarded::ReadResponse;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::{Head, SealMark, Standing};
@@ -76,7 +75,7 @@ impl Disk {
 
     /// Waits until `look` finds something in the content.
     pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&Content) -> Option<T>) -> T {
-        let deadline = Instant::now() + super::PATIENCE;
+        let deadline = Instant::now() + PATIENCE;
         let mut content = lock(&self.content);
         loop {
             if let Some(found) = look(&content) {
@@ -402,22 +401,6 @@ fn recovered(content: &Content, attachment: u64, number: u64, generation: Random
         records: content.records.values().cloned().collect(),
         dropped: Vec::new(),
     }
-}
-
-/// Carries a transaction out if its comparisons hold: of values, or that there is none.
-pub fn carry_out(map: &mut BTreeMap<Bytes, Bytes>, txn: Txn) -> bool {
-    let holds = |compare: &Compare| match &compare.target {
-        CompareTarget::Value(value) => map.get(&compare.key) == Some(value),
-        CompareTarget::Version(0) => !map.contains_key(&compare.key),
-        other => panic!("the model does not know {other:?}"),
-    };
-    let succeeded = txn.compare.iter().all(holds);
-    for op in if succeeded { txn.success } else { txn.failure } {
-        if let Op::Put { key, value } = op {
-            map.insert(key, value);
-        }
-    }
-    succeeded
 }
 
 fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnswer {

@@ -1,7 +1,7 @@
 //! Simulated nodes and their network: messages are lost, late, repeated and out of order, and nodes crash at any moment and start again from
 //! their durable records.
 
-use super::super::*;
+use super::*;
 use mareedb_ipc::wire::view::Forming;
 use std::collections::VecDeque;
 
@@ -115,7 +115,7 @@ impl World {
         let mut members = Vec::new();
         for other in at..self.nodes.len() {
             let bootstrap = self.nodes[other].bootstrap.as_ref();
-            let facts = bootstrap.map(|bootstrap| bootstrap.me.clone());
+            let facts = bootstrap.map(|bootstrap| bootstrap.facts().clone());
             if other == at || self.random.below(2) == 0 {
                 members.extend(facts.filter(|_| self.incarnation(other).is_some()));
             }
@@ -124,7 +124,7 @@ impl World {
         let Some(bootstrap) = &mut self.nodes[at].bootstrap else {
             return;
         };
-        if members.len() > 1 && members[0] == bootstrap.me && bootstrap.may_accept() {
+        if members.len() > 1 && members[0] == *bootstrap.facts() && bootstrap.may_accept() {
             let members = members.into_iter().zip(1..);
             let members = members.map(|(facts, id)| Member { id: NodeId(id), facts });
             let members = members.collect();
@@ -198,7 +198,7 @@ impl World {
                     // There are no other connections.
                     if self.random.below(100) >= self.loss && bootstrap.targets().contains(&to) {
                         let due = self.now + self.random.below(4 * STEP_MS);
-                        self.in_flight.push((due, to, bootstrap.me.clone(), message));
+                        self.in_flight.push((due, to, bootstrap.facts().clone(), message));
                     }
                 }
             }
@@ -292,7 +292,7 @@ impl World {
             }
             if let Some(there) = &self.nodes[at].bootstrap {
                 let cluster = there.formed().map(|formed| formed.cluster);
-                let found = there.me.incarnation;
+                let found = there.facts().incarnation;
                 let mut others = self.nodes.iter_mut();
                 let sender = others.find(|node| node.addr == from.addr);
                 if let Some(bootstrap) = sender.and_then(|node| node.bootstrap.as_mut()) {

@@ -1,15 +1,10 @@
-//! Tests of whole clusters in one process: the real consensusd over real rings, with models of storaged, gatewayd and the network.
+//! A whole cluster in one process: the real consensusd over real rings, with models of storaged, gatewayd and the network.
 //!
 //! Each consensusd is a thread with a runtime of its own; killing it drops the runtime, so that only what is in the rings stays. Time is the
 //! machine's.
 
-mod hazards;
-mod members;
-mod network;
-mod scenarios;
-pub mod storage;
-
-use crate::failpoint::Failpoint;
+use crate::network::Network;
+use crate::storage::{Disk, Storage};
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Until};
@@ -17,35 +12,19 @@ use mareedb_ipc::wire::lasting::command::{Command, Op, SessionRef, Txn, encode_c
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, RandomId};
+use mareedb_ipc::world::{Failpoint, plant};
 use mareedb_ipc::{Gauge, Inheritance, RingSizes, Role, Topology};
-use network::Network;
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use storage::{Disk, Storage};
 
 /// A generous bound, since the machine may be slow.
 pub const PATIENCE: Duration = Duration::from_secs(40);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no poison")
-}
-
-thread_local! {
-    static PLANTED: Cell<Option<Failpoint>> = const { Cell::new(None) };
-}
-
-/// Sets a failpoint for this thread, or none.
-pub fn plant(fault: Option<Failpoint>) {
-    PLANTED.set(fault);
-}
-
-/// Whether this failpoint is set in the consensusd that this thread runs.
-pub fn failpoint(fault: Failpoint) -> bool {
-    PLANTED.get() == Some(fault)
 }
 
 struct Daemon {
@@ -64,7 +43,7 @@ impl Daemon {
                 tokio::select! {
                     biased;
                     _ = killed => {}
-                    ended = crate::run(inheritance, config) => {
+                    ended = mareedb_consensusd::run(inheritance, config) => {
                         panic!("consensusd has ended: {:?}", ended.err().map(|ended| ended.to_string()))
                     }
                 }
@@ -278,7 +257,7 @@ impl Cluster {
             .expect("a vote")
     }
 
-    fn propose(&mut self, node: usize, key: &str, value: &str) -> std::sync::mpsc::Receiver<FromConsensus> {
+    pub fn propose(&mut self, node: usize, key: &str, value: &str) -> std::sync::mpsc::Receiver<FromConsensus> {
         self.propose_until(node, key, value, Until(u64::MAX))
     }
 
@@ -426,10 +405,10 @@ fn group(view: &ClusterView, id: GroupId) -> Option<&GroupView> {
     view.groups.iter().find(|group| group.id == id)
 }
 
-fn data(view: &ClusterView) -> Option<&GroupView> {
+pub fn data(view: &ClusterView) -> Option<&GroupView> {
     group(view, FIRST_DATA_GROUP)
 }
 
-fn leads(view: &ClusterView) -> bool {
+pub fn leads(view: &ClusterView) -> bool {
     data(view).and_then(|group| group.local.as_ref()).is_some_and(|local| local.role == "leader")
 }

@@ -1,10 +1,10 @@
 //! Scenarios that a cluster must survive: lost nodes, slow disks, failed transfers, strangers. Those that only a safety rule prevents from harm are in
 //! `hazards`.
 
-use super::{Cluster, DEFAULT, PATIENCE, Timing, data};
-use crate::bootstrap::ACCEPTED;
-use crate::members::Rows;
-use crate::messages::{Frame, Request, Response};
+use crate::cluster::{Cluster, DEFAULT, PATIENCE, Timing, data};
+use mareedb_consensusd::bootstrap::ACCEPTED;
+use mareedb_consensusd::members::Rows;
+use mareedb_consensusd::messages::{Frame, Request, Response};
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
@@ -179,7 +179,7 @@ fn many_proposals_get_one_outcome_each() {
     let open: Vec<_> = (0..200).map(|number| cluster.propose(leader, &format!("{number}"), "v")).collect();
     let mut revisions = std::collections::BTreeSet::new();
     for answers in open {
-        match answers.recv_timeout(super::PATIENCE).unwrap() {
+        match answers.recv_timeout(PATIENCE).unwrap() {
             FromConsensus::Proposed { result: Ok(outcome), .. } => {
                 assert!(revisions.insert(outcome), "two writes of one revision");
             }
@@ -202,7 +202,7 @@ fn proposals_wait_while_the_disk_stalls() {
     // Calls are looked at in order, and one that fits into no entry is refused at once. So the answer to it comes after all refusals.
     let too_large = "v".repeat(255 << 10);
     let answer = cluster.propose(leader, "last", &too_large);
-    let answer = answer.recv_timeout(super::PATIENCE).unwrap();
+    let answer = answer.recv_timeout(PATIENCE).unwrap();
     assert!(matches!(answer, FromConsensus::Proposed { result: Err(_), .. }), "{answer:?}");
     let mut refused = 0;
     let mut waiting = Vec::new();
@@ -222,7 +222,7 @@ fn proposals_wait_while_the_disk_stalls() {
         cluster.pause_storage(node, false);
     }
     for answers in waiting {
-        let answer = answers.recv_timeout(super::PATIENCE).unwrap();
+        let answer = answers.recv_timeout(PATIENCE).unwrap();
         assert!(matches!(answer, FromConsensus::Proposed { .. }), "{answer:?}");
     }
     let now = [leader, (leader + 1) % 3, (leader + 2) % 3];
@@ -234,9 +234,9 @@ fn proposals_wait_while_the_disk_stalls() {
 /// FORM-2 and RAFT-5: frames of another cluster, for another replica, or from another node never reach raft. Bytes that are no frame are ignored.
 #[test]
 fn frames_of_strangers_do_not_reach_raft() {
-    use crate::messages::Route;
-    use crate::messages::raft::{AppendRequest, VoteRequest};
-    use crate::testing::leaders_vote;
+    use mareedb_consensusd::messages::Route;
+    use mareedb_consensusd::messages::raft::{AppendRequest, VoteRequest};
+    use mareedb_ipc::wire::Vote;
     use mareedb_ipc::wire::{RandomId, ReplicaId};
 
     let mut cluster = Cluster::form(&DEFAULT, None);
@@ -277,7 +277,7 @@ fn frames_of_strangers_do_not_reach_raft() {
         route: Route { cluster: id, group: FIRST_DATA_GROUP, from: other, to: own },
         call: 1,
         request: Request::Append(AppendRequest {
-            vote: leaders_vote(term + 100, other),
+            vote: Vote { term: term + 100, voted_for: Some(other), committed: true },
             previous: None,
             entries: Vec::new(),
             committed: None,
@@ -316,7 +316,7 @@ fn a_stranger_at_a_members_address_is_not_the_member() {
             let member = view.members.iter().find(|member| Some(member.id) == id)?;
             Some(member.online)
         });
-        if !online || began.elapsed() > super::PATIENCE {
+        if !online || began.elapsed() > PATIENCE {
             break online;
         }
     };
@@ -359,7 +359,7 @@ fn leadership_is_not_handed_to_a_node_without_storage() {
     cluster.storage_ready(away, true);
     let began = std::time::Instant::now();
     while let Err(why) = cluster.transfer(leader, away) {
-        assert!(began.elapsed() < super::PATIENCE, "{why:?}");
+        assert!(began.elapsed() < PATIENCE, "{why:?}");
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
     cluster.write(&[away], "moved", "2");

@@ -1,7 +1,7 @@
 //! Nodes without `peers`, which discover each other: they join at any time, crash, and the network is cut while they form.
 
 use super::world::{STEP_MS, World};
-use crate::bootstrap::Bootstrap;
+use mareedb_consensusd::bootstrap::Bootstrap;
 use std::collections::BTreeSet;
 
 /// As long as it takes when one node vanishes for good and its announcement has to end.

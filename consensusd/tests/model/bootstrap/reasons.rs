@@ -1,7 +1,7 @@
 //! What a node shows while it waits, and the reasons why it can't take part.
 
-use super::super::*;
 use super::world::{World, addr, all_know_all};
+use super::*;
 use bytes::Bytes;
 
 #[test]
@@ -72,7 +72,7 @@ fn a_node_of_another_name_or_with_a_damaged_record_does_not_start() {
     let mut config = world.nodes[0].config.clone();
     let started = |config: &Config| Bootstrap::new(config, "other", "a", "r", &records, Box::new(|| RandomId(1)));
     // A container that was recreated has another host name.
-    let kept = started(&config).map(|bootstrap| bootstrap.me.name);
+    let kept = started(&config).map(|bootstrap| bootstrap.name().to_owned());
     assert_eq!(kept.unwrap(), "node1");
     config.cluster.node_id = Some("other".to_owned());
     let config = &config;

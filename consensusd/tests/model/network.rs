@@ -1,7 +1,7 @@
 //! A model of the gatewayds and the network between them: carries frames, makes calls, keeps the views.
 
-use super::lock;
-use crate::messages::Frame;
+use crate::cluster::{PATIENCE, lock};
+use mareedb_consensusd::messages::Frame;
 use mareedb_ipc::wire::gateway::{FromConsensus, Target, ToConsensus};
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
@@ -151,7 +151,7 @@ impl Network {
 
     /// Waits until the views show something.
     pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&BTreeMap<usize, ClusterView>) -> Option<T>) -> T {
-        let deadline = Instant::now() + super::PATIENCE;
+        let deadline = Instant::now() + PATIENCE;
         let mut state = lock(&self.shared.state);
         loop {
             if let Some(found) = look(&state.views) {

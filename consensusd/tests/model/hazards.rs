@@ -1,12 +1,12 @@
 //! Faults that only a safety rule prevents: a lost log tail, lease reads, and others. Each test runs with the rule, and once more with a failpoint
 //! that leaves the rule out, to show that the test would notice.
 
-use super::{Cluster, DEFAULT, Timing};
-use crate::failpoint::Failpoint;
-use crate::messages::{Frame, Response};
+use crate::cluster::{Cluster, DEFAULT, PATIENCE, Timing, data};
+use mareedb_consensusd::messages::{Frame, Response};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::gateway::Until;
 use mareedb_ipc::wire::lasting::command::LEVEL;
+use mareedb_ipc::world::Failpoint;
 use std::time::{Duration, Instant};
 
 /// The index of the last entry on a node's disk.
@@ -119,7 +119,7 @@ fn read_at_a_deposed_leader(cluster: &mut Cluster, round: u32) -> Result<Option<
     // The rival campaigns without success, since the other voter keeps to the leader's lease.
     cluster.network().cut(old, rival);
     cluster.network().wait("the rival misses its leader", |views| {
-        let group = super::data(views.get(&rival)?)?;
+        let group = data(views.get(&rival)?)?;
         group.leader.is_none().then_some(())
     });
     let until = std::time::Instant::now() + std::time::Duration::from_millis(2 * LONG_LEASE.max_ms);
@@ -206,7 +206,7 @@ fn try_old_responses(cluster: &mut Cluster) -> Option<Result<Option<String>, Str
     let began = Instant::now();
     cluster.begin_write(old, "other", "1");
     for _ in others {
-        responses.recv_timeout(super::PATIENCE).expect("a response");
+        responses.recv_timeout(PATIENCE).expect("a response");
     }
     // Nothing else passes between the old leader and the others.
     for other in others {
@@ -276,7 +276,7 @@ fn cut_off_responses(cluster: &mut Cluster, patience: Duration) -> Option<usize>
 #[test]
 fn a_leader_without_responses_of_a_majority_is_replaced() {
     let mut cluster = Cluster::form(&DEFAULT, None);
-    let new = cut_off_responses(&mut cluster, super::PATIENCE);
+    let new = cut_off_responses(&mut cluster, PATIENCE);
     assert!(new.is_some(), "nobody else is elected");
     cluster.network().heal();
     cluster.settle(&[0, 1, 2]);

@@ -1,12 +1,12 @@
 //! The planner and its steps against a model of a cluster that is larger than any machine bears: its partitions are numbers.
 
-use super::plan::{self, BASE_BYTES, COPIES_MAX, Known};
-use super::requests::{self, Answer};
-use super::steps::{self, Step};
-use super::{PartitionRow, Reports, Role, splits};
-use crate::members::testing::{heard, rows_of};
-use crate::members::{AllSeen, NodeState, Rows, Seen};
-use crate::messages::leads::{Report, ReportedReplica};
+use mareedb_consensusd::members::testing::{heard, rows_of};
+use mareedb_consensusd::members::{AllSeen, NodeState, Rows, Seen};
+use mareedb_consensusd::messages::leads::{Report, ReportedReplica};
+use mareedb_consensusd::partitions::plan::{self, BASE_BYTES, COPIES_MAX, Known};
+use mareedb_consensusd::partitions::requests::{self, Answer};
+use mareedb_consensusd::partitions::steps::{self, Step};
+use mareedb_consensusd::partitions::{PartitionRow, Reports, Role, splits};
 use mareedb_ipc::wire::lasting::partition::{PartitionAction, SplitRefusal};
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};

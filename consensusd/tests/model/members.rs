@@ -1,14 +1,14 @@
 //! Members that change while something goes wrong. Each test runs with the safety rule, and once more without it.
 
-use super::{Cluster, DEFAULT, SPARE};
-use crate::failpoint::Failpoint;
-use crate::members::Rows;
-use crate::messages::raft::Membership;
-use crate::messages::{Frame, Request};
+use crate::cluster::{Cluster, DEFAULT, PATIENCE, SPARE, leads};
+use mareedb_consensusd::members::Rows;
+use mareedb_consensusd::messages::raft::Membership;
+use mareedb_consensusd::messages::{Frame, Request};
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::lasting::members::{MembersAction, MembersReply, MembersRequest, RefusalKind};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, decode};
+use mareedb_ipc::world::Failpoint;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -28,7 +28,7 @@ fn form(planted: Option<Failpoint>) -> Cluster {
 fn ask(cluster: &Cluster, node: usize, action: MembersAction) -> MembersReply {
     let request = MembersRequest { by: String::new(), wait_ms: 2_000, action };
     let replies = cluster.network().call(node, |call| ToConsensus::Members { call, request });
-    match replies.recv_timeout(super::PATIENCE).expect("a reply") {
+    match replies.recv_timeout(PATIENCE).expect("a reply") {
         FromConsensus::Members { reply, .. } => reply,
         other => panic!("{other:?}"),
     }
@@ -36,7 +36,7 @@ fn ask(cluster: &Cluster, node: usize, action: MembersAction) -> MembersReply {
 
 /// Begins a change, once the node can.
 fn begin(cluster: &Cluster, leader: usize, action: &MembersAction) {
-    let deadline = Instant::now() + super::PATIENCE;
+    let deadline = Instant::now() + PATIENCE;
     while let Err(why) = ask(cluster, leader, action.clone()) {
         let is_late = Instant::now() > deadline;
         assert!(why.kind == RefusalKind::NotReady && !is_late, "{why:?}");
@@ -86,7 +86,7 @@ fn writes_go_on_while_a_removal_waits_for_a_voter_that_lacks_data() {
             member.lag_ms.filter(|lag| *lag > 1_000).map(drop)
         });
         remove(&cluster, leader, leaves);
-        let deadline = Instant::now() + super::PATIENCE;
+        let deadline = Instant::now() + PATIENCE;
         let has_begun = || {
             let jobs = ask(&cluster, leader, MembersAction::Jobs).expect("it coordinates");
             jobs.iter().any(|job| job.waits_for.contains(&name)) || last_members(&cluster, leader).voters[0].len() < 3
@@ -108,7 +108,7 @@ fn a_leader_with_old_rows_changes_no_members() {
         let new = (old + 1) % 3;
         cluster.apply_late(new, true);
         add_spare(&mut cluster, old);
-        let deadline = Instant::now() + super::PATIENCE;
+        let deadline = Instant::now() + PATIENCE;
         while last_members(&cluster, new).places.len() < 4 {
             assert!(Instant::now() < deadline, "the addition does not begin");
             std::thread::yield_now();
@@ -173,7 +173,7 @@ fn a_leader_that_is_cut_off_from_the_rows_changes_no_members() {
             others.iter().find(leads_all).copied()
         });
         add_spare(&mut cluster, new);
-        let deadline = Instant::now() + super::PATIENCE;
+        let deadline = Instant::now() + PATIENCE;
         while last_members(&cluster, new).places.len() < 4 {
             assert!(Instant::now() < deadline, "the addition does not begin");
             std::thread::yield_now();
@@ -192,7 +192,7 @@ fn a_leader_that_is_cut_off_from_the_rows_changes_no_members() {
             (members_in(log).places.len() == 4).then_some(())
         });
         cluster.kill_consensus(new);
-        cluster.network().wait("it leads the data", |views| super::leads(views.get(&old)?).then_some(()));
+        cluster.network().wait("it leads the data", |views| leads(views.get(&old)?).then_some(()));
         if planted.is_some() {
             cluster.disk(old).wait("the new node is removed", |content| {
                 let log = &content.groups[&FIRST_DATA_GROUP].log;

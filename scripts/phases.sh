@@ -1,8 +1,7 @@
 # shellcheck shell=bash
 # Sourced by ./test and .ci/run, after prerequisites.sh.
 
-# jemalloc would be built with -O3 -g3, which takes twice as long.
-export EXTRA_CFLAGS="-O1 -g0"
+. scripts/fast-builds.sh
 export PYTHONDONTWRITEBYTECODE=1
 
 # supervise MINUTES SCRIPT [ARGUMENT ...]

@@ -21,7 +21,23 @@ fn key_of(name: &[u8], lease: u64) -> Bytes {
     [name, format!("/{lease}").as_bytes()].concat().into()
 }
 
+/// The range of keys that holds a lock's queue. Leases begin with a digit, and ':' follows '9'.
+fn queue_range(name: &[u8]) -> [Bytes; 2] {
+    [b"/0", b"/:"].map(|end| Bytes::from([name, end].concat()))
+}
+
 impl Core {
+    /// LEASE-5: tokens are revisions, and only those of one partition are sure to grow from holder to holder.
+    fn check_queue_in_one_partition(&self, name: &[u8]) -> Result<(), ApiError> {
+        let [start, end] = queue_range(name);
+        if self.parts(&start, &end).len() == 1 {
+            return Ok(());
+        }
+        let why = format!("a partition border lies within the queue of the lock {}", display_key(name));
+        Err(ApiError::new(ErrorCode::TxnSpansPartitions, why)
+            .with_remedy("Use another name for the lock. maree-db-cli partition list shows the borders."))
+    }
+
     /// Reads who holds a lock, and who waits for it.
     pub(crate) async fn holders(
         &self,
@@ -39,8 +55,7 @@ impl Core {
         keys_only: bool,
         deadline: Instant,
     ) -> Result<v1::HoldersResponse, ApiError> {
-        // Leases begin with a digit, and ':' follows '9'.
-        let [start, end] = [b"/0", b"/:"].map(|end| Bytes::from([name, end].concat()));
+        let [start, end] = queue_range(name);
         let mut request = v1::RangeRequest { start, end, keys_only, ..v1::RangeRequest::default() };
         let mut items = Vec::new();
         loop {
@@ -65,6 +80,7 @@ impl Core {
         // Each step is checked, too. This names the right, and comes before a lease is granted.
         let (queue, deadline) = ([&request.name[..], b"/"].concat(), self.deadline(request.timeout_ms)?);
         self.allow(who, "lock", Need::Write(Keys::Prefix(&queue)), Fresh::Linearizable, deadline).await?;
+        self.check_queue_in_one_partition(&request.name)?;
         let max = self.config.limits.timeout_ms_max;
         if request.wait_ms > max {
             return Err(ApiError::bad_request(format!("wait_ms is {}, at most {max}", request.wait_ms))
@@ -194,6 +210,8 @@ impl Core {
             let deadline = self.deadline(timeout_ms)?;
             // LEASE-5: one read shows both that the own key is still there, and that none is older.
             let queue = self.queue_of(who, &request.name, true, deadline).await?;
+            // A split may have come during the wait.
+            self.check_queue_in_one_partition(&request.name)?;
             let Some(place) = queue.items.iter().position(|item| item.key == key) else {
                 let why = format!("{} was deleted while it waited, or its lease has ended", display_key(&key));
                 return Err(ApiError::new(ErrorCode::NotFound, why)

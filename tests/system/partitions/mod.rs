@@ -1,6 +1,7 @@
 //! Partitions on real nodes: what clients see of them, and how they are split, spread and healed under load.
 
 mod data;
+mod locks;
 mod recovery;
 mod spread;
 mod tamperlock;

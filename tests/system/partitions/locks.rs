@@ -1,0 +1,42 @@
+//! Locks work in any partition, and are rejected where a border would let two holders get the same token.
+
+use super::{client_at, done};
+use crate::support::{PATIENCE, healthy_three};
+use mareedb_api::ErrorCode;
+use mareedb_client::prefix;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// LEASE-5
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_whose_queue_spans_partitions_is_rejected() {
+    let bed = healthy_three().await;
+    let nodes = &bed.cluster.nodes;
+    let (client, other) = (client_at(&nodes[0]), client_at(&nodes[1]));
+    let first = client.lease(Duration::from_secs(60)).await.unwrap();
+    let second = other.lease(Duration::from_secs(60)).await.unwrap();
+    let held = client.lock("job", &first).await.unwrap();
+    let mut queue = client.watch(prefix("job/")).await.unwrap();
+
+    let split_during_the_wait = async {
+        queue.changes().await.unwrap();
+        done(&nodes[1], &["partition", "split", "job/5"]);
+        assert!(held.release().await.unwrap());
+    };
+    let both = async { tokio::join!(other.lock("job", &second), split_during_the_wait) };
+    let (waited, ()) = timeout(PATIENCE, both).await.expect("the wait ends");
+    let rejected = waited.map(|lock| lock.token()).unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::TxnSpansPartitions), "{rejected}");
+    second.revoke().await.unwrap();
+
+    let rejected = other.lock("job", &first).await.map(|lock| lock.token()).unwrap_err();
+    assert!(rejected.to_string().contains("queue of the lock"), "{rejected}");
+    assert_eq!(other.count(prefix("job/")).await.unwrap(), 0, "a rejected request is not queued");
+
+    for name in ["before", "later"] {
+        let lock = other.lock(name, &first).await.unwrap();
+        let token = lock.token();
+        assert!(lock.release().await.unwrap());
+        assert!(client.lock(name, &first).await.unwrap().token() > token);
+    }
+}

@@ -54,7 +54,7 @@ use std::time::Duration;
 #[derive(Parser)]
 #[command(name = "cargo sim")]
 struct Arguments {
-    /// Seeds to run: `A..B`, without B, or one seed. The default is 0..100. With --planted it is the first 2,000 seeds
+    /// Seeds to run: `A..B`, without B, or one seed. The default is 0..100. With --planted it is the first 500 seeds
     /// that are likely to show the fault.
     #[arg(long, value_parser = seeds)]
     seeds: Option<Range<u64>>,
@@ -206,15 +206,7 @@ fn simulate(arguments: &Arguments) -> ExitCode {
             let Report { seed, digest, steps, virtual_ns, committed, .. } = report;
             println!("seed {seed}: digest {digest:016x}, {steps} steps, {virtual_ns} ns, {committed} entries");
         }
-        if let Some(why) = unsuccessful(
-            report,
-            arguments.tail,
-            match (arguments.bft, arguments.partitions) {
-                (true, _) => " --bft",
-                (_, true) => " --partitions",
-                _ => "",
-            },
-        ) {
+        if let Some(why) = unsuccessful(report, arguments.tail, arguments.options(None).mode_argument()) {
             failed.store(true, Ordering::Relaxed);
             println!("{why}");
             return arguments.keep_going;

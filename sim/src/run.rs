@@ -58,6 +58,15 @@ pub struct Options {
 }
 
 impl Options {
+    /// The argument that selects this mode, with a space before it.
+    pub fn mode_argument(&self) -> &'static str {
+        match (self.bft, self.partitions) {
+            (true, _) => " --bft",
+            (_, true) => " --partitions",
+            _ => "",
+        }
+    }
+
     /// The plan of a seed.
     pub fn plan(&self, seed: u64) -> Plan {
         if self.bft {

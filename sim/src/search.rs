@@ -1,12 +1,11 @@
 //! Searches for seeds that detect planted faults.
 
-use crate::checks::Violation;
 use crate::failpoint::{can_show, is_likely_to_show, shows, signs};
 use crate::plan::Plan;
 use crate::recorded;
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
-use crate::{Arguments, failure, run_all};
+use crate::{Arguments, failure, run_all, unsuccessful};
 use mareedb_ipc::world::Failpoint;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,7 +13,9 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 
 /// A search without --seeds gives up after so many runs.
-const RUNS_MAX: u64 = 2_000;
+const RUNS_MAX: u64 = 500;
+/// It also gives up after so many plans, because it may be that none of them provokes the fault.
+const PLANS_MAX: u64 = 10_000_000;
 
 /// The search for a run that notices a failpoint.
 #[derive(Default)]
@@ -48,7 +49,7 @@ fn search(arguments: &Arguments, fault: Failpoint, seeds: Option<Range<u64>>) ->
     let is_open = seeds.is_none();
     let wanted = |plan: &Plan| if is_open { is_likely_to_show(fault, plan) } else { can_show(fault, plan) };
     let search = Mutex::new(Search::default());
-    let summary = run_all(arguments, seeds.unwrap_or(0..u64::MAX), Some(fault), &wanted, &|report, summary| {
+    let summary = run_all(arguments, seeds.unwrap_or(0..PLANS_MAX), Some(fault), &wanted, &|report, summary| {
         if report.violation.is_some() && prints_events {
             println!("{}", failure(report, arguments.tail, &format!(" --planted {fault:?}")));
         }
@@ -63,11 +64,9 @@ fn search(arguments: &Arguments, fault: Failpoint, seeds: Option<Range<u64>>) ->
 /// Checks that the violation is the planted fault's doing, and not a bug that this seed finds anyway.
 fn passes_unplanted(arguments: &Arguments, fault: Failpoint, seed: u64) -> Result<(), String> {
     let options = Options { planted: None, ..arguments.options(Some(fault)) };
-    match run(seed, &options).violation {
+    match unsuccessful(&run(seed, &options), arguments.tail, options.mode_argument()) {
         None => Ok(()),
-        Some(Violation { id, what }) => {
-            Err(format!("seed {seed} also fails without {fault:?}, which is a bug: {id}: {what}"))
-        }
+        Some(why) => Err(format!("seed {seed} also fails without {fault:?}, which is a bug:\n{why}")),
     }
 }
 
@@ -113,6 +112,7 @@ pub fn find(arguments: &Arguments, faults: &[Failpoint]) -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checks::Violation;
 
     #[test]
     fn a_failpoint_is_found_by_its_signs_only() {

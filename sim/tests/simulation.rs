@@ -7,7 +7,8 @@ use std::process::{Command, Stdio};
 /// Runs the simulation on one thread, because other tests run beside it. Returns what it has printed.
 fn output_of(arguments: &[&str]) -> Result<String, Failed> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mareedb-sim"));
-    let output = command.args(["--jobs", "1"]).args(arguments).stderr(Stdio::inherit()).output()?;
+    command.args(["--jobs", "1", "--dir"]).arg(std::env::temp_dir());
+    let output = command.args(arguments).stderr(Stdio::inherit()).output()?;
     let printed = String::from_utf8(output.stdout)?;
     if !output.status.success() {
         return Err(format!("{printed}./test --sim {}: {}", arguments.join(" "), output.status).into());

@@ -71,8 +71,14 @@ def guide(_: int) -> list[Step]:
     return [fixed(part, f"scripts/guide {part}") for part in ("raft", "bft", "discovery")]
 
 
+def docs(_: int) -> list[Step]:
+    """Checks the documentation comments of all crates. `.ci/run` checks those of the client library."""
+    return [fixed("rustdoc", "env -u RUSTC_WORKSPACE_WRAPPER scripts/lints docs")]
+
+
 # Each job with its share of the budget. The time that a job does not use goes to the later ones.
 JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
+    "docs": (1, docs),
     "planted": (3, planted),
     "crash": (1, crash),
     "guide": (4, guide),

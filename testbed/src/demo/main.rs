@@ -34,7 +34,7 @@ struct Args {
     #[arg(long, hide = true)]
     build: bool,
     /// Writes a second while daemons are killed.
-    #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
 }
 

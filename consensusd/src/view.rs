@@ -196,6 +196,7 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
         addr: shown.clone(),
         rest_addr: member.facts.rest_addr.clone(),
         version,
+        known_level: if own { Some(LEVEL) } else { report.map(|report| report.known_level) },
         voter: voters.contains(&member.id),
         joining: state == Some(NodeState::Joining),
         leaving: state == Some(NodeState::Leaving),

@@ -270,6 +270,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             addr: "a:1".into(),
             rest_addr: "a:2".into(),
             version: "0".into(),
+            known_level: Some(4),
             voter: true,
             joining: true,
             leaving: false,

@@ -11,6 +11,7 @@ use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::META_GROUP;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::gateway::AdminRequest;
+use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::is_release;
 use mareedb_ipc::wire::lasting::members::{
     self, Job, MembersAction, MembersError, MembersReply, MembersRequest, RefusalKind,
@@ -21,6 +22,21 @@ use tokio::time::{Instant, timeout_at};
 
 /// Nodes report three times a second that they are drained.
 const REPORTED: Duration = Duration::from_millis(700);
+
+/// The leader checks the levels of all members. An older one compares them with its own level, and would report success.
+fn check_leader_can_finalize(view: &ClusterView, leader: NodeId) -> Result<(), AttemptError> {
+    let Some(level) = view.member(leader).and_then(|leader| leader.known_level) else {
+        return Err(AttemptError::NotProposed(ErrorCode::NotReady, "the leader's release is not known yet".into()));
+    };
+    if level >= LEVEL {
+        return Ok(());
+    }
+    let older = view.members.iter().filter(|member| member.known_level.is_some_and(|level| level < LEVEL));
+    let names: Vec<&str> = older.map(|member| member.name.as_str()).collect();
+    let why = format!("the upgrade cannot be finished while an older release runs on {}", names.join(", "));
+    let error = ApiError::new(ErrorCode::PreconditionFailed, why);
+    Err(AttemptError::Final(error.with_remedy("Upgrade all nodes first.")))
+}
 
 fn api_error(error: MembersError) -> ApiError {
     let code = match error.kind {
@@ -156,8 +172,12 @@ impl Core {
             let leader = if self.is_bft() { Leader::Here } else { self.leader_of(META_GROUP)? };
             match leader {
                 Leader::Here => Ok(self.calls.members(request.clone()).await),
-                Leader::At(_, addr) => {
+                Leader::At(leader, addr) => {
                     self.check_release(&addr)?;
+                    if request.action == MembersAction::Finalize {
+                        let view = self.view().ok_or_else(|| self.no_group())?;
+                        check_leader_can_finalize(&view, leader)?;
+                    }
                     let call = Call::Members(request.clone());
                     match self.forward(&addr, deadline, call).await? {
                         Reply::Members(reply) => Ok(reply),
@@ -315,6 +335,21 @@ impl Core {
 mod tests {
     use super::*;
     use crate::core::tests::view;
+
+    #[test]
+    fn an_older_leader_is_not_asked_to_finish_an_upgrade() {
+        let check = |levels: [Option<u32>; 3]| {
+            let mut view = view(2, 2);
+            view.members.iter_mut().zip(levels).for_each(|(member, level)| member.known_level = level);
+            check_leader_can_finalize(&view, NodeId(2)).map_err(AttemptError::into_api_error)
+        };
+        let (new, old) = (Some(LEVEL), Some(LEVEL - 1));
+        assert!(check([new, new, old]).is_ok(), "this leader checks the others itself");
+        assert_eq!(check([new, None, new]).unwrap_err().code, ErrorCode::NotReady);
+        let rejected = check([new, old, old]).unwrap_err();
+        assert_eq!(rejected.code, ErrorCode::PreconditionFailed);
+        assert!(rejected.message.ends_with("node2, node3"), "{rejected:?}");
+    }
 
     #[test]
     fn what_was_so_before_is_nobodys_work() {

@@ -120,6 +120,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         addr: format!("127.0.0.{id}:1"),
         rest_addr: String::new(),
         version: String::new(),
+        known_level: None,
         voter: true,
         joining: false,
         leaving: false,

@@ -105,6 +105,8 @@ pub struct MemberView {
     pub rest_addr: String,
     /// Version of its executable, as last reported; empty when unknown.
     pub version: String,
+    /// The highest format level that its executable knows, as last reported; `None` when unknown.
+    pub known_level: Option<u32>,
     /// Whether it votes in the meta group, or is a validator.
     pub voter: bool,
     /// Whether it gets its first copy of the data.

@@ -127,8 +127,9 @@ impl Core {
         let pin = RandomId(from_bytes(&given.id, "the backup's id")?);
         self.check_cluster(&given.cluster_id)?;
         let _slot = self.admit(Kind::Other)?;
-        if !given.parts.is_empty() {
-            let (records, next) = self.read_parts(&given.parts, &request.cursor, deadline).await?;
+        let parts = if given.parts.is_empty() { self.recent_backups.parts_of(pin) } else { Some(given.parts) };
+        if let Some(parts) = parts {
+            let (records, next) = self.read_parts(&parts, &request.cursor, deadline).await?;
             return Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next });
         }
         let moment = BackupMoment {

@@ -8,8 +8,9 @@ use mareedb_ipc::wire::lasting::inquiry::{Answer, BackupMoment, Inquiry, Inquiry
 use mareedb_ipc::wire::lasting::restore::Record;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode, encode};
 use mareedb_ipc::world::wall_ms;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -17,6 +18,25 @@ use tokio::time::Instant;
 const KEEP_MS: u64 = 60_000;
 /// Time limit of one question to a node.
 const ASK_LIMIT: Duration = Duration::from_secs(2);
+/// More backups than storaged keeps pins for.
+const RECENT_MAX: usize = 8;
+
+/// The parts of the backups that began last at this node. Clients of release 0.2.0 do not know that field of the
+/// moment, and do not send it back. If this process restarts, their backup fails as after a lost pin, and they retry it.
+#[derive(Default)]
+pub(crate) struct RecentBackups(Mutex<VecDeque<(RandomId, Bytes)>>);
+
+impl RecentBackups {
+    fn add(&self, backup: RandomId, parts: Bytes) {
+        let mut recent = self.0.lock();
+        recent.truncate(RECENT_MAX - 1);
+        recent.push_front((backup, parts));
+    }
+
+    pub(super) fn parts_of(&self, backup: RandomId) -> Option<Bytes> {
+        self.0.lock().iter().find(|(id, _)| *id == backup).map(|(_, parts)| parts.clone())
+    }
+}
 
 /// Where a partition is pinned. Clients keep these bytes with the backup.
 #[derive(Serialize, Deserialize)]
@@ -29,6 +49,8 @@ struct Pinned {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Cursor {
+    /// Always 0. No cursor of a single partition starts with this byte, so storaged rejects this one without its parts.
+    tag: u8,
     /// Counts through the partitions twice.
     step: usize,
     /// When the pins were last kept, in milliseconds since 1970.
@@ -92,7 +114,9 @@ impl Core {
         };
         let parts = self.in_each(&all, deadline, pin).await?;
         let data_bytes = parts.iter().map(|part| part.moment.data_bytes).sum();
-        Ok((BackupMoment { pin: backup, revision, clock_ms: 0, data_bytes }, encode(&parts).into()))
+        let parts = Bytes::from(encode(&parts));
+        self.recent_backups.add(backup, parts.clone());
+        Ok((BackupMoment { pin: backup, revision, clock_ms: 0, data_bytes }, parts))
     }
 
     /// The next records, and the cursor behind them unless they are the last ones.

@@ -99,6 +99,7 @@ pub struct Core {
     pub(crate) audit: crate::audit::Audit,
     /// Whether a restore was under way when this node has last looked.
     pub(crate) is_restoring: std::sync::atomic::AtomicBool,
+    pub(crate) recent_backups: crate::backup::parts::RecentBackups,
     /// The watches of this node.
     pub(crate) feeds: crate::watch::Feeds,
     /// The highest revision that a partition has told this node.
@@ -181,6 +182,7 @@ impl Core {
             access: crate::access::Access::default(),
             audit: crate::audit::Audit::new(&config),
             is_restoring: false.into(),
+            recent_backups: crate::backup::parts::RecentBackups::default(),
             feeds: crate::watch::Feeds::default(),
             highest_seen: 0.into(),
             renewals: crate::lease::Renewals::default(),

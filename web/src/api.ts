@@ -635,7 +635,7 @@ export interface Checkpoint {
 
 /** Asks for the receipt of a write. */
 export interface ReceiptRequest {
-  /** Number of the group; absent: the partition of key, or else group 1. */
+  /** Number of the group; absent: the partition of key, or else the one that has a write of this revision. */
   group: number | null;
   /** The revision that the write was answered with. */
   revision: string;

@@ -66,7 +66,7 @@ pub fn group_of(evidence: &Evidence) -> u32 {
 
 /// The receipt of a revision, verified against the keys that come with it. It does not say yet what was written.
 ///
-/// `key`: one that it wrote, by which its partition is found; empty: the first one.
+/// `key`: one that it wrote, by which its partition is found. If it is empty, the node searches all partitions.
 pub async fn receipt(connection: &Connection, revision: u64, key: &[u8]) -> Result<Evidence, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
         let request = v1::ReceiptRequest { group: None, key: key.to_vec().into(), revision, timeout_ms };

@@ -94,7 +94,7 @@ impl Awaited {
 pub struct Earlier {
     /// The file, which must not exist.
     file: PathBuf,
-    /// A key that it has put or deleted; repeatable, and a transaction needs all. Without it the receipt does not say what was written, and is looked for in the first partition.
+    /// A key that it has put or deleted; repeatable, and a transaction needs all. Without it the receipt does not say what was written.
     #[arg(long, required_unless_present = "revision")]
     key: Vec<OsString>,
     /// The revision that it was answered with; without it the last change of the keys.

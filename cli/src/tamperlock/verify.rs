@@ -116,8 +116,11 @@ async fn online(connection: &Connection, files: &[Kept], target: Option<Target>)
     let first = files.first().map(|kept| &kept.evidence);
     let group = first.map_or(FIRST_PARTITION, group_of);
     let (mut today, mut partitions) = fetch::checkpoint(connection, group).await?;
-    // A checkpoint of the keys grows with their partitions.
-    if group != FIRST_PARTITION || first.is_some_and(|first| first.receipt.is_some()) {
+    // A checkpoint of the keys covers all partitions, also when it is saved from a receipt. One of another group stays alone.
+    let is_receipt = first.is_some_and(|first| first.receipt.is_some());
+    let is_of_keys = first.is_none_or(|first| first.chains().any(|chain| group_of(chain) == FIRST_PARTITION));
+    let covers_all = if is_receipt { target.is_some() } else { is_of_keys };
+    if !covers_all {
         partitions.clear();
     }
     let chains = files.iter().flat_map(|kept| kept.evidence.chains());

@@ -1,14 +1,17 @@
 //! What a client needs to check the history: checkpoints, receipts, proofs and tiles.
 
 use super::{formed_view, group_of, notes};
-use crate::core::Core;
+use crate::core::{Core, Fresh, Part};
 use bytes::{BufMut, Bytes};
+use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::tamperlock::Hash;
 use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainCall, ChainQuery, ChainReply};
+use mareedb_ipc::wire::{GroupId, Revision};
 use mareedb_trust::leaf::LEAF_BYTES;
 use mareedb_trust::tiles::{HEIGHT, WIDTH};
+use tokio::time::Instant;
 
 /// A head that covers all acknowledged writes, signed by a majority of the voters.
 pub(crate) async fn checkpoint(core: &Core, request: v1::CheckpointRequest) -> Result<v1::Checkpoint, ApiError> {
@@ -28,17 +31,17 @@ pub(crate) async fn receipt(core: &Core, request: v1::ReceiptRequest) -> Result<
     }
     let deadline = core.deadline(request.timeout_ms)?;
     let view = formed_view(core)?;
-    let group = match view.partition_of(&request.key) {
-        // A child has its parent's chain, so that this holds for a write from before a split, too.
-        Some(partition) if request.group.is_none() => partition.id,
-        _ => group_of(&view, request.group)?,
-    };
     let revision = Revision(request.revision);
+    let group = if request.group.is_none() && view.level >= PARTITION_LEVEL && !core.is_bft() {
+        partition_of_write(core, &request.key, revision, deadline).await?
+    } else {
+        group_of(&view, request.group)?
+    };
     let reply = core.ask_chain(group, ChainCall::Receipt { revision }, deadline);
     let ChainReply::Receipt(inclusion, signed) = reply.await? else {
         return Err(unexpected());
     };
-    let signed = notes::cosigned(&view, group, &signed);
+    let signed = notes::cosigned(&*formed_view(core)?, group, &signed);
     Ok(v1::Receipt {
         checkpoint: signed.checkpoint,
         keys: signed.keys,
@@ -47,6 +50,59 @@ pub(crate) async fn receipt(core: &Core, request: v1::ReceiptRequest) -> Result<
         data: inclusion.data,
         path: inclusion.path.iter().map(hash).collect(),
     })
+}
+
+/// Finds the partition of a write by one of its keys, or by its revision if `key` is empty.
+///
+/// Writes to different partitions can have the same revision. A child continues its parent's chain, so both have the
+/// writes from before the split.
+async fn partition_of_write(
+    core: &Core,
+    key: &Bytes,
+    revision: Revision,
+    deadline: Instant,
+) -> Result<GroupId, ApiError> {
+    let range = [if key.is_empty() { Default::default() } else { (key.clone(), next_key(key)) }];
+    // The linearizable read fails, and is repeated, if this node has not yet heard of a split.
+    let confirm = |part: Part| async move { core.status_of(&part, Fresh::Linearizable, deadline).await.map(|_| part) };
+    let parts = core.in_each(&range, deadline, confirm).await?;
+    if let [only] = &parts[..] {
+        return Ok(only.group);
+    }
+    let mut found: Option<(GroupId, Hash)> = None;
+    for group in parts.iter().map(|part| part.group) {
+        let Some(root) = root_after_write(core, group, revision, deadline).await? else {
+            continue;
+        };
+        if found.get_or_insert((group, root)).1 != root {
+            let why = format!("writes to several partitions have the revision {revision}");
+            return Err(ApiError::bad_request(why).with_remedy("Name a key of the write, or its group."));
+        }
+    }
+    found.map(|(group, _)| group).ok_or_else(|| {
+        ApiError::new(ErrorCode::NotFound, "no write has this revision")
+            .with_remedy("Give the revision from the write's response.")
+    })
+}
+
+/// The root of the tree that ends with the write of this revision, or `None` if the group has no such write.
+async fn root_after_write(
+    core: &Core,
+    group: GroupId,
+    revision: Revision,
+    deadline: Instant,
+) -> Result<Option<Hash>, ApiError> {
+    let query = |query| core.ask_chain(group, ChainCall::Query(query), deadline);
+    let leaf = match query(ChainQuery::Find { revision }).await {
+        Ok(ChainReply::Answer(ChainAnswer::Found(leaf))) => leaf,
+        Ok(_) => return Err(unexpected()),
+        Err(error) if error.code == ErrorCode::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    match query(ChainQuery::Head { size: leaf + 1 }).await? {
+        ChainReply::Answer(ChainAnswer::Head(head)) => Ok(Some(head.root)),
+        _ => Err(unexpected()),
+    }
 }
 
 /// The proof that a leaf is in the tree of a size.

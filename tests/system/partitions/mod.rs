@@ -2,6 +2,7 @@
 
 mod data;
 mod locks;
+mod older_clients;
 mod recovery;
 mod spread;
 mod tamperlock;

@@ -33,6 +33,9 @@ async fn proofs_hold_wherever_a_partition_goes() {
     let move_on = ["tamperlock", "verify", "--since", &history, "--save", &history];
     assert!(done(first, &move_on[..4]).contains("Partitions that are new since: 1."));
     assert!(done(first, &move_on).contains("and 1 more with"));
+    let from_receipt = dir.path().join("from-receipt").display().to_string();
+    done(first, &["tamperlock", "verify", "--receipt", &late, "--save", &from_receipt]);
+    assert!(done(first, &["tamperlock", "verify", "--since", &from_receipt]).contains("and 1 more with"));
 
     let all = await_partitions(first, "two", |all| all.len() == 2 && are_whole(all)).await;
     let (id, voters) = (all[1].id.to_string(), &all[1].voters);

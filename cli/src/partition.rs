@@ -184,12 +184,16 @@ fn row(it: &v1::PartitionStatus) -> Vec<String> {
         () => name.clone(),
     };
     let pinned = |is_pinned| if is_pinned { " pinned" } else { "" };
+    let leader_pin = match &it.preferred_leader {
+        Some(name) if it.leader_pinned && it.leader != it.preferred_leader => format!(" (pinned to {name})"),
+        _ => pinned(it.leader_pinned).to_owned(),
+    };
     vec![
         it.id.to_string(),
         border(&it.start),
         border(&it.end),
         it.bytes.map_or_else(|| "-".to_owned(), size),
-        it.leader.clone().unwrap_or_else(|| "-".to_owned()) + pinned(it.leader_pinned),
+        it.leader.clone().unwrap_or_else(|| "-".to_owned()) + &leader_pin,
         nodes.into_iter().map(node).collect::<Vec<_>>().join(" ") + pinned(it.replicas_pinned),
         it.state.replace('_', " "),
     ]

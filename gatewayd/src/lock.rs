@@ -33,7 +33,7 @@ impl Core {
         if self.parts(&start, &end).len() == 1 {
             return Ok(());
         }
-        let why = format!("a partition border lies within the queue of the lock {}", display_key(name));
+        let why = format!("{} cannot name a lock: a partition border lies within its queue", display_key(name));
         Err(ApiError::new(ErrorCode::TxnSpansPartitions, why)
             .with_remedy("Use another name for the lock. maree-db-cli partition list shows the borders."))
     }

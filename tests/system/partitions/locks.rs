@@ -30,7 +30,7 @@ async fn a_lock_whose_queue_spans_partitions_is_rejected() {
     second.revoke().await.unwrap();
 
     let rejected = other.lock("job", &first).await.map(|lock| lock.token()).unwrap_err();
-    assert!(rejected.to_string().contains("queue of the lock"), "{rejected}");
+    assert!(rejected.to_string().contains("cannot name a lock"), "{rejected}");
     assert_eq!(other.count(prefix("job/")).await.unwrap(), 0, "a rejected request is not queued");
 
     for name in ["before", "later"] {

@@ -131,24 +131,49 @@ fn unmount(at: &Path) {
     let _ = tool("umount", &[&"-l", &at]);
 }
 
-/// Unmounts what an earlier run has left mounted below `dir`.
+/// Unmounts the images below `dir` that an earlier run has left mounted. Other file systems there stay mounted.
 pub fn unmount_stale(dir: &Path) {
     // Without it there was no earlier run.
     let Ok(dir) = dir.canonicalize() else { return };
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    for line in mounts.lines() {
-        if let Some(at) = line.split(' ').nth(1)
-            && let at = PathBuf::from(at.replace("\\040", " "))
-            && at.starts_with(&dir)
-        {
-            unmount(&at);
-        }
+    for at in mounted_images(&mounts, &dir, backing_file) {
+        unmount(&at);
     }
+}
+
+/// The file behind a loop device.
+fn backing_file(device: &str) -> Option<PathBuf> {
+    let name = device.strip_prefix("/dev/")?;
+    Some(fs::read_to_string(format!("/sys/block/{name}/loop/backing_file")).ok()?.trim_end().into())
+}
+
+/// The mount points of the devices whose backing file is below `dir`.
+fn mounted_images(mounts: &str, dir: &Path, backing_file: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
+    let mount_point = |line: &str| {
+        let mut fields = line.split(' ');
+        let (device, at) = (fields.next()?, fields.next()?);
+        backing_file(device)?.starts_with(dir).then(|| at.replace("\\040", " ").into())
+    };
+    mounts.lines().filter_map(mount_point).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_mounts_of_our_images_are_cleaned_up() {
+        let mounts = "/dev/vdb1 /a/my\\040dir ext4 rw 0 0\n\
+                      /dev/loop0 /a/my\\040dir/node1 ext4 rw 0 0\n\
+                      /dev/loop1 /a/my\\040dir/other ext4 rw 0 0\n";
+        let backing_file = |device: &str| match device {
+            "/dev/loop0" => Some("/a/my dir/images/node1 (deleted)".into()),
+            "/dev/loop1" => Some("/a/my dir too/image".into()),
+            _ => None,
+        };
+        let found = mounted_images(mounts, Path::new("/a/my dir"), backing_file);
+        assert_eq!(found, [PathBuf::from("/a/my dir/node1")]);
+    }
 
     #[test]
     fn a_full_disk_takes_no_write_until_it_is_freed() {

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by ./test and .ci/run, after prerequisites.sh.
+# Sourced by ./test and .ci/run.
 
 . scripts/fast-builds.sh
 export PYTHONDONTWRITEBYTECODE=1

@@ -100,7 +100,10 @@ def run_step(step: Step, seconds: float) -> Status:
     except subprocess.TimeoutExpired:
         processes.stop_descendants(grace_s=20)
         process.wait()
-        return Status.FAILED if step.is_open_ended else Status.NOT_REACHED
+        if step.is_open_ended:
+            return Status.FAILED
+        print("\nThe time budget stopped this step. Tests that it interrupted do not count as failures.", flush=True)
+        return Status.NOT_REACHED
     return Status.PASSED if code == 0 else Status.FAILED
 
 

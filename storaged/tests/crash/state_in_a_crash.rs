@@ -37,7 +37,7 @@ fn the_log_brings_every_state_back() {
                 all.harmless += tally.harmless;
             }
             Err(payload) => panic!(
-                "seed {seed}: {}\nagain: CRASH_SEED={seed} cargo test -p mareedb-storaged --test crash the_log_brings_every_state_back",
+                "seed {seed}: {}\nagain: CRASH_SEED={seed} ./test the_log_brings_every_state_back",
                 message(&*payload)
             ),
         }

@@ -265,7 +265,7 @@ impl Drop for World {
                 eprintln!("  {step}");
             }
             eprintln!(
-                "again: CRASH_SEED={} cargo test -p mareedb-storaged --lib log::tests::{}",
+                "again: CRASH_SEED={} ./test --unit storaged log::tests::{}",
                 self.seed,
                 std::thread::current().name().and_then(|name| name.strip_prefix("log::tests::")).unwrap_or("crash")
             );

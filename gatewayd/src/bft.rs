@@ -1,6 +1,6 @@
 //! BFT mode for clients (docs/bft.md): the status, guards, and attested reads. REST and gRPC both call this.
 
-use crate::access::{Keys, Need, Who};
+use crate::access::{ReadKey, Who};
 use crate::core::{Core, Fresh};
 use crate::judge;
 use crate::tamperlock::{self, node_name, verifier_key};
@@ -130,13 +130,10 @@ pub(crate) async fn attest(core: &Core, who: &Who, request: v1::AttestRequest) -
         )));
     }
     let deadline = core.deadline(request.timeout_ms)?;
-    let (_, entry) =
-        core.allow_keys(who, "get", Need::Read(Keys::One(&request.key)), Fresh::Linearizable, deadline).await?;
-    let attested = core.ask_attestation(&request.key, &request.nonce, deadline).await;
-    if let Some(mut entry) = entry {
-        entry.end(attested.as_ref().map(|_| 0));
-    }
-    let attested = attested?;
+    let (read, permit) = core.authorize(who, "get", ReadKey(request.key), Fresh::Linearizable, deadline).await?;
+    let ReadKey(key) = &*read;
+    let attested = core.ask_attestation(key, &request.nonce, deadline).await;
+    let attested = permit.end_read(&read, attested, |_| 0, deadline).await?;
     let view = core.view().ok_or_else(|| core.not_ready())?;
     let validators = attested.signers.into_iter().map(|signer| v1::Attestor {
         key: key_text(&view, signer.node, &signer.public_key),

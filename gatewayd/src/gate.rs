@@ -328,7 +328,7 @@ impl Gate {
             };
             let mut response = answer.await?;
             drop(capacity);
-            entrance.leave(entry, &response);
+            Entrance::leave(entry, &response);
             if api == Api::Grpc
                 && let Some(error) = grpc::error_without_details(&gate.core, response.headers())
             {

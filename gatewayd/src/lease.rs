@@ -139,7 +139,7 @@ impl Core {
         lease: u64,
         deadline: Instant,
     ) -> Result<Arc<Grant>, ApiError> {
-        let (grant, _) = self.allow_keys(who, call, Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        let grant = self.allow_keys(who, call, Need::AnyKey, Fresh::Linearizable, deadline).await?;
         if grant.writes(Keys::Prefix(b"")) {
             return Ok(grant);
         }
@@ -210,7 +210,7 @@ impl Core {
         request: v1::ListLeasesRequest,
     ) -> Result<v1::ListLeasesResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        let (grant, _) = self.allow_keys(who, "leases", Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        let grant = self.allow_keys(who, "leases", Need::AnyKey, Fresh::Linearizable, deadline).await?;
         let _slot = self.admit(Kind::Other)?;
         let is_shown = |lease: &LeaseStatus| lease.by == grant.user || grant.reads(Keys::Prefix(b""));
         let mut after = request.after;

@@ -56,17 +56,13 @@ pub fn filter(text: &str) -> Result<EnvFilter, String> {
         if PROCESSES.contains(&&part[..end]) { format!("mareedb_{part}") } else { part }
     });
     full.push_str(&parts.collect::<Vec<_>>().join(","));
-    for (target, level) in [
-        (QUIET_TARGET, "error"),
-        (VOTES_TARGET, "off"),
-        (SILENT_TARGET, "off"),
-        // The audit log, where it has no file.
-        ("audit", "info"),
-    ] {
+    for (target, level) in [(QUIET_TARGET, "error"), (VOTES_TARGET, "off"), (SILENT_TARGET, "off")] {
         if !text.contains(target) {
             full = format!("{full},{target}={level}");
         }
     }
+    // Without a file of its own the audit log is written here. The last directive for a target counts, so no filter silences it.
+    full.push_str(",audit=info");
     EnvFilter::builder()
         .parse(full)
         .map_err(|error| format!("{text:?} is no filter such as info or info,consensusd=debug: {error}"))

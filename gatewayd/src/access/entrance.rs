@@ -2,7 +2,7 @@
 
 use super::routes::Rule;
 use super::{Client, Credential, Need, Who};
-use crate::audit::{Entry, Event};
+use crate::audit::{Entry, Event, Subject};
 use crate::core::{Core, Fresh};
 use crate::serve::Port;
 use http::{Request, Response};
@@ -63,19 +63,22 @@ impl Entrance {
         }
         let Some(act) = &who.act else { return Ok(None) };
         act.user.get_or_init(|| grant.user.clone());
-        core.audit.begin(who, &grant.user, &self.call, vec![(Event::Act, String::new())])
+        core.audit.begin(
+            who,
+            &grant.user,
+            &self.call,
+            vec![Subject { event: Event::Act, what: String::new(), operation: None }],
+        )
     }
 
     /// Logs an act with its outcome.
-    pub(crate) fn leave<B>(&self, entry: Option<Box<Entry<'_>>>, answer: &Response<B>) {
-        let (Some(mut entry), Some(act)) = (entry, &self.who.act) else {
-            return;
-        };
+    pub(crate) fn leave<B>(entry: Option<Box<Entry<'_>>>, answer: &Response<B>) {
+        let Some(mut entry) = entry else { return };
         let headers = answer.headers();
         let code = answer.extensions().get::<ErrorCode>().map(|code| code.as_str());
         let code = code.or_else(|| headers.get(ERROR_CODE)?.to_str().ok());
         let has_failed =
             !answer.status().is_success() || headers.get("grpc-status").is_some_and(|status| status != "0");
-        entry.end_act(code.unwrap_or(if has_failed { ErrorCode::BadRequest.as_str() } else { "OK" }), act.what.get());
+        entry.end_act(code.unwrap_or(if has_failed { ErrorCode::BadRequest.as_str() } else { "OK" }));
     }
 }

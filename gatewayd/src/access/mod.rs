@@ -1,9 +1,10 @@
 //! Who may do what (docs/users.md). Rights are checked where the client asks, by the policy as this node knows it then.
 //!
 //! Each way to keys takes a [`Who`], so that the compiler finds one that forgets it. The check is made on the transaction or query that is
-//! carried out, and not on the request that it came from.
+//! carried out ([`Authorized`]), and not on the request that it came from.
 
 mod anonymous;
+mod authorized;
 mod calls;
 mod change;
 mod entrance;
@@ -15,13 +16,14 @@ pub(crate) mod routes;
 mod tests;
 mod who;
 
+pub(crate) use authorized::{Authorized, KeyRequest, ReadKey};
 pub use change::{Secrets, apply};
 pub(crate) use entrance::Entrance;
 pub use policy::Policy;
-pub(crate) use rights::{Grant, Keys, Need};
+pub(crate) use rights::{Grant, Keys, Need, Operation};
+pub(crate) use who::Act;
 pub use who::{Client, Credential, Transport, Who};
 
-use crate::audit::{Entry, Event};
 use crate::core::{Core, Fresh};
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
@@ -58,6 +60,7 @@ impl Known {
 #[derive(Default)]
 pub struct Access {
     known: watch::Sender<Known>,
+    version: AtomicU64,
     passwords: Arc<password::Passwords>,
     pub(crate) anonymous: anonymous::Callers,
     /// Requests that were refused for their credentials, and for their rights.
@@ -72,6 +75,11 @@ impl Access {
             Fresh::Local => known.policy.clone(),
             Fresh::Linearizable => known.is_confirmed().then(|| known.policy.clone().unwrap_or_else(Policy::none)),
         }
+    }
+
+    /// A number that grows whenever this node takes a new policy. A check holds only while it stays the same.
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
     }
 
     /// Completes when [`Access::policy`] gives one.
@@ -122,6 +130,7 @@ impl Core {
         self.peers().tls.set_rules(policy.is_used(), &policy.document.refused_certificates);
         self.access.passwords.retain(|user| policy.user(user).is_some());
         self.access.known.send_modify(|known| known.policy = Some(Arc::new(policy)));
+        self.access.version.fetch_add(1, Ordering::Release);
     }
 
     /// The user whom a header names.
@@ -279,7 +288,7 @@ impl Core {
         error
     }
 
-    /// [`Core::allow`] for a client's read or write of keys. What the audit log has to have of it is written when the entry is dropped.
+    /// [`Core::allow`] for a client's request about keys or leases. It also counts callers without credentials.
     pub(crate) async fn allow_keys(
         &self,
         who: &Who,
@@ -287,18 +296,10 @@ impl Core {
         need: Need<'_>,
         fresh: Fresh,
         deadline: Instant,
-    ) -> Result<(Arc<Grant>, Option<Box<Entry<'_>>>), ApiError> {
+    ) -> Result<Arc<Grant>, ApiError> {
         let grant = self.allow(who, call, need, fresh, deadline).await?;
         self.count_anonymous(who, &grant, call);
-        let prefixes = &self.config.audit.prefixes;
-        if prefixes.is_empty() || who.client.transport == Transport::Itself {
-            return Ok((grant, None));
-        }
-        let logged = need.keys().filter(|(keys, _)| prefixes.iter().any(|prefix| keys.overlap(prefix.as_bytes())));
-        let event =
-            |(keys, writes): (Keys<'_>, bool)| (if writes { Event::Write } else { Event::Read }, keys.to_string());
-        let entry = self.audit.begin(who, &grant.user, call, logged.map(event).collect())?;
-        Ok((grant, entry))
+        Ok(grant)
     }
 
     /// Remembers who would be refused after `auth close`.

@@ -24,6 +24,15 @@ impl Keys<'_> {
         first
     }
 
+    /// Whether a key is one of them.
+    pub(super) fn contain(&self, key: &[u8]) -> bool {
+        match *self {
+            Keys::One(own) => key == own,
+            Keys::Prefix(prefix) => key.starts_with(prefix),
+            Keys::Range(start, end) => start <= key && (end.is_empty() || key < end),
+        }
+    }
+
     /// Whether one of them may have a prefix.
     pub(super) fn overlap(&self, prefix: &[u8]) -> bool {
         self.first().starts_with(prefix)
@@ -76,6 +85,33 @@ pub(crate) enum Need<'a> {
     Txn(&'a Txn),
 }
 
+/// The place of an operation in its transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Operation {
+    /// Whether it is in the branch that runs when the comparisons hold.
+    pub(crate) is_success_branch: bool,
+    pub(crate) index: usize,
+    /// Whether the keys are written only later, by `on_expiry`.
+    pub(crate) is_deferred: bool,
+}
+
+/// How a request uses some keys.
+pub(super) struct KeyUse<'a> {
+    pub(super) keys: Keys<'a>,
+    pub(super) writes: bool,
+    /// `None`: they belong to a comparison, or the request is not a transaction.
+    pub(super) operation: Option<Operation>,
+}
+
+fn uses_of_branch(ops: &[Op], is_success_branch: bool) -> impl Iterator<Item = KeyUse<'_>> {
+    ops.iter().enumerate().flat_map(move |(index, op)| {
+        keys_of(op).into_iter().flatten().enumerate().map(move |(number, (keys, writes))| {
+            let is_deferred = number > 0 && matches!(op, Op::PutExpiring { .. });
+            KeyUse { keys, writes, operation: Some(Operation { is_success_branch, index, is_deferred }) }
+        })
+    })
+}
+
 /// SEC-1: the keys of an operation, each with whether they are written. There is no arm for the rest: a new operation has to say.
 fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
     let (own, second) = match op {
@@ -120,8 +156,8 @@ impl<'a> Need<'a> {
         matches!(self, Need::AnyRight | Need::AnyPower | Need::Vitals | Need::Power(Power::Monitor))
     }
 
-    /// All keys, of both branches and of comparisons, each with whether they are written.
-    pub(super) fn keys(self) -> impl Iterator<Item = (Keys<'a>, bool)> {
+    /// All keys that it reads or writes, those of both branches and of comparisons included.
+    pub(super) fn uses(self) -> impl Iterator<Item = KeyUse<'a>> {
         let (one, ranges, txn) = match self {
             Need::Read(keys) => (Some((keys, false)), &[][..], None),
             Need::Write(keys) => (Some((keys, true)), &[][..], None),
@@ -131,8 +167,11 @@ impl<'a> Need<'a> {
         };
         let compared = txn.into_iter().flat_map(|txn| &txn.compare).map(|compare| Keys::One(&compare.key));
         let reads = ranges.iter().map(|(start, end)| Keys::Range(start, end)).chain(compared);
-        let ops = txn.into_iter().flat_map(Txn::ops).flat_map(keys_of).flatten();
-        reads.map(|keys| (keys, false)).chain(one).chain(ops)
+        let ops = txn
+            .into_iter()
+            .flat_map(|txn| uses_of_branch(&txn.success, true).chain(uses_of_branch(&txn.failure, false)));
+        let others = reads.map(|keys| (keys, false)).chain(one);
+        others.map(|(keys, writes)| KeyUse { keys, writes, operation: None }).chain(ops)
     }
 }
 
@@ -230,8 +269,9 @@ impl Grant {
         let power = |power: Power| {
             (!self.powers.contains(&power)).then(|| format!("do what needs the power {}", power.as_str()))
         };
-        let lacking = need.keys().find(|(keys, writes)| !if *writes { self.writes(*keys) } else { self.reads(*keys) });
-        if let Some((keys, writes)) = lacking {
+        let lacking =
+            need.uses().find(|used| !if used.writes { self.writes(used.keys) } else { self.reads(used.keys) });
+        if let Some(KeyUse { keys, writes, .. }) = lacking {
             return Some(format!("{} {keys}", if writes { "write" } else { "read" }));
         }
         let first = match need {

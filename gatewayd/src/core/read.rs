@@ -4,7 +4,7 @@
 use super::errors::{consensus_error, read_error};
 use super::trace::Trace;
 use super::{AttemptError, BUSY_RETRY_DELAY, Core, Fresh, Freshness, Leader, RETRY_DELAY, about_to_stop};
-use crate::access::{Need, Who};
+use crate::access::{Authorized, Who};
 use crate::admission::Kind;
 use crate::metrics::Hop;
 use crate::peer::frame::{Call, Reply};
@@ -36,9 +36,6 @@ fn is_quick(query: &Query) -> bool {
 fn read_limit(query: &Query) -> Duration {
     if is_quick(query) { READ_LIMIT } else { LONG_READ_LIMIT }
 }
-
-/// A read that has taken longer is checked again.
-const LONG_WAIT: std::time::Duration = std::time::Duration::from_millis(100);
 
 impl Core {
     /// Reads linearizably on this node, the group's leader: by a read index, and a reader that does not begin after `until`.
@@ -98,23 +95,13 @@ impl Core {
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
         let fresh = if freshness == Freshness::Stale { Fresh::Local } else { Fresh::Linearizable };
-        let (_, entry) = self.allow_keys(who, operation(&query), Need::of_query(&query), fresh, deadline).await?;
-        let (began, asked) = (Instant::now(), self.access.may_change_elsewhere().then(|| query.clone()));
-        let mut found = match self.read_in_one(kind, key, &query, freshness, deadline).await {
+        let (query, permit) = self.authorize(who, operation(&query), query, fresh, deadline).await?;
+        let found = match self.read_in_one(kind, key, &query, freshness, deadline).await {
             // Boxed, since it is rare, and would take most of a read's memory.
             Err(error) if super::is_outdated(&error) => Box::pin(self.scan(kind, &query, deadline)).await,
             found => found,
         };
-
-        // ACCESS-2: its rights may have ended while it waited.
-        if let Some(query) = asked.filter(|_| found.is_ok() && began.elapsed() > LONG_WAIT) {
-            let allowed = Box::pin(self.allow(who, operation(&query), Need::of_query(&query), fresh, deadline)).await;
-            found = allowed.and(found);
-        }
-        if let Some(mut entry) = entry {
-            entry.end(found.as_ref().map(|found| found.revision.0));
-        }
-        found
+        permit.end_read(&query, found, |found| found.revision.0, deadline).await
     }
 
     /// Reads in the partition of `key`. A range that goes beyond it is [`super::outdated`].
@@ -122,7 +109,7 @@ impl Core {
         &self,
         kind: Kind,
         key: &[u8],
-        query: &Query,
+        query: &Authorized<Query>,
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
@@ -138,9 +125,11 @@ impl Core {
                 }
                 None => (deadline, deadline),
             };
-            let attempt = self.try_read(&trace, key, query.clone(), freshness, revision_slot.is_some(), reader_until);
+            let attempt =
+                self.try_read(&trace, key, Query::clone(query), freshness, revision_slot.is_some(), reader_until);
             let why = match timeout_at(until, attempt).await {
-                Ok(Ok(response)) => {
+                Ok(Ok(mut response)) => {
+                    query.confine(&mut response.items);
                     if let Some(slot) = slot {
                         slot.on_served();
                     }

@@ -1,7 +1,8 @@
 //! Reads a page of a range that has keys of several partitions. All are read as of one revision, so that the page and those after it show one moment.
 
-use super::parts::{Part, is_outdated};
+use super::parts::is_outdated;
 use super::{Core, Freshness, RETRY_DELAY};
+use crate::access::Authorized;
 use crate::admission::Kind;
 use bytes::Bytes;
 use mareedb_api::ApiError;
@@ -18,26 +19,6 @@ pub(super) fn bounds(query: &Query) -> Option<(&Bytes, &Bytes)> {
         Query::Sorted(sorted) => Some((&sorted.start, &sorted.end)),
         Query::Get { .. } | Query::Elections => None,
     }
-}
-
-fn as_sorted(query: &Query) -> Option<Sorted> {
-    match query.clone() {
-        Query::Range { start, end, limit, max_bytes, revision, keys_only } => {
-            Some(Sorted { start, end, limit, max_bytes, revision, keys_only, order: Order::Key, after: None })
-        }
-        Query::Sorted(sorted) => Some(*sorted),
-        Query::Get { .. } | Query::Elections => None,
-    }
-}
-
-/// The query for one partition; `None`: it has nothing of the range.
-fn for_part(scan: &Sorted, part: &Part, limit: u32) -> Option<Query> {
-    let (start, end) = part.range.clip(&scan.start, &scan.end)?;
-    let Sorted { max_bytes, revision, keys_only, .. } = *scan;
-    Some(match scan.order {
-        Order::Key => Query::Range { start, end, limit, max_bytes, revision, keys_only },
-        _ => Query::Sorted(Box::new(Sorted { start, end, limit, ..scan.clone() })),
-    })
 }
 
 fn compare(order: Order, a: &Item, b: &Item) -> Ordering {
@@ -67,15 +48,19 @@ fn merge(scan: &Sorted, all: &mut ReadResponse, page: ReadResponse) {
 
 impl Core {
     /// Reads a range over borders. One moment of several partitions takes their leaders: so it is linearizable, whatever was allowed.
-    pub(super) async fn scan(&self, kind: Kind, query: &Query, deadline: Instant) -> Result<ReadResponse, ApiError> {
-        let mut scan = as_sorted(query).ok_or_else(super::outdated)?;
+    pub(super) async fn scan(
+        &self,
+        kind: Kind,
+        query: &Authorized<Query>,
+        deadline: Instant,
+    ) -> Result<ReadResponse, ApiError> {
+        let scan = query.as_sorted().ok_or_else(super::outdated)?;
         let revision = match scan.revision {
             Some(revision) => revision,
             None => self.common_revision(&[(scan.start.clone(), scan.end.clone())], deadline).await?,
         };
-        scan.revision = Some(revision);
         loop {
-            match self.scan_at(kind, &scan, revision, deadline).await {
+            match self.scan_at(kind, query, &scan, revision, deadline).await {
                 Err(error) if is_outdated(&error) && Instant::now() < deadline => {
                     self.wait_to_retry(RETRY_DELAY, deadline).await
                 }
@@ -87,13 +72,13 @@ impl Core {
     async fn scan_at(
         &self,
         kind: Kind,
+        query: &Authorized<Query>,
         scan: &Sorted,
         revision: Revision,
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
         let mut parts = self.parts(&scan.start, &scan.end);
         if scan.order == Order::KeyDescending {
-            parts.retain(|part| scan.after.as_ref().is_none_or(|(_, key)| part.range.start < *key));
             parts.reverse();
         }
         let is_by_key = matches!(scan.order, Order::Key | Order::KeyDescending);
@@ -102,7 +87,7 @@ impl Core {
         for part in parts {
             // One item beyond a full page says whether there are more.
             let taken = if is_by_key { u32::try_from(all.items.len()).unwrap_or(u32::MAX) } else { 0 };
-            let Some(query) = for_part(scan, &part, scan.limit.saturating_sub(taken).max(1)) else {
+            let Some(query) = query.within(&part.range, revision, scan.limit.saturating_sub(taken).max(1)) else {
                 continue;
             };
             let start = part.range.start.clone().max(scan.start.clone());

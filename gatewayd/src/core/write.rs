@@ -4,7 +4,7 @@ use super::Part;
 use super::errors::{consensus_error, refusal};
 use super::trace::Trace;
 use super::{AttemptError, Core, FORWARD_LIMIT, Fresh, Leader, RETRY_DELAY};
-use crate::access::{Need, Who};
+use crate::access::{Authorized, Need, Who};
 use crate::kv::display_key;
 use crate::metrics::Hop;
 use crate::pauses::ConnectedAt;
@@ -28,7 +28,7 @@ struct Write<'a> {
     by: &'a str,
     /// Its name in metrics.
     operation: &'static str,
-    txn: &'a Txn,
+    txn: &'a Authorized<Txn>,
     idempotency: Option<IdempotencyKey>,
     signature: Option<Box<ClientSignature>>,
     /// `None`: the partition of its first key.
@@ -49,8 +49,8 @@ impl Core {
         signature: Option<Box<ClientSignature>>,
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
-        let (grant, entry) = self.allow_keys(who, operation, Need::Txn(&txn), Fresh::Linearizable, deadline).await?;
-        let write = Write { who, by: &grant.user, operation, txn: &txn, idempotency, signature, part: None };
+        let (txn, permit) = self.authorize(who, operation, txn, Fresh::Linearizable, deadline).await?;
+        let write = Write { who, by: &permit.grant.user, operation, txn: &txn, idempotency, signature, part: None };
         let mut may_adopt = true;
         let done = loop {
             match self.write_by(&write, deadline).await {
@@ -65,9 +65,7 @@ impl Core {
                 done => break done,
             }
         };
-        if let Some(mut entry) = entry {
-            entry.end(done.as_ref().map(|done| done.revision.0));
-        }
+        permit.end_write(done.as_ref());
         done
     }
 
@@ -83,7 +81,7 @@ impl Core {
             who: Who::itself(),
             by: "",
             operation,
-            txn: &op.into(),
+            txn: &Authorized::internal(op.into()),
             idempotency: None,
             signature: None,
             part: Some(part),
@@ -110,7 +108,7 @@ impl Core {
     }
 
     fn command(&self, write: &Write<'_>, origin: SessionRef, epoch: u64) -> Command {
-        let (txn, by) = (write.txn.clone(), write.by.to_owned());
+        let (txn, by) = (Txn::clone(write.txn), write.by.to_owned());
         match (write.idempotency.clone(), write.signature.clone()) {
             (Some(IdempotencyKey { key, .. }), Some(signature)) => {
                 Command::Signed { origin, epoch, idempotency_key: key, txn, signature }

@@ -1,7 +1,7 @@
 //! The past: the revision of a time, the versions of a key, and how long history is kept.
 
 use super::convert::to_change;
-use crate::access::{Keys, Need, Who};
+use crate::access::{Keys, Need, ReadKey, Who};
 use crate::admission::Kind;
 use crate::core::{Core, Fresh, unexpected_answer};
 use mareedb_api::{ApiError, time, v1};
@@ -72,25 +72,23 @@ impl Core {
     pub async fn versions(&self, who: &Who, request: v1::VersionsRequest) -> Result<v1::VersionsResponse, ApiError> {
         self.check_key(format_args!("the key"), &request.key)?;
         let deadline = self.deadline(request.timeout_ms)?;
-        let need = Need::Read(Keys::One(&request.key));
-        let (_, entry) = self.allow_keys(who, "history", need, Fresh::Linearizable, deadline).await?;
+        let (read, permit) =
+            self.authorize(who, "history", ReadKey(request.key), Fresh::Linearizable, deadline).await?;
+        let ReadKey(key) = &*read;
         let _slot = self.admit(Kind::Other)?;
-        let key = [(request.key.clone(), mareedb_api::keys::next_key(&request.key))];
+        let range = [(key.clone(), mareedb_api::keys::next_key(key))];
         let question = Question::Versions {
-            key: request.key,
+            key: key.clone(),
             before: Revision(if request.before_revision == 0 { u64::MAX } else { request.before_revision }),
             limit: self.page_items(request.limit),
         };
         let question = &question;
         let answer = self
-            .in_each(&key, deadline, |part| async move {
+            .in_each(&range, deadline, |part| async move {
                 self.inquire_in(&part, question.clone(), Fresh::Linearizable, deadline).await
             })
             .await;
-        if let Some(mut entry) = entry {
-            entry.end(answer.as_ref().map(|_| 0));
-        }
-        match answer?.pop() {
+        match permit.end_read(&read, answer, |_| 0, deadline).await?.pop() {
             Some(Answer::Versions(changes, more)) => {
                 Ok(v1::VersionsResponse { changes: changes.into_iter().map(to_change).collect(), more })
             }
@@ -104,7 +102,7 @@ impl Core {
     /// See docs/errors.md.
     pub async fn retention(&self, who: &Who, request: v1::RetentionRequest) -> Result<v1::RetentionResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        let (grant, _) = self.allow_keys(who, "retention", Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        let grant = self.allow_keys(who, "retention", Need::AnyKey, Fresh::Linearizable, deadline).await?;
         if let Some(v1::RetainedPrefix { prefix, history_ms, .. }) = request.set {
             // A child has inherited its parent's prefixes, also those of which it has no key.
             let keys = [match history_ms {

@@ -63,9 +63,10 @@ pub(crate) fn continue_at(request: &mut v1::RangeRequest, revision: u64, mut nex
     (request.revision, request.at_unix_ms) = (revision, 0);
     if request.order() == v1::Order::Key {
         if let Some(prefix) = request.prefix.take() {
-            request.end = after_prefix(&prefix);
+            (request.end, request.start) = (after_prefix(&prefix), prefix);
         }
-        (request.start, request.after) = (next, None);
+        // ACCESS-5: a page token comes from the client, and may only narrow the range.
+        (request.start, request.after) = (next.max(request.start.clone()), None);
         return;
     }
     let sorted_by = next.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
@@ -236,5 +237,7 @@ mod tests {
         let (start, end) = bounds(format_args!("it"), &request.start, &request.end, request.prefix.as_ref()).unwrap();
         assert_eq!((&start[..], &end[..]), (&b"a\xff1\0"[..], &b"b"[..]));
         assert_eq!(request.revision, 7);
+        continue_at(&mut request, 7, Bytes::new());
+        assert_eq!(request.start, start, "a token before the range does not widen it");
     }
 }

@@ -11,7 +11,7 @@ mod watchers;
 
 pub(crate) use feed::Feeds;
 
-use crate::access::{Need, Who};
+use crate::access::{KeyRequest, Who};
 use crate::answers;
 use crate::core::{Core, Fresh};
 use crate::kv::convert::to_change;
@@ -67,7 +67,7 @@ impl Core {
     }
 }
 
-fn wish(request: &v1::WatchRequest) -> Result<Wish, ApiError> {
+fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
     use v1::watch_request::Only as Given;
     if !(1..=RANGES_MAX).contains(&request.ranges.len()) {
         return Err(ApiError::bad_request(format!("the watch has {} ranges, 1 to {RANGES_MAX}", request.ranges.len())));
@@ -89,7 +89,7 @@ fn wish(request: &v1::WatchRequest) -> Result<Wish, ApiError> {
             return Err(ApiError::bad_request(format!("only is {}, which is no kind of changes", request.only)));
         }
     };
-    Ok(Wish { filter: Filter::new(ranges, only), values: !request.keys_only, previous: request.previous })
+    Ok(Filter::new(ranges, only))
 }
 
 /// A watch, which ends when it is dropped.
@@ -161,18 +161,15 @@ async fn beginning(
 impl Watch {
     /// Begins a watch.
     pub(crate) async fn open(core: &Arc<Core>, who: &Who, request: v1::WatchRequest) -> Result<Watch, ApiError> {
-        let (wish, deadline) = (Arc::new(wish(&request)?), core.deadline(request.timeout_ms)?);
+        let (filter, deadline) = (filter(&request)?, core.deadline(request.timeout_ms)?);
         let progress_ms = if request.progress_ms == 0 { PROGRESS_MS } else { request.progress_ms };
         if !PROGRESS_MS_RANGE.contains(&progress_ms) {
             return Err(ApiError::bad_request(format!("progress_ms is {progress_ms}, from 100 to 60000")));
         }
-        let (_, entry) =
-            core.allow_keys(who, "watch", Need::Ranges(wish.filter.ranges()), Fresh::Local, deadline).await?;
-        let begun = beginning(core, who, &request, &wish.filter, deadline).await;
-        if let Some(mut entry) = entry {
-            entry.end(begun.as_ref().map(|(from, _)| from.0));
-        }
-        let (from, newest) = begun?;
+        let (filter, permit) = core.authorize(who, "watch", filter, Fresh::Local, deadline).await?;
+        let begun = beginning(core, who, &request, &filter, deadline).await;
+        let (from, newest) = permit.end_read(&filter, begun, |(from, _)| from.0, deadline).await?;
+        let wish = Arc::new(Wish { filter, values: !request.keys_only, previous: request.previous });
         // Who is too late is told so before the first message: over REST by the status.
         let first = ChangesQuestion {
             after: Position::after(from),
@@ -241,7 +238,7 @@ impl Watch {
             // WATCH-3: progress is the cursor of this very watch.
             if !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at {
                 // ACCESS-1: after the changes were read. Boxed like the above.
-                let need = Need::Ranges(self.wish.filter.ranges());
+                let need = self.wish.filter.need();
                 Box::pin(self.core.allow(&self.who, "watch", need, Fresh::Local, progress_at)).await?;
                 return Ok(self.message(changes, &cursor, is_stale));
             }

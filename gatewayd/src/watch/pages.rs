@@ -1,5 +1,6 @@
 //! Reads a page of changes. Those of several partitions are merged up to the least of their clocks, and a clock that holds a change back is moved.
 
+use crate::access::Authorized;
 use crate::admission::Kind;
 use crate::core::{Core, Freshness, Part, inquiry_error};
 use futures::StreamExt;
@@ -173,6 +174,8 @@ impl Core {
         let lacks_previous = std::mem::take(&mut page.lacks_previous);
         if let Some(change) = page.changes.first_mut().filter(|_| lacks_previous) {
             let query = Query::Get { key: change.key.clone(), revision: Some(Revision(change.revision.0 - 1)) };
+            // The key has matched the watch's filter.
+            let query = Authorized::internal(query);
             // Boxed, since it is rare.
             let found = Box::pin(self.read_in_one(Kind::Other, &change.key, &query, Freshness::Stale, until)).await;
             let oldest = change.revision;

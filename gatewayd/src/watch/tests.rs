@@ -1,6 +1,7 @@
 //! The watches and their buffer against a list of changes, with watches that come at any moment and read at any pace.
 
 use super::watchers::{Next, Watchers, Wish};
+use crate::access::Authorized;
 use bytes::Bytes;
 use mareedb_api::ErrorCode;
 use mareedb_ipc::wire::Revision;
@@ -118,7 +119,7 @@ proptest! {
                 Step::Skip => {}
                 Step::Add(ranges, only, back) => {
                     let filter = Filter::new(ranges.into_iter().map(|(start, end)| (key(start), key(end))).collect(), only);
-                    let (wish, from) = (Arc::new(Wish { filter, values: true, previous: true }), Revision(world.newest.0.saturating_sub(back)));
+                    let (wish, from) = (Arc::new(Wish { filter: Authorized::internal(filter), values: true, previous: true }), Revision(world.newest.0.saturating_sub(back)));
                     let id = world.watchers.add(wish.clone(), from, Arc::default());
                     clients.push(Client { id, wish, from, got: Vec::new(), told: from });
                 }
@@ -139,7 +140,7 @@ proptest! {
 #[test]
 fn watch_6_a_rebuild_ends_all_watches() {
     let mut watchers = Watchers::default();
-    let wish = Arc::new(Wish { filter: Filter::all(), values: true, previous: false });
+    let wish = Arc::new(Wish { filter: Authorized::internal(Filter::all()), values: true, previous: false });
     let id = watchers.add(wish, Revision(0), Arc::default());
     watchers.check_rebuild(None);
     assert!(watchers.next(id, 1, |_| true).is_ok());

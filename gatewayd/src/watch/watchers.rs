@@ -2,6 +2,7 @@
 
 use super::READ_ANEW;
 use super::index::RangeIndex;
+use crate::access::Authorized;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::inquiry::{Change, Filter, Position};
@@ -17,7 +18,7 @@ const MESSAGE_BYTES_MAX: usize = if cfg!(test) { 400 } else { 1 << 20 };
 
 /// What a watch is for.
 pub(super) struct Wish {
-    pub(super) filter: Filter,
+    pub(super) filter: Authorized<Filter>,
     pub(super) values: bool,
     pub(super) previous: bool,
 }

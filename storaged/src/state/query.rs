@@ -341,8 +341,12 @@ pub(super) fn sorted(
     limits: &Limits,
 ) -> Result<Result<(Vec<Item>, bool), ReadError>, StoreError> {
     if sorted.order == Order::KeyDescending {
-        let end = sorted.after.as_ref().map_or(&sorted.end, |(_, key)| key);
-        let end = if sorted.end.is_empty() { end } else { end.min(&sorted.end) };
+        // ACCESS-5: a cursor only narrows the range. An empty end means that there is none, but no key sorts before an empty cursor.
+        let end = match &sorted.after {
+            Some((_, cursor)) if cursor.is_empty() => return Ok(Ok((Vec::new(), false))),
+            Some((_, cursor)) if sorted.end.is_empty() || *cursor < sorted.end => cursor,
+            _ => &sorted.end,
+        };
         return page(items_backwards(pin, &sorted.start, end, at), limits).map(Ok);
     }
     let mut first = FirstKeys::new(sorted.order, limits.items, sorted.after.clone());

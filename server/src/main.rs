@@ -10,7 +10,6 @@ mod daemon;
 mod logging;
 mod manual;
 mod node;
-mod others;
 mod output;
 mod recover;
 mod settings;

@@ -18,7 +18,7 @@ const WAY_OUT: &str = "Nothing was changed. A node with a chain gets a damaged s
 For a damaged log or manifest, or a node that is alone: docs/runbooks/lost-node.md";
 
 /// Holds the directory's lock, so that no node starts meanwhile. `None`: there is no such file, as in some copies.
-fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
+pub fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
     let failed = |path: &Path, error: std::io::Error| {
         let exit = match error.kind() {
             ErrorKind::PermissionDenied => ExitCode::NoPermission,
@@ -82,6 +82,18 @@ fn document(report: &Report) -> String {
     format!("{document:#}")
 }
 
+/// Verifies a data directory whose lock the caller holds. A terminal shows the progress.
+pub fn with_progress(config: &Config) -> Report {
+    let show = |text: &str| {
+        if std::io::stderr().is_terminal() {
+            let _ = write!(std::io::stderr(), "\r\x1b[K{text}");
+        }
+    };
+    let report = verify(config, &|path| show(&format!("reading {}", path.display())));
+    show("");
+    report
+}
+
 /// Ends with 0, or with the code of the first finding.
 pub fn run(config: &Config, format: Format) -> ExitCode {
     let _lock = match lock(Path::new(&config.server.data_dir)) {
@@ -91,15 +103,7 @@ pub fn run(config: &Config, format: Format) -> ExitCode {
             return exit;
         }
     };
-    let show_progress = |text: &str| {
-        if std::io::stderr().is_terminal() {
-            let _ = write!(std::io::stderr(), "\r\x1b[K{text}");
-        }
-    };
-    let report = verify(config, &|path| {
-        show_progress(&format!("reading {}", path.display()));
-    });
-    show_progress("");
+    let report = with_progress(config);
     let text = match format {
         Format::Table => table(&report),
         Format::Json => document(&report),

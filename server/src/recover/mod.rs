@@ -1,19 +1,22 @@
 //! `maree-db-server recover`: a way back when most members are lost for good (docs/runbooks/lost-majority.md).
 
+mod others;
+
 use super::node::DEFAULT_FILE;
-use super::others::who_serves;
 use clap::{Args, Subcommand, ValueEnum};
-use mareedb_config::Config;
+use mareedb_config::{Config, TlsMode};
 use mareedb_consensusd::bootstrap::recovery::Request;
-use mareedb_consensusd::bootstrap::{IDENTITY, MEMBERS, PARTITIONS, decode_identity};
+use mareedb_consensusd::bootstrap::{IDENTITY, MEMBERS, PARTITIONS, REMOVED, decode_identity};
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, RandomId, decode, encode};
 use mareedb_storaged::survey;
+use mareedb_tls::PemFile;
+use others::{Others, Quorum};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Steps of a recovery.
 #[derive(Subcommand)]
@@ -21,11 +24,21 @@ pub enum Recover {
     /// Says what this stopped node has. Changes nothing.
     Plan(Plan),
     /// Has this stopped node begin a new cluster, alone, with what it has, when it is started next.
-    Apply {
-        /// Id of the cluster that is lost, as `recover plan` shows it.
-        #[arg(long, value_name = "ID")]
-        cluster: String,
-    },
+    Apply(Apply),
+}
+
+/// Arguments of `recover apply`.
+#[derive(Args)]
+pub struct Apply {
+    /// Id of the cluster that is lost, as `recover plan` shows it.
+    #[arg(long, value_name = "ID")]
+    cluster: String,
+    /// Continues although some members could not be asked. Make sure first that they do not run: two clusters would accept writes.
+    #[arg(long)]
+    assume_lost: bool,
+    /// Continues although this node's copy is damaged or in quarantine. The new cluster may serve nothing.
+    #[arg(long)]
+    accept_damage: bool,
 }
 
 /// Arguments of `recover plan`.
@@ -61,6 +74,9 @@ struct Survivor {
     node: String,
     cluster: String,
     groups: Vec<GroupEnd>,
+    /// Why its copy cannot serve; `None`: it can, or the file is of release 0.2.0.
+    #[serde(default)]
+    damage: Option<String>,
 }
 
 impl Survivor {
@@ -76,8 +92,16 @@ impl Survivor {
     }
 }
 
-/// What this node has, and the REST addresses where the other members may be.
-fn survivor(config: &Config) -> Result<(Survivor, BTreeSet<String>), String> {
+/// The configuration with which the other members are asked over TLS; `None`: this node has no usable certificates.
+fn tls_client(config: &Config) -> Option<Arc<mareedb_tls::rustls::ClientConfig>> {
+    let file = std::fs::read(&config.tls.file).ok().filter(|_| config.tls.mode != TlsMode::Off)?;
+    let mut client = mareedb_tls::client(&PemFile::parse(&file).ok()?.authorities, None).ok()?;
+    client.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Some(Arc::new(client))
+}
+
+/// What this node's log has, and where the other members may be.
+fn read_log(config: &Config) -> Result<(Survivor, Others), String> {
     let survey = survey::survey(config)?;
     if survey.groups.iter().any(|end| end.group.is_journal()) {
         return Err("the node belongs to a cluster in BFT mode, where no single node is believed: see docs/runbooks/validator.md".into());
@@ -86,6 +110,12 @@ fn survivor(config: &Config) -> Result<(Survivor, BTreeSet<String>), String> {
     let identity = identity.ok_or("the data directory has no identity")?;
     let (identity, _) = decode_identity(&identity.value).map_err(|error| error.to_string())?;
     let formed = identity.formed.ok_or("the node belongs to no cluster: there is nothing to recover")?;
+    if survey.records.iter().any(|record| record.name == REMOVED) {
+        return Err(format!(
+            "{} was removed from its cluster, and lacks all writes since then. Recover a node that was still a member, or restore a backup into a new cluster: docs/backup.md",
+            identity.name
+        ));
+    }
     // REC-3
     let all = survey.records.iter().find(|record| record.name == PARTITIONS);
     let all: Vec<mareedb_ipc::wire::GroupId> = all.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
@@ -113,17 +143,37 @@ fn survivor(config: &Config) -> Result<(Survivor, BTreeSet<String>), String> {
     let configured = config.cluster.peers.iter();
     let configured = configured.filter_map(|peer| peer.rsplit_once(':'));
     let configured = configured.map(|(host, _)| format!("{host}:{port}"));
-    let mine = Survivor { node: identity.name, cluster: formed.cluster.to_string(), groups: groups.collect() };
-    Ok((mine, members.into_iter().chain(first).chain(configured).collect()))
+    let peers = formed.members.iter().map(|member| &member.facts.addr).chain(&config.cluster.peers);
+    let others = Others {
+        rest: members.into_iter().chain(first).chain(configured).collect(),
+        peers: peers.cloned().collect(),
+        tls: tls_client(config),
+    };
+    let cluster = formed.cluster.to_string();
+    Ok((Survivor { node: identity.name, cluster, groups: groups.collect(), damage: None }, others))
 }
 
-/// An error if the others have a quorum: then nothing is lost, and a recovery would take the cluster away from them.
-fn check_need(mine: &Survivor, others: &BTreeSet<String>) -> Result<(), String> {
-    who_serves(others, &mine.cluster).map_or(Ok(()), |name| {
-        Err(format!(
+/// Reads all of this node's data, and returns why it cannot serve; `None`: it can.
+fn damage(config: &Config) -> Option<String> {
+    super::verify::with_progress(config).findings.into_iter().next().map(|finding| finding.text)
+}
+
+/// Returns a text about the members that could not be asked, if there are any.
+///
+/// # Errors
+/// The others have a quorum: nothing is lost, and a recovery would take the cluster away from them.
+fn ask_others(mine: &Survivor, others: &Others) -> Result<Option<String>, String> {
+    match others.quorum(&mine.cluster) {
+        Quorum::Lost => Ok(None),
+        Quorum::Serves(name) => Err(format!(
             "{name} and others serve this cluster: nothing is to be recovered, and nothing was done. Start this node, it gets what it lacks"
-        ))
-    })
+        )),
+        Quorum::Unknown(why) => Ok(Some(format!(
+            "it is not known whether the other members still serve:\n  {}\n\
+             Stop the nodes that run. If you are sure that the others are lost or switched off, add --assume-lost to recover apply",
+            why.join("\n  ")
+        ))),
+    }
 }
 
 fn table(survivor: &Survivor) -> String {
@@ -135,6 +185,9 @@ fn table(survivor: &Survivor) -> String {
             end.group, end.last_term, end.last_index, end.committed_index
         ));
     }
+    if let Some(damage) = &survivor.damage {
+        text.push_str(&format!("The copy of {} is damaged or in quarantine: {damage}\n", survivor.node));
+    }
     text
 }
 
@@ -143,14 +196,24 @@ fn advice(all: &[Survivor], program: &str) -> Result<String, String> {
     let groups = all.iter().flat_map(|one| &one.groups).map(|end| end.group);
     let partitions: BTreeSet<u32> = groups.filter(|group| *group >= FIRST_DATA_GROUP.0).collect();
     let ends = |one: &Survivor| -> Vec<_> { partitions.iter().map(|it| one.end_of(*it)).collect() };
-    let best = all.iter().max_by_key(|one| (ends(one), std::cmp::Reverse(&one.node))).ok_or("no node")?;
+    let best = all
+        .iter()
+        .max_by_key(|one| (one.damage.is_none(), ends(one), std::cmp::Reverse(&one.node)))
+        .ok_or("no node")?;
     if let Some(other) = all.iter().find(|one| one.cluster != best.cluster) {
         return Err(format!(
             "{} belongs to cluster {}, and {} to {}",
             other.node, other.cluster, best.node, best.cluster
         ));
     }
-    for other in all {
+    if best.damage.is_some() {
+        return Ok(format!(
+            "No node has a sound copy. Look for another node, or restore a backup into a new cluster: docs/backup.md\n\
+             As a last resort, on {} alone: {program} recover apply --cluster {} --accept-damage\n",
+            best.node, best.cluster
+        ));
+    }
+    for other in all.iter().filter(|one| one.damage.is_none()) {
         if let Some(partition) = partitions.iter().find(|it| other.end_of(**it) > best.end_of(**it)) {
             return Ok(format!(
                 "No node has most: {} is ahead of {} in partition {partition}, and behind it in another. Whichever you go on with, the other's last writes are lost.\n\
@@ -166,20 +229,25 @@ fn advice(all: &[Survivor], program: &str) -> Result<String, String> {
             best.node
         ));
     }
+    let ahead = all.iter().filter(|one| ends(one) > ends(best));
+    let ahead =
+        ahead.map(|one| format!("{} has later writes, but its copy cannot serve. Keep its directory.\n", one.node));
+    let ahead = ahead.collect::<Vec<_>>().concat();
     Ok(format!(
-        "{} has most: its keys end with entry {index} of term {term}. Writes that the lost nodes have acknowledged beyond that are lost.\n\
+        "{ahead}{} has most: its keys end with entry {index} of term {term}. Writes that the lost nodes have acknowledged beyond that are lost.\n\
          Go on there, and on no other node: {program} recover apply --cluster {}\n",
         best.node, best.cluster
     ))
 }
 
 fn plan(config: &Config, plan: &Plan, program: &str) -> Result<String, String> {
-    let (mine, others) = survivor(config)?;
+    let (mut mine, others) = read_log(config)?;
+    mine.damage = damage(config);
     if plan.output == Format::Json {
         let json = serde_json::to_string(&mine).map_err(|error| error.to_string())?;
         return Ok(json + "\n");
     }
-    check_need(&mine, &others)?;
+    let unknown = ask_others(&mine, &others)?;
     let mut text = table(&mine);
     let mut all = vec![mine];
     for path in &plan.with {
@@ -195,18 +263,31 @@ fn plan(config: &Config, plan: &Plan, program: &str) -> Result<String, String> {
         ));
     }
     text.push_str(&advice(&all, program)?);
+    if let Some(unknown) = unknown {
+        text.push_str(&format!("Warning: {unknown}.\n"));
+    }
     Ok(text)
 }
 
-fn apply(config: &Config, cluster: &str) -> Result<String, String> {
-    let (mine, others) = survivor(config)?;
+fn apply(config: &Config, arguments: &Apply) -> Result<String, String> {
+    let ((mine, others), cluster) = (read_log(config)?, arguments.cluster.as_str());
     if mine.cluster != cluster {
         return Err(format!("{} belongs to cluster {}, not to {cluster}: nothing was done", mine.node, mine.cluster));
     }
     if mine.end() == (0, 0) {
         return Err(format!("{} has no data: nothing was done", mine.node));
     }
-    check_need(&mine, &others)?;
+    if let Some(damage) = damage(config).filter(|_| !arguments.accept_damage) {
+        return Err(format!(
+            "the copy of {} is damaged or in quarantine, so a cluster recovered from it may serve nothing: {damage}\n\
+             Recover another node, or restore a backup. To continue all the same, add --accept-damage. Nothing was done",
+            mine.node
+        ));
+    }
+    // REC-4
+    if let Some(unknown) = ask_others(&mine, &others)?.filter(|_| !arguments.assume_lost) {
+        return Err(format!("{unknown}. Nothing was done"));
+    }
     let before = RandomId::parse(cluster).ok_or("a cluster's id has 32 hexadecimal digits")?;
     let request = Request { before, cluster: RandomId::draw() };
     let dir = Path::new(&config.server.data_dir);
@@ -225,13 +306,13 @@ pub fn withdraw_needless(config: &Config) {
     let Some(request) = survey::read_request(dir).and_then(|value| decode::<Request>(&value).ok()) else {
         return;
     };
-    let Ok((mine, others)) = survivor(config) else {
+    let Ok((mine, others)) = read_log(config) else {
         return;
     };
     if mine.cluster != request.before.to_string() {
         return;
     }
-    let Some(name) = who_serves(&others, &mine.cluster) else {
+    let Quorum::Serves(name) = others.quorum(&mine.cluster) else {
         return;
     };
     match survey::withdraw_request(dir) {
@@ -250,15 +331,14 @@ pub fn run(step: &Recover, config: &Config, file: &Path) -> ExitCode {
         format!("maree-db-server --config {}", file.display())
     };
     // Held to the end, so that no node starts meanwhile.
-    let lock = File::open(Path::new(&config.server.data_dir).join("LOCK"));
-    let done = if lock.as_ref().is_ok_and(|file| file.try_lock().is_err()) {
-        Err("the node runs: stop it first (systemctl stop mareedb)".to_owned())
-    } else {
-        match step {
-            Recover::Plan(arguments) => plan(config, arguments, &program),
-            Recover::Apply { cluster } => apply(config, cluster),
-        }
-    };
+    let done = super::verify::lock(Path::new(&config.server.data_dir)).map_err(|(code, why)| match code {
+        ExitCode::Locked => "the node runs: stop it first (systemctl stop mareedb)".to_owned(),
+        _ => why,
+    });
+    let done = done.and_then(|_lock| match step {
+        Recover::Plan(arguments) => plan(config, arguments, &program),
+        Recover::Apply(arguments) => apply(config, arguments),
+    });
     match done {
         Ok(text) => {
             let _ = std::io::stdout().write_all(text.as_bytes());
@@ -285,6 +365,7 @@ mod tests {
                 last_index: index,
                 committed_index: index,
             }],
+            damage: None,
         }
     }
 
@@ -316,6 +397,16 @@ mod tests {
         let said = |first| advice(&[with_two("node1", first, 5), with_two("node2", 20, 9)], "").unwrap();
         assert!(said(20).starts_with("node2 has most"));
         assert!(said(21).starts_with("No node has most: node2 is ahead of node1 in partition 2"));
+    }
+
+    #[test]
+    fn a_sound_copy_is_preferred_to_a_damaged_one() {
+        let damaged =
+            |index| Survivor { damage: Some("g1 is in quarantine".into()), ..survivor("node1", "a", 4, index) };
+        let said = |index| advice(&[damaged(index), survivor("node2", "a", 4, 20)], "").unwrap();
+        assert!(said(20).starts_with("node2 has most"), "{}", said(20));
+        assert!(said(21).starts_with("node1 has later writes") && said(21).contains("node2 has most"), "{}", said(21));
+        assert!(advice(&[damaged(20)], "").unwrap().starts_with("No node has a sound copy"));
     }
 
     #[test]

@@ -1,0 +1,237 @@
+//! Asks the other members of a cluster whether they serve without this node.
+//!
+//! REC-4: a member counts as gone only if its machine refuses the connection, or if its status shows that it has no quorum of this
+//! cluster. Everything else is reported as unknown.
+
+use mareedb_tls::rustls::pki_types::ServerName;
+use mareedb_tls::rustls::{ClientConfig, ClientConnection, StreamOwned};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Time limit of each step of a request.
+const STEP_LIMIT: Duration = Duration::from_secs(2);
+/// Members that may be electing a leader are asked again for this long.
+const ELECTION_LIMIT: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_millis(200);
+/// Bytes of a response that are read.
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
+
+/// Where the other members may be, and how they are asked.
+#[derive(Default)]
+pub struct Others {
+    /// Addresses of their REST ports.
+    pub rest: BTreeSet<String>,
+    /// Addresses of their ports for peers.
+    pub peers: BTreeSet<String>,
+    /// `None`: this node has no certificates.
+    pub tls: Option<Arc<ClientConfig>>,
+}
+
+/// What is known of the other members.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Quorum {
+    /// They have no quorum.
+    Lost,
+    /// The node with this name or address has one.
+    Serves(String),
+    /// They may have one. Each text names an address and what could not be found out there.
+    Unknown(Vec<String>),
+}
+
+/// The result of asking one address.
+enum Probe {
+    /// The machine refuses the connection.
+    Refused,
+    /// A node runs there, and has no quorum of this cluster.
+    NoQuorum,
+    Serves(String),
+    /// A node runs there that may get a quorum in a moment.
+    Undecided(&'static str),
+    Failed(io::Error),
+}
+
+fn connect(addr: &str) -> io::Result<TcpStream> {
+    let mut failure: Option<io::Error> = None;
+    for resolved in addr.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&resolved, STEP_LIMIT) {
+            Ok(stream) => return stream.set_read_timeout(Some(STEP_LIMIT)).map(|()| stream),
+            // A name counts as refusing only if all of its addresses do.
+            Err(error) if failure.as_ref().is_none_or(is_refusal) => failure = Some(error),
+            Err(_) => {}
+        }
+    }
+    Err(failure.unwrap_or_else(|| io::Error::other("the name has no address")))
+}
+
+fn is_refusal(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::ConnectionRefused
+}
+
+fn host(addr: &str) -> &str {
+    addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+/// Returns the body of the response to a GET.
+fn get(mut stream: impl Read + Write, addr: &str, path: &str) -> io::Result<Vec<u8>> {
+    // With HTTP/1.0 the response ends with the connection.
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {addr}\r\n\r\n").as_bytes())?;
+    let mut response = Vec::new();
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response)?;
+    let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n");
+    Ok(response.split_off(end.ok_or_else(|| io::Error::other("its response is not HTTP"))? + 4))
+}
+
+fn parse_status(body: &[u8]) -> Option<Value> {
+    serde_json::from_slice(body).ok().filter(|status: &Value| status["verdict"].is_string())
+}
+
+fn judge(status: &Value, cluster: &str) -> Probe {
+    let mut reasons = status["reasons"].as_array().into_iter().flatten();
+    if reasons.any(|reason| matches!(reason["code"].as_str(), Some("CONSENSUS_STARTING" | "STARTING"))) {
+        return Probe::Undecided("a node is starting there");
+    }
+    if status["cluster_id"] != cluster {
+        return Probe::NoQuorum;
+    }
+    if matches!(status["verdict"].as_str(), Some("healthy" | "degraded")) {
+        return Probe::Serves(status["observed_by"].as_str().unwrap_or("a member").to_owned());
+    }
+    let count = |field: &str| status[field].as_u64().unwrap_or(0);
+    if count("members_online") >= count("quorum").max(1) {
+        return Probe::Undecided("that node hears enough members for a quorum, although they do not serve");
+    }
+    Probe::NoQuorum
+}
+
+impl Others {
+    fn status_over_tls(&self, addr: &str) -> Option<Value> {
+        let name = ServerName::try_from(host(addr).to_owned()).ok()?;
+        let connection = ClientConnection::new(self.tls.clone()?, name).ok()?;
+        parse_status(&get(StreamOwned::new(connection, connect(addr).ok()?), addr, "/v1/cluster").ok()?)
+    }
+
+    fn ask(&self, addr: &str, cluster: &str) -> io::Result<Probe> {
+        let plain = get(connect(addr)?, addr, "/v1/cluster")?;
+        if let Some(status) = parse_status(&plain).or_else(|| self.status_over_tls(addr)) {
+            return Ok(judge(&status, cluster));
+        }
+        // It needs credentials. It tells anybody whether it serves, but not which cluster.
+        Ok(match &get(connect(addr)?, addr, "/readyz")?[..] {
+            b"ready\n" => Probe::Serves(addr.to_owned()),
+            _ => Probe::Undecided("something runs there that is not ready, and does not show its status"),
+        })
+    }
+
+    fn probe(&self, addr: &str, cluster: &str) -> Probe {
+        self.ask(addr, cluster).unwrap_or_else(|error| match error.kind() {
+            ErrorKind::ConnectionRefused => Probe::Refused,
+            ErrorKind::WouldBlock | ErrorKind::TimedOut => Probe::Failed(io::Error::other("no response in time")),
+            _ => Probe::Failed(error),
+        })
+    }
+
+    /// Describes the peers that run although no REST port of their machine has responded: they may use another one.
+    fn unasked_peers(&self, probes: &[(&String, Probe)]) -> Vec<String> {
+        let is_refused = |peer: &&String| {
+            probes.iter().all(|(addr, probe)| host(addr) != host(peer) || matches!(probe, Probe::Refused))
+        };
+        let running = self.peers.iter().filter(is_refused).filter(|peer| connect(peer).is_ok());
+        running.map(|peer| format!("{peer}: a node runs there, and its REST port cannot be reached")).collect()
+    }
+
+    /// Finds out whether the others have a quorum of this cluster. That takes up to the time of an election.
+    pub fn quorum(&self, cluster: &str) -> Quorum {
+        self.quorum_within(cluster, ELECTION_LIMIT)
+    }
+
+    fn quorum_within(&self, cluster: &str, limit: Duration) -> Quorum {
+        let until = Instant::now() + limit;
+        loop {
+            // All at once, because each lost machine takes the whole time limit.
+            let probes: Vec<(&String, Probe)> = std::thread::scope(|scope| {
+                let spawn = |addr| scope.spawn(move || (addr, self.probe(String::as_str(addr), cluster)));
+                let threads: Vec<_> = self.rest.iter().map(spawn).collect();
+                threads.into_iter().map(|thread| thread.join().expect("a probe does not panic")).collect()
+            });
+            let mut unknown = Vec::new();
+            for (addr, probe) in &probes {
+                match probe {
+                    Probe::Serves(name) => return Quorum::Serves(name.clone()),
+                    Probe::Undecided(why) => unknown.push(format!("{addr}: {why}")),
+                    Probe::Failed(error) => unknown.push(format!("{addr}: {error}")),
+                    Probe::Refused | Probe::NoQuorum => {}
+                }
+            }
+            if Instant::now() >= until || !probes.iter().any(|(_, probe)| matches!(probe, Probe::Undecided(_))) {
+                unknown.extend(self.unasked_peers(&probes));
+                return if unknown.is_empty() { Quorum::Lost } else { Quorum::Unknown(unknown) };
+            }
+            std::thread::sleep(PAUSE);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+
+    const CLOSED_PORT: &str = "127.0.0.1:1";
+    const NEEDS_CREDENTIALS: &str = r#"{"error": {"code": "UNAUTHENTICATED"}}"#;
+    const ELECTING: &str = r#"{"verdict": "no_quorum", "cluster_id": "a", "members_online": 2, "quorum": 2}"#;
+    const SERVING: &str = r#"{"verdict": "degraded", "cluster_id": "a", "observed_by": "node2"}"#;
+
+    fn listen() -> (TcpListener, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        (listener, addr)
+    }
+
+    /// A node that gives each of these responses to one request.
+    fn node(responses: &'static [&'static str]) -> Others {
+        let (listener, addr) = listen();
+        std::thread::spawn(move || {
+            for response in responses {
+                let (mut stream, _) = listener.accept().unwrap();
+                let _ = stream.read(&mut [0; 1024]).unwrap();
+                write!(stream, "HTTP/1.0 200 OK\r\n\r\n{response}").unwrap();
+            }
+        });
+        Others { rest: [addr].into(), ..Others::default() }
+    }
+
+    #[test]
+    fn only_a_quorum_of_the_same_cluster_counts() {
+        assert_eq!(node(&[SERVING]).quorum("a"), Quorum::Serves("node2".into()));
+        assert_eq!(node(&[SERVING]).quorum("b"), Quorum::Lost);
+        let alone = node(&[r#"{"verdict": "no_quorum", "cluster_id": "a", "members_online": 1, "quorum": 2}"#]);
+        assert_eq!(alone.quorum("a"), Quorum::Lost);
+        assert_eq!(Others { rest: [CLOSED_PORT.into()].into(), ..Others::default() }.quorum("a"), Quorum::Lost);
+    }
+
+    #[test]
+    fn members_that_may_be_electing_are_asked_again() {
+        assert_eq!(node(&[ELECTING, SERVING]).quorum("a"), Quorum::Serves("node2".into()));
+        let closed = node(&[NEEDS_CREDENTIALS, "no leader", NEEDS_CREDENTIALS, "ready\n"]);
+        assert_eq!(closed.quorum("a"), Quorum::Serves(closed.rest.first().unwrap().clone()));
+    }
+
+    #[test]
+    fn rec_4_a_member_that_cannot_be_asked_does_not_count_as_gone() {
+        let (_silent, addr) = listen();
+        for others in [
+            node(&[ELECTING]),
+            node(&[NEEDS_CREDENTIALS, "this node is drained"]),
+            node(&[r#"{"verdict": "no_quorum", "reasons": [{"code": "CONSENSUS_STARTING"}]}"#]),
+            Others { rest: [addr.clone()].into(), ..Others::default() },
+            Others { rest: [CLOSED_PORT.into()].into(), peers: [addr].into(), tls: None },
+        ] {
+            let quorum = others.quorum_within("a", Duration::ZERO);
+            assert!(matches!(&quorum, Quorum::Unknown(why) if why.len() == 1), "{quorum:?}");
+        }
+    }
+}

@@ -51,6 +51,13 @@ const DATA_WRITES: [&str; 8] = [
     "/mareedb.v1.Backups/",
 ];
 
+/// What the headers of a response depend on.
+struct Asked {
+    version: Version,
+    /// The site of the page that asks, if `server.origins` allows it.
+    origin: Option<HeaderValue>,
+}
+
 /// The routes of a port behind these checks, for one connection.
 #[derive(Clone)]
 pub struct Gate {
@@ -127,8 +134,15 @@ impl Gate {
         response
     }
 
-    /// Adds how long the connection stays open, and `OPTIONS` where `Allow` lists methods.
-    fn with_headers(&self, mut response: Response<AnswerBody>, version: Version) -> Response<AnswerBody> {
+    /// Adds how long the connection stays open, `OPTIONS` where `Allow` lists methods, and the headers of CORS, also to rejections.
+    fn with_headers(
+        &self,
+        mut response: Response<AnswerBody>,
+        Asked { version, origin }: Asked,
+    ) -> Response<AnswerBody> {
+        if let Some(origin) = origin {
+            rest::add_cors_headers(response.headers_mut(), origin);
+        }
         if let Some(allowed) = response.headers_mut().get_mut(header::ALLOW)
             && let Ok(methods) = allowed.to_str()
             && let Ok(with_options) = HeaderValue::try_from(format!("{methods},OPTIONS"))
@@ -186,9 +200,10 @@ impl Service<Request<Incoming>> for Gate {
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let open = self.requests.open();
-        let version = request.version();
+        let origin = rest::allowed_origin(&self.core, request.headers()).filter(|_| self.port == Port::Rest);
+        let asked = Asked { version: request.version(), origin: origin.cloned() };
         if self.port == Port::Grpc && !is_grpc(request.headers()) {
-            return Either::Left(ready(Ok(self.with_headers(self.not_grpc(), version))));
+            return Either::Left(ready(Ok(self.with_headers(self.not_grpc(), asked))));
         }
         let path = request.uri().path();
         let operation = operation(request.method(), path);
@@ -200,9 +215,7 @@ impl Service<Request<Incoming>> for Gate {
         };
         if rule != Rule::Health {
             if self.lacks_tls() {
-                return Either::Left(ready(
-                    Ok(self.with_headers(error_answer(needs_tls(), self.port.into()), version)),
-                ));
+                return Either::Left(ready(Ok(self.with_headers(error_answer(needs_tls(), self.port.into()), asked))));
             }
             self.client.count_if_plain(&self.core.peers().tls.plain);
         }
@@ -213,17 +226,17 @@ impl Service<Request<Incoming>> for Gate {
                 "in BFT mode a node takes orders only from its own machine; nothing was done",
             );
             let error = error.with_remedy("Log in there, and run the command without --endpoint.");
-            return Either::Left(ready(Ok(self.with_headers(error_answer(error, api), version))));
+            return Either::Left(ready(Ok(self.with_headers(error_answer(error, api), asked))));
         }
         // In this order: looking whether it is full counts a refusal.
         if operation.is_some() && self.core.admission.is_full() {
             count_refusal(&self.core, operation);
-            return Either::Left(ready(Ok(self.with_headers(self.overloaded(api), version))));
+            return Either::Left(ready(Ok(self.with_headers(self.overloaded(api), asked))));
         }
         if operation.is_some_and(has_unbounded_answer) && self.core.answer_bytes_are_full() {
             count_refusal(&self.core, operation);
             let full = error_answer(answers::no_capacity(), api);
-            return Either::Left(ready(Ok(self.with_headers(full, version))));
+            return Either::Left(ready(Ok(self.with_headers(full, asked))));
         }
         let mut capacity = None;
         if !request.body().is_end_stream() {
@@ -231,11 +244,11 @@ impl Service<Request<Incoming>> for Gate {
             if capacity.is_none() {
                 count_refusal(&self.core, operation);
                 let full = error_answer(byte_budget::no_capacity(), api);
-                return Either::Left(ready(Ok(self.with_headers(full, version))));
+                return Either::Left(ready(Ok(self.with_headers(full, asked))));
             }
         }
         let entrance = Entrance::new(&mut request, rule, self.port, self.client.clone());
-        let answer = self.serve(request, entrance, capacity, api, kind);
+        let answer = self.serve(request, entrance, capacity, api, kind, asked);
         Either::Right(Box::pin(async move {
             let _open = open;
             answer.await
@@ -298,8 +311,8 @@ impl Gate {
         capacity: Option<Arc<RequestCapacity>>,
         api: Api,
         kind: AnswerKind,
+        asked: Asked,
     ) -> impl Future<Output = Result<Response<AnswerBody>, Infallible>> + use<> {
-        let version = request.version();
         let until = Instant::now() + self.body_limit;
         let body_capacity = capacity.clone();
         let mut metered = Metered::request(request, body_capacity, until);
@@ -307,14 +320,14 @@ impl Gate {
             Port::Grpc => Encoding::take(metered.headers_mut()),
             Port::Rest => None,
         };
-        let answer = match encoding {
-            None => Either::Left(self.routes.call(metered.map(Body::new))),
+        let request = match encoding {
+            None => metered.map(Body::new),
             Some(encoding) => {
                 let (capacity, max) = (capacity.clone(), self.core.body_bytes_max());
-                let inflated = metered.map(|body| Body::new(Inflated::new(body, encoding, capacity, max)));
-                Either::Right(self.routes.call(inflated))
+                metered.map(|body| Body::new(Inflated::new(body, encoding, capacity, max)))
             }
         };
+        let answer = self.routes.call(request.map(|body| entrance.check_at_end(&self.core, body)));
         let answer = pauses::serve(self.connected_at, answer);
         let gate = self.clone();
         let open_request = OpenRequest::begin();
@@ -323,7 +336,7 @@ impl Gate {
             let entry = match entrance.enter(&gate.core).await {
                 Ok(entry) => entry,
                 Err(error) => {
-                    return Ok(gate.with_headers(error_answer(error, gate.port.into()), version));
+                    return Ok(gate.with_headers(error_answer(error, gate.port.into()), asked));
                 }
             };
             let mut response = answer.await?;
@@ -335,7 +348,7 @@ impl Gate {
                 response = ApiError::to_status(&error).into_http();
             }
             let answer = with_capacity(&gate.core, response, api, kind).map(|answer| answer.for_request(open_request));
-            Ok(gate.with_headers(answer, version))
+            Ok(gate.with_headers(answer, asked))
         }
     }
 }
@@ -355,7 +368,7 @@ impl From<Port> for Api {
     }
 }
 
-fn needs_tls() -> ApiError {
+pub(crate) fn needs_tls() -> ApiError {
     ApiError::bad_request("this node takes only TLS: use https:// on the same port; nothing was done")
         .with_remedy("maree-db-cli and curl need the CA: --ca ca.pem, --cacert ca.pem.")
 }

@@ -2,10 +2,12 @@
 
 mod adopted;
 mod due;
+mod permission;
 
 pub(crate) use due::end_what_is_due;
+pub(crate) use permission::CheckedLeases;
 
-use crate::access::{Grant, Keys, Need, Who};
+use crate::access::{Keys, Need, Who};
 use crate::admission::Kind;
 use crate::core::{Core, Fresh, lease_unknown, unexpected_answer};
 use crate::kv::convert::check_ttl;
@@ -13,6 +15,7 @@ use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::lasting::command::{Op, OpResult, Txn};
 use mareedb_ipc::wire::lasting::inquiry::{Answer, LeaseStatus, Question};
 use parking_lot::Mutex;
+use permission::LeaseUse;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,7 +84,6 @@ impl Core {
     /// Gives a lease its whole TTL again.
     pub(crate) async fn renew(self: &Arc<Self>, who: &Who, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
-        self.allow_lease(who, "renew", lease, deadline).await?;
         // To renew twice does no harm.
         let unknown = ApiError::new(
             ErrorCode::OutcomeUnknown,
@@ -90,6 +92,7 @@ impl Core {
         let mut last_error =
             ApiError { retryable: true, ..unknown.with_remedy("Renew it again, at this node or another one.") };
         loop {
+            self.allow_lease(who, lease, LeaseUse::Renew, deadline).await?;
             let (client, answer) = oneshot::channel();
             match &mut *self.renewals.0.lock() {
                 Some(queue) if queue.len() >= RENEWALS_MAX => return Err(self.overloaded()),
@@ -115,9 +118,14 @@ impl Core {
     /// Ends a lease with its keys.
     pub(crate) async fn revoke(&self, who: &Who, request: v1::LeaseRequest) -> Result<v1::RevokeResponse, ApiError> {
         let deadline = self.deadline(request.timeout_ms)?;
-        self.allow_lease(who, "revoke", request.lease, deadline).await?;
+        let grant = self.allow_lease(who, request.lease, LeaseUse::Revoke, deadline).await?;
+        let entry = self.audit_revocation(who, &grant, request.lease, deadline).await?;
         let op = Op::Revoke { lease: request.lease };
-        let (revision, mut result) = self.write_one(who, "revoke", op, &request.idempotency_key, deadline).await?;
+        let done = self.write_one(who, "revoke", op, &request.idempotency_key, deadline).await;
+        if let Some(mut entry) = entry {
+            entry.end(done.as_ref().map(|(revision, _)| *revision));
+        }
+        let (revision, mut result) = done?;
         // The lease has ended. If this fails, the leader ends the rest of its keys.
         while let Some(OpResult::End { more: true }) = result {
             let done = self.write_one(Who::itself(), "revoke", Op::EndDue, "", deadline).await;
@@ -128,49 +136,6 @@ impl Core {
             let _ = self.revoke_adopted(request.lease, deadline).await;
         }
         Ok(v1::RevokeResponse { revision })
-    }
-
-    /// ACCESS-1: a lease is its user's, since its end deletes keys. One that was granted without a user is everybody's who may write its keys. One
-    /// that has ended is left to the request: a repeat gets its first outcome.
-    async fn allow_lease(
-        &self,
-        who: &Who,
-        call: &'static str,
-        lease: u64,
-        deadline: Instant,
-    ) -> Result<Arc<Grant>, ApiError> {
-        let grant = self.allow_keys(who, call, Need::AnyKey, Fresh::Linearizable, deadline).await?;
-        if grant.writes(Keys::Prefix(b"")) {
-            return Ok(grant);
-        }
-        let find = async |fresh| {
-            Ok::<_, ApiError>(
-                self.leases_from(lease, 1, fresh, deadline).await?.pop().filter(|first| first.id == lease),
-            )
-        };
-        // Its user never changes, so this node's copy will do once it has the lease.
-        let found = match find(Fresh::Local).await? {
-            None => find(Fresh::Linearizable).await?,
-            found => found,
-        };
-        let is_allowed = match found {
-            // No lease is granted later with a smaller id. One with a larger id is nobody's yet.
-            None if lease > self.replica_status(Fresh::Local, deadline).await?.revision.0 => {
-                return Err(lease_unknown(lease));
-            }
-            None => find(Fresh::Local).await?.is_none(),
-            Some(status) if !status.by.is_empty() => status.by == grant.user,
-            // Anybody could add a key to it, and so keep its holder from renewing it.
-            Some(_) if call == "renew" => true,
-            Some(_) => {
-                let (keys, more) = self.keys_of_lease(lease, Fresh::Linearizable, deadline).await?;
-                !more && keys.iter().all(|key| grant.writes(Keys::One(key)))
-            }
-        };
-        if !is_allowed {
-            return Err(self.deny(who, &grant, call, &format!("use the lease {lease}, which is somebody else's")));
-        }
-        Ok(grant)
     }
 
     async fn leases_from(
@@ -195,7 +160,7 @@ impl Core {
     /// Reads a lease with its keys.
     pub(crate) async fn look_at_lease(&self, who: &Who, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
-        let grant = self.allow_lease(who, "leases", lease, deadline).await?;
+        let grant = self.allow_lease(who, lease, LeaseUse::Look, deadline).await?;
         let _slot = self.admit(Kind::Other)?;
         let status = self.living_lease(lease, deadline).await?;
         let (mut keys, more) = self.keys_of_lease(lease, Fresh::Linearizable, deadline).await?;

@@ -7,6 +7,7 @@ use mareedb_config::{TlsMode, is_loopback};
 use mareedb_ipc::posted::{AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, Posted, inherited};
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{DaemonError, ExitCode};
+use mareedb_tls::{Expiring, Validity};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +16,19 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 const SUM_LOOKS: u64 = 20;
 /// A certificate that ends soon is logged after so many: once a day.
 const WARNING_LOOKS: u64 = 2 * 86_400;
-/// From so long before its end on, a certificate is told of.
-pub(crate) const EXPIRY_NOTICE_MS: u64 = 30 * 86_400_000;
+
+fn needed_certificate((kind, validity): &(Expiring, Validity)) -> v1::NeededCertificate {
+    let kind = match kind {
+        Expiring::Node => "node",
+        Expiring::Authority => "ca",
+        Expiring::Public => "public",
+    };
+    v1::NeededCertificate {
+        kind: kind.into(),
+        begins_unix_ms: validity.from_unix_s.saturating_mul(1_000),
+        expires_unix_ms: validity.until_unix_s.saturating_mul(1_000),
+    }
+}
 
 /// All but the sandboxes, which the supervisor tells.
 pub(crate) fn status(core: &Core) -> v1::Security {
@@ -25,6 +37,7 @@ pub(crate) fn status(core: &Core) -> v1::Security {
     v1::Security {
         tls_mode: tls.mode().as_str().into(),
         certificate: node.as_ref().map(|node| node.certificate.fingerprint.clone()).unwrap_or_default(),
+        needed_certificates: node.iter().flat_map(|node| &node.expiring).map(needed_certificate).collect(),
         certificate_expires_unix_ms: node.map_or(0, |node| node.expires_unix_s.saturating_mul(1_000)),
         certificate_problem: tls.problem().unwrap_or_default(),
         tls_problems: core.peers().tls_problems(),
@@ -64,15 +77,14 @@ pub(crate) fn start(core: Arc<Core>) -> Result<(), DaemonError> {
         // They were being written. The next start finds them.
         return Err(DaemonError::Failed(ExitCode::Failed, "the supervisor has posted no certificate".into()));
     }
+    crate::access::follow_users_marker(&core);
     tokio::spawn(warn_if_open(core.clone()));
     tokio::spawn(async move {
         for looks in 0_u64.. {
-            let expires_ms = core.peers().tls.node().map(|node| node.expires_unix_s.saturating_mul(1_000));
-            if let Some(at) = expires_ms.filter(|at| looks % WARNING_LOOKS == 0 && *at < wall_ms() + EXPIRY_NOTICE_MS) {
-                tracing::warn!(
-                    "the certificate ends at {}: maree-db-cli cert renew, then cert install (docs/tls.md)",
-                    mareedb_api::time::show(at)
-                );
+            if looks % WARNING_LOOKS == 0 {
+                for found in crate::judge::expiries("this node", &status(&core), wall_ms()) {
+                    tracing::warn!("{} (docs/tls.md)", found.message);
+                }
             }
             if looks % SUM_LOOKS == 0 {
                 core.audit.write_sums();

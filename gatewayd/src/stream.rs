@@ -13,8 +13,10 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// Time limit for the headers of a request over HTTP/1, from their first byte.
 const HEADERS_LIMIT: Duration = Duration::from_secs(10);
 
-/// After its last answer a connection of HTTP/1 discards what the client still sends, for so long at most.
+/// After its last answer a connection of HTTP/1 discards what the client still sends, until the client is silent for this long.
 const LINGER_LIMIT: Duration = Duration::from_secs(2);
+/// It does so for this long at most, which lets a slow link finish an upload that was rejected at its headers.
+const LINGER_MAX: Duration = Duration::from_secs(30);
 
 /// Counts requests with complete headers.
 #[derive(Debug, Default)]
@@ -65,8 +67,8 @@ pub struct ClientStream<S> {
     first_bytes: Vec<u8>,
     stream: S,
     protocol: Protocol,
-    /// Set once it is closed for writing.
-    lingering: Option<Pin<Box<Sleep>>>,
+    /// Set once it is closed for writing: the timer of the client's silence, and the latest end.
+    lingering: Option<(Pin<Box<Sleep>>, Instant)>,
 }
 
 enum Protocol {
@@ -157,11 +159,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
     }
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        let Some(limit) = &mut this.lingering else {
+        let Some((limit, latest)) = &mut this.lingering else {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
             // RFC 9112, 9.6: bytes that come after the close would reset the connection, and the client would lose the answer.
             if matches!(&this.protocol, Protocol::Http1(headers) if headers.requests.may_have_unread_body()) {
-                this.lingering = Some(Box::pin(sleep_until(Instant::now() + LINGER_LIMIT)));
+                this.lingering =
+                    Some((Box::pin(sleep_until(Instant::now() + LINGER_LIMIT)), Instant::now() + LINGER_MAX));
                 return self.poll_shutdown(context);
             }
             return Poll::Ready(Ok(()));
@@ -173,6 +176,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
             if read.is_err() || buffer.filled().is_empty() {
                 break;
             }
+            limit.as_mut().reset((Instant::now() + LINGER_LIMIT).min(*latest));
         }
         Poll::Ready(Ok(()))
     }

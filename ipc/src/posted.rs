@@ -18,6 +18,8 @@ pub const AUDIT_FD: &str = "MAREEDB_AUDIT_FD";
 pub const AUDIT_PROBLEM_FD: &str = "MAREEDB_AUDIT_PROBLEM_FD";
 /// The variable with the listening socket for administration.
 pub const ADMIN_FD: &str = "MAREEDB_ADMIN_FD";
+/// The variable with a file in which gatewayd records whether the node has users, as a [`Posted`] `bool`.
+pub const USERS_MARKER_FD: &str = "MAREEDB_USERS_MARKER_FD";
 /// Bytes of the pipe to the audit log, if the system allows so many.
 pub const AUDIT_PIPE_BYTES: i32 = 1 << 20;
 

@@ -30,6 +30,7 @@ mod node;
 mod retry;
 mod slot;
 mod threads;
+mod users_marker;
 
 use mareedb_config::{ADMIN_SOCKET, Config, bounds};
 use mareedb_ipc::wire::RandomId;
@@ -179,6 +180,10 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     let admin_socket = admin_socket::AdminSocket::bind(data_dir).inspect_err(|error| {
         tracing::warn!("there is no {ADMIN_SOCKET} in the data directory, which the first admin needs: {error}");
     });
+    match users_marker::open(data_dir) {
+        Ok(marker) => options.for_gateway.push((mareedb_ipc::posted::USERS_MARKER_FD, marker)),
+        Err(error) => tracing::warn!("the file has-users in the data directory cannot be opened: {error}"),
+    }
     let resources = Resources {
         admin_socket: admin_socket.ok(),
         for_gateway: std::mem::take(&mut options.for_gateway),

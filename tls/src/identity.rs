@@ -1,5 +1,6 @@
 //! Whom a certificate names: a node or a user of one cluster, by a URI among its alternative names.
 
+use crate::Validity;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use std::fmt::{self, Write};
 use std::time::Duration;
@@ -61,8 +62,20 @@ pub struct Certificate {
     pub identity: Option<Identity>,
     /// Its SHA-256, in hexadecimal.
     pub fingerprint: String,
+    /// The SHA-256 of each other encoding that its holder can make of it without the CA's key.
+    other_fingerprints: Vec<String>,
+    begins_unix_s: u64,
     /// Its last second, since 1970.
     pub expires_unix_s: u64,
+}
+
+fn fingerprint(der: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, der);
+    digest.as_ref().iter().fold(String::new(), |mut text, byte| {
+        // Writing to a string cannot fail.
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
 }
 
 impl Certificate {
@@ -72,18 +85,34 @@ impl Certificate {
         // SEC-4: one name.
         let mut names = parsed.valid_uri_names().filter_map(Identity::parse);
         let identity = names.next().filter(|_| names.next().is_none());
-        // The library tells the end only of a certificate that has expired.
-        let never = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
-        let Err(webpki::Error::CertExpired { not_after, .. }) =
-            parsed.verify_for_usage(&[], &[], &[], never, KeyUsage::server_auth(), None, None)
-        else {
+        // The library tells the end only of a certificate that has expired, and the beginning of one that is not valid yet.
+        let error_at = |unix_s| {
+            let at = UnixTime::since_unix_epoch(Duration::from_secs(unix_s));
+            parsed.verify_for_usage(&[], &[], &[], at, KeyUsage::server_auth(), None, None).err()
+        };
+        let Some(webpki::Error::CertExpired { not_after, .. }) = error_at(u64::MAX) else {
             return None;
         };
-        let mut fingerprint = String::new();
-        for byte in ring::digest::digest(&ring::digest::SHA256, der).as_ref() {
-            write!(fingerprint, "{byte:02x}").ok()?;
-        }
-        Some(Certificate { identity, fingerprint, expires_unix_s: not_after.as_secs() })
+        let begins_unix_s = match error_at(0) {
+            Some(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
+            _ => 0,
+        };
+        Some(Certificate {
+            identity,
+            fingerprint: fingerprint(der),
+            other_fingerprints: crate::der::other_encodings(der).iter().map(|other| fingerprint(other)).collect(),
+            begins_unix_s,
+            expires_unix_s: not_after.as_secs(),
+        })
+    }
+
+    /// SEC-7: the SHA-256 of each of its encodings. It is refused if any of them is.
+    pub fn fingerprints(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.fingerprint).chain(&self.other_fingerprints)
+    }
+
+    pub(crate) fn validity(&self) -> Validity {
+        Validity { from_unix_s: self.begins_unix_s, until_unix_s: self.expires_unix_s }
     }
 
     /// Its name, if it is of this kind and cluster.

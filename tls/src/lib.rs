@@ -2,6 +2,8 @@
 //!
 //! Deliberately absent: sockets, files and clocks. Callers bring bytes and the time.
 
+mod chain;
+mod der;
 mod identity;
 mod node;
 mod pem_file;
@@ -9,8 +11,9 @@ mod pem_file;
 mod tests;
 mod verify;
 
+pub use chain::Validity;
 pub use identity::{Certificate, Identity, Kind};
-pub use node::{GRACE_S, NodeTls, PEER_PROTOCOL};
+pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL};
 pub use pem_file::{FILE_BYTES_MAX, PemFile, Unfit};
 pub use rustls;
 

@@ -81,9 +81,17 @@ impl PemFile {
         if !keys.is_empty() {
             return Err(unfit("has several keys: one is wanted"));
         }
-        let key = provider().key_provider.load_private_key(key);
-        let key =
-            key.map_err(|_| unfit("has a key that is not P-256, P-384, Ed25519, or RSA of 2,048 to 4,096 bits"))?;
+        let load = |key| provider().key_provider.load_private_key(key).ok();
+        let completed = |der| {
+            let public_key_info = EndEntityCert::try_from(der).ok()?.subject_public_key_info();
+            load(crate::der::with_public_key(&key, &public_key_info)?)
+        };
+        let key = load(key.clone_key()).or_else(|| authorities.iter().find_map(completed)).ok_or_else(|| {
+            unfit(
+                "has a key that is not P-256, P-384, Ed25519, or RSA of 2,048 to 4,096 bits, \
+                 or one that lacks both its public part and its certificate",
+            )
+        })?;
         let fits =
             |der: &CertificateDer<'static>| CertifiedKey::new(vec![der.clone()], key.clone()).keys_match().is_ok();
         let own: Vec<_> = authorities.extract_if(.., |der| fits(der)).collect();
@@ -126,12 +134,5 @@ impl PemFile {
     /// All certificates, that of its key first.
     pub fn certificates(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
         self.own.iter().filter_map(|(own, _)| own.cert.first()).chain(&self.authorities)
-    }
-
-    /// When its certificate ends, or the last of its CAs, in seconds since 1970.
-    pub(crate) fn expires_unix_s(&self) -> Result<u64, Unfit> {
-        let authorities = self.authorities.iter().filter_map(|der| Certificate::read(der));
-        let last = authorities.map(|it| it.expires_unix_s).max();
-        Ok(self.certificate()?.expires_unix_s.min(last.unwrap_or(u64::MAX)))
     }
 }

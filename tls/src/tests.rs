@@ -31,7 +31,8 @@ fn authority(name: &str) -> Authority {
 
 /// Key, certificate and CA.
 fn parts(by: &Authority, uris: &[&str], uses: &[ExtendedKeyUsagePurpose], until: u64) -> [String; 3] {
-    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+    let (key, mut params) =
+        (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), CertificateParams::default());
     params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
     params.extended_key_usages = uses.to_vec();
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(until);
@@ -139,4 +140,71 @@ fn a_ca_between_is_sent_along() {
     let between = CertifiedIssuer::signed_by(authority_params("between"), KeyPair::generate().unwrap(), &root).unwrap();
     let server = node_at(&file(&root, NODE1, until), now()).unwrap();
     takes(&server, &(file(&between, NODE1, until) + &root.pem())).unwrap();
+}
+
+/// A CA that expires then; without an issuer it is a root.
+fn authority_until(name: &str, issuer: Option<&Authority>, until: u64) -> Authority {
+    let (mut params, key) = (authority_params(name), KeyPair::generate().unwrap());
+    params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(until);
+    match issuer {
+        Some(issuer) => CertifiedIssuer::signed_by(params, key, issuer).unwrap(),
+        None => CertifiedIssuer::self_signed(params, key).unwrap(),
+    }
+}
+
+fn certificates(text: &str) -> Vec<CertificateDer<'static>> {
+    PemFile::parse(text.as_bytes()).unwrap().certificates().cloned().collect()
+}
+
+#[test]
+fn sec_17_a_certificate_expires_with_the_first_ca_above_it() {
+    let [soon, year, later] = [3, 365, 3_000].map(|days| now() + days * DAY_S);
+    for (root_until, between_until) in [(later, soon), (soon, later)] {
+        let root = authority_until("root", None, root_until);
+        let between = authority_until("between", Some(&root), between_until);
+        let unrelated = authority_until("unrelated", None, now() + DAY_S);
+        let text = [file(&between, NODE1, year), root.pem(), unrelated.pem()].concat();
+        let node = node_at(&text, now()).unwrap();
+        let ends: Vec<_> = node.expiring.iter().map(|(kind, it)| (*kind, it.until_unix_s)).collect();
+        assert_eq!((node.expires_unix_s, ends), (soon, vec![(Expiring::Node, year), (Expiring::Authority, soon)]));
+        assert!(node_at(&text, soon + GRACE_S).is_ok() && node_at(&text, soon + GRACE_S + 1).is_err());
+        for (issuer, until) in [(&between, soon), (&unrelated, now() + DAY_S)] {
+            let user = certificates(&file(issuer, "mareedb:user:prod:anna", year));
+            assert!(node.client_certificate(&user[..1]).unwrap().expires_unix_s.abs_diff(until) < 60);
+        }
+    }
+}
+
+#[test]
+fn sec_7_both_encodings_of_a_signature_are_one_certificate() {
+    for algorithm in [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384].repeat(16) {
+        let ca =
+            CertifiedIssuer::self_signed(authority_params("ca"), KeyPair::generate_for(algorithm).unwrap()).unwrap();
+        let text = file(&ca, NODE1, now() + DAY_S);
+        let (node, own) = (node_at(&text, now()).unwrap(), certificates(&text).remove(0));
+        let verifier = verify::NodeVerifier::new(&node.authorities, "prod").unwrap();
+        let mut others = der::other_encodings(&own).into_iter().map(CertificateDer::from);
+        let other = others.find(|other| verifier.server(other, &[], UnixTime::now()).is_ok()).expect("one verifies");
+        let other = Certificate::read(&other).unwrap();
+        assert_ne!(other.fingerprint, node.certificate.fingerprint);
+        assert!(other.fingerprints().any(|it| *it == node.certificate.fingerprint));
+    }
+}
+
+#[test]
+fn an_ec_key_may_lack_its_public_part() {
+    let [key, certificate, ca] = parts(&authority("ca"), &[NODE1], &[ServerAuth, ClientAuth], now() + DAY_S);
+    let pkcs8 = KeyPair::from_pem(&key).unwrap().serialize_der();
+    // The version and the secret of RFC 5915.
+    let begins = pkcs8.windows(5).position(|bytes| bytes == [2, 1, 1, 4, 32]).unwrap();
+    let bare = [&[0x30, 37], &pkcs8[begins..begins + 37]].concat();
+    let base64 = |bits: &[u8]| {
+        let digits = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+        let group = usize::from(bits[0]) << 16 | usize::from(bits[1]) << 8 | usize::from(bits[2]);
+        [18, 12, 6, 0].map(|shift| char::from(digits[group >> shift & 63]))
+    };
+    let bare: String = bare.chunks(3).flat_map(base64).collect();
+    let key = format!("-----BEGIN EC PRIVATE KEY-----\n{bare}\n-----END EC PRIVATE KEY-----\n");
+    assert!(node_at(&[&key[..], &ca, &certificate].concat(), now()).is_ok());
+    assert!(problem(&[key, ca].concat()).contains("public part"));
 }

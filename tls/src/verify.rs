@@ -1,5 +1,6 @@
 //! Verifies another node, at either end of a connection: by the name in its certificate, and never by its address.
 
+use crate::chain::Authorities;
 use crate::{Certificate, GRACE_S, Kind, Unfit, provider};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -9,10 +10,13 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 use std::sync::Arc;
+use std::time::Duration;
+use webpki::KeyUsage;
 
 #[derive(Debug)]
 pub(crate) struct NodeVerifier {
     roots: Arc<RootCertStore>,
+    pub(crate) authorities: Authorities,
     /// Of clients. It also verifies the signatures of handshakes.
     pub(crate) clients: Arc<dyn ClientCertVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -20,11 +24,13 @@ pub(crate) struct NodeVerifier {
 }
 
 impl NodeVerifier {
-    pub(crate) fn new(roots: Arc<RootCertStore>, cluster: &str) -> Result<NodeVerifier, Unfit> {
+    pub(crate) fn new(authorities: &[CertificateDer<'static>], cluster: &str) -> Result<NodeVerifier, Unfit> {
+        let roots = crate::roots(authorities)?;
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
         Ok(NodeVerifier {
             clients: clients.allow_unauthenticated().build().map_err(|_| Unfit::NoAuthority)?,
             roots,
+            authorities: Authorities::new(authorities),
             algorithms: provider().signature_verification_algorithms,
             cluster: cluster.into(),
         })
@@ -33,6 +39,7 @@ impl NodeVerifier {
     fn verify<T>(
         &self,
         own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
         now: UnixTime,
         verify_at: impl Fn(UnixTime) -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -45,6 +52,13 @@ impl NodeVerifier {
             }
             verified => verified,
         }?;
+        // SEC-17: a CA that has expired has the same grace period.
+        let chain: Vec<_> = std::iter::once(own).chain(between).map(|der| CertificateDer::from(&der[..])).collect();
+        let until_unix_s = self.authorities.first_to_expire(&chain, KeyUsage::client_auth()).map(|it| it.until_unix_s);
+        if let Some(until_unix_s) = until_unix_s.filter(|until| now.as_secs().saturating_sub(*until) > GRACE_S) {
+            let not_after = UnixTime::since_unix_epoch(Duration::from_secs(until_unix_s));
+            return Err(CertificateError::ExpiredContext { time: now, not_after }.into());
+        }
         // SEC-4: the CA also signs for users, and maybe for other clusters.
         match Certificate::read(own) {
             Some(it) if it.name_of(Kind::Node, &self.cluster).is_some() => Ok(verified),
@@ -60,7 +74,7 @@ impl NodeVerifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         let parsed = ParsedCertificate::try_from(own)?;
-        self.verify(own, now, |at| {
+        self.verify(own, between, now, |at| {
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, between, at, self.algorithms.all)
         })
     }
@@ -119,7 +133,7 @@ impl ClientCertVerifier for NodeVerifier {
         between: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(own, now, |at| self.clients.verify_client_cert(own, between, at))
+        self.verify(own, between, now, |at| self.clients.verify_client_cert(own, between, at))
     }
 
     handshake_signatures!();

@@ -102,14 +102,21 @@ fn issue(
         (Kind::Node, "Copy each node's file to its machine, and run there as root: maree-db-cli cert install FILE"),
         (Kind::User, "A user's file is for maree-db-cli --cert FILE, and for curl --cert FILE."),
     ];
-    let next: Vec<&str> = next.into_iter().filter(|(kind, _)| has(*kind)).map(|(_, text)| text).collect();
+    let mut next: Vec<String> = next.into_iter().filter(|(kind, _)| has(*kind)).map(|(_, text)| text.into()).collect();
     // All of them, before the first one is written.
     let made = subjects.iter().map(|(_, subject)| authority.issue(subject, signer.valid_for));
     let made: Vec<String> = made.collect::<Result<_, _>>()?;
     let mut all = Vec::new();
     for ((path, _), text) in subjects.iter().zip(made) {
+        let replaces = read_pem_file(path).ok().and_then(|(old, _)| Some(old.certificate().ok()?.fingerprint.clone()));
         files::write(path, text.as_bytes(), 0o600, None)?;
-        all.extend(show::of_file(path)?.into_iter().take(1));
+        if let Some(old) = &replaces {
+            next.push(format!(
+                "{} replaces a certificate that stays valid. If that was stolen: maree-db-cli cert refuse {old}",
+                path.display()
+            ));
+        }
+        all.extend(show::of_file(path)?.into_iter().next().map(|shown| shown.replacing(replaces)));
     }
     written(&all, &next.join("\n"), format)
 }

@@ -26,6 +26,15 @@ pub struct Shown {
     issuer: String,
     expires_unix_ms: u64,
     pub sha256: String,
+    /// The SHA-256 of the certificate that the file had before.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replaces_sha256: Option<String>,
+}
+
+impl Shown {
+    pub fn replacing(self, replaces_sha256: Option<String>) -> Shown {
+        Shown { replaces_sha256, ..self }
+    }
 }
 
 /// The host names and IP addresses of a certificate.
@@ -56,6 +65,7 @@ fn of<'a>(source: &str, all: impl Iterator<Item = &'a CertificateDer<'static>>) 
             issuer: readable(parsed.issuer().to_string().as_bytes()),
             expires_unix_ms: read.expires_unix_s.saturating_mul(1_000),
             sha256: read.fingerprint,
+            replaces_sha256: None,
         })
     };
     let all: Option<Vec<Shown>> = all.map(shown).collect();

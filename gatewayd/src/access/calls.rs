@@ -121,6 +121,10 @@ impl Core {
         }
         loop {
             let before = Policy::decode(self.newest_policy(deadline).await?);
+            if !matches!(who.client.transport, Transport::Socket | Transport::Itself) {
+                // SEC-10: the caller must be an admin under the very policy that the change replaces.
+                self.require(who, "admin", Need::Power(Power::Admin), self.grant_of(who, &before, true).await)?;
+            }
             let (mut next, what) = apply(&before.document, change, secrets)?;
             if next == before.document {
                 return Ok(next.number);

@@ -12,6 +12,8 @@ use std::collections::BTreeSet;
 /// Bytes of the largest policy: some 1,500 users with a password each. It is in each view of the cluster.
 pub(super) const POLICY_BYTES_MAX: usize = 256 << 10;
 const PREFIX_BYTES_MAX: usize = 1024;
+/// Bytes of the record of one change, which is written in one transaction with the policy.
+const RECORD_BYTES_MAX: usize = 192 << 10;
 
 /// What is drawn or hashed once for a change, however often that is tried.
 #[derive(Default)]
@@ -123,6 +125,26 @@ fn remove_role(policy: &mut v1::Policy, name: &str) -> Result<String, ApiError> 
         .ok_or_else(|| not_found("role", name))
 }
 
+/// Describes an import with the rights of each user and role that it adds or changes.
+fn describe_import(before: &v1::Policy, after: &v1::Policy) -> String {
+    let summary =
+        format!("import {} users and {} roles; the mode is {}", after.users.len(), after.roles.len(), after.mode);
+    let users = after.users.iter().filter(|user| !before.users.contains(user));
+    let users = users.map(|user| (format!("the user {}", user.name), &user.rights));
+    let roles = after.roles.iter().filter(|role| !before.roles.contains(role));
+    let roles = roles.map(|role| (format!("the role {}", role.name), &role.rights));
+    let anonymous = (after.anonymous != before.anonymous).then(|| ("anonymous".to_owned(), &after.anonymous));
+    let changed = users.chain(roles).chain(anonymous);
+    let details: Vec<String> =
+        changed.map(|(name, rights)| format!("; {name} has {}", show(rights.as_ref()))).collect();
+    let whole = summary.clone() + &details.concat();
+    // An import cannot be made in parts, and a restore depends on it.
+    if whole.len() > RECORD_BYTES_MAX {
+        return format!("{summary}; it changes too many rights to list them: see maree-db-cli auth export");
+    }
+    whole
+}
+
 /// Makes the change that is set. Returns what each that is set does, for people.
 fn make(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secrets) -> Result<Vec<String>, ApiError> {
     let mut done = Vec::new();
@@ -186,13 +208,8 @@ fn make(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secrets) -> 
         done.push(format!("allow the certificate {fingerprint}"));
     }
     if let Some(other) = &change.import {
+        done.push(describe_import(policy, other));
         *policy = v1::Policy { number: policy.number, ..other.clone() };
-        done.push(format!(
-            "import {} users and {} roles; the mode is {}",
-            other.users.len(),
-            other.roles.len(),
-            other.mode
-        ));
     }
     Ok(done)
 }
@@ -281,5 +298,10 @@ pub fn apply(
     policy.refused_certificates.sort_unstable();
     policy.refused_certificates.dedup();
     check(&policy)?;
-    Ok((policy, what.chars().take(500).collect()))
+    // ACCESS-6: no right is granted that the record does not name.
+    if what.len() > RECORD_BYTES_MAX {
+        let why = format!("the change names too many rights: its record would have more than {RECORD_BYTES_MAX} bytes");
+        return Err(ApiError::bad_request(why).with_remedy("Grant or revoke them in several requests."));
+    }
+    Ok((policy, what))
 }

@@ -1,10 +1,12 @@
 //! Lets a request in by the [`Rule`] of its route, before its body is read. Acts of operators are logged here, whatever they are.
 
 use super::routes::Rule;
+use super::slow_body::CheckedAtEnd;
 use super::{Client, Credential, Need, Who};
 use crate::audit::{Entry, Event, Subject};
 use crate::core::{Core, Fresh};
 use crate::serve::Port;
+use axum::body::Body;
 use http::{Request, Response};
 use mareedb_api::error::ERROR_CODE;
 use mareedb_api::values::{AuthMode, Power};
@@ -69,6 +71,19 @@ impl Entrance {
             &self.call,
             vec![Subject { event: Event::Act, what: String::new(), operation: None }],
         )
+    }
+
+    /// Makes the permission be checked again at the end of the body. Requests for keys are checked when they are decoded.
+    pub(crate) fn check_at_end(&self, core: &Arc<Core>, body: Body) -> Body {
+        let (name, need, fresh) = match self.rule {
+            Rule::Needs(name, need, fresh) if need != Need::AnyKey && !hyper::body::Body::is_end_stream(&body) => {
+                (name, need, fresh)
+            }
+            _ => return body,
+        };
+        let (core, who) = (core.clone(), self.who.clone());
+        let check = async move { core.allow(&who, name, need, fresh, core.deadline(0)?).await.map(drop) };
+        Body::new(CheckedAtEnd::new(body, Box::pin(check)))
     }
 
     /// Logs an act with its outcome.

@@ -8,10 +8,12 @@ mod authorized;
 mod calls;
 mod change;
 mod entrance;
+mod marker;
 mod password;
 mod policy;
 mod rights;
 pub(crate) mod routes;
+mod slow_body;
 #[cfg(test)]
 mod tests;
 mod who;
@@ -19,6 +21,7 @@ mod who;
 pub(crate) use authorized::{Authorized, KeyRequest, ReadKey};
 pub use change::{Secrets, apply};
 pub(crate) use entrance::Entrance;
+pub(crate) use marker::follow_users_marker;
 pub use policy::Policy;
 pub(crate) use rights::{Grant, Keys, Need, Operation};
 pub(crate) use who::Act;
@@ -30,8 +33,9 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::TlsMode;
 use mareedb_ipc::world::wall_ms;
 use mareedb_tls::Kind;
-use std::sync::Arc;
+use marker::Marker;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -61,6 +65,7 @@ impl Known {
 pub struct Access {
     known: watch::Sender<Known>,
     version: AtomicU64,
+    marker: OnceLock<Marker>,
     passwords: Arc<password::Passwords>,
     pub(crate) anonymous: anonymous::Callers,
     /// Requests that were refused for their credentials, and for their rights.
@@ -131,6 +136,8 @@ impl Core {
         self.access.passwords.retain(|user| policy.user(user).is_some());
         self.access.known.send_modify(|known| known.policy = Some(Arc::new(policy)));
         self.access.version.fetch_add(1, Ordering::Release);
+        // ACCESS-1: each watch checks its permission again.
+        self.feeds.wake_all();
     }
 
     /// The user whom a header names.
@@ -171,7 +178,7 @@ impl Core {
         let mut named = None;
         if let Some(certificate) = &who.client.certificate {
             // SEC-7
-            if policy.document.refused_certificates.contains(&certificate.fingerprint) {
+            if certificate.fingerprints().any(|it| policy.document.refused_certificates.contains(it)) {
                 return Err(unauthenticated("the certificate is refused"));
             }
             named = certificate
@@ -187,7 +194,9 @@ impl Core {
         };
         // SEC-10: the name in a certificate is the user. Nobody binds one to another name.
         match (named, by_header) {
-            (Some((_, until)), _) if until < wall_ms() / 1_000 => Err(unauthenticated("the certificate has expired")),
+            (Some((_, until)), _) if until < wall_ms() / 1_000 => {
+                Err(unauthenticated("the certificate has expired, or a CA above it has"))
+            }
             (Some((name, _)), Some(grant)) if name != grant.user => Err(unauthenticated(format!(
                 "the certificate is that of {name}, the other credentials those of {}",
                 grant.user
@@ -203,12 +212,27 @@ impl Core {
     }
 
     async fn policy_for(&self, need: Need<'_>, fresh: Fresh, deadline: Instant) -> Result<Arc<Policy>, ApiError> {
-        match self.access.policy(fresh) {
-            Some(policy) => Ok(policy),
-            // A node that cannot read its data has to be able to say so. Where TLS is required, it does on its socket.
-            None if need.is_status() && self.config.tls.mode != TlsMode::Required => Ok(Policy::none()),
-            None => Box::pin(self.await_policy(fresh, deadline)).await,
+        if let Some(policy) = self.access.policy(fresh) {
+            return Ok(policy);
         }
+        // Where TLS is required, users may have been turned on while this node was down. Its socket always shows its status.
+        let may_be_open = need.is_status() && self.config.tls.mode != TlsMode::Required;
+        match self.access.marker.get().filter(|_| may_be_open) {
+            Some(Marker::NoUsers) => Ok(Policy::none()),
+            Some(Marker::Missing(until)) => {
+                Ok(Box::pin(self.await_policy(fresh, *until)).await.unwrap_or_else(|_| Policy::none()))
+            }
+            Some(Marker::Users) | None => Box::pin(self.await_policy(fresh, deadline)).await,
+        }
+    }
+
+    /// ACCESS-3: a member of a cluster with users serves no request without TLS, whatever its own `tls.mode` is.
+    fn check_transport(&self, who: &Who, policy: &Policy) -> Result<(), ApiError> {
+        let is_plain = who.client.transport == Transport::Plain;
+        if is_plain && policy.is_used() && self.view().is_some_and(|view| view.members.len() > 1) {
+            return Err(crate::gate::needs_tls());
+        }
+        Ok(())
     }
 
     fn is_member(&self, who: &Who) -> bool {
@@ -237,10 +261,22 @@ impl Core {
             }
             _ => {
                 let policy = self.policy_for(need, fresh, deadline).await?;
+                self.check_transport(who, &policy)?;
                 let by_credentials = matches!(need, Need::Power(Power::Admin) | Need::Nothing);
                 self.grant_of(who, &policy, by_credentials).await
             }
         };
+        self.require(who, call, need, grant)
+    }
+
+    /// Returns the caller's rights if they cover what is needed, and logs the rejection otherwise.
+    fn require(
+        &self,
+        who: &Who,
+        call: &str,
+        need: Need<'_>,
+        grant: Result<Arc<Grant>, ApiError>,
+    ) -> Result<Arc<Grant>, ApiError> {
         match grant {
             Ok(grant) => match grant.lacks(need) {
                 None => Ok(grant),

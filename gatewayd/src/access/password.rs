@@ -11,9 +11,10 @@ use mareedb_config::bounds::USER_BYTES_MAX;
 use parking_lot::Mutex;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -23,6 +24,8 @@ pub(super) const PASSWORD_BYTES: RangeInclusive<usize> = 8..=1024;
 const FORMAT: &str = "$argon2id$v=19$m=19456,t=2,p=1$";
 /// Passwords that wait for their hash.
 const WAITING_MAX: usize = 32;
+/// Wrong passwords that are remembered. All are forgotten when there are more.
+const WRONG_MAX: usize = 4_096;
 
 pub(super) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
@@ -33,11 +36,13 @@ pub(super) fn random<const N: usize>() -> [u8; N] {
 /// An HMAC of user and password, under a key that ends with this process.
 type Tag = [u8; 32];
 
-/// A password as a request brings it. SEC-13: it has no `Debug`, and is dropped once it was found right.
+/// A password as a request brings it. SEC-13: it has no `Debug`, and is dropped with its request. A watch needs it again when the same password is set anew.
 pub(super) struct Password {
     pub(super) user: String,
     tag: Tag,
-    text: Mutex<Option<String>>,
+    text: String,
+    /// Whether this request has shown it to be right, so that it is no guess.
+    was_right: AtomicBool,
 }
 
 impl Password {
@@ -48,7 +53,12 @@ impl Password {
             return None;
         }
         let tag = hmac::sign(&KEY, format!("{user}:{text}").as_bytes());
-        Some(Password { user: user.into(), tag: tag.as_ref().try_into().ok()?, text: Mutex::new(Some(text.into())) })
+        Some(Password {
+            user: user.into(),
+            tag: tag.as_ref().try_into().ok()?,
+            text: text.into(),
+            was_right: false.into(),
+        })
     }
 }
 
@@ -78,6 +88,8 @@ type Checks = HashMap<(Tag, String), Shared<BoxFuture<'static, bool>>>;
 pub(super) struct Passwords {
     /// By user: the stored hash, and the password that has given it.
     right: Mutex<HashMap<String, (String, Tag)>>,
+    /// Passwords that do not have a stored hash. A client that repeats one makes no new guess.
+    wrong: Mutex<HashSet<(Tag, String)>>,
     checks: Mutex<Checks>,
     /// SEC-9: one hash at a time, for changes too.
     turn: Arc<Semaphore>,
@@ -90,6 +102,7 @@ impl Default for Passwords {
     fn default() -> Passwords {
         Passwords {
             right: Mutex::default(),
+            wrong: Mutex::default(),
             checks: Mutex::default(),
             turn: Arc::new(Semaphore::new(1)),
             by_user: RateLimit::new(10, Duration::from_secs(1)),
@@ -125,18 +138,21 @@ impl Passwords {
     ) -> Result<bool, ApiError> {
         let is_right =
             self.right.lock().get(&password.user).is_some_and(|(hash, tag)| hash == stored && *tag == password.tag);
-        let Some(text) = password.text.lock().clone() else {
-            return Ok(is_right);
-        };
+        let was_right = password.was_right.load(Ordering::Relaxed);
+        if is_right && was_right {
+            return Ok(true);
+        }
+        let id = (password.tag, stored.to_owned());
+        if self.wrong.lock().contains(&id) {
+            return Ok(false);
+        }
         let caller = (from.map(network), password.user.clone());
         // Before a password that is known is let in: else that could be guessed without a limit.
-        if !self.by_user.wait(&caller).is_zero() {
+        if !was_right && !self.by_user.wait(&caller).is_zero() {
             return Err(overloaded("too many wrong passwords of this user have come from this address"));
         }
-        let is_right = is_right || self.check(text, (password.tag, stored.into()), caller)?.await;
-        if is_right {
-            password.text.lock().take();
-        }
+        let is_right = is_right || self.check(password.text.clone(), id, caller)?.await;
+        password.was_right.store(is_right, Ordering::Relaxed);
         Ok(is_right)
     }
 
@@ -159,11 +175,18 @@ impl Passwords {
         let (this, own) = (self.clone(), id.clone());
         let check = tokio::spawn(async move {
             let (tag, stored) = &own;
-            let is_right = this.in_turn(text, salt_of(stored).unwrap_or_default()).await.as_ref() == Some(stored);
+            let hash = this.in_turn(text, salt_of(stored).unwrap_or_default()).await;
+            let is_right = hash.as_ref() == Some(stored);
             if is_right {
                 this.by_user.refund(&caller);
                 this.by_address.refund(&caller.0);
                 this.right.lock().insert(caller.1, (stored.clone(), *tag));
+            } else if hash.is_some_and(|hash| salt_of(&hash).is_some()) {
+                let mut wrong = this.wrong.lock();
+                if wrong.len() >= WRONG_MAX {
+                    wrong.clear();
+                }
+                wrong.insert(own.clone());
             }
             this.checks.lock().remove(&own);
             is_right

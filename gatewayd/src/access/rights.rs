@@ -128,7 +128,7 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
             ((Keys::Range(&take.start, &take.end), true), take.to.as_ref().map(|to| Keys::Prefix(&to.prefix)))
         }
         Op::Retain { prefix, .. } => ((Keys::Prefix(prefix), true), None),
-        // Whose a lease is, crate::lease checks. Restores need a power.
+        // crate::lease checks who may use a lease. Restores need a power.
         Op::Grant { .. }
         | Op::Renew { .. }
         | Op::Revoke { .. }
@@ -264,6 +264,10 @@ impl Grant {
         self.write.cover(keys)
     }
 
+    pub(crate) fn writes_any(&self) -> bool {
+        !self.write.0.is_empty()
+    }
+
     /// What it may not do of what is needed, for people; `None`: nothing.
     pub(super) fn lacks(&self, need: Need<'_>) -> Option<String> {
         let power = |power: Power| {
@@ -285,7 +289,7 @@ impl Grant {
         };
         match first {
             Some(Op::Restore(_) | Op::AbandonRestore) => power(Power::Backup),
-            Some(Op::Grant { .. } | Op::Revoke { .. }) if self.write.0.is_empty() => {
+            Some(Op::Grant { .. } | Op::Revoke { .. }) if !self.writes_any() => {
                 Some("write any key, as a lease is for".into())
             }
             _ if need == Need::AnyRight => self.read.0.is_empty().then(|| "do anything".into()),

@@ -168,3 +168,38 @@ async fn wrong_passwords_hold_up_only_their_user_at_their_address() {
     assert_eq!(verify("anna", "the right one".into(), 2).await, Ok(true));
     assert_eq!(verify("ben", "the right one".into(), 1).await, Ok(true));
 }
+
+#[tokio::test]
+async fn a_repeated_wrong_password_is_one_guess_and_a_password_that_is_set_again_stays_right() {
+    let passwords = Arc::new(Passwords::default());
+    let stored = passwords.hash("the new one".into()).await.unwrap();
+    for _ in 0..30 {
+        assert_eq!(passwords.verify(&Password::new("anna", "the old one").unwrap(), &stored, None).await, Ok(false));
+    }
+    let of_watch = Password::new("anna", "the new one").unwrap();
+    assert_eq!(passwords.verify(&of_watch, &stored, None).await, Ok(true));
+    for (text, is_right) in [("the new one", true), ("another one", false)] {
+        let stored = passwords.hash(text.into()).await.unwrap();
+        assert_eq!(passwords.verify(&of_watch, &stored, None).await, Ok(is_right));
+    }
+}
+
+#[test]
+fn access_6_the_record_of_a_change_names_each_right_or_the_change_is_rejected() {
+    let record = |change: v1::AuthChange| {
+        apply(&Policy::none().document, &change, &Secrets::default()).map(|(_, what)| what).map_err(|error| error.code)
+    };
+    let rights = |count: usize| {
+        let read = (0..count).map(|number| format!("team-{number}/")).collect();
+        Some(v1::Rights { read, write: vec!["pay/".into()], ..v1::Rights::default() })
+    };
+    let add = |count| {
+        let user = v1::UserChange { name: "anna".into(), grant: rights(count), ..v1::UserChange::default() };
+        v1::AuthChange { add_user: Some(user), ..v1::AuthChange::default() }
+    };
+    assert!(record(add(1_000)).unwrap().ends_with("read 'team-999/', write 'pay/'"));
+    assert_eq!(record(add(15_000)), Err(ErrorCode::BadRequest));
+    let users = vec![v1::User { name: "anna".into(), rights: rights(0), ..v1::User::default() }];
+    let import = Some(v1::Policy { mode: "on".into(), users, ..v1::Policy::default() });
+    assert!(record(v1::AuthChange { import, ..v1::AuthChange::default() }).unwrap().ends_with("anna has write 'pay/'"));
+}

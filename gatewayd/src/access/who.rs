@@ -162,7 +162,7 @@ impl Who {
             (_, Some(Credential(Secret::Password(_))), _) => "password".into(),
             (_, Some(_), _) => "a malformed header".into(),
             (_, None, Some(certificate)) => {
-                format!("certificate {}", &certificate.fingerprint[..16])
+                format!("certificate {}", certificate.fingerprint)
             }
             (_, None, None) => "nothing".into(),
         }

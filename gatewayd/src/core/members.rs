@@ -1,12 +1,12 @@
 //! Changes of the members: the node that leads the cluster carries them out. And drains, which concern one node.
 
-use super::{AttemptError, Core, FORWARD_LIMIT, Leader, RETRY_DELAY};
-use crate::access::Who;
+use super::{AttemptError, Core, FORWARD_LIMIT, Fresh, Leader, RETRY_DELAY};
+use crate::access::{Need, Who};
 use crate::judge::LAGGING_MS;
 use crate::partitions::able_voters;
 use crate::peer::frame::{Call, Reply};
 use http::uri::Authority;
-use mareedb_api::values::JobKind;
+use mareedb_api::values::{JobKind, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::META_GROUP;
 use mareedb_ipc::wire::NodeId;
@@ -154,16 +154,19 @@ impl Core {
                     error.into_api_error()
                 }
             };
-            if Instant::now() >= deadline {
+            self.wait_to_retry(RETRY_DELAY, deadline).await;
+            // ACCESS-2: the permission may have ended while the request waited.
+            let power = if request.action == MembersAction::Jobs { Power::Monitor } else { Power::Operator };
+            let denied = self.allow(who, power.as_str(), Need::Power(power), Fresh::Local, deadline).await.err();
+            if Instant::now() >= deadline || denied.is_some() {
                 let what = "no answer in time; the change may have begun";
                 let jobs = "maree-db-cli cluster jobs shows what is under way. The same command can be repeated.";
                 return Err(if uncertain && request.action != MembersAction::Jobs {
                     ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(jobs)
                 } else {
-                    why
+                    denied.unwrap_or(why)
                 });
             }
-            self.wait_to_retry(RETRY_DELAY, deadline).await;
         }
     }
 

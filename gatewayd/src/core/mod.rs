@@ -106,6 +106,7 @@ pub struct Core {
     highest_seen: std::sync::atomic::AtomicU64,
     /// Renewals of leases that wait for their entry.
     pub(crate) renewals: crate::lease::Renewals,
+    pub(crate) checked_leases: crate::lease::CheckedLeases,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -186,6 +187,7 @@ impl Core {
             feeds: crate::watch::Feeds::default(),
             highest_seen: 0.into(),
             renewals: crate::lease::Renewals::default(),
+            checked_leases: crate::lease::CheckedLeases::default(),
             config,
             metrics: crate::metrics::Metrics::default(),
         })

@@ -50,6 +50,13 @@ impl Core {
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
         let (txn, permit) = self.authorize(who, operation, txn, Fresh::Linearizable, deadline).await?;
+        // Boxed, because most writes have no lease.
+        if txn.needs_watch_level()
+            && let Err(error) = Box::pin(self.allow_attaching(who, &permit.grant, &txn, deadline)).await
+        {
+            permit.end_write(Err(&error));
+            return Err(error);
+        }
         let write = Write { who, by: &permit.grant.user, operation, txn: &txn, idempotency, signature, part: None };
         let mut may_adopt = true;
         let done = loop {
@@ -123,7 +130,7 @@ impl Core {
 
     async fn write_by(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
         let Write { who, by, operation, txn, .. } = *write;
-        let connected_at = self.pauses.connection();
+        let (connected_at, policy_version) = (self.pauses.connection(), self.access.version());
         let needs_level = txn.needs_watch_level() || !by.is_empty();
         if needs_level {
             // MEM-6: a node that does not know the operation would end on it.
@@ -137,7 +144,14 @@ impl Core {
             // ACCESS-2: its rights may have ended while it waited.
             let allowed = match std::mem::replace(&mut is_repeat, true) {
                 true => {
-                    Box::pin(self.allow(who, operation, Need::Txn(txn), Fresh::Linearizable, deadline)).await.map(drop)
+                    Box::pin(async {
+                        self.allow(who, operation, Need::Txn(txn), Fresh::Linearizable, deadline).await?;
+                        match self.access.version() == policy_version {
+                            true => Ok(()),
+                            false => self.allow_revoking(who, txn, deadline).await,
+                        }
+                    })
+                    .await
                 }
                 false => Ok(()),
             };

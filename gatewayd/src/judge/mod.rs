@@ -16,6 +16,7 @@ pub(crate) use chains::{CHAIN_MISMATCH, tamperlock};
 pub(crate) use explain::{Explain, finding, level};
 pub(crate) use findings::{LAGGING_MS, disk_full, member_status, votes};
 pub(crate) use headline::{Headline, headline, spare, starting};
+pub(crate) use security::expiries;
 pub(crate) use told::{by_vitals, has_slow_disk};
 
 use crate::vitals::Told;

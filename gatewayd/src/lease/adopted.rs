@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 const PAGE: u32 = 4_096;
 
 /// The leases that a transaction gives to keys.
-fn leases_of(txn: &Txn) -> BTreeSet<u64> {
+pub(super) fn leases_of(txn: &Txn) -> BTreeSet<u64> {
     let life = |op: &Op| match op {
         Op::PutExpiring { life, .. } => Some(*life),
         Op::Take(take) => take.to.as_ref()?.life,

@@ -22,28 +22,31 @@ const PREFLIGHT_CACHE_S: u32 = 600;
 
 /// Refuses a request if a page of a site that is not allowed makes it.
 pub(super) async fn check_origin(State(app): State<App>, request: Request, next: Next) -> Response {
-    let allowed = &app.core.config.server.origins;
     let (method, headers) = (request.method(), request.headers());
-    let Some(origin) = headers.get(header::ORIGIN).filter(|origin| is_allowed(allowed, origin)) else {
+    if allowed_origin(&app.core, headers).is_none() {
         let host = request.uri().authority().map(|host| host.as_str());
         if is_cross_site(method, headers, host) || may_be_rebound(&app.core, method, headers) {
             return forbidden(headers).into_response();
         }
-        return next.run(request).await;
-    };
-    let origin = origin.clone();
-    let wanted = headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned();
-    let is_preflight = headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
-    let mut response =
-        if method == Method::OPTIONS && is_preflight { preflight_answer(wanted) } else { next.run(request).await };
-    let headers = response.headers_mut();
+    } else if method == Method::OPTIONS && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD) {
+        return preflight_answer(headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned());
+    }
+    next.run(request).await
+}
+
+/// Returns the request's `Origin` if `server.origins` allows it.
+pub(crate) fn allowed_origin<'a>(core: &Core, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
+    headers.get(header::ORIGIN).filter(|origin| is_allowed(&core.config.server.origins, origin))
+}
+
+/// Lets a page of this origin read a response.
+pub(crate) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.append(header::VARY, HeaderValue::from_static("origin"));
     let shown = format!("etag, retry-after, {REVISION_HEADER}, {AGE_HEADER}, {EXPIRES_HEADER}, {LEASE_HEADER}");
     if let Ok(shown) = HeaderValue::try_from(shown) {
         headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, shown);
     }
-    response
 }
 
 /// The answer to a preflight request, which asks whether a page may make a request.

@@ -7,7 +7,6 @@ pub(crate) use plain::{Plain, PlainConnection, PlainKind};
 use crate::rate::{RateLimit, network};
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::posted::Certificates;
-use mareedb_tls::rustls::CommonState;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::server::Acceptor;
 use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemFile, Unfit};
@@ -60,6 +59,12 @@ struct State {
     has_users: bool,
 }
 
+impl State {
+    fn refuses(&self, certificate: &Certificate) -> bool {
+        certificate.fingerprints().any(|fingerprint| self.refused.contains(fingerprint))
+    }
+}
+
 /// What a connection was accepted under.
 #[derive(Clone, Copy)]
 pub(crate) struct Renewals((u64, u64));
@@ -81,10 +86,6 @@ impl Default for Tls {
             plain: Arc::default(),
         }
     }
-}
-
-fn certificate_of(connection: &CommonState) -> Option<Certificate> {
-    Certificate::read(connection.peer_certificates()?.first()?)
 }
 
 impl Tls {
@@ -154,7 +155,7 @@ impl Tls {
     pub(crate) fn why_not_of(&self, certificate: &Certificate, name: &str) -> Option<String> {
         let state = self.state.borrow();
         // SEC-7
-        if state.refused.contains(&certificate.fingerprint) {
+        if state.refuses(certificate) {
             return Some(format!("the certificate of {name} is refused (maree-db-cli auth show)"));
         }
         // SEC-4
@@ -174,7 +175,7 @@ impl Tls {
         let ends_if_refused =
             certificate.is_some_and(|it| it.identity.as_ref().is_some_and(|it| it.kind == Kind::Node));
         let is_outdated = |state: &State| match certificate {
-            Some(it) => state.renewals.1 != since.1 || (ends_if_refused && state.refused.contains(&it.fingerprint)),
+            Some(it) => state.renewals.1 != since.1 || (ends_if_refused && state.refuses(it)),
             None => state.renewals.0 != since.0 || state.has_users,
         };
         // The sender lives in `self`.
@@ -202,7 +203,7 @@ impl Tls {
         let stream = begun.into_stream(config.clone()).await.inspect_err(|_| {
             self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
         })?;
-        let certificate = certificate_of(stream.get_ref().1);
+        let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| node.client_certificate(chain));
         Ok(Secured { socket: Box::new(stream), certificate, is_node })
     }
 
@@ -211,7 +212,8 @@ impl Tls {
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
         let address = ServerName::from(stream.peer_addr()?.ip());
         let stream = TlsConnector::from(node.dial.clone()).connect(address, stream).await?;
-        let certificate = certificate_of(stream.get_ref().1).ok_or(io::ErrorKind::InvalidData)?;
+        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let certificate = shown.and_then(Certificate::read).ok_or(io::ErrorKind::InvalidData)?;
         Ok((Box::new(stream), certificate))
     }
 }

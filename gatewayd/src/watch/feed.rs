@@ -62,6 +62,11 @@ impl Feeds {
         self.watches.load(Ordering::Relaxed)
     }
 
+    /// Makes every watch look at its state again.
+    pub(crate) fn wake_all(&self) {
+        self.running.lock().values().for_each(|feed| feed.watchers.lock().wake_all());
+    }
+
     /// Takes what a page says of its replica's last rebuild. Returns a number that changes whenever any replica was rebuilt (WATCH-6).
     pub(super) fn count_rebuilds(&self, source: Source, rebuild: Option<u64>) -> Option<u64> {
         let (known, count) = &mut *self.rebuilds.lock();

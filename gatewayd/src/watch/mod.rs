@@ -107,6 +107,8 @@ pub(crate) struct Watch {
     first: Option<Revision>,
     /// What the last message has said.
     was_stale: bool,
+    /// The version of the policy under which its permission was last checked.
+    policy_version: u64,
 }
 
 impl Drop for Watch {
@@ -166,6 +168,7 @@ impl Watch {
         if !PROGRESS_MS_RANGE.contains(&progress_ms) {
             return Err(ApiError::bad_request(format!("progress_ms is {progress_ms}, from 100 to 60000")));
         }
+        let policy_version = core.access.version();
         let (filter, permit) = core.authorize(who, "watch", filter, Fresh::Local, deadline).await?;
         let begun = beginning(core, who, &request, &filter, deadline).await;
         let (from, newest) = permit.end_read(&filter, begun, |(from, _)| from.0, deadline).await?;
@@ -199,6 +202,7 @@ impl Watch {
             timer: Box::pin(sleep(Duration::from_millis(progress_ms))),
             first: Some(from),
             was_stale: false,
+            policy_version,
         })
     }
 
@@ -236,10 +240,14 @@ impl Watch {
                 (self.feed, self.id) = (feed, id);
             }
             // WATCH-3: progress is the cursor of this very watch.
-            if !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at {
+            let has_message = !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at;
+            let policy_version = self.core.access.version();
+            if std::mem::replace(&mut self.policy_version, policy_version) != policy_version || has_message {
                 // ACCESS-1: after the changes were read. Boxed like the above.
                 let need = self.wish.filter.need();
                 Box::pin(self.core.allow(&self.who, "watch", need, Fresh::Local, progress_at)).await?;
+            }
+            if has_message {
                 return Ok(self.message(changes, &cursor, is_stale));
             }
             if self.feed.watchers.lock().is_idle(self.id) {

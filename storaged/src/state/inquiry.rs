@@ -1,7 +1,7 @@
 //! Answers what gatewayd asks besides keys: changes, leases, what is due, the parts of a backup.
 
 use super::keys::{self, KEY_BYTES_MAX};
-use super::query::View;
+use super::query::{self, Limits, View};
 use super::records::{self, Lease};
 use super::replica::{Replica, check_length};
 use super::tree::after_prefix;
@@ -16,6 +16,8 @@ use std::ops::Bound;
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// The most bytes of a lease in an answer, and of what a key takes besides itself.
 const NUMBERS_BYTES: usize = 32;
+/// The most items of a lease in one answer. Each is read with its value.
+const LEASE_ITEMS_MAX: usize = 256;
 
 impl Store {
     /// Answers an inquiry, so that it fits a message of `message_bytes`. Never waits: if the index is not applied yet, the result is
@@ -113,6 +115,10 @@ impl Store {
                 (*limit as usize).min(bytes_max / (NUMBERS_BYTES + mareedb_config::bounds::USER_BYTES_MAX)),
             )?),
             Question::LeaseKeys { lease, limit } => Ok(lease_keys(&view, *lease, *limit as usize, bytes_max)?),
+            Question::LeaseItems { lease, from } => match check_length(from.len(), KEY_BYTES_MAX + 1) {
+                Ok(()) => Ok(lease_items(&view, *lease, from, bytes_max)?),
+                Err(refused) => Err(refused.into()),
+            },
             Question::BeginBackup => Ok(Answer::BeginBackup(self.begin_backup(inquiry.group)?)),
             Question::PinBackup { backup, revision } => {
                 self.pin_backup(inquiry, *backup, *revision)?.map(Answer::BeginBackup).map_err(InquiryError::from)
@@ -157,20 +163,37 @@ fn leases(view: &View, from: u64, limit: usize) -> Result<Answer, StoreError> {
     Ok(Answer::Leases(found))
 }
 
-fn lease_keys(view: &View, lease: u64, limit: usize, bytes_max: usize) -> Result<Answer, StoreError> {
-    let (mut found, mut bytes) = (Vec::new(), 0);
-    let from = keys::leased(lease, b"");
-    for pair in view.pin.range(Bound::Included(from.clone()), after_prefix(&from)) {
+/// The keys of a lease that lie in this partition, from `from` on.
+fn keys_of_lease<'a>(
+    view: &'a View,
+    lease: u64,
+    from: &[u8],
+) -> impl Iterator<Item = Result<Bytes, StoreError>> + use<'a> {
+    let pairs = view.pin.range(Bound::Included(keys::leased(lease, from)), after_prefix(&keys::leased(lease, b"")));
+    let all = pairs.map(|pair| {
         let (pair, _) = pair?;
         let key = keys::parse_leased(&pair).ok_or_else(|| StoreError::Damaged("a key of a lease".into()))?;
-        if view.check_range(|range| range.contains(key)).is_err() {
-            continue;
-        }
+        Ok(Bytes::copy_from_slice(key))
+    });
+    all.filter(|key| key.as_ref().map_or(true, |key: &Bytes| view.check_range(|range| range.contains(key)).is_ok()))
+}
+
+fn lease_keys(view: &View, lease: u64, limit: usize, bytes_max: usize) -> Result<Answer, StoreError> {
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    for key in keys_of_lease(view, lease, b"") {
+        let key = key?;
         bytes += key.len() + NUMBERS_BYTES;
         if found.len() >= limit || bytes > bytes_max {
             return Ok(Answer::LeaseKeys(found, true));
         }
-        found.push(Bytes::copy_from_slice(key));
+        found.push(key);
     }
     Ok(Answer::LeaseKeys(found, false))
+}
+
+fn lease_items(view: &View, lease: u64, from: &[u8], bytes_max: usize) -> Result<Answer, StoreError> {
+    let items = keys_of_lease(view, lease, from);
+    let items = items.filter_map(|key| key.and_then(|key| query::get(&view.pin, &key, None)).transpose());
+    let limits = Limits { items: LEASE_ITEMS_MAX, bytes: bytes_max / 2, keys_only: true };
+    query::page(items, &limits).map(|(items, more)| Answer::LeaseItems(items, more))
 }

@@ -73,6 +73,13 @@ pub enum Question {
     },
     /// The status of each of this node's data groups in which something can end, whatever group is asked.
     Expiring,
+    /// The items of a lease without their values, in key order.
+    LeaseItems {
+        /// Its id.
+        lease: u64,
+        /// From this key on.
+        from: Bytes,
+    },
 }
 
 /// A place in the sequence of all changes, which are in the order of their revisions, then of their keys.
@@ -320,6 +327,8 @@ pub enum Answer {
     Done,
     /// See [`Question::Expiring`].
     Expiring(Vec<(GroupId, ReplicaStatus)>),
+    /// See [`Question::LeaseItems`]; with whether there are more.
+    LeaseItems(Vec<Item>, bool),
 }
 
 /// Why an inquiry has no answer.

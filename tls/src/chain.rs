@@ -1,0 +1,78 @@
+//! When a certificate stops being valid together with the CAs that issued it.
+//!
+//! The TLS library trusts a CA of the file for ever, because a trust anchor has no validity period.
+
+use crate::{Certificate, provider};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use std::time::Duration;
+use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
+
+/// The time in which a certificate is valid, in seconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Validity {
+    /// Its first second.
+    pub from_unix_s: u64,
+    /// Its last second.
+    pub until_unix_s: u64,
+}
+
+#[derive(Debug)]
+struct Authority {
+    der: CertificateDer<'static>,
+    /// `None`: it cannot be read, as that of a CA in X.509 version 1.
+    validity: Option<Validity>,
+    /// Whether no other CA of the file has issued it.
+    is_top: bool,
+}
+
+/// The CAs of a file.
+#[derive(Debug)]
+pub(crate) struct Authorities(Vec<Authority>);
+
+fn validity(der: &CertificateDer<'_>) -> Option<Validity> {
+    Certificate::read(der).map(|certificate| certificate.validity())
+}
+
+impl Authorities {
+    pub(crate) fn new(all: &[CertificateDer<'static>]) -> Authorities {
+        let parsed: Vec<_> = all.iter().filter_map(|der| EndEntityCert::try_from(der).ok()).collect();
+        let has_issuer_here = |own: EndEntityCert<'_>| {
+            own.issuer() != own.subject() && parsed.iter().any(|other| other.subject() == own.issuer())
+        };
+        let authority = |der: &CertificateDer<'static>| Authority {
+            der: der.clone(),
+            validity: validity(der),
+            is_top: !EndEntityCert::try_from(der).is_ok_and(has_issuer_here),
+        };
+        Authorities(all.iter().map(authority).collect())
+    }
+
+    /// Returns the validity of the certificate that expires first in a chain, whose first certificate is the holder's. Of several paths to
+    /// a CA the one that lasts longest counts. `None`: there is no path at any time.
+    pub(crate) fn first_to_expire(&self, chain: &[CertificateDer<'_>], usage: KeyUsage) -> Option<Validity> {
+        let (own, shown) = chain.split_first()?;
+        let own_validity = validity(own)?;
+        let all = self.0.iter().filter_map(|it| it.validity).chain(shown.iter().filter_map(validity));
+        let mut ends: Vec<Validity> = all.filter(|it| it.until_unix_s < own_validity.until_unix_s).collect();
+        if ends.is_empty() {
+            return Some(own_validity);
+        }
+        ends.push(own_validity);
+        ends.sort_by_key(|it| std::cmp::Reverse(it.until_unix_s));
+        let (own, algorithms) = (EndEntityCert::try_from(own).ok()?, provider().signature_verification_algorithms.all);
+        let lower = self.0.iter().filter(|it| !it.is_top).map(|it| &it.der);
+        let between: Vec<CertificateDer<'_>> =
+            shown.iter().map(|der| &der[..]).chain(lower.map(|der| &der[..])).map(CertificateDer::from).collect();
+        let last_valid = |only_top: bool| {
+            ends.iter().copied().find(|end| {
+                let is_valid = |it: &&Authority| it.validity.is_none_or(|own| own.until_unix_s >= end.until_unix_s);
+                let anchors = self.0.iter().filter(|it| it.is_top || !only_top).filter(is_valid);
+                let anchors: Vec<_> = anchors.filter_map(|it| anchor_from_trusted_cert(&it.der).ok()).collect();
+                let at = UnixTime::since_unix_epoch(Duration::from_secs(end.until_unix_s));
+                own.verify_for_usage(algorithms, &anchors, &between, at, usage, None, None).is_ok()
+            })
+        };
+        // A CA of the file may only have the name of an intermediate's issuer, and another key.
+        last_valid(true).or_else(|| last_valid(false))
+    }
+}

@@ -1,0 +1,95 @@
+//! The little DER that the libraries do not offer: other encodings of a signature, and a key with its public part.
+
+use rustls::pki_types::{PrivateKeyDer, PrivateSec1KeyDer};
+
+const INTEGER: u8 = 0x02;
+const BIT_STRING: u8 = 0x03;
+const SEQUENCE: u8 = 0x30;
+/// The tag of the public key in an EC private key (RFC 5915).
+const PUBLIC_KEY: u8 = 0xa1;
+
+/// The orders of the groups of P-256 and P-384 (FIPS 186-4), in words of 128 bits. The CA may sign with either curve.
+const ORDERS: [&[u128]; 2] = [
+    &[0xffff_ffff_0000_0000_ffff_ffff_ffff_ffff, 0xbce6_faad_a717_9e84_f3b9_cac2_fc63_2551],
+    &[u128::MAX, 0xffff_ffff_ffff_ffff_c763_4d81_f437_2ddf, 0x581a_0db2_48b0_a77a_ecec_196a_ccc5_2973],
+];
+
+/// An encoded value.
+#[derive(Clone, Copy)]
+struct Element<'a> {
+    /// With its tag and length.
+    whole: &'a [u8],
+    content: &'a [u8],
+}
+
+/// Splits the first element off; `None`: the bytes do not begin with one.
+fn first(bytes: &[u8]) -> Option<(Element<'_>, &[u8])> {
+    let (length, header) = match *bytes.get(1)? {
+        short @ ..=0x7f => (usize::from(short), 2),
+        0x81 => (usize::from(*bytes.get(2)?), 3),
+        0x82 => (usize::from(u16::from_be_bytes([*bytes.get(2)?, *bytes.get(3)?])), 4),
+        _ => return None,
+    };
+    let (whole, rest) = bytes.split_at_checked(header + length)?;
+    Some((Element { whole, content: &whole[header..] }, rest))
+}
+
+/// Returns the first `N` elements of a sequence.
+fn fields<const N: usize>(sequence: &[u8]) -> Option<[Element<'_>; N]> {
+    let mut rest = first(sequence).filter(|(element, _)| element.whole[0] == SEQUENCE)?.0.content;
+    let all = std::iter::from_fn(|| {
+        let (element, after) = first(rest)?;
+        rest = after;
+        Some(element)
+    });
+    all.take(N).collect::<Vec<_>>().try_into().ok()
+}
+
+fn encode(tag: u8, parts: &[&[u8]]) -> Option<Vec<u8>> {
+    let content = parts.concat();
+    let header: &[u8] = match u16::try_from(content.len()).ok()?.to_be_bytes() {
+        [0, short @ ..=0x7f] => &[tag, short],
+        [0, low] => &[tag, 0x81, low],
+        [high, low] => &[tag, 0x82, high, low],
+    };
+    Some([header, &content].concat())
+}
+
+/// Returns `order - number` as the content of an integer; `None`: that is not positive.
+fn negate(number: &[u8], order: &[u128]) -> Option<Vec<u8>> {
+    // The leading zero keeps the result positive.
+    let mut result: Vec<u8> = [0].into_iter().chain(order.iter().flat_map(|word| word.to_be_bytes())).collect();
+    let mut digits = number.iter().rev();
+    let mut borrows = false;
+    for byte in result.iter_mut().rev() {
+        (*byte, borrows) = byte.borrowing_sub(digits.next().copied().unwrap_or(0), borrows);
+    }
+    let start = result.iter().position(|byte| *byte != 0).filter(|_| !borrows && digits.next().is_none())?;
+    Some(result.split_off(start.checked_sub(usize::from(result[start] >= 0x80))?))
+}
+
+/// Returns the other encodings of a certificate that may verify too.
+///
+/// An ECDSA signature (r, s) is as valid as (r, n - s), which anybody can compute. The verifier accepts only strict DER, and signatures of
+/// RSA and Ed25519 only in one form, so there are no others.
+pub(crate) fn other_encodings(certificate: &[u8]) -> Vec<Vec<u8>> {
+    let with_order = |order: &[u128]| {
+        let [signed, algorithm, signature] = fields(certificate)?;
+        let [r, s] = fields(signature.content.get(1..)?)?;
+        let pair = encode(SEQUENCE, &[r.whole, &encode(INTEGER, &[&negate(s.content, order)?])?])?;
+        encode(SEQUENCE, &[signed.whole, algorithm.whole, &encode(BIT_STRING, &[&[0], &pair])?])
+    };
+    ORDERS.into_iter().filter_map(with_order).collect()
+}
+
+/// Returns an EC private key with the public key of a certificate, which is given as its `SubjectPublicKeyInfo`. The public part is
+/// optional in a key file, but ring needs it, and checks that both parts belong together.
+pub(crate) fn with_public_key(key: &PrivateKeyDer<'_>, public_key_info: &[u8]) -> Option<PrivateKeyDer<'static>> {
+    let inner = match key {
+        PrivateKeyDer::Pkcs8(key) => fields::<3>(key.secret_pkcs8_der())?[2].content,
+        other => other.secret_der(),
+    };
+    let ([version, secret], [_, public]) = (fields(inner)?, fields(public_key_info)?);
+    let whole = encode(SEQUENCE, &[version.whole, secret.whole, &encode(PUBLIC_KEY, &[public.whole])?])?;
+    Some(PrivateSec1KeyDer::from(whole).into())
+}

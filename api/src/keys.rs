@@ -26,6 +26,16 @@ impl KeyRange {
     }
 }
 
+/// A lease's id is a revision. None is smaller than this one, of the year 2020.
+const FIRST_LEASE: u64 = 1_577_836_800_000 << 18;
+
+/// Returns LEASE if a key has the form `NAME/LEASE` of a lock's key.
+pub fn lease_in_name(key: &[u8]) -> Option<u64> {
+    let digits = &key[key.iter().rposition(|byte| *byte == b'/')? + 1..];
+    let lease: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
+    (lease >= FIRST_LEASE && lease.to_string().as_bytes() == digits).then_some(lease)
+}
+
 /// The smallest key that is larger than this one.
 pub fn next_key(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()

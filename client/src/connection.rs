@@ -16,7 +16,7 @@ use mareedb_api::v1::partitioning_client::PartitioningClient;
 use mareedb_api::v1::trust_client::TrustClient;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::Endpoint;
@@ -27,7 +27,7 @@ const EXTRA_ATTEMPTS: usize = 3;
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// The node's timeout is a tenth shorter than the client's, but by this at most, so that its last answer still arrives.
 const RETURN_TIME_MAX: Duration = Duration::from_millis(500);
-/// The longest timeout that every node takes.
+/// The longest timeout that a node takes by default.
 const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The pause after the first round of attempts. It doubles with each round.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -49,11 +49,18 @@ struct Node {
     /// For requests that end soon.
     short: Mutex<Option<SharedChannel>>,
     long: Mutex<Vec<SharedChannel>>,
+    /// The longest timeout that it takes, in milliseconds, as far as that is known.
+    timeout_ms_max: AtomicU64,
 }
 
 impl Node {
     fn new(endpoint: String) -> Arc<Node> {
-        Arc::new(Node { endpoint, short: Mutex::default(), long: Mutex::default() })
+        Arc::new(Node {
+            endpoint,
+            short: Mutex::default(),
+            long: Mutex::default(),
+            timeout_ms_max: millis(NODE_TIMEOUT_MAX).into(),
+        })
     }
 
     async fn channel(&self, security: &Security, is_long: bool, until: Instant) -> Result<SharedChannel, String> {
@@ -81,6 +88,27 @@ impl Node {
             Ok(Ok(channel)) => Ok(self.short.lock().get_or_insert(Arc::new(channel)).clone()),
             Ok(Err(error)) => Err(why_not_connected(&error)),
             Err(_) => Err("no connection in time".into()),
+        }
+    }
+
+    /// Sends a request. If its timeout is above the node's `limits.timeout_ms_max`, the node does nothing and names that limit, with which
+    /// the request is sent again.
+    async fn send<T, F>(
+        &self,
+        request: &mut impl FnMut(Channel, u64) -> F,
+        channel: &Channel,
+        until: Instant,
+    ) -> Result<T, tonic::Status>
+    where
+        F: Future<Output = Result<T, tonic::Status>>,
+    {
+        loop {
+            let timeout_ms = node_timeout_ms(until).min(self.timeout_ms_max.load(Ordering::Relaxed));
+            let response = request(channel.clone(), timeout_ms).await;
+            match response.as_ref().err().and_then(|status| timeout_limit(status, timeout_ms)) {
+                Some(limit) => self.timeout_ms_max.store(limit, Ordering::Relaxed),
+                None => return response,
+            }
         }
     }
 
@@ -230,7 +258,7 @@ impl Connection {
                     if !repeat.allowed() {
                         until = deadline;
                     }
-                    let answer = request(Channel::clone(&shared), node_timeout_ms(until));
+                    let answer = node.send(&mut request, &shared, until);
                     let status = match timeout_at(until + wait.unwrap_or_default(), answer).await {
                         Ok(Ok(answer)) => {
                             self.first.store(at, Ordering::Relaxed);
@@ -343,7 +371,14 @@ fn why_not_connected(error: &(dyn std::error::Error + 'static)) -> String {
 /// The node's timeout, if the client waits until `until`.
 fn node_timeout_ms(until: Instant) -> u64 {
     let span = until.saturating_duration_since(Instant::now());
-    millis((span - (span / 10).min(RETURN_TIME_MAX)).min(NODE_TIMEOUT_MAX)).max(1)
+    millis(span - (span / 10).min(RETURN_TIME_MAX)).max(1)
+}
+
+/// The limit that a node names when it rejects this timeout. All releases use these words.
+fn timeout_limit(status: &tonic::Status, timeout_ms: u64) -> Option<u64> {
+    let error = mareedb_api::ApiError::from_status(status).filter(|error| error.code == ErrorCode::BadRequest)?;
+    let limit = error.message.strip_prefix(&format!("timeout_ms is {timeout_ms}, at most "))?.parse().ok()?;
+    (1..timeout_ms).contains(&limit).then_some(limit)
 }
 
 /// An error's message with those of its sources, in one line.

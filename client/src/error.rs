@@ -69,7 +69,7 @@ impl Error {
             // A proxy says so when it has lost the node, which may have got the request.
             let is_of_proxy =
                 |code| ["code ", "status: "].iter().any(|before| status.message().contains(&format!("{before}{code}")));
-            if [429, 502, 503, 504].into_iter().any(is_of_proxy) {
+            if [408, 429, 502, 503, 504].into_iter().any(is_of_proxy) {
                 return Error::NoConnection(vec![(endpoint.to_owned(), status.message().to_owned())]);
             }
             return Error::NotGrpc(endpoint.to_owned());

@@ -1,19 +1,27 @@
 //! A lease that renews itself.
 
+mod clock;
+
 use crate::{Client, Connection, Error, Repeat, call, idempotency_key, millis, v1};
+use clock::Moment;
 use mareedb_api::ErrorCode;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::sleep;
+
+/// The pause before a renewal that has failed is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The shortest time that one round of attempts gets, unless the lease ends before.
+const ROUND_MIN: Duration = Duration::from_secs(1);
 
 /// A lease, which a task renews after each third of its TTL. When it is dropped that ends, and the lease a TTL later.
 pub struct Lease {
     id: u64,
     connection: Connection,
     /// Until when it lives for certain; `None`: it is lost, for good.
-    until: watch::Sender<Option<Instant>>,
+    until: watch::Sender<Option<Moment>>,
     renewing: JoinHandle<()>,
     /// Why a renewal has failed for good.
     refusal: Arc<OnceLock<Error>>,
@@ -26,10 +34,10 @@ impl Client {
     /// See [`Error`].
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let request = v1::GrantRequest { ttl_ms: millis(ttl), idempotency_key: idempotency_key()?, timeout_ms: 0 };
-        let asked = Instant::now();
+        let asked = Moment::now();
         let id = call!(self.connection, Repeat::Keyed(&request.idempotency_key), leases.grant(request)).await?.lease;
         // A grant that had to wait for an election leaves no time by this clock.
-        if asked.elapsed() > ttl / 3 {
+        if Moment::now() > asked + ttl / 3 {
             return self.keep_alive(id).await;
         }
         Ok(Lease::new(self.connection.clone(), id, ttl, asked))
@@ -46,46 +54,62 @@ impl Client {
 }
 
 /// Renews a lease. Returns its TTL, and when the attempt was sent that was answered.
-async fn renew(connection: &Connection, lease: u64) -> Result<(Duration, Instant), Error> {
+async fn renew(connection: &Connection, lease: u64) -> Result<(Duration, Moment), Error> {
     let renewed = connection.call(Repeat::Harmless, async |channel, timeout_ms| {
-        let asked = Instant::now();
+        let asked = Moment::now();
         let request = v1::LeaseRequest { lease, timeout_ms, ..v1::LeaseRequest::default() };
         let ttl_ms = Connection::leases(channel).renew(request).await?.into_inner().ttl_ms;
         #[cfg(test)]
-        let asked = tests::planted(tests::Fault::CountsFromAnswer).then(Instant::now).unwrap_or(asked);
+        let asked = tests::planted(tests::Fault::CountsFromAnswer).then(Moment::now).unwrap_or(asked);
         Ok((Duration::from_millis(ttl_ms), asked))
     });
     renewed.await
 }
 
+/// Tries to renew a lease until that succeeds or the cluster rejects it for good. An election, a timeout or a proxy's error is no reason to
+/// give up before `end`. Returns when the attempt was sent that succeeded.
+async fn renew_until(connection: &Connection, lease: u64, end: Moment) -> Result<Moment, Error> {
+    loop {
+        // Half of the time is kept for another round, in case this one hangs.
+        let connection = connection.with_timeout((end.left() / 2).max(ROUND_MIN.min(end.left())));
+        #[cfg(test)]
+        if tests::planted(tests::Fault::GivesUp) {
+            let once = Connection::new(vec![connection.endpoint().into()], connection.timeout());
+            return Ok(renew(&once, lease).await?.1);
+        }
+        match renew(&connection, lease).await {
+            Ok((_, asked)) => return Ok(asked),
+            Err(error) => match error.code() {
+                Some(ErrorCode::NotFound | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied) => {
+                    return Err(error);
+                }
+                _ => sleep(RETRY_PAUSE).await,
+            },
+        }
+    }
+}
+
 /// Sets a later end, unless the last one has passed. Returns whether the lease is not lost.
-fn extend(until: &watch::Sender<Option<Instant>>, next: Option<Instant>) -> bool {
-    until.send_modify(|until| *until = until.filter(|end| Instant::now() < *end).and(next));
+fn extend(until: &watch::Sender<Option<Moment>>, next: Option<Moment>) -> bool {
+    until.send_modify(|until| *until = until.filter(|end| Moment::now() < *end).and(next));
     until.borrow().is_some()
 }
 
 impl Lease {
     /// LEASE-4: the TTL counts from when the request was sent. The cluster's count begins later, so this one ends first.
-    fn new(connection: Connection, id: u64, ttl: Duration, mut asked: Instant) -> Lease {
+    fn new(connection: Connection, id: u64, ttl: Duration, mut asked: Moment) -> Lease {
         let until = watch::Sender::new(Some(asked + ttl));
         let refusal = Arc::new(OnceLock::new());
         let (own, known, refused) = (connection.clone(), until.clone(), refusal.clone());
         let renewing = tokio::spawn(async move {
             loop {
-                sleep_until(asked + ttl / 3).await;
+                (asked + ttl / 3).reached().await;
                 let end = asked + ttl;
-                // It tries until its own end: an election is no reason to give up.
-                let connection = own.with_timeout(end.saturating_duration_since(Instant::now()));
-                #[cfg(test)]
-                let connection = match tests::planted(tests::Fault::GivesUp) {
-                    true => Connection::new(vec![own.endpoint().into()], connection.timeout()),
-                    false => connection,
+                let renewed = tokio::select! {
+                    renewed = renew_until(&own, id, end) => renewed.map_err(|error| refused.set(error)).ok(),
+                    () = end.reached() => None,
                 };
-                let renewed = timeout_at(end, renew(&connection, id))
-                    .await
-                    .ok()
-                    .and_then(|renewed| renewed.map_err(|error| refused.set(error)).ok());
-                asked = renewed.map_or(asked, |(_, asked)| asked);
+                asked = renewed.unwrap_or(asked);
                 if !extend(&known, renewed.map(|_| asked + ttl)) {
                     return;
                 }
@@ -101,7 +125,7 @@ impl Lease {
 
     /// Whether it has ended, or may have: it was not renewed in time. That is for good.
     pub fn is_lost(&self) -> bool {
-        self.until.borrow().is_none_or(|until| Instant::now() >= until)
+        self.until.borrow().is_none_or(|until| Moment::now() >= until)
     }
 
     /// Why it is lost, for people.

@@ -276,14 +276,18 @@ impl Proposals {
         decode(&outcome).map_err(|_| ConsensusError::Uncertain)
     }
 
-    /// Logs an entry that only moves the clock, without waiting for it: see [`Raft::transfer_to`].
+    /// Logs an entry that only moves the clock, without waiting for it: see [`Raft::transfer_to`]. It also logs the time since the last
+    /// entry, which would be lost with this leader (LEASE-2).
     pub async fn write_tick(&self) {
+        // Read before the check of leadership, so that this node has led up to here.
+        let now = rt::now();
         // The first entry of a term has to come first (DET-1), and does as well.
         let written = self.0.first_entry_term.try_lock();
         if !written.is_ok_and(|written| self.leading_term() == Some(*written)) {
             return;
         }
-        let tick = Stamp::at(self.0.clock.revision()).on(&encode_command(&Command::Tick));
+        let stamp = Stamp { revision: self.0.clock.revision(), elapsed_ms: self.take_elapsed_ms(now) };
+        let tick = stamp.on(&encode_command(&Command::Tick));
         if let Err(fatal) = self.0.raft.propose_all(std::iter::once(tick)).await {
             tracing::debug!(%fatal, "a tick");
         }

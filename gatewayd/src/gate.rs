@@ -30,15 +30,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Paths, by their beginning, that read data without a slot at the gate: watches last, and the others take theirs later.
-const DATA_READS: [&str; 6] = [
-    rest::WATCH,
-    "/mareedb.v1.Kv/Watch",
-    "/mareedb.v1.Backups/Read",
-    "/mareedb.v1.Leases/Look",
-    "/mareedb.v1.Leases/List",
-    "/mareedb.v1.Locks/Holders",
-];
+/// The paths of watches, which last and take no slot.
+const WATCHES: [&str; 2] = [rest::WATCH, "/mareedb.v1.Kv/Watch"];
+/// Paths, by their beginning, that read data and take their slot after the gate.
+const DATA_READS: [&str; 4] =
+    ["/mareedb.v1.Backups/Read", "/mareedb.v1.Leases/Look", "/mareedb.v1.Leases/List", "/mareedb.v1.Locks/Holders"];
 /// The same that may write. Renewals are never refused for load: locks would be lost with them.
 const DATA_WRITES: [&str; 8] = [
     "/v1/retention",
@@ -280,6 +276,7 @@ fn answer_kind(method: &Method, path: &str) -> AnswerKind {
         Some(_) => AnswerKind::Written,
         // A transfer of leadership has an effect, though it takes no slot.
         None if changes_cluster(path) => AnswerKind::Written,
+        None if WATCHES.contains(&path) => AnswerKind::Watch,
         None if DATA_READS.iter().any(|start| path.starts_with(start)) => AnswerKind::Read,
         None if DATA_WRITES.iter().any(|start| path.starts_with(start)) => {
             if method.is_safe() {
@@ -296,7 +293,11 @@ fn answer_kind(method: &Method, path: &str) -> AnswerKind {
 /// The answer with its capacity, or an error. The request was counted when it was carried out.
 fn with_capacity(core: &Core, answer: Response<Body>, api: Api, kind: AnswerKind) -> Response<AnswerBody> {
     let (head, body) = answer.into_parts();
-    match AnswerBody::with_capacity(body, &core.answer_bytes, kind) {
+    let body = match kind {
+        AnswerKind::Watch => AnswerBody::of_watch(body, &core.watch_bytes),
+        _ => AnswerBody::with_capacity(body, &core.answer_bytes, kind),
+    };
+    match body {
         Some(body) => Response::from_parts(head, body),
         None => error_answer(answers::no_capacity(), api),
     }

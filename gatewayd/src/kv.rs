@@ -46,6 +46,7 @@ impl Core {
     pub fn deadline(&self, timeout_ms: u64) -> Result<Instant, ApiError> {
         let max = self.config.limits.timeout_ms_max;
         if timeout_ms > max {
+            // The client library reads the limit from these words.
             return Err(ApiError::bad_request(format!("timeout_ms is {timeout_ms}, at most {max}")));
         }
         let ms = if timeout_ms == 0 { mareedb_api::DEFAULT_TIMEOUT_MS.min(max) } else { timeout_ms };

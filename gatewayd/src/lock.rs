@@ -9,8 +9,11 @@ use crate::kv::{continue_at, display_key, left_ms};
 use crate::pauses;
 use crate::watch::Watch;
 use bytes::Bytes;
+use mareedb_api::keys::lease_in_name;
 use mareedb_api::v1::compare::Target;
-use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX, v1};
+use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
+use mareedb_trust::hash::sha256;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -24,6 +27,28 @@ fn key_of(name: &[u8], lease: u64) -> Bytes {
 /// The range of keys that holds a lock's queue. Leases begin with a digit, and ':' follows '9'.
 fn queue_range(name: &[u8]) -> [Bytes; 2] {
     [b"/0", b"/:"].map(|end| Bytes::from([name, end].concat()))
+}
+
+/// Whether an item is in the queue of a lock. Others are keys of programs, or of a lock whose name begins with this one's.
+///
+/// LEASE-7: from level 4 on a key that is overwritten without its lease loses its token. Before that it keeps its token, so it has to keep
+/// its place too, until it is deleted.
+fn is_in_queue(name: &[u8], item: &v1::Item, level: u32) -> bool {
+    let named = lease_in_name(&item.key).filter(|lease| level < PARTITION_LEVEL && *lease < item.create_revision);
+    let lease = named.unwrap_or(item.lease);
+    lease != 0 && item.key == key_of(name, lease)
+}
+
+/// The idempotency key of the grant for a request with `ttl_ms`. It covers the lock's name and value, which are not part of a grant, so
+/// that different requests never share a lease.
+fn grant_key(request: &v1::LockRequest) -> String {
+    let key = &request.idempotency_key;
+    // The grant rejects a key that is too long.
+    if key.is_empty() || key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
+        return key.clone();
+    }
+    let parts = [key.as_bytes(), &request.name, &request.value].map(|part| sha256(&[part]));
+    format!("lock-{}", crate::bft::hex(&sha256(&[parts.as_flattened()])))
 }
 
 impl Core {
@@ -57,11 +82,10 @@ impl Core {
     ) -> Result<v1::HoldersResponse, ApiError> {
         let [start, end] = queue_range(name);
         let mut request = v1::RangeRequest { start, end, keys_only, ..v1::RangeRequest::default() };
-        let mut items = Vec::new();
+        let (mut items, level) = (Vec::new(), self.view().map_or(0, |view| view.level));
         loop {
             let page = self.page_by(who, &request, self.page_items(0), deadline).await?;
-            // Others are keys of programs, or of a lock whose name begins with this one's.
-            items.extend(page.items.into_iter().filter(|item| item.lease != 0 && item.key == key_of(name, item.lease)));
+            items.extend(page.items.into_iter().filter(|item| is_in_queue(name, item, level)));
             let Some(next) = page.next else {
                 items.sort_by_key(|item| item.create_revision);
                 return Ok(v1::HoldersResponse { items, revision: page.revision });
@@ -113,8 +137,7 @@ impl Core {
     ) {
         // A repeat with the same idempotency key has the same lease, and may hold the lock: so that one is left to end by itself.
         let is_repeatable = !request.idempotency_key.is_empty();
-        let (ttl_ms, timeout_ms, idempotency_key) =
-            (request.ttl_ms, request.timeout_ms, request.idempotency_key.clone());
+        let (ttl_ms, timeout_ms, idempotency_key) = (request.ttl_ms, request.timeout_ms, grant_key(&request));
         request.lease = match self.grant(who, v1::GrantRequest { ttl_ms, idempotency_key, timeout_ms }).await {
             Ok(granted) => granted.lease,
             Err(error) => return drop(answer.send(Err(error))),
@@ -235,7 +258,12 @@ impl Core {
                     display_key(&queue.items[0].key),
                     place - 1
                 );
-                return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy("Ask again, or wait longer."));
+                return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(
+                    match queue.items[0].lease {
+                        0 => "That key was overwritten without its lease. Delete it when its holder is done.",
+                        _ => "Ask again, or wait longer.",
+                    },
+                ));
             }
             let watched = v1::WatchRequest {
                 ranges: [&queue.items[place - 1].key, &key].map(v1::KeyRange::of_key).into(),
@@ -259,5 +287,21 @@ impl Core {
                 _ => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_7_an_overwritten_key_keeps_its_place_as_long_as_it_keeps_its_token() {
+        let lease = 1_800_000_000_000 << 18;
+        let held = v1::Item { key: key_of(b"job", lease), lease, create_revision: lease + 1, ..v1::Item::default() };
+        let overwritten = v1::Item { lease: 0, ..held.clone() };
+        let of_program = v1::Item { key: "job/17".into(), ..overwritten.clone() };
+        let queue = |level| [&held, &overwritten, &of_program].map(|item| is_in_queue(b"job", item, level));
+        assert_eq!(queue(PARTITION_LEVEL - 1), [true, true, false]);
+        assert_eq!(queue(PARTITION_LEVEL), [true, false, false]);
     }
 }

@@ -144,6 +144,8 @@ pub enum Failpoint {
     RestoreKeepsClock,
     /// A lease ends at its first end, although it was renewed (LEASE-1).
     RenewalsIgnored,
+    /// A lock's key keeps its fencing token when it is overwritten without its lease (LEASE-7).
+    LockTokensKept,
     /// Each new leader gives all leases their whole TTL again (LEASE-2).
     LeasesBeginAnew,
     /// A lease is renewed whose keys have begun to go (LEASE-3).

@@ -76,6 +76,7 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
         | Failpoint::CursorGoesBack
         | Failpoint::RestoreKeepsClock
         | Failpoint::RenewalsIgnored
+        | Failpoint::LockTokensKept
         | Failpoint::LeasesBeginAnew
         | Failpoint::EndingRenewed => &[],
     }

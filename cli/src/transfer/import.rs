@@ -8,6 +8,8 @@ use crate::output::{self, Format, readable};
 use crate::process::until_signal;
 use crate::progress::Progress;
 use clap::Args;
+use futures::future::try_join_all;
+use mareedb_api::keys::lease_in_name;
 use mareedb_api::rest::Encoding;
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::{Client, Connection, compare};
@@ -100,6 +102,16 @@ fn put_of(entry: &Entry) -> Option<v1::Op> {
     (ttl_ms != Some(0)).then_some(v1::Op { op: Some(v1::op::Op::Put(put)) })
 }
 
+/// Whether an entry would overwrite the key of a client that holds a lock or waits for it, and so take the lock away.
+async fn is_in_lock_queue(client: &Client, entry: &Entry) -> Result<bool, mareedb_client::Error> {
+    // An exported key of a lock has the end of its lease.
+    let has_end = entry.expires_unix_ms.is_some() || entry.ttl_ms.is_some();
+    match lease_in_name(&entry.key).filter(|_| has_end) {
+        Some(lease) => Ok(client.get(&entry.key).await?.is_some_and(|item| item.lease == lease)),
+        None => Ok(false),
+    }
+}
+
 /// The entries with the longest key, the longest value, and the longest `on_expiry`.
 type Longest = [Option<Entry>; 3];
 
@@ -113,6 +125,8 @@ struct Writing<'a> {
     at_once: usize,
     written: u64,
     expired: u64,
+    /// Keys of locks that were left as they are.
+    kept: u64,
     progress: Progress,
 }
 
@@ -141,7 +155,11 @@ impl Writing<'_> {
         while !left.is_empty() {
             let (now, rest) = left.split_at(left.len().min(self.at_once).min(within));
             self.line = now[0].line;
-            let success: Vec<v1::Op> = now.iter().filter_map(put_of).collect();
+            let are_locks = try_join_all(now.iter().map(|entry| is_in_lock_queue(self.client, entry))).await;
+            let are_locks = are_locks.map_err(Failure::repeatable)?;
+            let others = now.iter().zip(&are_locks).filter(|(_, is_lock)| !**is_lock);
+            let success: Vec<v1::Op> = others.filter_map(|(entry, _)| put_of(entry)).collect();
+            let kept = are_locks.iter().filter(|is_lock| **is_lock).count() as u64;
             let puts = success.len() as u64;
             let done = match puts {
                 0 => Ok(()),
@@ -150,8 +168,9 @@ impl Writing<'_> {
             match done {
                 Ok(()) => {
                     within = BATCH_PUTS.min(within * 2);
+                    self.kept += kept;
                     (left, self.written, self.expired) =
-                        (rest, self.written + puts, self.expired + now.len() as u64 - puts)
+                        (rest, self.written + puts, self.expired + now.len() as u64 - puts - kept)
                 }
                 Err(error) if now.len() > 1 && error.code() == Some(ErrorCode::TxnSpansPartitions) => {
                     within = now.len() / 2
@@ -238,8 +257,16 @@ impl Import {
                 false => Failure::repeatable(error),
             })?;
         }
-        let mut writing =
-            Writing { client, line: 1, all, at_once: BATCH_PUTS, written: 0, expired: 0, progress: Progress::new() };
+        let mut writing = Writing {
+            client,
+            line: 1,
+            all,
+            at_once: BATCH_PUTS,
+            written: 0,
+            expired: 0,
+            kept: 0,
+            progress: Progress::new(),
+        };
         if !self.dry_run {
             let changed = |error| broken(error, "The file has changed meanwhile.");
             let entries = self.entries(&input).map_err(changed)?;
@@ -254,10 +281,17 @@ impl Import {
                 return Err(failure);
             }
         }
-        let Writing { written, expired, .. } = writing;
+        let Writing { written, expired, kept, .. } = writing;
         drop(writing);
+        if kept > 0 {
+            output::to_stderr(&format!(
+                "note: {kept} keys were left as they are, because clients hold locks with them or wait for locks\n"
+            ));
+        }
         match format {
-            Format::Json => output::json(&serde_json::json!({ "read": all, "imported": written, "expired": expired })),
+            Format::Json => {
+                output::json(&serde_json::json!({ "read": all, "imported": written, "expired": expired, "kept": kept }))
+            }
             Format::Table if self.dry_run => output::line(&format!("{all} keys can be read; nothing was imported")),
             Format::Table if expired > 0 => output::line(&format!(
                 "imported {written} keys; {expired} had expired, or have a lease and no time of its end"

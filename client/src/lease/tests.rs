@@ -31,7 +31,7 @@ pub(super) fn planted(fault: Fault) -> bool {
 
 /// When each renewal has come.
 #[derive(Clone, Default)]
-struct Node(Arc<Mutex<Vec<Instant>>>);
+struct Node(Arc<Mutex<Vec<Moment>>>);
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -43,7 +43,7 @@ fn not_asked<T>() -> Answer<T> {
 impl Leases for Node {
     async fn renew(&self, _: Request<v1::LeaseRequest>) -> Answer<v1::Lease> {
         let mut came = self.0.lock();
-        came.push(Instant::now());
+        came.push(Moment::now());
         if came.len() <= REFUSED {
             return Err(ApiError::new(ErrorCode::NoQuorum, "an election").into());
         }
@@ -72,7 +72,7 @@ async fn renew_through_an_election() -> Option<&'static str> {
     let (node, incoming) = (Node::default(), TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap());
     let connection = Connection::new(vec![incoming.local_addr().unwrap().to_string()], TTL).persistent();
     tokio::spawn(Server::builder().serve_with_incoming(LeasesServer::new(node.clone()), incoming));
-    let lease = Lease::new(connection, 1, TTL, Instant::now() - TTL / 3);
+    let lease = Lease::new(connection, 1, TTL, Moment(Moment::now().0 - TTL / 3));
     let mut until = lease.until.subscribe();
     until.changed().await.unwrap();
     match *until.borrow() {
@@ -97,11 +97,11 @@ async fn lease_4_a_lease_lives_through_an_election_and_no_longer_than_in_the_clu
 async fn lease_4_a_lease_that_is_not_renewed_is_lost_by_its_own_clock_and_stays_so() {
     // Nobody listens there.
     let connection = Connection::new(vec!["127.0.0.1:1".into()], Duration::from_secs(60)).persistent();
-    let (ttl, asked) = (Duration::from_millis(150), Instant::now());
+    let (ttl, asked) = (Duration::from_millis(150), Moment::now());
     let lease = Lease::new(connection, 1, ttl, asked);
     lease.lost().await;
-    assert!(lease.is_lost() && asked.elapsed() >= ttl, "it tries until its end");
+    assert!(lease.is_lost() && Moment::now() >= asked + ttl, "it tries until its end");
     // An answer that comes to a process which was stopped meanwhile.
     let passed = watch::Sender::new(Some(asked));
-    assert!(!extend(&passed, Some(Instant::now() + Duration::from_secs(60))));
+    assert!(!extend(&passed, Some(Moment::now() + Duration::from_secs(60))));
 }

@@ -3,6 +3,7 @@
 use super::capacity::{AnswerCapacity, AnswerKind};
 use super::client::{CLIENT, Client, Connection, OpenRequest, UnwrittenPieces};
 use super::no_capacity;
+use super::watches::{Backlog, WatchBudget};
 use crate::byte_budget::ByteBudget;
 use axum::body::Body;
 use bytes::Bytes;
@@ -28,10 +29,10 @@ pub(super) enum PieceCapacity {
 }
 
 impl PieceCapacity {
-    pub(super) fn connection(&self) -> &Connection {
+    fn get(&self) -> &AnswerCapacity {
         match self {
-            PieceCapacity::Whole(capacity) => &capacity.connection,
-            PieceCapacity::Shared(capacity) => &capacity.connection,
+            PieceCapacity::Whole(capacity) => capacity,
+            PieceCapacity::Shared(capacity) => capacity,
         }
     }
 
@@ -59,7 +60,10 @@ impl AsRef<[u8]> for Piece {
 
 impl Drop for Piece {
     fn drop(&mut self) {
-        let connection = &self.capacity.connection().unwritten;
+        if let Some(backlog) = &self.capacity.get().backlog {
+            backlog.on_progress();
+        }
+        let connection = &self.capacity.get().connection.unwritten;
         let Some(unwritten) = &self.unwritten else {
             connection.on_written();
             return;
@@ -84,6 +88,8 @@ pub(super) struct Outgoing {
     pub(super) kind: AnswerKind,
     pub(super) connection: Arc<Connection>,
     http1: bool,
+    /// Set for a watch.
+    backlog: Option<Arc<Backlog>>,
     /// The pieces of a long answer over HTTP/2, once there is one.
     pub(super) unwritten: Option<Arc<UnwrittenPieces>>,
     /// Capacity for a body of known length, until it gives its data.
@@ -127,6 +133,7 @@ impl AnswerBody {
                 kind,
                 connection,
                 http1,
+                backlog: None,
                 unwritten: None,
                 capacity,
                 data_left: None,
@@ -135,6 +142,17 @@ impl AnswerBody {
             }),
             _open_request: None,
         })
+    }
+
+    /// The messages of a watch, which take the budget of watches.
+    pub fn of_watch(body: Body, budget: &WatchBudget) -> Option<AnswerBody> {
+        let mut answer = AnswerBody::with_capacity(body, &budget.bytes, AnswerKind::Read)?;
+        if let Some(outgoing) = &mut answer.outgoing {
+            let backlog = budget.new_backlog(outgoing.connection.clone(), !outgoing.http1);
+            let _ = CLIENT.try_with(|client| client.serve_watch(&backlog));
+            outgoing.backlog = Some(backlog);
+        }
+        Some(answer)
     }
 
     /// A body so short that it takes no capacity.
@@ -193,7 +211,10 @@ impl Outgoing {
             return true;
         }
         let capacity = self.capacity.take();
-        let capacity = capacity.or_else(|| self.kind.take_capacity(&self.budget, &self.connection, data.len()));
+        let capacity = capacity.or_else(|| match &self.backlog {
+            Some(backlog) => AnswerCapacity::of_watch(&self.budget, &self.connection, backlog, data.len()),
+            None => self.kind.take_capacity(&self.budget, &self.connection, data.len()),
+        });
         let Some(capacity) = capacity else {
             self.budget.count_refusal();
             return false;
@@ -234,6 +255,9 @@ impl hyper::body::Body for AnswerBody {
             if outgoing.end.is_some() {
                 ready!(outgoing.poll_end(context));
                 return Poll::Ready(outgoing.end.take().flatten().map(Ok));
+            }
+            if let Some(backlog) = &outgoing.backlog {
+                ready!(backlog.poll_room(context));
             }
             match ready!(Pin::new(&mut this.body).poll_frame(context)) {
                 None => outgoing.end = Some(None),

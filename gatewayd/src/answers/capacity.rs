@@ -2,6 +2,7 @@
 
 use super::body::PIECE_BYTES;
 use super::client::{CLIENT, Connection};
+use super::watches::Backlog;
 use crate::byte_budget::{ByteBudget, OVERHEAD_BYTES};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,6 +24,8 @@ pub enum AnswerKind {
     Written,
     /// Status. It may exceed the budget by as much again: it is needed most when that is used up.
     Status,
+    /// The messages of a watch, which have [a budget of their own](super::WatchBudget).
+    Watch,
 }
 
 impl AnswerKind {
@@ -35,7 +38,7 @@ impl AnswerKind {
         let max = budget.max();
         let (max, share) = match self {
             AnswerKind::Read if bytes > PIECE_BYTES => (max, max / SHARES),
-            AnswerKind::Read => (max.saturating_add(max / 2), max / SHARES),
+            AnswerKind::Read | AnswerKind::Watch => (max.saturating_add(max / 2), max / SHARES),
             AnswerKind::Written => (usize::MAX, usize::MAX),
             AnswerKind::Status => (max.saturating_mul(2), max / SHARES),
         };
@@ -49,6 +52,8 @@ pub(crate) struct AnswerCapacity {
     pub(super) budget: Arc<ByteBudget>,
     pub(super) connection: Arc<Connection>,
     pub(super) bytes: usize,
+    /// Set for the message of a watch, which counts there and not for its connection's share.
+    pub(super) backlog: Option<Arc<Backlog>>,
 }
 
 impl AnswerCapacity {
@@ -70,25 +75,37 @@ impl AnswerCapacity {
             own.fetch_sub(bytes, Ordering::Relaxed);
             return None;
         }
-        Some(AnswerCapacity { budget: budget.clone(), connection: connection.clone(), bytes })
+        Some(AnswerCapacity { budget: budget.clone(), connection: connection.clone(), bytes, backlog: None })
+    }
+
+    /// For the message of a watch. The watch has checked that there is room, but its encoding or other watches may have taken more since.
+    pub(super) fn of_watch(
+        budget: &Arc<ByteBudget>,
+        connection: &Arc<Connection>,
+        backlog: &Arc<Backlog>,
+        bytes: usize,
+    ) -> Option<AnswerCapacity> {
+        let bytes = bytes.saturating_add(OVERHEAD_BYTES);
+        budget.take(bytes, budget.max().saturating_add(budget.max() / 2)).then(|| {
+            backlog.add(bytes);
+            AnswerCapacity {
+                budget: budget.clone(),
+                connection: connection.clone(),
+                bytes,
+                backlog: Some(backlog.clone()),
+            }
+        })
     }
 }
 
 impl Drop for AnswerCapacity {
     fn drop(&mut self) {
         self.budget.release(self.bytes);
-        self.connection.taken_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        match &self.backlog {
+            Some(backlog) => backlog.release(self.bytes),
+            None => drop(self.connection.taken_bytes.fetch_sub(self.bytes, Ordering::Relaxed)),
+        }
     }
-}
-
-/// Whether a stream that lasts may send a message with so many bytes of keys and values. Long ones have only half of the budget, so that clients who
-/// do not read them keep out no answers of others.
-pub(crate) fn has_capacity_for_stream(budget: &Arc<ByteBudget>, bytes: usize) -> bool {
-    let connection = CLIENT.try_with(|client| client.connection.clone()).unwrap_or_default();
-    let max = if bytes > PIECE_BYTES { budget.max() / 2 } else { budget.max() };
-    // As JSON it may be twice as long.
-    let bytes = bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
-    AnswerCapacity::take(budget, &connection, bytes, max, budget.max() / SHARES).is_some()
 }
 
 /// Waits until `deadline` for the capacity of an answer that is still to be read. The answer takes its own after that is dropped.

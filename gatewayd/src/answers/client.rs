@@ -1,6 +1,7 @@
 //! The client of a task, and which pieces of its answers are not written yet.
 
 use super::capacity::{AnswerCapacity, AnswerKind};
+use super::watches::Backlog;
 use crate::byte_budget::ByteBudget;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -81,6 +82,8 @@ pub(super) struct Stream {
     pub(super) short: Cell<bool>,
     /// Since when hyper holds that piece back: the window is shut.
     pub(super) stuck_since: Cell<Option<Instant>>,
+    /// Set if it is a watch.
+    pub(super) backlog: OnceCell<Arc<Backlog>>,
 }
 
 /// Pieces of answers that hyper has, and has not written to the socket yet.
@@ -184,6 +187,19 @@ impl Client {
             // There is one answer on a stream.
             let _ = stream.unwritten.set(unwritten.clone());
         }
+    }
+
+    /// Notes that the stream is a watch, which is reset if it holds memory that other watches need.
+    pub(super) fn serve_watch(&self, backlog: &Arc<Backlog>) {
+        if let Some(stream) = &self.stream {
+            stream.backlog.get_or_init(|| backlog.clone());
+        }
+    }
+
+    /// Whether the stream has to be reset for that reason. If not, the task is woken when it has.
+    pub(super) fn is_evicted(&self, context: &Context<'_>) -> bool {
+        let backlog = self.stream.as_ref().and_then(|stream| stream.backlog.get());
+        backlog.is_some_and(|backlog| backlog.poll_evicted(context).is_ready())
     }
 
     /// The pieces of a long answer; `None`: the stream has none.

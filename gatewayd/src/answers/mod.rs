@@ -13,13 +13,15 @@ mod client;
 #[cfg(test)]
 mod tests;
 mod watchdog;
+mod watches;
 
 pub use body::AnswerBody;
 pub use capacity::AnswerKind;
-pub(crate) use capacity::{AnswerCapacity, POLL_INTERVAL, has_capacity_for_stream, wait_for_capacity};
+pub(crate) use capacity::{AnswerCapacity, POLL_INTERVAL, wait_for_capacity};
 pub(crate) use client::late_at;
 pub use client::{ClientAnswers, OpenRequest};
 pub use watchdog::{StreamExecutor, Watchdog};
+pub use watches::WatchBudget;
 
 use mareedb_api::{ApiError, ErrorCode};
 

@@ -24,6 +24,9 @@ pub(super) async fn poll_unless_late<T>(
 }
 
 pub(super) fn poll_late(limit: Duration, timer: &mut Option<Pin<Box<Sleep>>>, context: &mut Context<'_>) -> Poll<()> {
+    if CLIENT.with(|client| client.is_evicted(context)) {
+        return Poll::Ready(());
+    }
     while let Some(until) = CLIENT.with(|client| client.late_at(limit)) {
         let timer = timer.get_or_insert_with(|| Box::pin(sleep_until(until)));
         ready!(timer.as_mut().poll(context));

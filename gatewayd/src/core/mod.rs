@@ -54,6 +54,8 @@ const FORWARD_LIMIT: Duration = Duration::from_secs(5);
 const LARGEST_BODIES: usize = 16;
 /// Byte budget of answers, likewise. They are longer, and leave as slowly as clients read.
 const LARGEST_ANSWERS: usize = 32;
+/// The same for the messages of watches.
+const LARGEST_WATCH_MESSAGES: usize = 24;
 
 /// Remedy of a drained node.
 const UNDRAIN: &str = "Ask another node. maree-db-cli cluster undrain NAME, or a restart of the node, ends it.";
@@ -84,6 +86,8 @@ pub struct Core {
     pub request_bytes: Arc<ByteBudget>,
     /// Byte budget of answers that clients have not read.
     pub answer_bytes: Arc<ByteBudget>,
+    /// Memory for the messages of watches.
+    pub watch_bytes: crate::answers::WatchBudget,
     /// The configuration that this process was started with.
     pub config: Config,
     /// Pauses of this node.
@@ -179,6 +183,9 @@ impl Core {
             shutdown: Shutdown::default(),
             request_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_BODIES)),
             answer_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_ANSWERS)),
+            watch_bytes: crate::answers::WatchBudget::new(
+                largest_bytes.max(1 << 20).saturating_mul(LARGEST_WATCH_MESSAGES),
+            ),
             discovery: Discovery::new(&config),
             access: crate::access::Access::default(),
             audit: crate::audit::Audit::new(&config),
@@ -317,6 +324,11 @@ impl Core {
     /// Whether this node takes no part in a cluster until somebody acts.
     fn is_refused(&self) -> bool {
         self.view().is_some_and(|view| view.refused.is_some())
+    }
+
+    /// Whether this node takes no part in its cluster until an operator acts, as after its removal.
+    pub(crate) fn is_shut_out(&self) -> bool {
+        self.view().is_some_and(|view| view.refused.is_some() && !view.ready)
     }
 
     /// [`Core::not_ready`] for an attempt that found no group. Final for a node that was turned away: somebody has to act first.

@@ -6,6 +6,7 @@ use futures::future::join_all;
 use mareedb_ipc::wire::lasting::command::{Op, OpResult, WATCH_LEVEL};
 use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, Question, ReplicaStatus};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
+use mareedb_ipc::world::wall_ms;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,8 +60,15 @@ pub(crate) async fn end_what_is_due(core: Arc<Core>) {
     tokio::join!(biased; look_for_ever(&core), adopted::end_with_their_leases(&core, LOOK_INTERVAL));
 }
 
+/// When the last entry of a partition was written, which this node may have noticed only at its next look.
+fn last_entry_at(status: &ReplicaStatus) -> Instant {
+    let age = Duration::from_millis(wall_ms().saturating_sub(status.revision.unix_ms()));
+    let now = Instant::now();
+    now.checked_sub(age.min(LOOK_INTERVAL)).unwrap_or(now)
+}
+
 async fn look_for_ever(core: &Core) {
-    // The expiry clock of each partition, and since when this node knows that it shows so much.
+    // The expiry clock of each partition, and since when it shows so much.
     let mut clocks: BTreeMap<GroupId, (u64, Instant)> = BTreeMap::new();
     loop {
         let (all, turn) = (expiring(core).await, turn(core));
@@ -69,9 +77,9 @@ async fn look_for_ever(core: &Core) {
             let Some(due_ms) = status.due_ms else {
                 continue;
             };
-            let seen = clocks.entry(part.group).or_insert((status.clock_ms, Instant::now()));
+            let seen = clocks.entry(part.group).or_insert_with(|| (status.clock_ms, last_entry_at(&status)));
             if seen.0 != status.clock_ms {
-                *seen = (status.clock_ms, Instant::now());
+                *seen = (status.clock_ms, last_entry_at(&status));
             }
             let left = Duration::from_millis(due_ms.saturating_sub(status.clock_ms));
             let at = seen.1 + left.min(LOG_TIME_INTERVAL) + turn;

@@ -28,7 +28,7 @@ pub(super) fn text(core: &Core, boards: &Boards) -> String {
     let name = "mareedb_answers_refused_total";
     out.family(name, "counter", "Answers that found no room.");
     out.sample(name, &[], core.answer_bytes.refusals() as f64);
-    out.gauge("mareedb_watches", "Open watches, waits for locks included.", core.feeds.watches() as u64);
+    out.gauge("mareedb_watches", "Open watches, waits for locks included.", core.feeds.watches());
     out.gauge("mareedb_peers_connected", "Peers with a live stream.", core.peers().connected() as u64);
     let view = core.view();
     let view = view.as_deref();

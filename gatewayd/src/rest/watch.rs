@@ -1,7 +1,7 @@
 //! A watch as server-sent events. An event's id is its revision with the cluster, and `Last-Event-ID` brings it back.
 
 use super::App;
-use super::kv::{header_text, not_text};
+use super::kv::header_text;
 use super::query::Params;
 use super::reply::Failure;
 use crate::access::Who;
@@ -11,7 +11,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri, header};
 use axum::response::{IntoResponse, Response};
-use mareedb_api::rest::{Change, Changes, Decimal, Encoding};
+use mareedb_api::rest::{Change, Changes, Decimal, Encoding, TextError};
 use mareedb_api::v1::watch_request::Only;
 use mareedb_api::{ApiError, v1};
 use serde::Serialize;
@@ -104,6 +104,11 @@ fn add_events(
     }
     for changes in message.changes.chunk_by(|one, next| one.revision == next.revision) {
         let revision = changes[0].revision;
+        let not_text = |error: TextError| {
+            ApiError::bad_request(error.to_string()).with_remedy(format!(
+                "Resume without encoding=utf8 to get base64, or with from={revision} and no Last-Event-ID to skip this revision."
+            ))
+        };
         let event = Changes {
             revision: Decimal(revision),
             changes: Change::all(changes, encoding).map_err(not_text)?,

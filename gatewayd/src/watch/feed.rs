@@ -2,6 +2,7 @@
 //! somebody wants.
 
 use super::behind::Behind;
+use super::limits::Usage;
 use super::pages::Aged;
 use super::watchers::{BUFFER_BYTES, Watchers, Wish};
 use crate::core::{Core, Fresh, about_to_stop, inquiry_error};
@@ -17,7 +18,7 @@ use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -27,7 +28,7 @@ pub(super) const WAIT: Duration = Duration::from_secs(1);
 /// Delay after a call that has failed.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// A node that is not known to have been up to date for so long says so.
-const STALE_AFTER: Duration = Duration::from_secs(5);
+pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Bytes of a page of the index. Its keys are asked for in one call.
 const INDEX_BYTES: u32 = 64 << 10;
 /// So many watches are woken before their connections get a turn: clients read the first events while the others are encoded.
@@ -38,7 +39,7 @@ const WAKE_AT_ONCE: usize = 128;
 pub(crate) struct Feeds {
     /// Those that a task reads for, by their ranges. Locked before the watchers of any.
     running: Mutex<HashMap<Ranges, Arc<Feed>>>,
-    pub(super) watches: AtomicUsize,
+    pub(super) usage: Mutex<Usage>,
     pub(super) behind: Behind,
     /// The last rebuild of each replica that was read, and how often one of those has changed.
     rebuilds: Mutex<(HashMap<Source, Option<u64>>, u64)>,
@@ -58,8 +59,8 @@ pub(super) struct Feed {
 
 impl Feeds {
     /// How many watches there are.
-    pub(crate) fn watches(&self) -> usize {
-        self.watches.load(Ordering::Relaxed)
+    pub(crate) fn watches(&self) -> u64 {
+        self.usage.lock().watches
     }
 
     /// Makes every watch look at its state again.
@@ -79,13 +80,14 @@ impl Feeds {
         Some(*count)
     }
 
-    /// Adds a watch for the changes after `from`. All its partitions have reached `newest`. Returns its feed, and its id there.
+    /// Adds a watch for the changes after `from`. All its partitions have reached `newest`, and are at most `age` old.
+    /// Returns its feed, and its id there.
     pub(super) fn add(
         core: &Arc<Core>,
         wish: Arc<Wish>,
         from: Revision,
         wake: Arc<Notify>,
-        newest: Revision,
+        (newest, age): (Revision, Duration),
     ) -> Result<(Arc<Feed>, u64), ApiError> {
         let parts = core.parts_of(wish.filter.ranges());
         let ranges = match &parts[..] {
@@ -104,7 +106,8 @@ impl Feeds {
                 is_outdated: false.into(),
             });
             feed.watchers.lock().begin(newest, rebuild);
-            tokio::spawn(run(core.clone(), feed.clone(), parts.len()));
+            feed.watchers.lock().set_stale(age > STALE_AFTER);
+            tokio::spawn(run(core.clone(), feed.clone(), parts.len(), age));
             feed
         });
         let mut watchers = feed.watchers.lock();
@@ -114,17 +117,17 @@ impl Feeds {
 }
 
 /// Feeds the watches until there is none, and ends them when the node stops. `parts`: how many partitions the feed has at first.
-async fn run(core: Arc<Core>, feed: Arc<Feed>, parts: usize) {
+async fn run(core: Arc<Core>, feed: Arc<Feed>, parts: usize, age: Duration) {
     let mut phase = core.shutdown.watch();
     tokio::select! {
-        () = read_for(&core, &feed, parts) => {}
+        () = read_for(&core, &feed, parts, age) => {}
         () = async { drop(phase.wait_for(|phase| *phase > Phase::Running).await) } => feed.watchers.lock().end_all(&about_to_stop()),
     }
 }
 
-async fn read_for(core: &Core, feed: &Feed, parts: usize) {
+async fn read_for(core: &Core, feed: &Feed, parts: usize, age: Duration) {
     // How old the replicas were, and when that was.
-    let mut known = (Duration::ZERO, Instant::now());
+    let mut known = (age, Instant::now());
     loop {
         let is_split = parts == 1 && core.parts_of(feed.filter.ranges()).len() > 1;
         let after = {
@@ -138,7 +141,11 @@ async fn read_for(core: &Core, feed: &Feed, parts: usize) {
             if is_unused {
                 return;
             }
-            // Silence must not look like peace.
+            if core.is_shut_out() {
+                // No change will ever come. The error is retryable, so clients continue at another node.
+                watchers.end_all(&core.not_ready());
+            }
+            // A watch without changes must not look up to date if it is not.
             watchers.set_stale(known.0 + known.1.elapsed() > STALE_AFTER);
             watchers.published()
         };

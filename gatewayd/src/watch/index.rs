@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use mareedb_api::keys::after_prefix;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Watches by the prefix that all keys of a range share. Keys and prefixes are found at once; ranges that share little are all looked at.
 #[derive(Default)]
 pub(super) struct RangeIndex {
-    by_prefix: HashMap<Bytes, BTreeSet<u64>>,
+    /// Not a hash map, which would stop all watches while it grows in one step.
+    by_prefix: BTreeMap<Bytes, BTreeSet<u64>>,
     /// How many prefixes have each length.
     lengths: BTreeMap<usize, usize>,
 }

@@ -4,6 +4,7 @@
 mod behind;
 mod feed;
 mod index;
+mod limits;
 mod pages;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,9 @@ use crate::core::{Core, Fresh};
 use crate::kv::convert::to_change;
 use crate::kv::key_range;
 use behind::{Behind, Wanted};
+use bytes::Bytes;
+use feed::STALE_AFTER;
+use limits::Reservation;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::inquiry::{Change, ChangesQuestion, Detail, Filter, Only, Position};
@@ -37,8 +41,8 @@ const PROGRESS_MS: u64 = 10_000;
 const PROGRESS_MS_RANGE: std::ops::RangeInclusive<u64> = 100..=60_000;
 /// With so many bytes a message ends after the revision at hand. That much is in memory for a client that does not read.
 const ENOUGH_BYTES: u32 = 12 << 10;
-/// Time that the cluster has to show that a revision does not exist yet. Without an answer this node may only be behind.
-const FUTURE_LIMIT: Duration = Duration::from_secs(1);
+/// Time that a new watch waits for a quorum to confirm that this node is up to date. After that it begins as stale.
+const CONFIRMATION_LIMIT: Duration = Duration::from_secs(1);
 /// Digits of a cluster's id that name it, at least.
 pub(crate) const CLUSTER_DIGITS: usize = 8;
 /// What a client does whose watch cannot go on.
@@ -89,7 +93,9 @@ fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
             return Err(ApiError::bad_request(format!("only is {}, which is no kind of changes", request.only)));
         }
     };
-    Ok(Filter::new(ranges, only))
+    // Copied, because a slice would keep the whole request in memory for as long as the watch lasts.
+    let copy = |(start, end): &(Bytes, Bytes)| (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+    Ok(Filter::new(ranges.iter().map(copy).collect(), only))
 }
 
 /// A watch, which ends when it is dropped.
@@ -109,12 +115,12 @@ pub(crate) struct Watch {
     was_stale: bool,
     /// The version of the policy under which its permission was last checked.
     policy_version: u64,
+    _reservation: Reservation,
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
         self.feed.watchers.lock().remove(self.id);
-        self.core.feeds.watches.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -154,9 +160,21 @@ async fn beginning(
         core.reach_all(ranges, from, deadline).await?;
         return Ok((from, from));
     }
-    match core.replica_status(Fresh::Linearizable, deadline.min(Instant::now() + FUTURE_LIMIT)).await {
-        Ok(status) if from > status.revision => Err(unknown_revision(from, status.revision)),
+    // Only a quorum can tell a revision that does not exist from one that this node lacks.
+    match core.replica_status(Fresh::Linearizable, deadline).await? {
+        status if from > status.revision => Err(unknown_revision(from, status.revision)),
         _ => Ok((from, newest)),
+    }
+}
+
+/// Returns how old this node's data of some ranges is at most. `known`: what was known without asking a quorum.
+async fn confirmed_age(core: &Core, filter: &Filter, known: Option<Duration>, deadline: Instant) -> Duration {
+    if let Some(age) = known.filter(|age| *age <= STALE_AFTER) {
+        return age;
+    }
+    match core.clocks(filter.ranges(), Fresh::Linearizable, deadline.min(Instant::now() + CONFIRMATION_LIMIT)).await {
+        Ok(_) => Duration::ZERO,
+        Err(_) => STALE_AFTER * 2,
     }
 }
 
@@ -170,6 +188,10 @@ impl Watch {
         }
         let policy_version = core.access.version();
         let (filter, permit) = core.authorize(who, "watch", filter, Fresh::Local, deadline).await?;
+        if core.is_shut_out() {
+            return Err(core.not_ready());
+        }
+        let reservation = Reservation::take(core, &filter)?;
         let begun = beginning(core, who, &request, &filter, deadline).await;
         let (from, newest) = permit.end_read(&filter, begun, |(from, _)| from.0, deadline).await?;
         let wish = Arc::new(Wish { filter, values: !request.keys_only, previous: request.previous });
@@ -181,16 +203,10 @@ impl Watch {
             detail: Detail::Index,
             enough_bytes: 0,
         };
-        core.changes(first, deadline).await.map_err(with_remedy)?;
-        let max = core.config.limits.watches_max;
-        if core.feeds.watches() as u64 >= max {
-            let why = format!("this node has {max} watches (limits.watches_max)");
-            return Err(ApiError::new(ErrorCode::Overloaded, why)
-                .with_remedy("Watch at another node, or put several ranges into one watch."));
-        }
+        let (_, age) = core.aged_changes(first, deadline).await.map_err(with_remedy)?;
+        let age = confirmed_age(core, &wish.filter, age, deadline).await;
         let wake = Arc::new(Notify::new());
-        let (feed, id) = Feeds::add(core, wish.clone(), from, wake.clone(), newest)?;
-        core.feeds.watches.fetch_add(1, Ordering::Relaxed);
+        let (feed, id) = Feeds::add(core, wish.clone(), from, wake.clone(), (newest, age))?;
         Ok(Watch {
             feed,
             id,
@@ -203,6 +219,7 @@ impl Watch {
             first: Some(from),
             was_stale: false,
             policy_version,
+            _reservation: reservation,
         })
     }
 
@@ -215,7 +232,7 @@ impl Watch {
         }
         let progress_at = Instant::now() + self.progress;
         loop {
-            let fits = |bytes| answers::has_capacity_for_stream(&self.core.answer_bytes, bytes);
+            let fits = |bytes| self.core.watch_bytes.has_room(bytes);
             let (next, is_stale) = {
                 let mut watchers = self.feed.watchers.lock();
                 (watchers.next(self.id, ENOUGH_BYTES as usize, fits)?, watchers.is_stale)
@@ -223,19 +240,27 @@ impl Watch {
             let (changes, cursor) = match next {
                 Next::Changes(changes, cursor) => (changes, cursor),
                 // Boxed, since most watches wait, and would keep the memory of these.
-                Next::Behind(cursor) => match Box::pin(self.own_page(cursor)).await.map_err(with_remedy)? {
-                    Some(page) => page,
-                    None => continue,
-                },
-                Next::NoCapacity => {
+                Next::Behind(cursor) => {
+                    match Box::pin(self.own_page(&cursor, progress_at)).await.map_err(with_remedy)? {
+                        Some(page) => page,
+                        None => (Vec::new(), cursor),
+                    }
+                }
+                Next::NoCapacity(cursor) => {
                     sleep(answers::POLL_INTERVAL).await;
-                    continue;
+                    (Vec::new(), cursor)
                 }
             };
             if cursor.key.is_none() && self.feed.is_outdated.load(Ordering::Relaxed) {
                 // Its feed has several partitions now, and would hold it up for each of them.
-                let (feed, id) =
-                    Feeds::add(&self.core, self.wish.clone(), cursor.revision, self.wake.clone(), cursor.revision)?;
+                let age = if is_stale { STALE_AFTER * 2 } else { Duration::ZERO };
+                let (feed, id) = Feeds::add(
+                    &self.core,
+                    self.wish.clone(),
+                    cursor.revision,
+                    self.wake.clone(),
+                    (cursor.revision, age),
+                )?;
                 self.feed.watchers.lock().remove(self.id);
                 (self.feed, self.id) = (feed, id);
             }
@@ -269,15 +294,19 @@ impl Watch {
         })
     }
 
-    /// Reads the changes behind the cursor, and moves it. `None`: there was no capacity for them, and may be now.
-    async fn own_page(&self, after: Position) -> Result<Option<(Vec<Change>, Position)>, ApiError> {
+    /// Reads the changes behind the cursor, and moves it. `None`: there was no capacity for them; there may be now, or progress is due.
+    async fn own_page(
+        &self,
+        after: &Position,
+        progress_at: Instant,
+    ) -> Result<Option<(Vec<Change>, Position)>, ApiError> {
         let wish = self.wish.clone();
-        let page = Behind::page(&self.core, Wanted { wish, after }).await?;
+        let page = Behind::page(&self.core, Wanted { wish, after: after.clone() }).await?;
         let bytes = page.changes.iter().map(Change::bytes).sum();
-        let fits = || answers::has_capacity_for_stream(&self.core.answer_bytes, bytes);
+        let fits = || self.core.watch_bytes.has_room(bytes);
         if !page.changes.is_empty() && !fits() {
             drop(page);
-            while !fits() && !self.core.shutdown.has_begun() {
+            while !fits() && !self.core.shutdown.has_begun() && Instant::now() < progress_at {
                 sleep(answers::POLL_INTERVAL).await;
             }
             return Ok(None);

@@ -79,12 +79,17 @@ fn merge(pages: Vec<ChangesPage>) -> Option<ChangesPage> {
 impl Core {
     /// Reads a page of changes, again and again until that succeeds, fails for good, or `deadline` has come.
     pub(super) async fn changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<ChangesPage, ApiError> {
+        Ok(self.aged_changes(question, deadline).await?.0)
+    }
+
+    /// The same, with the age of the replicas that were read.
+    pub(super) async fn aged_changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<Aged, ApiError> {
         loop {
             if self.view().is_some_and(|view| view.lacks_data || view.quarantine.is_some()) {
                 return Err(self.not_ready());
             }
             match self.try_changes(&question, false, deadline).await {
-                Ok((page, _)) => return Ok(page),
+                Ok(aged) => return Ok(aged),
                 Err(InquiryError::Read(
                     ReadError::NotApplied
                     | ReadError::NoReplica(_)

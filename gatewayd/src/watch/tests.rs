@@ -79,7 +79,7 @@ impl World {
 
     fn read(&mut self, client: &mut Client, fits: bool) {
         let (changes, cursor) = match self.watchers.next(client.id, 200, |_| fits).unwrap() {
-            Next::NoCapacity => return,
+            Next::NoCapacity(_) => return,
             Next::Changes(changes, cursor) => (changes, cursor),
             Next::Behind(cursor) => {
                 let upto = Position::after(cursor.whole().next());

@@ -84,8 +84,8 @@ pub(super) enum Next {
     Changes(Vec<Change>, Position),
     /// It reads a page of its own from this cursor.
     Behind(Position),
-    /// It waits for capacity.
-    NoCapacity,
+    /// It waits for capacity. Its cursor is this.
+    NoCapacity(Position),
 }
 
 #[derive(Default)]
@@ -306,7 +306,7 @@ impl Watchers {
             changes.push(change);
         }
         if !changes.is_empty() && !fits(bytes) {
-            return Ok(Next::NoCapacity);
+            return Ok(Next::NoCapacity(watcher.cursor.clone()));
         }
         match end {
             Some(end) => (watcher.cursor, watcher.pending.start) = end,

@@ -1,11 +1,13 @@
 //! Writes and deletes one key: its new version, the old one in the history, its expiry, and what the chain and watches learn of it.
 
 use super::batch::Batch;
+use super::failpoint::{Failpoint, failpoint};
 use super::records::{self, Version, VersionRef};
 use super::values::large_bytes;
 use super::{StoreError, expiry, keys, retained};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::expiry::Expiry;
 use mareedb_ipc::wire::lasting::inquiry::ChangeKind;
 use std::collections::BTreeSet;
@@ -90,6 +92,11 @@ pub(super) fn current(batch: &Batch, key: &[u8]) -> Result<Option<Version>, Stor
     batch.get(&keys::current(key))?.map(|raw| Version::decode(&raw)).transpose()
 }
 
+/// Whether a key with this expiry is in the queue of a lock: it is called `NAME/LEASE`, and is attached to that lease.
+fn is_in_lock_queue(key: &[u8], expiry: Option<&Expiry>) -> bool {
+    expiry.is_some_and(|expiry| expiry.lease != 0 && key.ends_with(format!("/{}", expiry.lease).as_bytes()))
+}
+
 /// Writes a key at the entry's revision. Its lease, if it has one, lives.
 pub(super) fn put(
     batch: &mut Batch,
@@ -102,10 +109,17 @@ pub(super) fn put(
     let current = keys::current(key);
     let before = batch.get(&current)?;
     let old = before.as_deref().map(VersionRef::decode).transpose()?;
+    // LEASE-7: the creation revision of a lock's key is its fencing token and its place in the queue. A key that leaves or enters the queue
+    // counts as created anew, so that its old token fails and it does not get ahead of the holder.
+    let continued = old.as_ref().filter(|old| {
+        batch.state.level < PARTITION_LEVEL
+            || failpoint(Failpoint::LockTokensKept)
+            || is_in_lock_queue(key, old.expiry.as_deref()) == is_in_lock_queue(key, expiry.as_deref())
+    });
     let new = Version {
-        create: old.as_ref().map_or(revision, |old| old.create),
+        create: continued.map_or(revision, |old| old.create),
         modified: revision,
-        version: old.as_ref().map_or(1, |old| old.version + 1),
+        version: continued.map_or(1, |old| old.version + 1),
         value: Some(value.clone()),
         expiry,
         by: batch.by.clone(),

@@ -2,6 +2,7 @@
 
 use super::reference::KEYS_AT_ONCE;
 use super::*;
+use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::inquiry::LeaseStatus;
 
 /// A TTL of 1,000 ms and the grace.
@@ -32,6 +33,11 @@ pub(super) fn check(rig: &Rig) {
     for lease in model.leases.keys().copied() {
         let keys = Answer::LeaseKeys(model.keys_of(lease), false);
         assert_eq!(rig.ask(Question::LeaseKeys { lease, limit }, 1 << 20), Ok(keys));
+        let Ok(Answer::LeaseItems(items, _)) = rig.ask(Question::LeaseItems { lease, from: Bytes::new() }, 1 << 20)
+        else {
+            panic!()
+        };
+        assert!(items.into_iter().map(|item| item.key).eq(model.keys_of(lease).into_iter().take(256)));
     }
 }
 
@@ -138,8 +144,31 @@ fn a_transaction_that_is_refused_leaves_a_ttl_as_it_was() {
 }
 
 #[test]
+fn lease_7_a_key_that_leaves_or_enters_the_queue_of_a_lock_gets_a_new_token() {
+    let mut rig = Rig::new();
+    rig.raise(PARTITION_LEVEL);
+    let lease = grant(&mut rig);
+    let key = format!("job/{lease}");
+    let mut token = |op| {
+        rig.run_unmodelled(0, None, op);
+        let Outcome::Done(mut read) = rig.run_unmodelled(0, None, Op::Get { key: key.clone().into() }) else {
+            panic!()
+        };
+        let Some(OpResult::Get { item: Some(item) }) = read.results.pop() else { panic!("{read:?}") };
+        item.create_revision
+    };
+    let held = token(expiring(key.clone(), Life::Lease(lease)));
+    assert_eq!(token(expiring(key.clone(), Life::Lease(lease))), held);
+    let overwritten = token(put(key.as_bytes(), b"v"));
+    assert!(overwritten > held, "LEASE-7");
+    assert_eq!(token(expiring(key.clone(), Life::Ttl(1_000))), overwritten);
+    assert!(token(expiring(key.clone(), Life::Lease(lease))) > overwritten, "LEASE-7");
+}
+
+#[test]
 fn the_tests_of_leases_find_what_is_planted() {
     finds(Failpoint::RenewalsIgnored, a_renewal_that_is_logged_before_the_end_counts_however_late_it_is);
     finds(Failpoint::LeasesBeginAnew, new_leaders_neither_hasten_an_end_nor_begin_it_anew);
+    finds(Failpoint::LockTokensKept, lease_7_a_key_that_leaves_or_enters_the_queue_of_a_lock_gets_a_new_token);
     finds(Failpoint::EndingRenewed, a_lease_with_more_keys_than_an_entry_ends_is_over_at_once);
 }

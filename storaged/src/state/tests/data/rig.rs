@@ -45,6 +45,10 @@ impl Rig {
         rig
     }
 
+    pub(super) fn raise(&mut self, level: u32) {
+        self.log(0, &Command::Raise { level }, Outcome::Raised { level });
+    }
+
     fn append(&mut self, elapsed_ms: u32, command: &Command) {
         self.model.pass(self.unix_ms, elapsed_ms);
         self.log.push(later(self.log.len() as u64, self.unix_ms, elapsed_ms, command));

@@ -193,6 +193,11 @@ pub fn host(addr: &str) -> &str {
 }
 
 /// The first lines in Raft mode.
+/// Whether the node that has answered was removed from its cluster.
+pub fn is_removed(status: &v1::ClusterStatusResponse) -> bool {
+    status.reasons.iter().any(|reason| reason.code == "REMOVED")
+}
+
 fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
     let mut out = format!("Cluster: {}\n", status.verdict.to_uppercase().replace('_', " "));
     let leader = status.members.iter().find(|member| Some(&member.name) == status.leader.as_ref());
@@ -253,13 +258,17 @@ fn bft_lines(status: &v1::ClusterStatusResponse, bft: &v1::BftStatus) -> String 
 
 fn screen(status: &v1::ClusterStatusResponse) -> String {
     let mut out = match &status.bft {
+        // Its verdict is no_quorum, because it serves nothing.
+        _ if is_removed(status) => {
+            format!("Cluster: UNKNOWN ({} is no longer a member: ask another node)\n", status.observed_by)
+        }
         Some(bft) => bft_lines(status, bft),
         None => raft_lines(status),
     };
     for reason in &status.reasons {
         out.push_str(&with_steps(reason));
     }
-    if status.members_total > 0 {
+    if status.members_total > 0 && !is_removed(status) {
         let count = status.failures_tolerated;
         out.push_str(&format!("Can still lose: {count} node{}.\n", if count == 1 { "" } else { "s" }));
     }

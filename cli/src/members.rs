@@ -1,7 +1,7 @@
 //! The commands that change the members: they begin a job, and follow it to its end.
 
 use crate::bft;
-use crate::cluster::{document, get_status, host};
+use crate::cluster::{document, get_status, host, is_removed};
 use crate::connect::has_own_rights;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
@@ -93,7 +93,13 @@ async fn follow(
                     Some(job) => on_look(job)?,
                     None => return Ok(()),
                 },
-                Err(Failure::Api(error)) if error.retryable => {}
+                Err(Failure::Api(error)) if error.retryable => {
+                    // A node that is asked through its socket cannot tell more once it is removed itself.
+                    let is_alone = connection.endpoints().len() == 1;
+                    if is_alone && get_status(connection).await.is_ok_and(|status| is_removed(&status)) {
+                        return Ok(());
+                    }
+                }
                 Err(Failure::NoConnection(_)) => {}
                 Err(other) => return Err(other),
             }
@@ -202,7 +208,29 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
         let replaced = |member: &v1::Member| member.name == request.replace && !is_it(&member);
         has_joined && !status.members.iter().any(replaced)
     };
-    let status = status_after(connection, is_in_place).await?;
+    // The cluster removes the replaced node only when the new one has joined.
+    let is_replaced = |status: &v1::ClusterStatusResponse| {
+        connection.endpoints().len() == 1 && status.observed_by == request.replace && is_removed(status)
+    };
+    let status = status_after(connection, |status| is_in_place(status) || is_replaced(status)).await?;
+    if is_replaced(&status) && !is_in_place(&status) {
+        return match format {
+            Format::Json => output::json(&document(&status)?),
+            Format::Table => output::line(&format!(
+                "The node at {} has replaced {}, which is this node.",
+                request.addr, request.replace
+            )),
+        };
+    }
+    if is_removed(&status) {
+        let what = format!(
+            "{} was removed meanwhile, and cannot tell whether the node at {} has joined",
+            status.observed_by, request.addr
+        );
+        return Err(ApiError::new(ErrorCode::OutcomeUnknown, what)
+            .with_remedy("Ask another node: maree-db-cli cluster status.")
+            .into());
+    }
     let Some(member) = status.members.iter().find(is_it).filter(|_| is_in_place(&status)) else {
         let what = format!(
             "the node at {} was not added: somebody has taken that back, or it was silent for 10 minutes",
@@ -253,8 +281,8 @@ const FORCE_WARNING: &str = "Warning: Forcing removal of a node that may still b
 
 /// `cluster remove-node`
 pub async fn remove(connection: &Connection, name: String, force: bool, format: Format) -> Result<Exit, Failure> {
-    let v1::ClusterStatusResponse { members, observed_by, .. } = get_status(connection).await?;
-    let all = match observed_by != name && has_own_rights(connection).await? {
+    let members = get_status(connection).await?.members;
+    let all = match has_own_rights(connection).await? {
         true => connection.clone(),
         false => to_all(connection, &members, None),
     };
@@ -292,9 +320,13 @@ pub async fn remove(connection: &Connection, name: String, force: bool, format: 
         .await?;
     }
     // The removed node may be asked, too: it knows no members any more.
+    let is_itself = |status: &v1::ClusterStatusResponse| {
+        connection.endpoints().len() == 1 && status.observed_by == name && is_removed(status)
+    };
     let is_gone = |status: &v1::ClusterStatusResponse| {
         let mut members = status.members.iter();
-        !status.members.is_empty() && members.all(|member| member.name != name || Some(member.id) != removed_id)
+        is_itself(status)
+            || !status.members.is_empty() && members.all(|member| member.name != name || Some(member.id) != removed_id)
     };
     let status = status_after(connection, is_gone).await?;
     if !is_gone(&status) {
@@ -312,7 +344,8 @@ pub async fn remove(connection: &Connection, name: String, force: bool, format: 
         output::line(&format!("{name} forcefully removed from cluster membership."))?;
         return output::line(FORCE_WARNING);
     }
-    output::line(&format!("{name} removed. Cluster: {}.", nodes(status.members.len())))
+    let left = if is_itself(&status) { members.len().saturating_sub(1) } else { status.members.len() };
+    output::line(&format!("{name} removed. Cluster: {}.", nodes(left)))
 }
 
 /// `cluster jobs`

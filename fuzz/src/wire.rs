@@ -330,7 +330,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         FromConsensus::Targets {
             me: Box::new(identity("node1")),
             targets: vec![Target { addr: "a:1".into(), node: Some(NodeId(2)), member: None }],
-            recovered_from: Some(RandomId(3)),
+            recovered_from: vec![RandomId(3)],
         },
     ];
     let peer_in = [

@@ -266,7 +266,8 @@ fn contradicts(kept: &Kept, why: &Broken) -> Failure {
     let file = kept.path.display();
     let advice = match why {
         Broken::OtherOrigin { .. } => {
-            "Check --endpoint. If that is right, the cluster was set up anew, or the file is of another one."
+            "Check --endpoint. If that is right, the cluster was recovered, restored or set up anew, each of which \
+             gives it a new id (docs/receipts.md), or the file is of another one."
         }
         _ => "Ask each node with --endpoint, and see: maree-db-cli tamperlock status",
     };

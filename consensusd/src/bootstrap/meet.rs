@@ -290,7 +290,8 @@ impl Bootstrap {
                     code: "EMPTY_DIRECTORY".into(),
                     message: format!(
                         "'{}' is a member of cluster {} with another data directory: bring that very directory back. If it is lost for good, run on \
-                         {}: maree-db-cli cluster add-node {} --replace {}. If two nodes were given one name: change cluster.node_id here",
+                         {}: maree-db-cli cluster add-node {} --replace {}. That needs a quorum; if most members have lost their directories, see \
+                         docs/runbooks/lost-majority.md. If two nodes were given one name: change cluster.node_id here",
                         facts.name,
                         formed.cluster,
                         deciders(self.is_bft),

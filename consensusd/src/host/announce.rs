@@ -31,7 +31,7 @@ pub(super) struct Announcer {
     sent_view: Option<ClusterView>,
     /// As it was when the view was last built.
     leadership: Vec<GroupLeadership>,
-    sent_targets: Option<(NodeIdentity, Vec<Target>)>,
+    sent_targets: Option<(NodeIdentity, Vec<Target>, Vec<RandomId>)>,
     ping: Timer,
     view: Timer,
     build: Timer,
@@ -172,13 +172,7 @@ impl Host {
         let partitions = self.cluster.rows().map_or(0, |rows| rows.partitions.len() as u64);
         self.announcer.build.start(now, partitions.clamp(BUILD_MS, VIEW_MS));
         let mut rejected_by = self.peers.rejected_by();
-        // Those of another cluster that discovery has found say nothing of this node.
-        let (found, _) = self.reach.found();
-        let members = self.cluster.members();
-        rejected_by.retain(|addr| {
-            let is_found = found.iter().any(|one| one == addr);
-            !is_found || members.iter().any(|member| member.facts.addr == *addr)
-        });
+        rejected_by.retain(|addr| self.expects_member_at(addr));
         let rejected = match (&self.recovered_without, &rejected_by[..]) {
             (Some(by), _) => Some(recovered_without(by)),
             (None, []) => None,
@@ -250,7 +244,9 @@ impl Host {
             Target { member: member.map(|it| (it.facts.name.clone(), it.facts.incarnation)), addr, node }
         };
         let targets: Vec<Target> = targets.map(target).collect();
-        let current = (self.cluster.identity(), targets);
+        let predecessors = self.cluster.rows().into_iter().flat_map(|rows| rows.predecessors.iter().copied());
+        let own = self.cluster.bootstrap().and_then(Bootstrap::recovered_from);
+        let current = (self.cluster.identity(), targets, predecessors.chain(own).collect::<Vec<_>>());
         if self.announcer.sent_targets.as_ref() != Some(&current) {
             if self.cluster.formed().is_some() {
                 let all = current.1.iter().map(|target| target.addr.clone()).collect();
@@ -260,7 +256,7 @@ impl Host {
             self.replies.send(&FromConsensus::Targets {
                 me: Box::new(current.0.clone()),
                 targets: current.1.clone(),
-                recovered_from: self.cluster.bootstrap().and_then(Bootstrap::recovered_from),
+                recovered_from: current.2.clone(),
             });
             self.announcer.sent_targets = Some(current);
         }

@@ -116,6 +116,7 @@ impl Host {
         }
         // MEM-5: a log without a state is not the data.
         let has_state = !self.tamperlock.is_quarantined(id);
+        seen.has_only_log = !has_state && (seen.is_close || Some(id) == self.cluster.my_id());
         seen.is_close &= has_state;
         if Some(id) == self.cluster.my_id() {
             return Seen {
@@ -219,6 +220,13 @@ impl Host {
         // Rows and memberships change in turn, so that each change follows from the last one.
         if self.rows.is_writing() {
             return;
+        }
+        // REC-1: each member has to recognize the lost members, also when the survivor is gone.
+        let recovered_from = self.cluster.bootstrap().and_then(Bootstrap::recovered_from);
+        if let Some(before) = recovered_from.filter(|before| !rows.predecessors.contains(before)) {
+            let mut next = rows.clone();
+            next.predecessors.push(before);
+            return self.write_rows(next.change(&rows), None);
         }
         if self.serve_requests(&rows, &seen, now) {
             return;

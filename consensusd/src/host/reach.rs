@@ -155,6 +155,17 @@ impl Host {
         targets
     }
 
+    /// Whether a rejection from an address says something about this node. Any cluster may run at an address that discovery has found, at
+    /// this node's former address, and at that of a node to be added.
+    pub(super) fn expects_member_at(&self, addr: &str) -> bool {
+        let is_found = self.reach.found.0.iter().any(|found| found == addr);
+        if self.cluster.formed().is_none() {
+            return !is_found;
+        }
+        let is_configured = !is_found && self.config.cluster.peers.iter().any(|peer| peer == addr);
+        self.cluster.others().any(|member| is_configured || member.facts.addr == addr)
+    }
+
     /// The address at which this node reaches the member that has sent a frame (MEM-1); `None`: the frame does not count.
     pub(super) fn sender_addr(&self, from: &PeerHello) -> Option<String> {
         let sender = &from.identity;

@@ -37,6 +37,8 @@ pub struct Seen {
     pub fit_ms: Option<u64>,
     /// Whether it lacks next to nothing of any group's log.
     pub is_close: bool,
+    /// Whether it lacks next to nothing of the logs, but has a copy in quarantine. It is not `is_close` then.
+    pub has_only_log: bool,
     /// Whether it lacks next to nothing of the logs that it still gets.
     pub follows: bool,
     /// Whether some group has a replica on it, or may have one until its last change of members is committed.
@@ -55,6 +57,11 @@ impl Seen {
     /// Whether it could vote now: it is heard, its disk writes, and it has the data.
     pub fn could_vote(&self) -> bool {
         self.is_heard() && self.writes && self.is_close
+    }
+
+    /// Whether it could acknowledge an entry now, which a node in quarantine does too.
+    pub fn could_acknowledge(&self) -> bool {
+        self.is_heard() && self.writes && (self.is_close || self.has_only_log)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Requests of operators: each is refused with the reason before anything changes, or changes the rows in one transaction.
 
 use super::plan::who_lacks_level;
-use super::{AllSeen, NodeRow, NodeState, Rows};
+use super::voters::voter_count;
+use super::{AllSeen, NodeRow, NodeState, Rows, Seen};
 use crate::bootstrap::Facts;
 use crate::messages::report::NodeReport;
 use mareedb_ipc::wire::lasting::command::LEVEL;
@@ -205,6 +206,28 @@ impl Add<'_> {
     }
 }
 
+/// Checks that the members which stay need none for their quorum that is drained, and so may be stopped at any moment, or in quarantine.
+fn check_drained(rows: &Rows, seen: &AllSeen, removed: NodeId, name: &str) -> Result<(), MembersError> {
+    let staying: Vec<_> = rows.there().filter(|(id, _)| **id != removed && rows.stays_voter(**id)).collect();
+    let hindrance = |(id, row): &(&NodeId, &NodeRow)| {
+        let seen = seen.get(id).filter(|seen| seen.is_heard())?;
+        let is_drained = seen.report.as_ref().is_some_and(|report| report.is_draining);
+        let why = if is_drained { "is drained" } else { seen.has_only_log.then_some("is in quarantine")? };
+        Some(format!("{} {why}", row.facts.name))
+    };
+    let hindered: Vec<String> = staying.iter().filter_map(hindrance).collect();
+    let away = staying.iter().filter(|(id, _)| !seen.get(id).is_some_and(Seen::is_heard)).count();
+    // Any of them may be among the voters.
+    let voters = voter_count(staying.len());
+    if hindered.is_empty() || voters.saturating_sub(hindered.len() + away) > voters / 2 {
+        return Ok(());
+    }
+    Err(refused(
+        format!("without {name} too few members could acknowledge writes: {}", hindered.join(", ")),
+        "First undrain those that are drained (maree-db-cli cluster undrain NAME), and rebuild those in quarantine.",
+    ))
+}
+
 /// The rows without a member.
 ///
 /// # Errors
@@ -261,6 +284,9 @@ pub fn remove(
             format!("without {name} there would be no quorum: {} not online", names.join(", ")),
             "Start them first. If most members are lost for good: maree-db-server recover, see docs/runbooks/lost-majority.md.",
         ));
+    }
+    if !force && voters.contains(&id) {
+        check_drained(rows, seen, id, name)?;
     }
 
     let mut next = rows.clone();

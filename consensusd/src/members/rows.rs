@@ -20,6 +20,7 @@ const NODE: &str = "node/";
 const LICENCE: &str = "licence";
 const PARTITION: &str = "partition/";
 const PLACEMENT: &str = "placement";
+const PREDECESSORS: &str = "predecessors";
 const VERSION: u8 = 1;
 /// An act is overwritten after so many changes.
 const ACTS: u64 = 10_000;
@@ -100,6 +101,8 @@ pub struct Rows {
     pub partitions: BTreeMap<GroupId, PartitionRow>,
     /// The row `placement`.
     pub placement: PartitionSettings,
+    /// The row `predecessors`: the clusters that have lost their majority, and were recovered as this one.
+    pub predecessors: Vec<RandomId>,
 }
 
 fn value<T: Serialize>(row: &T) -> Bytes {
@@ -121,6 +124,7 @@ impl Rows {
             policy: Bytes::new(),
             partitions: BTreeMap::new(),
             placement: PartitionSettings::default(),
+            predecessors: Vec::new(),
         }
     }
 
@@ -142,6 +146,7 @@ impl Rows {
             policy: Bytes::new(),
             partitions: BTreeMap::new(),
             placement: PartitionSettings::default(),
+            predecessors: Vec::new(),
         }
     }
 
@@ -153,6 +158,7 @@ impl Rows {
         let (mut cluster, mut policy) = (None, Bytes::new());
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
         let (mut partitions, mut placement) = (BTreeMap::new(), PartitionSettings::default());
+        let mut predecessors = Vec::new();
         for (key, value) in items {
             // Keys of later versions are passed over.
             let Ok(key) = std::str::from_utf8(key) else {
@@ -166,13 +172,15 @@ impl Rows {
                 placement = parse(value)?;
             } else if let Some(id) = key.strip_prefix(PARTITION).and_then(|id| id.parse().ok()) {
                 partitions.insert(GroupId(id), parse(value)?);
+            } else if key == PREDECESSORS {
+                predecessors = parse(value)?;
             } else if key == LICENCE {
                 licence = parse(value).unwrap_or_default();
             } else if let Some(id) = key.strip_prefix(NODE).and_then(|id| id.parse().ok()) {
                 nodes.insert(NodeId(id), parse(value)?);
             }
         }
-        Ok(cluster.map(|cluster| Rows { cluster, nodes, licence, policy, partitions, placement }))
+        Ok(cluster.map(|cluster| Rows { cluster, nodes, licence, policy, partitions, placement, predecessors }))
     }
 
     /// The transaction that writes all rows, unless there are some.
@@ -192,6 +200,9 @@ impl Rows {
         }
         if self.placement != before.placement {
             txn.success.push(Op::Put { key: PLACEMENT.into(), value: value(&self.placement) });
+        }
+        if self.predecessors != before.predecessors {
+            txn.success.push(Op::Put { key: PREDECESSORS.into(), value: value(&self.predecessors) });
         }
         let key = |GroupId(id): &GroupId| Bytes::from(format!("{PARTITION}{id}"));
         let changed = self.partitions.iter().filter(|(group, row)| before.partitions.get(group) != Some(row));

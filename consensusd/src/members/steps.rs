@@ -54,9 +54,11 @@ impl Group<'_> {
     /// as the change is in the leader's log: without a majority of them not even a change back is possible, and no write is while one of that
     /// majority still gets a copy of the data.
     fn missing(&self, voters: &BTreeSet<ReplicaId>, seen: &AllSeen) -> Option<Vec<String>> {
+        // The voters that give way only have to commit the change. Those that take over need the data.
+        let are_present = self.members.voters.len() == 1 && self.members.voters[0] == *voters;
         let is_there = |replica: &ReplicaId| {
             let seen = self.node(*replica).and_then(|node| seen.get(&node));
-            seen.is_some_and(Seen::could_vote)
+            seen.is_some_and(if are_present { Seen::could_acknowledge } else { Seen::could_vote })
         };
         let (there, away): (Vec<&ReplicaId>, Vec<&ReplicaId>) = voters.iter().partition(|replica| is_there(replica));
         let name = |replica: &ReplicaId| {
@@ -249,6 +251,16 @@ mod tests {
         let step = next(&members(2, &[&[1]]), &[2], &rows, &seen);
         assert_eq!(step, Step::Change(both.clone()));
         assert_eq!(next(&both, &[2], &rows, &seen), Step::HandOver);
+    }
+
+    #[test]
+    fn one_of_two_voters_is_replaced_although_it_is_in_quarantine() {
+        let mut rows = rows_of(3);
+        rows.nodes.get_mut(&NodeId(2)).unwrap().state = NodeState::Leaving;
+        let mut seen = seen_of(&rows);
+        seen.insert(NodeId(2), Seen { is_close: false, has_only_log: true, ..heard() });
+        let step = next(&members(3, &[&[1, 2]]), &[1, 3], &rows, &seen);
+        assert_eq!(step, Step::Change(members(3, &[&[1, 2], &[1, 3]])));
     }
 
     /// MEM-5

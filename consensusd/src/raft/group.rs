@@ -20,7 +20,7 @@ use mareedb_config::Config;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::{LogPosition, NodeId, RandomId, ReplicaId, Vote};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
 use openraft::alias::SnapshotOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
@@ -102,6 +102,9 @@ fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openra
         election_timeout_max: times.election_timeout_max_ms,
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(restores),
+        // MEM-9: a follower that was started on an older copy of its directory gets the missing entries again. Otherwise the leader would
+        // count them as replicated for ever. The simulation starts no such follower, so there a shorter log is a fault that it has to find.
+        allow_log_reversion: Some(!is_simulated()),
         // openraft goes on with heartbeats: `Connection` sends pre-votes in their place while no majority responds (LIVE-5).
         quorum_loss_probe_interval: None,
         backoff: BACKOFF.into(),

@@ -182,6 +182,11 @@ impl Connection {
             // Before the first entry there is none that the receiver could lack.
             (Response::Append(AppendResponse::Conflict), None) => unexpected(&response),
             (Response::Append(appended), _) => {
+                // A heartbeat names the last entry that the receiver has acknowledged.
+                if *appended == AppendResponse::Conflict && last.is_none() {
+                    let (group, node) = (self.route.group, &self.place.name);
+                    tracing::warn!(%group, node, "a member lacks entries that it has acknowledged: was it started on an older copy of its directory?");
+                }
                 let appended = to_append_response(appended).map_err(invalid)?;
                 Ok(appended.into_stream_result(before, last.or(before)))
             }

@@ -23,6 +23,9 @@ use tokio::time::{Instant, timeout_at};
 /// Nodes report three times a second that they are drained.
 const REPORTED: Duration = Duration::from_millis(700);
 
+const NO_QUORUM_REMEDY: &str =
+    "Start the members that are down. If most members have lost their data for good: docs/runbooks/lost-majority.md.";
+
 /// The leader checks the levels of all members. An older one compares them with its own level, and would report success.
 fn check_leader_can_finalize(view: &ClusterView, leader: NodeId) -> Result<(), AttemptError> {
     let Some(level) = view.member(leader).and_then(|leader| leader.known_level) else {
@@ -164,7 +167,9 @@ impl Core {
                 return Err(if uncertain && request.action != MembersAction::Jobs {
                     ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(jobs)
                 } else {
-                    denied.unwrap_or(why)
+                    denied.unwrap_or_else(|| {
+                        if why.code == ErrorCode::NoQuorum { why.with_remedy(NO_QUORUM_REMEDY) } else { why }
+                    })
                 });
             }
         }
@@ -313,6 +318,7 @@ impl Core {
                 _ if !member.online => "is down",
                 _ if member.disk_stalled => "has a stalled disk",
                 _ if member.draining => "is drained",
+                _ if member.leaving => "is being removed",
                 _ if self.is_quarantined(member.id) => "is in quarantine",
                 _ if !is_sound || member.lag_ms.is_some_and(|lag| lag > lag_ms_max) => "is behind",
                 _ => return None,

@@ -209,7 +209,11 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
         0
     } else {
         // A disk stands still, too, while the storaged of its node starts again: that node fails once.
-        let is_steady = |member: &MemberView| member.online && !member.disk_stalled && !unsteady.contains(&member.name);
+        let is_steady = |member: &MemberView| {
+            // MEM-9: a member counts only while it is shown to replicate.
+            let lags = member.lag_ms.is_some_and(|lag| lag > LAGGING_MS);
+            member.online && !member.disk_stalled && !lags && !unsteady.contains(&member.name)
+        };
         let steady = view.members.iter().filter(|member| votes(view, member) && is_steady(member));
         // The weakest partition counts.
         let spares = partitions()

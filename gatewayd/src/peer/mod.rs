@@ -62,7 +62,7 @@ pub struct Peers {
 struct Inner {
     me: Option<NodeIdentity>,
     /// The cluster that this one goes on for.
-    recovered_from: Option<RandomId>,
+    recovered_from: Vec<RandomId>,
     /// By address, since each frame has that.
     dialled: BTreeMap<String, BTreeMap<Purpose, DialledStream>>,
     /// In BFT mode no call is forwarded, and no other node's clock is believed.
@@ -170,16 +170,16 @@ impl Peers {
         self.inner.lock().forwards_nothing = true;
     }
 
-    /// Sets the cluster that this one goes on for, since that has lost its majority.
-    pub fn set_recovered_from(&self, cluster: Option<RandomId>) {
-        self.inner.lock().recovered_from = cluster;
+    /// Sets the clusters that have lost their majority, and were recovered as this one.
+    pub fn set_recovered_from(&self, clusters: Vec<RandomId>) {
+        self.inner.lock().recovered_from = clusters;
     }
 
     /// Why a peer is rejected whose cluster was recovered without it (REC-1); `None`: it was not.
     pub(crate) fn recovered_without(&self, hello: &PeerHello) -> Option<String> {
         let theirs = hello.identity.cluster?;
-        let before = self.inner.lock().recovered_from;
-        (before == Some(theirs)).then(|| format!("{RECOVERED}: cluster {theirs} goes on without this node"))
+        let is_recovered = self.inner.lock().recovered_from.contains(&theirs);
+        is_recovered.then(|| format!("{RECOVERED}: cluster {theirs} goes on without this node"))
     }
 
     /// Waits until consensusd has reported this node's identity.

@@ -190,8 +190,8 @@ pub enum FromConsensus {
         me: Box<NodeIdentity>,
         /// One for each peer.
         targets: Vec<Target>,
-        /// The cluster that this one goes on for, since that has lost its majority.
-        recovered_from: Option<RandomId>,
+        /// The clusters that have lost their majority, and were recovered as this one.
+        recovered_from: Vec<RandomId>,
     },
     /// The answer to [`ToConsensus::Chain`].
     Chain {

@@ -1,7 +1,6 @@
 //! Requests of operators, and what becomes of the rows.
 
 use super::*;
-use crate::members::Seen;
 use crate::members::testing::{heard, rows_of, seen_of};
 
 const CLUSTER: RandomId = RandomId(1);
@@ -245,4 +244,21 @@ fn no_member_leaves_a_partition_without_a_leader() {
     assert_eq!(check_partitions(&rows, "node1", |_| false).unwrap_err().kind, RefusalKind::NoQuorum);
     assert_eq!(check_partitions(&rows, "node1", |_| true), Ok(()));
     assert_eq!(check_partitions(&rows, "node2", |_| false), Ok(()));
+}
+
+#[test]
+fn no_member_is_removed_if_a_drained_one_would_be_needed_then() {
+    for (nodes, name, is_rejected) in [(2, "node1", true), (3, "node1", true), (3, "node3", false), (4, "node1", false)]
+    {
+        let rows = rows_of(nodes);
+        let mut seen = seen_of(&rows);
+        seen.values_mut().next_back().unwrap().report.as_mut().unwrap().is_draining = true;
+        let voters = rows.nodes.keys().copied().take(3).collect();
+        let rejection = remove(&rows, &seen, &voters, name, false).err().map(|error| error.message);
+        assert_eq!(
+            rejection.as_ref().is_some_and(|why| why.ends_with("is drained")),
+            is_rejected,
+            "{nodes}: {rejection:?}"
+        );
+    }
 }

@@ -61,7 +61,7 @@ def soak(first: int) -> list[Step]:
 
     return [
         step("three-nodes", "--rate 300"),
-        step("five-nodes-tls", "--nodes 5 --tls --rate 150"),
+        step("five-nodes-users", "--nodes 5 --protection users --rate 150"),
         step("partitions", "--partitions --rate 150"),
         step("bft", "--bft --rate 50 --clients 2"),
     ]

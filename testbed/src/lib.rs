@@ -9,7 +9,7 @@
 //! - [`load`]: a constant load of writes, and the check that none of them was lost or applied twice.
 //! - [`failover`]: daemons and nodes that fail under such a load.
 //! - [`http`]: the HTTP client that tests and loads use.
-//! - [`tls`]: certificates for nodes, and how the clients here reach a node that has one.
+//! - [`tls`]: TLS and users for nodes, and how the clients here reach a node that has them.
 //! - [`directory`]: the directory of a run, which no other run uses or empties meanwhile.
 //! - [`process`]: child processes that end with this one.
 //!

@@ -428,3 +428,11 @@ fn a_command_has_nothing_that_a_stranger_made_up_for_a_shell() {
     assert_eq!(commands, ["maree-db-cli cluster add-node [fe80::1%eth0]:7001"]);
     assert_eq!(judgement.notices.len(), 1);
 }
+
+#[test]
+fn mem_9_a_voter_that_lags_is_no_spare() {
+    let mut world = World::well();
+    assert_eq!(world.judge().0.to_spare, 1);
+    world.view.members[2].lag_ms = Some(LAGGING_MS + 1);
+    assert_eq!(world.judge().0.to_spare, 0);
+}

@@ -8,9 +8,12 @@ use crate::partitions;
 use crate::results::{append, read};
 use crate::round::{Plan, Round, recheck_kept, run};
 use crate::workload::PlantedFault;
+use clap::ValueEnum;
+use mareedb_history::Random;
 use mareedb_history::json;
 use mareedb_testbed::disk::Disk;
 use mareedb_testbed::net::Network;
+use mareedb_testbed::tls::Protection;
 use std::fs::File;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
@@ -43,9 +46,9 @@ pub struct Args {
     /// Partitions with three replicas each, on four nodes unless `--nodes` says otherwise. They are split and moved, too.
     #[arg(long, conflicts_with = "bft")]
     pub partitions: bool,
-    /// The nodes require TLS.
-    #[arg(long)]
-    pub tls: bool,
+    /// What protects the cluster. Without it the seed of each cluster's first round chooses.
+    #[arg(long, value_enum)]
+    pub protection: Option<Protection>,
     /// Faults: all, none, or a list of names and families, for example kill,net-oneway.
     #[arg(long, default_value = "all")]
     pub faults: String,
@@ -119,7 +122,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     if !disks {
         println!("without root's rights, mkfs.ext4, mount and fsfreeze: no faults of the disk");
     }
-    let setup = Setup {
+    let mut setup = Setup {
         server: server.to_owned(),
         dir: dir.join("running"),
         nodes: args.nodes,
@@ -127,6 +130,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         disks,
         is_bft: args.bft,
         has_partitions: args.partitions,
+        protection: Protection::Open,
     };
     let mut seed = args.seed;
     if let (true, Some(path)) = (args.resume, &args.results)
@@ -145,6 +149,9 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         let mut session = match running.take() {
             Some(session) => session,
             None => {
+                let chosen = *Random::new(seed).fork("protection", 0).pick(Protection::value_variants());
+                setup.protection = args.protection.unwrap_or(chosen);
+                println!("a new cluster, with --protection {}", name_of(setup.protection));
                 let (cluster, tasks) = TestCluster::start(&setup).await?;
                 Session { cluster, cursors: LogCursors::default(), kept: None, _tasks: tasks }
             }
@@ -186,7 +193,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             session.cluster.stop().unwrap_or_else(|why| println!("{why}"));
             save(&round, &saved).map_err(to_text)?;
             copy_dir(&session.cluster.dir, &saved.join("nodes")).map_err(to_text)?;
-            let text = failure_report(&round, args, &saved);
+            let text = failure_report(&round, args, setup.protection, &saved);
             println!("{text}");
             broken.push(seed);
             if !args.keep_going {
@@ -234,7 +241,7 @@ fn save(round: &Round, to: &Path) -> std::io::Result<()> {
 }
 
 /// A round's violations, and the command that repeats it.
-fn failure_report(round: &Round, args: &Args, saved: &Path) -> String {
+fn failure_report(round: &Round, args: &Args, protection: Protection, saved: &Path) -> String {
     let first: Vec<String> = round
         .findings
         .iter()
@@ -246,7 +253,7 @@ fn failure_report(round: &Round, args: &Args, saved: &Path) -> String {
         .collect();
     let schedule = serde_json::to_string(&round.schedule).unwrap_or_else(|error| error.to_string());
     format!(
-        "BROKEN with seed {seed}:\n{}\nschedule: {schedule}\nkept in {}\nrepeat it: cargo chaos --seed {seed} --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{}{}",
+        "BROKEN with seed {seed}:\n{}\nschedule: {schedule}\nkept in {}\nrepeat it: cargo chaos --seed {seed} --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{} --protection {}",
         first.join("\n"),
         saved.display(),
         args.nodes,
@@ -259,7 +266,11 @@ fn failure_report(round: &Round, args: &Args, saved: &Path) -> String {
             (_, true) => " --partitions",
             _ => "",
         },
-        if args.tls { " --tls" } else { "" },
+        name_of(protection),
         seed = round.line.seed,
     )
+}
+
+fn name_of(protection: Protection) -> String {
+    format!("{protection:?}").to_lowercase()
 }

@@ -7,6 +7,7 @@ use mareedb_testbed::directory::{self, RunDirectory};
 use mareedb_testbed::disk::{Disk, unmount_stale};
 use mareedb_testbed::http::json_u64;
 use mareedb_testbed::net::Network;
+use mareedb_testbed::tls::{self, Protection};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -56,6 +57,8 @@ pub struct Setup {
     pub is_bft: bool,
     /// Whether its partitions are spread, split and moved.
     pub has_partitions: bool,
+    /// What protects it. In BFT mode each node has its own users, so there they are left off.
+    pub protection: Protection,
 }
 
 /// The end of a node.
@@ -185,7 +188,11 @@ impl TestCluster {
         if setup.is_bft {
             prepared.set_bft_mode().map_err(to_text)?;
         }
+        let cli = setup.server.with_file_name("maree-db-cli");
         for node in &prepared.nodes {
+            if setup.protection != Protection::Open {
+                tls::require(node, &cli).map_err(to_text)?;
+            }
             node.set_peers(&members).map_err(to_text)?;
             for line in partitions::SETTINGS.iter().filter(|_| setup.has_partitions) {
                 node.add_setting("cluster", line).map_err(to_text)?;
@@ -251,6 +258,10 @@ impl TestCluster {
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
+        }
+        if setup.protection == Protection::Users && !setup.is_bft {
+            let nodes: Vec<_> = (0..cluster.count()).map(|at| cluster.node(at)).collect();
+            tls::close(&nodes[0], nodes.iter().map(|node| &**node), &cli).map_err(to_text)?;
         }
         cluster.await_partitions_at_rest().await.map_err(|finding| finding.evidence)?;
         Ok((cluster, tasks))

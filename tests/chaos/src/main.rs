@@ -39,9 +39,6 @@ fn run(args: &Args) -> Result<(), String> {
     if args.build {
         build()?;
     }
-    if args.tls {
-        mareedb_testbed::tls::require_for_new_nodes();
-    }
     let server = sibling_executable(SERVER_WITH_FAULTS).map_err(|error| error.to_string())?;
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -61,7 +58,7 @@ fn build() -> Result<(), String> {
     let mut command = mareedb_testbed::process::cargo();
     command.args(["build", "--locked", "-p", "maree-db-server"]);
     command.args(["--features", "maree-db-server/faults", "--bin", SERVER_WITH_FAULTS]);
-    // It makes the certificates.
+    // It makes the certificates and users.
     command.args(["-p", "maree-db-cli", "--bin", "maree-db-cli"]);
     if !cfg!(debug_assertions) {
         command.arg("--release");

@@ -1,6 +1,6 @@
 //! Real nodes that come and go under load, by the commands and with the screens of docs/members.md; and a cluster that has lost its majority.
 
-use crate::support::{Bed, bed, cli, recover, run_recover};
+use crate::support::{Bed, await_reason, bed, cli, recover, run_recover};
 use mareedb_testbed::cluster::{GRPC_PORT, Node, Placement};
 use mareedb_testbed::load::{Load, Plan, check};
 use std::fs;
@@ -9,7 +9,7 @@ use std::fs;
 const FOUNDERS: usize = 3;
 
 /// Prepares nodes that know the first ones only.
-fn with_spares(count: u8) -> Bed {
+pub fn with_spares(count: u8) -> Bed {
     let bed = bed(count, "");
     let nodes = &bed.cluster.nodes;
     let founders: Vec<_> = nodes[..FOUNDERS].iter().map(|node| node.host).collect();
@@ -20,25 +20,18 @@ fn with_spares(count: u8) -> Bed {
 }
 
 /// Starts the nodes that form the cluster.
-async fn found(bed: &mut Bed) {
+pub async fn found(bed: &mut Bed) {
     for node in &mut bed.cluster.nodes[..FOUNDERS] {
         node.start().expect("it starts");
     }
     await_members(bed, 0, &["node1", "node2", "node3"]).await;
+    bed.close();
 }
 
-async fn await_members(bed: &Bed, asked: usize, names: &[&str]) {
+pub async fn await_members(bed: &Bed, asked: usize, names: &[&str]) {
     crate::support::shown(&bed.cluster.nodes[asked], "/v1/cluster", |status| {
         let members = status["members"].as_array().into_iter().flatten();
         status["verdict"] == "healthy" && members.filter_map(|member| member["name"].as_str()).eq(names.iter().copied())
-    })
-    .await;
-}
-
-/// Waits until a node names this reason for not serving.
-async fn await_reason(node: &Node, code: &str) {
-    crate::support::shown(node, "/v1/cluster", |status| {
-        status["reasons"].as_array().into_iter().flatten().any(|reason| reason["code"] == code)
     })
     .await;
 }
@@ -81,7 +74,7 @@ fn add(bed: &Bed, at: usize, more: &[&str], members: usize) {
     assert_eq!(screen[2], joined);
 }
 
-fn restart_empty(node: &mut Node) {
+pub fn restart_empty(node: &mut Node) {
     node.kill9().expect("it dies");
     fs::remove_dir_all(&node.data).expect("it has data");
     node.start().expect("it starts");

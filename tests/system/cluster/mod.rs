@@ -3,6 +3,7 @@
 mod bootstrap;
 mod discovery;
 mod healing;
-mod members;
+pub mod members;
+mod node_states;
 mod replicas;
 mod steps;

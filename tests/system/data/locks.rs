@@ -1,7 +1,7 @@
 //! Locks and elections.
 
 use super::watch::next;
-use super::{Running, cli, client_at, cluster, done, rest};
+use super::{Protection, Running, cli, client_at, cluster, cluster_with, done, rest};
 use crate::support::{PATIENCE, cli_path};
 use http::Method;
 use mareedb_client::{Client, Lock};
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_goes_to_the_next_one_and_its_token_fences_the_last() {
-    let (mut bed, db) = cluster(3, "").await;
+    let (mut bed, db) = cluster_with(Protection::Users, 3, "").await;
     let (ttl, other) = (Duration::from_secs(2), client_at(&bed, 1));
     let lease = db.lease(ttl).await.unwrap();
     let old = db.campaign("leader", "first", &lease, None).await.unwrap();
@@ -136,4 +136,34 @@ async fn a_request_whose_client_has_gone_leaves_the_queue() {
         }
     );
     assert!(gone.is_err() && held.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_7_one_holder_passes_the_fence_whatever_writes_the_key_of_the_lock() {
+    // Each renewal of these leases has more time than the node allows.
+    let (bed, db) = cluster_with(Protection::Users, 1, "[limits]\ntimeout_ms_max = 5000\n").await;
+    let (node, dir) = (&bed.cluster.nodes[0], tempfile::tempdir().unwrap());
+    let passes = async |lock: &Lock| db.txn().when(lock.is_held()).put("fenced", "v").await.unwrap().succeeded;
+    let (first, second) = (db.lease(PATIENCE).await.unwrap(), db.lease(PATIENCE).await.unwrap());
+    db.with_timeout(PATIENCE).keep_alive(first.id()).await.unwrap();
+    let try_lock = async |lease| db.campaign("job", "", lease, Some(Duration::ZERO)).await;
+    let old = try_lock(&first).await.unwrap();
+
+    let file = dir.path().join("keys.jsonl").display().to_string();
+    done(node, &["export", &file]);
+    assert!(done(node, &["import", &file]).contains("1 keys were left as they are"));
+    assert!(passes(&old).await && try_lock(&second).await.is_err());
+
+    db.put(old.key(), "without its lease").await.unwrap();
+    let new = try_lock(&second).await.unwrap();
+    assert!(!passes(&old).await && passes(&new).await);
+    assert!(try_lock(&first).await.is_err(), "the key that comes back is behind the holder");
+
+    let mut leases = Vec::new();
+    for name in ["a", "a", "b"] {
+        let (path, key) = (format!("/v1/locks/{name}?ttl_ms=60000"), [("idempotency-key", "once")]);
+        let held = node.client().request(Method::POST, &path, &key, "".into(), PATIENCE).await.unwrap();
+        leases.push(held.json()["lease"].as_str().expect("a lease").to_owned());
+    }
+    assert!(leases[0] == leases[1] && leases[1] != leases[2], "{leases:?}");
 }

@@ -5,6 +5,7 @@ mod expiry;
 mod locks;
 mod past;
 mod programs;
+mod slow_watchers;
 mod transfer;
 mod watch;
 
@@ -14,6 +15,7 @@ use http::Method;
 use mareedb_client::{Client, Connection};
 use mareedb_testbed::cluster::{Cluster, DAEMONS, Node};
 use mareedb_testbed::http::Response;
+use mareedb_testbed::tls::{self, Protection};
 use nix::sys::signal::Signal;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -21,7 +23,11 @@ use std::sync::mpsc;
 
 /// A healthy cluster that has all operations, and a client of all its nodes.
 async fn cluster(nodes: u8, config: &str) -> (Bed, Client) {
-    let bed = crate::support::healthy(crate::support::bed(nodes, config)).await;
+    cluster_with(Protection::Open, nodes, config).await
+}
+
+async fn cluster_with(protection: Protection, nodes: u8, config: &str) -> (Bed, Client) {
+    let bed = crate::support::healthy(crate::support::bed(nodes, config).protected_by(protection)).await;
     let client = client_at(&bed, 0);
     drop(client.watch(mareedb_client::key("k")).await.unwrap());
     (bed, client)
@@ -30,7 +36,8 @@ async fn cluster(nodes: u8, config: &str) -> (Bed, Client) {
 /// A client of all nodes that asks this one first.
 fn client_at(bed: &Bed, at: usize) -> Client {
     let nodes = &bed.cluster.nodes;
-    Client::from(Connection::new(nodes.iter().map(Node::grpc).collect(), PATIENCE / 4).with_first(nodes[at].grpc()))
+    let (endpoints, security) = (nodes.iter().map(Node::grpc).collect(), tls::security(nodes[at].rest()));
+    Client::from(Connection::secured(endpoints, PATIENCE / 4, security).with_first(nodes[at].grpc()))
 }
 
 async fn rest(node: &Node, method: Method, path: &str, body: &str) -> Response {
@@ -61,6 +68,7 @@ impl Running {
         let endpoints: Vec<String> = bed.cluster.nodes.iter().map(Node::grpc).collect();
         let mut child = command
             .env("MAREEDB_ENDPOINT", endpoints.join(","))
+            .envs(tls::variables(&bed.cluster.nodes[0]))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()

@@ -8,6 +8,7 @@ use mareedb_chaos::round::{Plan, Round, run};
 use mareedb_chaos::workload::PlantedFault;
 use mareedb_testbed::disk::Disk;
 use mareedb_testbed::net::Network;
+use mareedb_testbed::tls::Protection;
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -48,6 +49,12 @@ async fn rounds_on(has_partitions: bool, before: impl FnOnce(&TestCluster), plan
         disks: Disk::is_available(dir.path()),
         is_bft: false,
         has_partitions,
+        // Seeds 11 to 14 meet all kinds of faults.
+        protection: if plans.first().is_some_and(|plan| plan.seed == 11) {
+            Protection::Users
+        } else {
+            Protection::Open
+        },
     };
     let (cluster, _tasks): (Arc<TestCluster>, _) = TestCluster::start(&setup).await.expect("a cluster");
     before(&cluster);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::support::{bed, healthy};
-use mareedb_client::ErrorCode;
+use mareedb_client::compare;
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
@@ -57,4 +57,50 @@ async fn acts_refusals_and_chosen_keys_are_logged_and_strict_nodes_do_nothing_un
     fs::create_dir(&logs).unwrap();
     await_line(&file, &[("what", "pay/waits")]).await;
     assert_eq!(anna.get("pay/refused").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn access_6_each_line_has_the_real_outcome_and_nothing_is_left_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("audit.jsonl");
+    let (bed, _) = closed(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\n", file.display())).await;
+    let node = &bed.cluster.nodes[0];
+    let reads: Vec<String> = (0..60).map(|number| format!("--read team-{number}/")).collect();
+    let anna = client(node, secured_user(node, "anna", &format!("{} --write pay/", reads.join(" "))));
+    assert!(root(node, "auth log").contains("write 'pay/'"));
+    let put = |key: &'static str| {
+        mareedb_client::v1::op::Op::Put(mareedb_client::v1::op::Put { key: key.into(), ..Default::default() })
+    };
+    anna.txn()
+        .when(compare::value("pay/absent", "v"))
+        .then(put("pay/skipped"))
+        .otherwise(put("pay/written"))
+        .await
+        .unwrap();
+    anna.delete("pay/never").await.unwrap();
+    let lease = anna.lease(PATIENCE).await.unwrap();
+    anna.put("pay/leased", "v").lease(&lease).on_expiry("pay/later", None).await.unwrap();
+    lease.revoke().await.unwrap();
+    for key in ["first", "second"] {
+        anna.get(key).await.unwrap_err();
+    }
+    for (call, what, outcome) in [
+        ("Auth/Change", "write 'pay/'", "OK"),
+        ("txn", "pay/skipped", "NOT_RUN"),
+        ("txn", "pay/written", "OK"),
+        ("delete", "pay/never", "NO_CHANGE"),
+        ("put", "pay/later", "SCHEDULED"),
+        ("revoke", "pay/later", "OK"),
+        ("get", "second", "PERMISSION_DENIED"),
+    ] {
+        await_line(&file, &[("call", call), ("what", what), ("outcome", outcome)]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_log_level_silences_the_audit_log() {
+    let bed = healthy(bed(1, "[log]\nlevel = 'error,audit=off'\n[audit]\nprefixes = ['pay/']\n")).await;
+    let node = &bed.cluster.nodes[0];
+    root(node, "put pay/1 v");
+    until(async || node.log_tail().contains("pay/1").then_some(()).ok_or(node.log_tail())).await;
 }

@@ -1,7 +1,10 @@
 //! The threat model (docs/threat-model.md) on real nodes: TLS, users, the audit log, sandboxes.
 
 mod audit;
+mod operations;
 mod peers;
+mod random_requests;
+mod revocation;
 #[cfg(target_arch = "x86_64")]
 mod sandbox;
 mod tls;
@@ -9,10 +12,10 @@ mod users;
 
 use crate::support::{Bed, PATIENCE};
 use crate::support::{await_healthy, stop, until};
-use mareedb_client::{Client, Connection, Credentials, Security};
+use mareedb_client::{Client, Connection, Credentials, Error, ErrorCode, Security};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::load::{Load, Plan};
-use mareedb_testbed::tls::{Authority, reach_by};
+use mareedb_testbed::tls::{Authority, Protection};
 use nix::sys::signal::Signal;
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -70,24 +73,38 @@ fn authority(bed: &Bed, name: &str) -> Authority {
 
 /// Lets nodes require TLS from their next start on.
 fn secure(bed: &Bed) -> Authority {
-    let ca = authority(bed, "ca");
     for node in &bed.cluster.nodes {
-        ca.install(node, "required", &[]).unwrap();
-        reach_by(node, &ca.security(Credentials::default()).unwrap());
+        mareedb_testbed::tls::require(node, &crate::support::cli_path()).unwrap();
     }
-    ca
+    authority(bed, "../ca")
 }
 
 /// Closes a cluster. The clients of the testbed go on as a user who may do all.
-fn close(bed: &Bed, ca: &Authority) -> Security {
+fn close(bed: &Bed) -> Security {
     let nodes = &bed.cluster.nodes;
-    let all = ca.security(token(&user(&nodes[0], "all", "--power admin,backup --write="))).unwrap();
-    for node in nodes {
-        reach_by(node, &all);
-    }
-    root(&nodes[0], "auth close");
-    all
+    mareedb_testbed::tls::close(&nodes[0], nodes, &crate::support::cli_path()).unwrap();
+    mareedb_testbed::tls::security(nodes[0].rest())
 }
+
+/// A cluster with TLS and users, and a client of its first node with all permissions.
+async fn closed(nodes: u8, config: &str) -> (Bed, Client) {
+    let bed = crate::support::healthy(crate::support::bed(nodes, config).protected_by(Protection::Users)).await;
+    let all = client(&bed.cluster.nodes[0], mareedb_testbed::tls::security(bed.cluster.nodes[0].rest()));
+    (bed, all)
+}
+
+/// Adds a user to such a cluster, and returns how it connects.
+fn secured_user(node: &Node, name: &str, rights: &str) -> Security {
+    let token = Some(user(node, name, rights));
+    Security::new(&Credentials { token, ..mareedb_testbed::tls::credentials(node) }).unwrap()
+}
+
+fn code<T>(answer: Result<T, Error>) -> Option<ErrorCode> {
+    answer.err().map(|error| error.code().unwrap_or_else(|| panic!("{error}")))
+}
+
+const DENIED: Option<ErrorCode> = Some(ErrorCode::PermissionDenied);
+const UNKNOWN: Option<ErrorCode> = Some(ErrorCode::Unauthenticated);
 
 fn load(bed: &Bed) -> Load {
     Load::start(Plan {

@@ -43,7 +43,7 @@ async fn sec_4_only_a_member_with_its_own_certificate_is_served_as_a_node() {
     }
     let mut fourth = bed.cluster.nodes.pop().unwrap();
     let bed = healthy(bed).await;
-    close(&bed, &ca);
+    close(&bed);
     let (node, call) = (&bed.cluster.nodes[0], || Call::ReadIndex { group: FIRST_DATA_GROUP });
 
     let config = std::fs::read_to_string(&fourth.config).unwrap();

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::support::{bed, block_on, healthy, plain_bed_of, settle};
+use mareedb_testbed::tls::reach_by;
 use std::fs;
 use std::path::Path;
 

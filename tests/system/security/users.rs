@@ -4,25 +4,18 @@ use super::*;
 use crate::support::{bed, block_on, healthy, settle};
 use futures::StreamExt;
 use http::Method;
-use mareedb_client::{Error, ErrorCode, Repeat, prefix, v1};
+use mareedb_client::{Repeat, prefix, v1};
 use mareedb_testbed::cluster::Placement;
 use std::fs;
 use std::path::Path;
 
 const PASSWORD: &str = "correct horse battery";
 
-fn code<T>(answer: Result<T, Error>) -> Option<ErrorCode> {
-    answer.err().map(|error| error.code().unwrap_or_else(|| panic!("{error}")))
-}
-
-const DENIED: Option<ErrorCode> = Some(ErrorCode::PermissionDenied);
-const UNKNOWN: Option<ErrorCode> = Some(ErrorCode::Unauthenticated);
-
 async fn closed_three() -> (Bed, Authority, Security) {
     let bed = bed(3, "");
     let ca = secure(&bed);
     let bed = healthy(bed).await;
-    let all = close(&bed, &ca);
+    let all = close(&bed);
     (bed, ca, all)
 }
 
@@ -338,17 +331,6 @@ fn sec_12_a_node_that_others_can_reach_says_that_it_is_open() {
         root(node, "auth close");
         assert!(!root(node, "node status").contains(open));
     });
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_closed_cluster_that_works_is_not_recovered() {
-    let bed = crate::support::bed(3, "");
-    let ca = secure(&bed);
-    let mut bed = crate::support::healthy(bed).await;
-    close(&bed, &ca);
-    stop(&mut bed.cluster.nodes[2]);
-    let output = crate::support::run_recover(&bed.cluster.nodes[2], &["plan"]);
-    assert!(String::from_utf8_lossy(&output.stderr).contains("serve this cluster"), "{output:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

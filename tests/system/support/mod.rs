@@ -5,6 +5,7 @@ pub mod peer;
 
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::load::{Load, check};
+use mareedb_testbed::tls::{self, Protection};
 use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
@@ -19,6 +20,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 pub struct Bed {
     /// The nodes.
     pub cluster: Cluster,
+    protection: Protection,
     /// Where they live.
     _dir: TempDir,
     /// Their addresses, claimed as long as they run; `None`: somebody else claims them.
@@ -28,7 +30,24 @@ pub struct Bed {
 impl Bed {
     /// Nodes whose files and addresses are somebody else's choice.
     pub fn over(cluster: Cluster, dir: TempDir) -> Bed {
-        Bed { cluster, _dir: dir, _addresses: None }
+        Bed { cluster, protection: Protection::Open, _dir: dir, _addresses: None }
+    }
+
+    /// Makes the nodes require TLS, and [`healthy`] turn users on. The helpers of this module then act as a user with all permissions.
+    pub fn protected_by(mut self, protection: Protection) -> Bed {
+        for node in self.cluster.nodes.iter().filter(|_| protection != Protection::Open) {
+            tls::require(node, &cli_path()).expect("a certificate");
+        }
+        self.protection = protection;
+        self
+    }
+
+    /// Turns users on, if the cluster is to have them. Its first node has to serve.
+    pub fn close(&self) {
+        let nodes = &self.cluster.nodes;
+        if self.protection == Protection::Users {
+            tls::close(&nodes[0], nodes, &cli_path()).expect("the cluster is closed");
+        }
     }
 }
 
@@ -60,7 +79,7 @@ pub fn plain_bed_of(server: PathBuf, count: u8, config: &str) -> Bed {
         config: config.to_owned(),
     })
     .expect("configurations can be written");
-    Bed { cluster, _dir: dir, _addresses: Some(addresses) }
+    Bed { cluster, protection: Protection::Open, _dir: dir, _addresses: Some(addresses) }
 }
 
 /// Prepares nodes at places that somebody else claims, for example in network namespaces; nothing is started.
@@ -85,6 +104,7 @@ pub async fn healthy_three() -> Bed {
 pub async fn healthy(mut bed: Bed) -> Bed {
     bed.cluster.start_all().expect("nodes start");
     await_healthy(&bed).await;
+    bed.close();
     bed
 }
 
@@ -104,6 +124,14 @@ pub async fn until<T>(mut ask: impl AsyncFnMut() -> Result<T, String>) -> T {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Waits until a node's status has this reason.
+pub async fn await_reason(node: &Node, code: &str) {
+    shown(node, "/v1/cluster", |status| {
+        status["reasons"].as_array().into_iter().flatten().any(|reason| reason["code"] == code)
+    })
+    .await;
 }
 
 /// A node's document at a path, once it is as wanted.
@@ -208,7 +236,12 @@ pub fn licence_tool() -> PathBuf {
 
 /// Runs the command line client.
 pub fn cli(endpoint: &str, arguments: &[&str]) -> Output {
+    cli_with(Vec::new(), endpoint, arguments)
+}
+
+fn cli_with(variables: Vec<(&str, String)>, endpoint: &str, arguments: &[&str]) -> Output {
     Command::new(cli_path())
+        .envs(variables)
         .args(["--endpoint", endpoint])
         .args(arguments)
         .env_remove("MAREEDB_ENDPOINT")
@@ -218,7 +251,7 @@ pub fn cli(endpoint: &str, arguments: &[&str]) -> Output {
 
 /// Exit code and all output of the command line client, which asks this node.
 pub fn cli_at(node: &Node, arguments: &[&str]) -> (i32, String) {
-    let output = cli(&node.grpc(), arguments);
+    let output = cli_with(tls::variables(node), &node.grpc(), arguments);
     (
         output.status.code().expect("an exit code"),
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into(),

@@ -14,6 +14,12 @@ pub(super) fn security(out: &mut Text, core: &Core) {
     if let Some(node) = tls.node() {
         out.sample(name, &[], node.expires_unix_s as f64 - (wall_ms() / 1_000) as f64);
     }
+    let name = "mareedb_certificate_lifetime_seconds";
+    out.family(name, "gauge", "The whole time for which that certificate is valid. Absent without TLS.");
+    let first = tls.node().and_then(|node| node.expiring.iter().map(|(_, it)| *it).min_by_key(|it| it.until_unix_s));
+    if let Some(first) = first {
+        out.sample(name, &[], first.until_unix_s.saturating_sub(first.from_unix_s) as f64);
+    }
     let plain =
         [("client", PlainKind::Client), ("peer", PlainKind::Peer)].map(|(name, kind)| (name, tls.plain.count(kind)));
     let name = "mareedb_plain_connections";

@@ -70,9 +70,15 @@ fn path(key: &str) -> String {
     format!("/v1/kv/{key}?timeout_ms={TIMEOUT_MS}")
 }
 
+/// The value of the header `authorization`; `None`: the cluster has no users.
+fn authorization(addr: SocketAddr) -> Option<String> {
+    Some(mareedb_testbed::tls::security(addr).authorization()?.to_str().ok()?.to_owned())
+}
+
 fn http1(addr: SocketAddr, key: &str, length: &str, body: &str) -> Vec<u8> {
     let path = path(key);
-    format!("PUT {path} HTTP/1.1\r\nhost: {addr}\r\n{length}\r\n\r\n{body}").into_bytes()
+    let credentials = authorization(addr).map(|value| format!("authorization: {value}\r\n")).unwrap_or_default();
+    format!("PUT {path} HTTP/1.1\r\nhost: {addr}\r\n{credentials}{length}\r\n\r\n{body}").into_bytes()
 }
 
 const DATA: u8 = 0;
@@ -99,10 +105,11 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Header fields in HPACK, without the dynamic table and Huffman coding: the name or a reference to it, then the value.
-fn fields(fields: &[(&[u8], &str)]) -> Vec<u8> {
+fn fields(addr: SocketAddr, fields: &[(&[u8], &str)]) -> Vec<u8> {
     // :scheme http
     let mut block = vec![0x86];
-    for (name, value) in fields {
+    let credentials = authorization(addr);
+    for (name, value) in fields.iter().copied().chain(credentials.as_deref().map(|value| (AUTHORIZATION, value))) {
         block.extend_from_slice(name);
         block.push(u8::try_from(value.len()).expect("keys are short"));
         block.extend_from_slice(value.as_bytes());
@@ -113,22 +120,25 @@ fn fields(fields: &[(&[u8], &str)]) -> Vec<u8> {
 const METHOD: &[u8] = &[2];
 const PATH: &[u8] = &[4];
 const AUTHORITY: &[u8] = &[1];
+const AUTHORIZATION: &[u8] = &[0x0f, 0x08];
 const CONTENT_TYPE: &[u8] = &[0x0f, 0x10];
 const TE: &[u8] = &[0, 2, b't', b'e'];
 
 fn rest_headers(addr: SocketAddr, key: &str) -> Vec<u8> {
-    let addr = addr.to_string();
-    fields(&[(METHOD, "PUT"), (PATH, &path(key)), (AUTHORITY, &addr)])
+    fields(addr, &[(METHOD, "PUT"), (PATH, &path(key)), (AUTHORITY, &addr.to_string())])
 }
 
 fn grpc_headers(addr: SocketAddr) -> Vec<u8> {
-    fields(&[
-        (METHOD, "POST"),
-        (PATH, "/mareedb.v1.Kv/Put"),
-        (AUTHORITY, &addr.to_string()),
-        (CONTENT_TYPE, "application/grpc"),
-        (TE, "trailers"),
-    ])
+    fields(
+        addr,
+        &[
+            (METHOD, "POST"),
+            (PATH, "/mareedb.v1.Kv/Put"),
+            (AUTHORITY, &addr.to_string()),
+            (CONTENT_TYPE, "application/grpc"),
+            (TE, "trailers"),
+        ],
+    )
 }
 
 /// A put as gRPC carries it: not compressed, its length, itself.

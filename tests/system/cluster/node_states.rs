@@ -1,0 +1,107 @@
+//! Membership changes and recoveries that meet nodes which are drained, removed, in quarantine or out of date.
+
+use super::members::{await_members, found, restart_empty, with_spares};
+use crate::support::{await_reason, bed, done, healthy, healthy_three, recover, run, run_recover, shown, stop, until};
+use mareedb_testbed::cluster::{Node, Placement};
+use nix::sys::signal::Signal;
+use std::process::Command;
+
+/// Returns whether `recover` succeeds, and all its output.
+fn try_recover(node: &Node, arguments: &[&str]) -> (bool, String) {
+    let output = run_recover(node, arguments);
+    (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rec_4_a_recovery_stops_at_a_member_that_cannot_be_asked_and_at_a_removed_node() {
+    let mut bed = healthy_three().await;
+    let [first, second, third] = &mut bed.cluster.nodes[..] else { unreachable!() };
+    let id = first.get_json("/v1/cluster").await.unwrap()["cluster_id"].as_str().unwrap().to_owned();
+    done(first, &["cluster", "drain", "node2"]);
+    assert!(run(first, &["cluster", "remove-node", "node3"], 1).contains("node2 is drained"));
+    done(first, &["cluster", "undrain", "node2"]);
+    done(first, &["cluster", "remove-node", "node3"]);
+    await_reason(third, "REMOVED").await;
+    assert!(run(third, &["cluster", "status"], 11).starts_with("Cluster: UNKNOWN"));
+    stop(third);
+    let (succeeds, text) = try_recover(third, &["plan"]);
+    assert!(!succeeds && text.contains("was removed"), "{text}");
+
+    stop(first);
+    // Its ports accept connections, and nothing responds.
+    second.signal(Signal::SIGSTOP);
+    second.signal_daemon("gatewayd", Signal::SIGSTOP).unwrap();
+    let (succeeds, text) = try_recover(first, &["apply", "--cluster", &id]);
+    assert!(!succeeds && text.contains("--assume-lost") && text.contains(&second.rest().to_string()), "{text}");
+    assert!(try_recover(first, &["apply", "--cluster", &id, "--assume-lost"]).0);
+}
+
+/// REC-1
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_members_are_told_of_the_recovery_also_when_the_survivor_was_replaced() {
+    let mut bed = with_spares(4);
+    found(&mut bed).await;
+    let [first, second, third, fourth] = &mut bed.cluster.nodes[..] else { unreachable!() };
+    [&mut *first, second, third].into_iter().for_each(|node| node.kill9().unwrap());
+    recover(first);
+    shown(first, "/v1/cluster", |status| status["verdict"] == "healthy").await;
+    fourth.start().unwrap();
+    done(first, &["cluster", "add-node", &fourth.peer_addr(), "--replace", "node1"]);
+    await_reason(first, "REMOVED").await;
+    restart_empty(first);
+    done(fourth, &["cluster", "add-node", &first.peer_addr()]);
+    await_members(&bed, 0, &["node4", "node1"]).await;
+    bed.cluster.start_all().unwrap();
+    for lost in &bed.cluster.nodes[1..3] {
+        await_reason(lost, "RECOVERED").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mem_9_a_member_on_an_older_copy_of_its_directory_catches_up() {
+    let mut bed = healthy_three().await;
+    let [first, second, third] = &mut bed.cluster.nodes[..] else { unreachable!() };
+    done(first, &["cluster", "transfer-leadership", "--to", "node1"]);
+    stop(third);
+    let old = third.data.with_extension("old");
+    assert!(Command::new("cp").arg("-a").args([&third.data, &old]).status().unwrap().success());
+    third.start().unwrap();
+    done(first, &["put", "k", "acknowledged"]);
+    let has_key = async |node: &Node| {
+        until(async || match node.client().get("/v1/kv/k?consistency=stale").await {
+            Ok(response) if response.status == 200 => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+        .await;
+    };
+    has_key(third).await;
+    stop(third);
+    std::fs::remove_dir_all(&third.data).unwrap();
+    std::fs::rename(&old, &third.data).unwrap();
+    third.start().unwrap();
+    has_key(third).await;
+    assert!(first.log_tail().contains("older copy of its directory"), "{}", first.log_tail());
+    stop(second);
+    done(first, &["put", "k", "with the third node"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_are_alone_may_swap_their_addresses() {
+    let mut beds = [healthy(bed(1, "")).await, healthy(bed(1, "")).await];
+    let [one, other] = beds.each_mut().map(|bed| &mut bed.cluster.nodes[0]);
+    let places = [Placement::on(other.host), Placement::on(one.host)];
+    [&mut *one, &mut *other].into_iter().for_each(stop);
+    for (node, place) in [&mut *one, &mut *other].into_iter().zip(&places) {
+        node.move_to(place).unwrap();
+        node.start().unwrap();
+    }
+    // Each dials its former address, to find out whether a copy of it runs there.
+    for node in [&*one, &*other] {
+        until(async || node.log_tail().contains("a peer is turned away").then_some(()).ok_or(node.log_tail())).await;
+    }
+    for node in [one, other] {
+        shown(node, "/v1/cluster", |status| status["verdict"] == "healthy").await;
+        done(node, &["put", "k", "v"]);
+        done(node, &["cluster", "status"]);
+    }
+}

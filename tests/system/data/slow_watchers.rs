@@ -1,0 +1,83 @@
+//! Watches that are not read, and watches at a node that is not up to date.
+
+use super::watch::next;
+use super::{cluster, rest};
+use crate::support::{PATIENCE, until};
+use http::Method;
+use mareedb_client::{Client, Connection, ErrorCode, Event, key, v1};
+use mareedb_testbed::cluster::Node;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
+
+/// Opens a watch over REST, and reads nothing but the beginning of its response.
+async fn unread_watch(node: &Node, key: &str) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(4096).unwrap();
+    let mut stream = socket.connect(node.rest()).await.unwrap();
+    stream.write_all(format!("GET /v1/watch?key={key} HTTP/1.1\r\nHost: node\r\n\r\n").as_bytes()).await.unwrap();
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
+    stream
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_8_watches_that_are_not_read_give_way_to_others_and_never_hold_up_requests() {
+    // So the budgets are small. No client is given up for its slowness alone within the test's time.
+    let limits = "[limits]\nvalue_bytes_max = 262144\nrequest_bytes_max = 300000\ntimeout_ms_max = 140000\n";
+    let (bed, db) = cluster(1, limits).await;
+    let (node, value) = (&bed.cluster.nodes[0], vec![b'x'; 250_000]);
+    let mut unread = Vec::new();
+    for _ in 0..70 {
+        unread.push(unread_watch(node, "large").await);
+    }
+    // These fill their windows, and share a connection with the one that is read.
+    let mut paused = Vec::new();
+    for _ in 0..10 {
+        paused.push(db.watch(key("large")).await.unwrap());
+    }
+    let mut prompt = db.watch(key("other")).await.unwrap();
+    for _ in 0..6 {
+        db.put("large", &value).await.unwrap();
+        let revision = db.put("other", &value).await.unwrap();
+        assert_eq!(next(&mut prompt).await[0].revision, revision);
+        assert_eq!(rest(node, Method::GET, "/v1/kv?prefix=other", "").await.status, 200);
+    }
+    until(async || {
+        let metrics = rest(node, Method::GET, "/metrics", "").await.body;
+        let watches = String::from_utf8_lossy(&metrics)
+            .lines()
+            .find_map(|line| line.strip_prefix("mareedb_watches ")?.parse().ok());
+        (watches < Some(81_u32)).then_some(()).ok_or("no watch was ended".into())
+    })
+    .await;
+    // A watch that was ended resumes without a gap.
+    for version in 1..=6 {
+        assert_eq!(next(&mut paused[0]).await[0].item.as_ref().unwrap().version, version);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_quorum_begins_a_watch_as_stale_and_takes_no_revision_that_it_lacks() {
+    let (mut bed, db) = cluster(3, "").await;
+    let revision = db.put("k", "v").await.unwrap();
+    let alone = Client::from(Connection::new(vec![bed.cluster.nodes[0].grpc()], Duration::from_secs(3)));
+    let from = |from_revision| v1::WatchRequest { ranges: vec![key("k")], from_revision, ..Default::default() };
+    let mut before = alone.watch_by(from(revision)).await.unwrap();
+    bed.cluster.nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
+    let future = alone.watch_by(from(revision * 2)).await.err().expect("it is rejected");
+    assert!(future.is_temporary(), "{future}");
+    assert!(matches!(before.next().await, Ok(Event::Interrupted(_))));
+    drop(before);
+    until(async || {
+        let metrics = rest(&bed.cluster.nodes[0], Method::GET, "/metrics", "").await.body;
+        String::from_utf8_lossy(&metrics).contains("mareedb_watches 0").then_some(()).ok_or("a watch is open".into())
+    })
+    .await;
+    let mut new = alone.watch_by(from(revision)).await.unwrap();
+    assert!(matches!(futures::FutureExt::now_or_never(new.next()), Some(Ok(Event::Interrupted(_)))));
+    bed.cluster.start_all().unwrap();
+    let future = alone.with_timeout(PATIENCE).watch_by(from(revision * 2)).await.err();
+    assert_eq!(future.and_then(|error| error.code()), Some(ErrorCode::RevisionCompacted));
+}

@@ -1,0 +1,166 @@
+//! What outlives its request is checked again when permissions change (ACCESS-2).
+
+use super::*;
+use crate::support::{bed, healthy};
+use http::Method;
+use mareedb_client::{Repeat, prefix, v1};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+async fn revoke(client: &Client, lease: u64) -> Option<ErrorCode> {
+    let revoked = client.connection().call(Repeat::Harmless, async |channel, timeout_ms| {
+        Connection::leases(channel).revoke(v1::LeaseRequest { lease, timeout_ms, ..Default::default() }).await
+    });
+    code(revoked.await)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn access_8_a_lease_is_used_only_with_the_current_permission_for_its_keys() {
+    let bed = healthy(bed(1, "")).await;
+    let node = &bed.cluster.nodes[0];
+    let anonymous = client(node, Security::default());
+    let older = anonymous.lease(PATIENCE * 10).await.unwrap();
+    anonymous.put("pay/older", "v").lease(&older).await.unwrap();
+    root(node, "partition split pay/");
+    let [anna, ben, reader, boss] = [
+        ("anna", "--write own/ --write pay/"),
+        ("ben", "--write ben/"),
+        ("reader", "--read pay/"),
+        ("boss", "--write="),
+    ]
+    .map(|(name, rights)| client(node, secured_user(node, name, rights)));
+    root(node, "auth close");
+    let [with_key, with_put, unaffected] = futures::future::try_join_all([(); 3].map(|()| anna.lease(PATIENCE * 10)))
+        .await
+        .unwrap()
+        .try_into()
+        .ok()
+        .unwrap();
+    // The key that matters comes after a full page of others.
+    for first in [0, 100, 200] {
+        let put = |number| {
+            v1::op::Op::Put(v1::op::Put {
+                key: format!("own/{number}").into(),
+                lease: with_put.id(),
+                ..Default::default()
+            })
+        };
+        (first..first + 100).map(put).fold(anna.txn(), mareedb_client::Txn::then).await.unwrap();
+    }
+    anna.put("own/last", "v").lease(&with_put).on_expiry("own/other", None).await.unwrap();
+    anna.put("pay/lock", "v").lease(&with_key).await.unwrap();
+    anna.put("own/k", "v").lease(&unaffected).await.unwrap();
+    boss.put("delegated", "v").lease(&unaffected).await.unwrap();
+    for lease in [&older, &with_key, &with_put] {
+        anna.keep_alive(lease.id()).await.unwrap();
+    }
+    for denied in [
+        code(reader.keep_alive(older.id()).await),
+        code(ben.keep_alive(older.id()).await),
+        code(ben.put("ben/k", "v").lease(&older).await),
+        code(ben.put("ben/k", "v").lease(&with_key).await),
+        code(boss.put("pay/k", "v").lease(&with_key).on_expiry("pay/as-anna", None).await),
+    ] {
+        assert_eq!(denied, DENIED);
+    }
+
+    // She keeps each of her own keys, and loses the one that on_expiry names.
+    root(node, "user grant anna --write own/0 --write own/1 --write own/2 --write own/3 --write own/4 --write own/5");
+    root(
+        node,
+        "user grant anna --write own/6 --write own/7 --write own/8 --write own/9 --write own/last --write own/k",
+    );
+    root(node, "user revoke anna --write own/ --write pay/");
+    for lease in [&older, &with_key, &with_put] {
+        assert_eq!((code(anna.keep_alive(lease.id()).await), revoke(&anna, lease.id()).await), (DENIED, DENIED));
+    }
+    assert_eq!((code(anna.keep_alive(unaffected.id()).await), revoke(&anna, unaffected.id()).await), (None, None));
+    assert_eq!(revoke(&boss, with_key.id()).await, None);
+}
+
+/// Sends the head of a request and the first byte of its body.
+async fn begin(node: &Node, secret: &str, request: &str, body: &[u8]) -> TcpStream {
+    let mut stream = TcpStream::connect(node.rest()).await.unwrap();
+    let head = format!(
+        "{request} HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {secret}\r\nOrigin: https://app.example\r\n\
+         Connection: close\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
+    stream.write_all(&[head.as_bytes(), &body[..1]].concat()).await.unwrap();
+    stream
+}
+
+async fn finish(mut stream: TcpStream, body: &[u8]) -> String {
+    stream.write_all(&body[1..]).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_wait_end_with_their_user_on_a_single_node_too() {
+    let bed = bed(1, "");
+    bed.cluster.nodes[0].add_setting("server", "origins = ['https://app.example']").unwrap();
+    let bed = healthy(bed).await;
+    let node = &bed.cluster.nodes[0];
+    let secret = user(node, "anna", "--power admin --write pay/");
+    let (anna, boss) =
+        (client(node, Security::new(&token(&secret)).unwrap()), client(node, secured_user(node, "boss", "--write=")));
+    root(node, "auth close");
+
+    let slow: [(&str, &[u8]); 3] = [
+        ("POST /v1/auth?timeout_ms=50000", br#"{"add_user": {"name": "again", "grant": {"powers": ["admin"]}}}"#),
+        ("PUT /v1/cluster/licence?timeout_ms=50000", b"a licence"),
+        ("PUT /v1/kv/pay/slow?timeout_ms=50000", b"a value"),
+    ];
+    let begun = futures::future::join_all(slow.map(|(request, body)| begin(node, &secret, request, body))).await;
+    let idle = v1::WatchRequest { ranges: vec![prefix("pay/idle")], progress_ms: 60_000, ..Default::default() };
+    let mut idle = anna.watch_by(idle).await.unwrap();
+    // Three seconds from now.
+    let revision = boss.put("pay/k", "old").await.unwrap() + (3_000 << 18);
+    let read = anna.get_by(v1::GetRequest {
+        key: "pay/k".into(),
+        revision,
+        consistency: v1::Consistency::Stale.into(),
+        ..Default::default()
+    });
+    let (read, ()) = tokio::join!(read, async {
+        anna.get("pay/k").await.unwrap();
+        root(node, "user remove anna");
+        let ended = tokio::time::timeout(PATIENCE / 2, idle.changes()).await.expect("it ends before its next progress");
+        assert_eq!(code(ended), UNKNOWN);
+        until(async || (boss.put("pay/k", "new").await.unwrap() > revision).then_some(()).ok_or("not yet".into()))
+            .await;
+    });
+    assert_eq!(code(read), UNKNOWN);
+    for (stream, (request, body)) in begun.into_iter().zip(slow) {
+        let response = finish(stream, body).await;
+        assert!(response.starts_with("HTTP/1.1 401"), "{request}: {response}");
+    }
+    // The rejection reaches a client that is still sending, and a page may read it.
+    let large = vec![0; 1 << 20];
+    let response = finish(begin(node, &secret, "PUT /v1/kv/pay/large", &large).await, &large).await;
+    assert!(
+        response.starts_with("HTTP/1.1 401") && response.contains("allow-origin: https://app.example"),
+        "{response}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn access_7_a_closed_node_that_cannot_read_its_users_shows_no_status() {
+    let mut bed = healthy(bed(1, "")).await;
+    let node = &mut bed.cluster.nodes[0];
+    root(node, "auth close");
+    stop(node);
+    node.start().unwrap();
+    let status = async |node: &Node| {
+        let response = node.client().request(Method::GET, "/v1/node", &[], "".into(), PATIENCE).await;
+        response.map(|response| response.status.as_u16()).map_err(|error| error.to_string())
+    };
+    assert_eq!(until(async || status(node).await).await, 401);
+    // The new gatewayd learns nothing until consensusd is replaced.
+    node.signal_daemon("consensusd", Signal::SIGSTOP).unwrap();
+    let pid = node.signal_daemon("gatewayd", Signal::SIGKILL).unwrap();
+    node.await_restart("gatewayd", pid, PATIENCE).await.unwrap();
+    assert_ne!(until(async || status(node).await).await, 200);
+}

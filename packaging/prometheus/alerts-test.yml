@@ -373,6 +373,9 @@ tests:
   input_series:
   - {series: 'mareedb_certificate_expiry_seconds{job="mareedb",instance="n1"}', values: '1728000-60x10'}
   - {series: 'mareedb_certificate_expiry_seconds{job="mareedb",instance="n2"}', values: '2592000-60x10'}
+  # A new certificate for one day.
+  - {series: 'mareedb_certificate_expiry_seconds{job="mareedb",instance="n3"}', values: '86000-60x10'}
+  - {series: 'mareedb_certificate_lifetime_seconds{job="mareedb",instance="n3"}', values: '86400x10'}
   - {series: 'mareedb_audit_failing{job="mareedb",instance="n1"}', values: '0x10'}
   - {series: 'mareedb_audit_failing{job="mareedb",instance="n2"}', values: '1x10'}
   promql_expr_test:

@@ -198,7 +198,9 @@ groups:
       runbook: docs/runbooks/validator.md
 
   - alert: MareeCertificateExpires
-    expr: mareedb_certificate_expiry_seconds < 21 * 86400
+    expr: >-
+      mareedb_certificate_expiry_seconds < 21 * 86400
+      unless mareedb_certificate_expiry_seconds > mareedb_certificate_lifetime_seconds / 4
     labels: {severity: ticket}
     annotations:
       summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."

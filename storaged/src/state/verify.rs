@@ -179,8 +179,16 @@ fn may_be_leaf_of(leaf: &Leaf, entry: &LogEntry) -> bool {
         EntryBody::Normal(payload) => payload,
     };
     match unstamp(payload) {
+        // It takes the revision that it names, whatever the leader's clock shows.
+        Ok((_, Command::Advance { .. })) => (leaf.kind, leaf.writes) == (Kind::Other, EMPTY),
         Ok((stamp, _)) if leaf.revision < stamp.revision.0 => false,
-        Ok((_, Command::Write { txn, .. } | Command::Signed { txn, .. } | Command::WriteBy { txn, .. })) => {
+        Ok((
+            _,
+            Command::Write { txn, .. }
+            | Command::Signed { txn, .. }
+            | Command::WriteBy { txn, .. }
+            | Command::WriteAfter { txn, .. },
+        )) => {
             let mut branches = [&txn.success, &txn.failure].into_iter();
             // A write that is repeated or refused writes nothing.
             leaf.kind == Kind::Write && (leaf.writes == EMPTY || branches.any(|ops| may_write(ops, leaf)))

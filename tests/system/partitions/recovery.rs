@@ -1,9 +1,10 @@
 //! All nodes are killed while partitions are being split. They come back, or one goes on alone.
 
 use super::{are_at_rest, await_partitions, client_at};
-use crate::support::{Bed, healthy_three, recover, run_recover};
+use crate::support::{Bed, bed, done, healthy, healthy_three, recover, run_recover, stop};
 use mareedb_client::prefix;
 use mareedb_testbed::cluster::Node;
+use std::process::Command;
 
 const KEYS: usize = 40;
 
@@ -67,4 +68,22 @@ async fn a_survivor_ends_the_splits_that_it_was_in() {
     await_partitions(node, "one voter", |all| are_at_rest(all) && all.iter().all(|it| it.voters == [name.clone()]))
         .await;
     check_keys(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_with_writes_across_partitions_is_sound() {
+    let mut bed = healthy(bed(1, "")).await;
+    let node = &mut bed.cluster.nodes[0];
+    done(node, &["partition", "split", &key(KEYS / 2)]);
+    let client = client_at(node);
+    // Each write follows one of the other partition, and a read of both moves their clocks.
+    for number in 0..KEYS / 2 {
+        client.put(key(number), "1").await.unwrap();
+        client.put(key(KEYS - 1 - number), "1").await.unwrap();
+        assert_eq!(client.count(prefix("k/")).await.unwrap(), 2 * number as u64 + 2);
+    }
+    stop(node);
+    let mut verify = Command::new(env!("CARGO_BIN_EXE_maree-db-server"));
+    let verified = verify.arg("--verify").arg("--config").arg(&node.config).output().unwrap();
+    assert!(verified.status.success(), "{verified:?}");
 }

@@ -277,16 +277,16 @@ fn apply(config: &Config, arguments: &Apply) -> Result<String, String> {
     if mine.end() == (0, 0) {
         return Err(format!("{} has no data: nothing was done", mine.node));
     }
+    // REC-4
+    if let Some(unknown) = ask_others(&mine, &others)?.filter(|_| !arguments.assume_lost) {
+        return Err(format!("{unknown}. Nothing was done"));
+    }
     if let Some(damage) = damage(config).filter(|_| !arguments.accept_damage) {
         return Err(format!(
             "the copy of {} is damaged or in quarantine, so a cluster recovered from it may serve nothing: {damage}\n\
              Recover another node, or restore a backup. To continue all the same, add --accept-damage. Nothing was done",
             mine.node
         ));
-    }
-    // REC-4
-    if let Some(unknown) = ask_others(&mine, &others)?.filter(|_| !arguments.assume_lost) {
-        return Err(format!("{unknown}. Nothing was done"));
     }
     let before = RandomId::parse(cluster).ok_or("a cluster's id has 32 hexadecimal digits")?;
     let request = Request { before, cluster: RandomId::draw() };
@@ -312,8 +312,15 @@ pub fn withdraw_needless(config: &Config) {
     if mine.cluster != request.before.to_string() {
         return;
     }
-    let Quorum::Serves(name) = others.quorum(&mine.cluster) else {
-        return;
+    let name = match others.quorum(&mine.cluster) {
+        Quorum::Serves(name) => name,
+        Quorum::Lost => return,
+        Quorum::Unknown(why) => {
+            return tracing::warn!(
+                ?why,
+                "the recovery begins as requested, although it is not known whether the other members serve"
+            );
+        }
     };
     match survey::withdraw_request(dir) {
         Ok(()) => tracing::warn!(

@@ -1,7 +1,7 @@
 //! Asks the other members of a cluster whether they serve without this node.
 //!
-//! REC-4: a member counts as gone only if its machine refuses the connection, or if its status shows that it has no quorum of this
-//! cluster. Everything else is reported as unknown.
+//! REC-4: a member counts as gone only if its machine refuses the connection, or if its status shows that it is empty or has no
+//! quorum of this cluster. Everything else is reported as unknown.
 
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::{ClientConfig, ClientConnection, StreamOwned};
@@ -90,12 +90,23 @@ fn parse_status(body: &[u8]) -> Option<Value> {
 }
 
 fn judge(status: &Value, cluster: &str) -> Probe {
-    let mut reasons = status["reasons"].as_array().into_iter().flatten();
-    if reasons.any(|reason| matches!(reason["code"].as_str(), Some("CONSENSUS_STARTING" | "STARTING"))) {
-        return Probe::Undecided("a node is starting there");
+    let unknown = |why| Probe::Failed(io::Error::other(why));
+    for reason in status["reasons"].as_array().into_iter().flatten() {
+        match reason["code"].as_str() {
+            Some("CONSENSUS_STARTING" | "STARTING") => return Probe::Undecided("a node is starting there"),
+            Some("REMOVED") => {
+                return unknown("that node was removed, so the cluster may have members that this node does not know");
+            }
+            Some("RECOVERED") => return unknown("that node says that the cluster was recovered already"),
+            _ => {}
+        }
     }
-    if status["cluster_id"] != cluster {
-        return Probe::NoQuorum;
+    match status["cluster_id"].as_str() {
+        None | Some("") => return Probe::NoQuorum,
+        Some(other) if other != cluster => {
+            return unknown("that node is in another cluster, which may have been recovered from this one");
+        }
+        Some(_) => {}
     }
     if matches!(status["verdict"].as_str(), Some("healthy" | "degraded")) {
         return Probe::Serves(status["observed_by"].as_str().unwrap_or("a member").to_owned());
@@ -207,7 +218,7 @@ mod tests {
     #[test]
     fn only_a_quorum_of_the_same_cluster_counts() {
         assert_eq!(node(&[SERVING]).quorum("a"), Quorum::Serves("node2".into()));
-        assert_eq!(node(&[SERVING]).quorum("b"), Quorum::Lost);
+        assert_eq!(node(&[r#"{"verdict": "no_quorum", "cluster_id": ""}"#]).quorum("a"), Quorum::Lost);
         let alone = node(&[r#"{"verdict": "no_quorum", "cluster_id": "a", "members_online": 1, "quorum": 2}"#]);
         assert_eq!(alone.quorum("a"), Quorum::Lost);
         assert_eq!(Others { rest: [CLOSED_PORT.into()].into(), ..Others::default() }.quorum("a"), Quorum::Lost);
@@ -227,6 +238,9 @@ mod tests {
             node(&[ELECTING]),
             node(&[NEEDS_CREDENTIALS, "this node is drained"]),
             node(&[r#"{"verdict": "no_quorum", "reasons": [{"code": "CONSENSUS_STARTING"}]}"#]),
+            node(&[r#"{"verdict": "no_quorum", "cluster_id": "a", "reasons": [{"code": "REMOVED"}]}"#]),
+            node(&[r#"{"verdict": "no_quorum", "cluster_id": "a", "reasons": [{"code": "RECOVERED"}]}"#]),
+            node(&[r#"{"verdict": "healthy", "cluster_id": "b"}"#]),
             Others { rest: [addr.clone()].into(), ..Others::default() },
             Others { rest: [CLOSED_PORT.into()].into(), peers: [addr].into(), tls: None },
         ] {

@@ -68,7 +68,9 @@ impl Authorities {
                 let is_valid = |it: &&Authority| it.validity.is_none_or(|own| own.until_unix_s >= end.until_unix_s);
                 let anchors = self.0.iter().filter(|it| it.is_top || !only_top).filter(is_valid);
                 let anchors: Vec<_> = anchors.filter_map(|it| anchor_from_trusted_cert(&it.der).ok()).collect();
-                let at = UnixTime::since_unix_epoch(Duration::from_secs(end.until_unix_s));
+                // A CA may have issued the certificate after its own end.
+                let at =
+                    UnixTime::since_unix_epoch(Duration::from_secs(end.until_unix_s.max(own_validity.from_unix_s)));
                 own.verify_for_usage(algorithms, &anchors, &between, at, usage, None, None).is_ok()
             })
         };

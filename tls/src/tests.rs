@@ -176,6 +176,18 @@ fn sec_17_a_certificate_expires_with_the_first_ca_above_it() {
 }
 
 #[test]
+fn sec_17_a_ca_that_has_expired_issues_nothing_valid() {
+    let ended = now() - DAY_S;
+    let root = authority_until("root", None, ended);
+    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+    params.subject_alt_names = vec![SanType::URI(NODE1.try_into().unwrap())];
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(ended + 60);
+    let text = [key.serialize_pem(), params.signed_by(&key, &root).unwrap().pem(), root.pem()].concat();
+    assert_eq!(node_at(&text, now()).unwrap().expires_unix_s, ended);
+    assert!(node_at(&text, ended + GRACE_S + 1).is_err());
+}
+
+#[test]
 fn sec_7_both_encodings_of_a_signature_are_one_certificate() {
     for algorithm in [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384].repeat(16) {
         let ca =

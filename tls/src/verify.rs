@@ -41,6 +41,7 @@ impl NodeVerifier {
         own: &CertificateDer<'_>,
         between: &[CertificateDer<'_>],
         now: UnixTime,
+        usage: KeyUsage,
         verify_at: impl Fn(UnixTime) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let verified = match verify_at(now) {
@@ -54,8 +55,9 @@ impl NodeVerifier {
         }?;
         // SEC-17: a CA that has expired has the same grace period.
         let chain: Vec<_> = std::iter::once(own).chain(between).map(|der| CertificateDer::from(&der[..])).collect();
-        let until_unix_s = self.authorities.first_to_expire(&chain, KeyUsage::client_auth()).map(|it| it.until_unix_s);
-        if let Some(until_unix_s) = until_unix_s.filter(|until| now.as_secs().saturating_sub(*until) > GRACE_S) {
+        let until_unix_s =
+            self.authorities.first_to_expire(&chain, usage).ok_or(CertificateError::Expired)?.until_unix_s;
+        if now.as_secs().saturating_sub(until_unix_s) > GRACE_S {
             let not_after = UnixTime::since_unix_epoch(Duration::from_secs(until_unix_s));
             return Err(CertificateError::ExpiredContext { time: now, not_after }.into());
         }
@@ -74,7 +76,7 @@ impl NodeVerifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         let parsed = ParsedCertificate::try_from(own)?;
-        self.verify(own, between, now, |at| {
+        self.verify(own, between, now, KeyUsage::server_auth(), |at| {
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, between, at, self.algorithms.all)
         })
     }
@@ -133,7 +135,7 @@ impl ClientCertVerifier for NodeVerifier {
         between: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(own, between, now, |at| self.clients.verify_client_cert(own, between, at))
+        self.verify(own, between, now, KeyUsage::client_auth(), |at| self.clients.verify_client_cert(own, between, at))
     }
 
     handshake_signatures!();

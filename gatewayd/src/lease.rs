@@ -3,9 +3,10 @@
 mod adopted;
 mod due;
 mod permission;
+mod renewal_check;
 
 pub(crate) use due::end_what_is_due;
-pub(crate) use permission::CheckedLeases;
+pub(crate) use renewal_check::CheckedLeases;
 
 use crate::access::{Keys, Need, Who};
 use crate::admission::Kind;
@@ -92,7 +93,7 @@ impl Core {
         let mut last_error =
             ApiError { retryable: true, ..unknown.with_remedy("Renew it again, at this node or another one.") };
         loop {
-            self.allow_lease(who, lease, LeaseUse::Renew, deadline).await?;
+            self.allow_renewal(who, lease, deadline).await?;
             let (client, answer) = oneshot::channel();
             match &mut *self.renewals.0.lock() {
                 Some(queue) if queue.len() >= RENEWALS_MAX => return Err(self.overloaded()),

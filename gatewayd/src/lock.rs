@@ -4,7 +4,7 @@
 
 use crate::access::{Keys, Need, Who};
 use crate::core::Fresh;
-use crate::core::{Core, about_to_stop};
+use crate::core::{Core, about_to_stop, unexpected_answer};
 use crate::kv::{continue_at, display_key, left_ms};
 use crate::pauses;
 use crate::watch::Watch;
@@ -12,7 +12,9 @@ use bytes::Bytes;
 use mareedb_api::keys::lease_in_name;
 use mareedb_api::v1::compare::Target;
 use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX, v1};
+use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
 use mareedb_trust::hash::sha256;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,13 +32,20 @@ fn queue_range(name: &[u8]) -> [Bytes; 2] {
 }
 
 /// Whether an item is in the queue of a lock. Others are keys of programs, or of a lock whose name begins with this one's.
-///
-/// LEASE-7: from level 4 on a key that is overwritten without its lease loses its token. Before that it keeps its token, so it has to keep
-/// its place too, until it is deleted.
-fn is_in_queue(name: &[u8], item: &v1::Item, level: u32) -> bool {
-    let named = lease_in_name(&item.key).filter(|lease| level < PARTITION_LEVEL && *lease < item.create_revision);
-    let lease = named.unwrap_or(item.lease);
-    lease != 0 && item.key == key_of(name, lease)
+fn is_in_queue(name: &[u8], item: &v1::Item) -> bool {
+    item.lease != 0 && item.key == key_of(name, item.lease)
+}
+
+/// Whether an item may have been in the queue of a lock until it was overwritten without its lease.
+fn is_detached(name: &[u8], item: &v1::Item) -> bool {
+    let named = lease_in_name(&item.key).filter(|lease| *lease != item.lease && *lease < item.create_revision);
+    named.is_some_and(|lease| item.key == key_of(name, lease))
+}
+
+/// LEASE-7: from level 4 on a key that is detached from its lease gets a new token. One that is older than that level may still have the
+/// token of a holder, so it keeps its place too, until it is deleted. `level_since`: `None` below level 4.
+fn keeps_place(item: &v1::Item, level_since: Option<Revision>) -> bool {
+    level_since.is_none_or(|since| item.create_revision < since.0)
 }
 
 /// The idempotency key of the grant for a request with `ttl_ms`. It covers the lock's name and value, which are not part of a grant, so
@@ -82,11 +91,17 @@ impl Core {
     ) -> Result<v1::HoldersResponse, ApiError> {
         let [start, end] = queue_range(name);
         let mut request = v1::RangeRequest { start, end, keys_only, ..v1::RangeRequest::default() };
-        let (mut items, level) = (Vec::new(), self.view().map_or(0, |view| view.level));
+        let mut items = Vec::new();
         loop {
             let page = self.page_by(who, &request, self.page_items(0), deadline).await?;
-            items.extend(page.items.into_iter().filter(|item| is_in_queue(name, item, level)));
+            items.extend(page.items.into_iter().filter(|item| is_in_queue(name, item) || is_detached(name, item)));
             let Some(next) = page.next else {
+                let may_have_level = self.view().is_some_and(|view| view.level >= PARTITION_LEVEL);
+                if may_have_level && items.iter().any(|item| is_detached(name, item)) {
+                    let answer = self.inquire(Question::PartitionLevelSince, Fresh::Linearizable, deadline).await?;
+                    let Answer::PartitionLevelSince(since) = answer else { return Err(unexpected_answer()) };
+                    items.retain(|item| is_in_queue(name, item) || keeps_place(item, since));
+                }
                 items.sort_by_key(|item| item.create_revision);
                 return Ok(v1::HoldersResponse { items, revision: page.revision });
             };
@@ -160,12 +175,13 @@ impl Core {
             self.renew(who, about.clone()).await.map(|_| held)
         };
         let is_held = tokio::select! {
-        held = wait => held.is_ok() & answer.send(held).is_ok(),
-        () = answer.closed(), if !is_repeatable => false,
-        never = renew => never,
+            held = wait => held.is_ok() & answer.send(held).is_ok(),
+            () = answer.closed(), if !is_repeatable => false,
+            never = renew => never,
         };
         if !is_held && !is_repeatable {
-            let _ = self.revoke(who, about).await;
+            // The caller may have lost its permission, and its key must not become the holder.
+            let _ = self.revoke(Who::itself(), about).await;
         }
     }
 
@@ -300,8 +316,10 @@ mod tests {
         let held = v1::Item { key: key_of(b"job", lease), lease, create_revision: lease + 1, ..v1::Item::default() };
         let overwritten = v1::Item { lease: 0, ..held.clone() };
         let of_program = v1::Item { key: "job/17".into(), ..overwritten.clone() };
-        let queue = |level| [&held, &overwritten, &of_program].map(|item| is_in_queue(b"job", item, level));
-        assert_eq!(queue(PARTITION_LEVEL - 1), [true, true, false]);
-        assert_eq!(queue(PARTITION_LEVEL), [true, false, false]);
+        let items = [&held, &overwritten, &of_program];
+        assert_eq!(items.map(|item| is_in_queue(b"job", item)), [true, false, false]);
+        assert_eq!(items.map(|item| is_detached(b"job", item)), [false, true, false]);
+        let levels = [None, Some(Revision(lease + 2)), Some(Revision(lease))];
+        assert_eq!(levels.map(|since| keeps_place(&overwritten, since)), [true, true, false]);
     }
 }

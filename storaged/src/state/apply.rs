@@ -235,6 +235,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         Command::Raise { level } => {
             if level >= PARTITION_LEVEL && batch.state.level < PARTITION_LEVEL {
                 batch.state.partition.has_on_expiry = batch.state.extension.due_pairs > 0;
+                batch.state.partition.since = context.revision;
             }
             // From here on the state record is written anew. A level never falls.
             batch.state.level = batch.state.level.max(level);

@@ -7,7 +7,7 @@ use super::replica::{Replica, check_length};
 use super::tree::after_prefix;
 use super::{Store, StoreError, changes};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::WATCH_LEVEL;
+use mareedb_ipc::wire::lasting::command::{PARTITION_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, InquiryError, LeaseStatus, Question, ReplicaStatus};
 use std::ops::Bound;
@@ -96,6 +96,9 @@ impl Store {
         Ok(match &inquiry.question {
             Question::Expiring | Question::KeepBackup { .. } => Ok(Answer::Done),
             Question::Status => Ok(Answer::Status(status(replica, &view))),
+            Question::PartitionLevelSince => Ok(Answer::PartitionLevelSince(
+                replica.with_state(|state| (state.level >= PARTITION_LEVEL).then_some(state.partition.since)),
+            )),
             _ if view.state.is_restoring => Err(ReadError::Restoring.into()),
             Question::Changes(_) if !has_changes => Err(ReadError::NotApplied.into()),
             Question::Changes(question) => {

@@ -188,6 +188,8 @@ pub(super) struct Partitioning {
     pub(super) sweep_from: Option<Bytes>,
     /// Whether the end of a key may write another one.
     pub(super) has_on_expiry: bool,
+    /// The revision at which level 4 was reached.
+    pub(super) since: Revision,
 }
 
 /// A split that has not ended.

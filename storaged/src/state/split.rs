@@ -96,6 +96,7 @@ pub(super) fn keep_first_record(state: &mut StateRecord) {
             range: Some(splitting.range.clone()),
             sweep_from: Some(Bytes::new()),
             has_on_expiry: state.partition.has_on_expiry,
+            since: state.partition.since,
             ..Partitioning::default()
         },
         ..state.clone()

@@ -80,6 +80,8 @@ pub enum Question {
         /// From this key on.
         from: Bytes,
     },
+    /// The revision at which the group has reached level 4, if it has.
+    PartitionLevelSince,
 }
 
 /// A place in the sequence of all changes, which are in the order of their revisions, then of their keys.
@@ -329,6 +331,8 @@ pub enum Answer {
     Expiring(Vec<(GroupId, ReplicaStatus)>),
     /// See [`Question::LeaseItems`]; with whether there are more.
     LeaseItems(Vec<Item>, bool),
+    /// See [`Question::PartitionLevelSince`].
+    PartitionLevelSince(Option<Revision>),
 }
 
 /// Why an inquiry has no answer.

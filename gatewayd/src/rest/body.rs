@@ -19,6 +19,19 @@ pub(super) async fn read_body(core: &Core, body: Body, deadline: Instant) -> Res
     Ok((body, left_ms(deadline)))
 }
 
+/// Reads a body of at most `bytes_max` bytes. `None`: it is longer, or did not arrive whole before `deadline`.
+pub(super) async fn read_short_body(
+    body: Body,
+    bytes_max: usize,
+    deadline: Instant,
+) -> Result<Option<Bytes>, ApiError> {
+    match timeout_at(deadline, to_bytes(body, bytes_max)).await {
+        Ok(Ok(body)) => Ok(Some(body)),
+        Ok(Err(error)) => gate_error(&error).map_or(Ok(None), Err),
+        Err(_) => Ok(None),
+    }
+}
+
 /// Length of the body, if the client waits for `100 Continue` before it sends it. Only then is a request refused before its body is read:
 /// other clients would see the connection end while they send, and not the answer.
 pub(super) fn expected_bytes(headers: &HeaderMap, body: &Body) -> Option<u64> {
@@ -26,17 +39,20 @@ pub(super) fn expected_bytes(headers: &HeaderMap, body: &Body) -> Option<u64> {
     expect.eq_ignore_ascii_case("100-continue").then(|| body.size_hint().lower())
 }
 
+/// An error and its causes.
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source())
+}
+
+/// The error with which the gate has ended a body, if it has. It does so when the caller loses its permission, or memory is short.
+fn gate_error(error: &(dyn Error + 'static)) -> Option<ApiError> {
+    causes(error).find_map(|error| error.downcast_ref::<tonic::Status>().and_then(ApiError::from_status))
+}
+
 /// The error for a body that is too large, was refused by the gate, or broke off.
 fn read_error(core: &Core, error: &(dyn Error + 'static)) -> ApiError {
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        if error.is::<LengthLimitError>() {
-            return core.too_large("body");
-        }
-        if let Some(error) = error.downcast_ref::<tonic::Status>().and_then(ApiError::from_status) {
-            return error;
-        }
-        cause = error.source();
+    if causes(error).any(<dyn Error>::is::<LengthLimitError>) {
+        return core.too_large("body");
     }
-    ApiError::bad_request(format!("the body: {error}"))
+    gate_error(error).unwrap_or_else(|| ApiError::bad_request(format!("the body: {error}")))
 }

@@ -1,12 +1,13 @@
 //! Changes of the members.
 
 use super::App;
+use super::body::read_short_body;
 use super::query::Params;
 use super::reply::{Failure, json};
 use crate::access::Who;
 use crate::licence;
 use axum::Extension;
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::{FromRequest, FromRequestParts, Path, Request, State};
 use axum::http::request::Parts;
 use axum::response::Response;
@@ -14,7 +15,6 @@ use mareedb_api::ApiError;
 use mareedb_api::rest::{Jobs, Licence};
 use mareedb_ipc::wire::lasting::members::MembersAction;
 use mareedb_licence::BYTES_MAX;
-use tokio::time::timeout_at;
 
 /// The parameters of a request that has no body. One that has any is refused: it would be ignored, and `{"dry_run": true}` would drain a node.
 pub(super) struct NoBody(pub(super) Params);
@@ -25,9 +25,9 @@ impl FromRequest<App> for NoBody {
         let (mut parts, body) = request.into_parts();
         let params = Params::from_request_parts(&mut parts, app).await?;
         let deadline = app.core.deadline(params.timeout_ms())?;
-        match timeout_at(deadline, to_bytes(body, 0)).await {
-            Ok(Ok(_)) => Ok(NoBody(params)),
-            _ => Err(ApiError::bad_request(format!(
+        match read_short_body(body, 0, deadline).await? {
+            Some(_) => Ok(NoBody(params)),
+            None => Err(ApiError::bad_request(format!(
                 "{} takes no body: parameters stand in the query, as in ?timeout_ms=1000",
                 parts.uri.path()
             ))
@@ -113,11 +113,8 @@ pub(super) async fn install_licence(
 ) -> Result<Response, Failure> {
     let deadline = app.core.deadline(params.timeout_ms())?;
     params.finish()?;
-    let file = timeout_at(deadline, to_bytes(body, BYTES_MAX)).await;
-    let Ok(Ok(file)) = file else {
-        let what = format!("a licence has at most {BYTES_MAX} bytes");
-        return Err(ApiError::bad_request(what).into());
-    };
+    let file = read_short_body(body, BYTES_MAX, deadline).await?;
+    let file = file.ok_or_else(|| ApiError::bad_request(format!("a licence has at most {BYTES_MAX} bytes")))?;
     let licence = licence::install(&app.core, &who, &file, deadline).await?;
     Ok(json(&Licence::from(&licence)))
 }

@@ -260,8 +260,10 @@ impl TestCluster {
             }
         }
         if setup.protection == Protection::Users && !setup.is_bft {
+            let spare = cluster.operator.lock().await;
             let nodes: Vec<_> = (0..cluster.count()).map(|at| cluster.node(at)).collect();
-            tls::close(&nodes[0], nodes.iter().map(|node| &**node), &cli).map_err(to_text)?;
+            let all = nodes.iter().map(|node| &**node).chain(spare.as_ref().map(|spare| &spare.node));
+            tls::close(&nodes[0], all, &cli).map_err(to_text)?;
         }
         cluster.await_partitions_at_rest().await.map_err(|finding| finding.evidence)?;
         Ok((cluster, tasks))

@@ -2,4 +2,5 @@
 
 mod corpora;
 mod invariants;
+mod protos;
 mod structure;

@@ -1,0 +1,14 @@
+//! The published interface works with the standard tools. The build uses another compiler, which accepts more.
+
+use std::path::Path;
+use std::process::Command;
+
+#[test]
+fn protoc_compiles_every_file_of_the_api() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/proto");
+    let files = std::fs::read_dir(root.join("mareedb/v1")).unwrap().map(|entry| entry.unwrap().path());
+    let mut protoc = Command::new("protoc");
+    protoc.args(["--fatal_warnings", "--descriptor_set_out=/dev/null", "--proto_path"]).arg(&root).args(files);
+    let compiled = protoc.output().expect("./test installs protoc");
+    assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+}

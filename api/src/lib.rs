@@ -58,3 +58,5 @@ pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
 pub const SIGNATURE_HEADER: &str = "mareedb-signature";
 /// Longest idempotency key.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+/// As `first` of a step of a restore it asks for a check, which changes nothing.
+pub const RESTORE_CHECK: u64 = u64::MAX;

@@ -30,6 +30,7 @@ mod program;
 mod progress;
 mod scan;
 mod sign;
+mod streams;
 mod table;
 mod tamperlock;
 mod transfer;

@@ -153,6 +153,9 @@ impl Core {
         request: v1::RestoreRequest,
     ) -> Result<v1::RestoreResponse, ApiError> {
         let (moment, deadline) = (request.moment.unwrap_or_default(), self.deadline(request.timeout_ms)?);
+        if request.first == mareedb_api::RESTORE_CHECK {
+            return self.check_restore(who, moment, request.records, deadline).await;
+        }
         if request.first == 0 {
             // A session that is opened before the level is logged counts as a write.
             self.status_at_watch_level(Fresh::Linearizable, deadline).await?;
@@ -180,10 +183,30 @@ impl Core {
         }
         match self.write_one(who, "restore", Op::Restore(Box::new(step)), "", deadline).await.map_err(step_error)? {
             (revision, Some(OpResult::Restore { records, is_whole })) => {
-                Ok(v1::RestoreResponse { records, whole: is_whole, revision })
+                Ok(v1::RestoreResponse { records, whole: is_whole, revision, keeps_own_users: false })
             }
             _ => Err(unexpected_answer()),
         }
+    }
+
+    /// Checks a backup against this node's settings, so that a restore which cannot end does not begin.
+    async fn check_restore(
+        &self,
+        who: &Who,
+        moment: v1::BackupMoment,
+        largest: Vec<v1::BackupRecord>,
+        deadline: Instant,
+    ) -> Result<v1::RestoreResponse, ApiError> {
+        largest.into_iter().filter(|it| it.record.is_some()).try_for_each(|record| self.to_record(record).map(drop))?;
+        let quota = self.config.storage.quota_bytes;
+        if quota > 0 && moment.data_bytes > quota {
+            let why =
+                format!("the backup has {} bytes of keys and values, and the quota is {quota}", moment.data_bytes);
+            return Err(step_error(ApiError::new(ErrorCode::QuotaExceeded, why)));
+        }
+        let keeps_own_users = self.policy_to_restore(who, moment.policy.clone(), deadline).await?.is_none()
+            && self.lacks_users_of(moment.policy, deadline).await?;
+        Ok(v1::RestoreResponse { keeps_own_users, ..v1::RestoreResponse::default() })
     }
 
     /// Ends a restore that is under way.

@@ -4,6 +4,7 @@ mod adopted;
 mod due;
 mod permission;
 mod renewal_check;
+mod time_left;
 
 pub(crate) use due::end_what_is_due;
 pub(crate) use renewal_check::CheckedLeases;

@@ -1,18 +1,25 @@
-//! The commands `backup` and `restore`.
+//! The command `backup`, and what it shares with `restore`.
+
+mod restore;
+
+pub use restore::Restore;
 
 use crate::failure::{Exit, Failure};
 use crate::kv::{bytes_of, content};
 use crate::output::{self, Format};
+use crate::process::until_signal;
 use crate::progress::Progress;
+use crate::streams::{Destination, Input, local};
 use crate::transfer::json_line;
 use clap::{Args, Subcommand};
 use mareedb_api::v1::backup_record::Record;
-use mareedb_api::{ErrorCode, time, v1};
-use mareedb_client::backup::{self, BackupError, Counts, FileError, Summary, Users};
+use mareedb_api::{time, v1};
+use mareedb_client::backup::{self, BackupError, Counts, FileError, Summary};
 use mareedb_client::{Client, Connection};
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{ErrorKind, IsTerminal};
 use std::path::{Path, PathBuf};
 
 /// The fewest bytes of a key.
@@ -51,7 +58,7 @@ impl KeyOption {
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct Backup {
-    /// The file. In a directory it gets a name with the time.
+    /// The file, or a pipe; - is standard output. In a directory it gets a name with the time.
     #[arg(required = true)]
     file: Option<PathBuf>,
     /// In a directory: removes all but the newest so many backups of this cluster, once this one is whole.
@@ -81,24 +88,8 @@ enum Command {
 
 #[derive(Args)]
 struct Existing {
-    /// The backup.
+    /// The backup; - is standard input.
     file: PathBuf,
-    #[command(flatten)]
-    key: KeyOption,
-}
-
-/// Restores a backup.
-#[derive(Args)]
-pub struct Restore {
-    /// The backup. A restore of it that was broken off goes on.
-    #[arg(required_unless_present = "abandon")]
-    file: Option<PathBuf>,
-    /// Ends a restore that is under way. The cluster serves again, with a part of the keys.
-    #[arg(long, conflicts_with = "file")]
-    abandon: bool,
-    /// Leaves out the users of the backup. In a cluster without users of its own, its keys are then open to all.
-    #[arg(long, conflicts_with = "abandon")]
-    without_users: bool,
     #[command(flatten)]
     key: KeyOption,
 }
@@ -135,28 +126,28 @@ fn progress(doing: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
     }
 }
 
-fn show(done: &str, path: &Path, summary: &Summary, format: Format) -> Result<Exit, Failure> {
-    let Summary { moment, counts, resumed_at } = summary;
-    if format == Format::Json {
-        return output::json(&serde_json::json!({
-            "file": path.to_string_lossy(),
-            "cluster_id": moment.cluster_id,
-            "node": moment.node,
-            "revision": moment.revision.to_string(),
-            "taken_unix_ms": moment.taken_unix_ms,
-            "keys": counts.keys,
-            "leases": counts.leases,
-            "data_bytes": counts.data_bytes,
-            "file_bytes": counts.file_bytes,
-            "resumed_at_record": resumed_at,
-        }));
-    }
+fn json_of(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> serde_json::Value {
+    serde_json::json!({
+        "file": path.to_string_lossy(),
+        "cluster_id": moment.cluster_id,
+        "node": moment.node,
+        "revision": moment.revision.to_string(),
+        "taken_unix_ms": moment.taken_unix_ms,
+        "keys": counts.keys,
+        "leases": counts.leases,
+        "data_bytes": counts.data_bytes,
+        "file_bytes": counts.file_bytes,
+        "resumed_at_record": resumed_at,
+    })
+}
+
+fn text_of(done: &str, path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> String {
     let resumed = if *resumed_at > 0 {
         format!("\n{resumed_at} records were there from an earlier run, which it has continued")
     } else {
         String::new()
     };
-    output::line(&format!(
+    format!(
         "{done}: {}, {} keys, {} leases, {}\nof {}, revision {}, taken from {} of the cluster {}{resumed}",
         path.display(),
         counts.keys,
@@ -166,7 +157,14 @@ fn show(done: &str, path: &Path, summary: &Summary, format: Format) -> Result<Ex
         moment.revision,
         moment.node,
         moment.cluster_id
-    ))
+    )
+}
+
+fn show(done: &str, path: &Path, summary: &Summary, format: Format) -> Result<Exit, Failure> {
+    match format {
+        Format::Json => output::json(&json_of(path, summary)),
+        Format::Table => output::line(&text_of(done, path, summary)),
+    }
 }
 
 /// The backups in a directory that this command has named, oldest first; with `part` those that are not whole.
@@ -186,9 +184,13 @@ fn backups_in(dir: &Path, part: &str) -> Vec<PathBuf> {
     found
 }
 
+fn name_at(dir: &Path, unix_ms: u64) -> PathBuf {
+    dir.join(format!("{}{}{}", NAME.0, time::show(unix_ms).replace(['-', ':'], ""), NAME.1))
+}
+
 /// A new name in a directory. What a run before has left goes on under it, and does not pile up.
 fn name_in(dir: &Path) -> PathBuf {
-    let path = dir.join(format!("{}{}{}", NAME.0, time::show(crate::now_ms()).replace(['-', ':'], ""), NAME.1));
+    let path = name_at(dir, crate::now_ms());
     for part in backups_in(dir, ".part") {
         if std::fs::File::open(&part).is_ok_and(|file| file.try_lock().is_ok()) {
             let _ = std::fs::rename(&part, backup::part_of(&path));
@@ -207,9 +209,28 @@ async fn with_members(connection: Connection) -> Result<Client, Failure> {
 }
 
 async fn take(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
-    let part = backup::part_of(path);
+    let (part, kept) = (backup::part_of(path), backup::kept_name(path));
     match client.backup(path, secret, progress("backing up")).await {
-        Ok(summary) => Ok(summary),
+        Ok(summary) => {
+            if let Some(kept) = kept.filter(|kept| kept.exists()) {
+                let kept = kept.display();
+                output::to_stderr(&format!(
+                    "note: the backup that was there is not known to be of this cluster, and is kept as {kept}\n"
+                ));
+            }
+            if !summary.moment.policy.is_empty()
+                && crate::auth::caller(client.connection())
+                    .await
+                    .is_ok_and(|it| it.by == "nothing" && it.mode != "closed")
+            {
+                output::to_stderr("note: a backup that is taken without credentials lacks the users' passwords\n");
+            }
+            Ok(summary)
+        }
+        Err(BackupError::File(FileError::Io(error))) if error.kind() == ErrorKind::AlreadyExists => {
+            let _ = std::fs::remove_file(&part);
+            Err(Failure::Usage(format!("{}: {error}\n       Move it away, or choose another name.", path.display())))
+        }
         Err(BackupError::File(FileError::Io(error)))
             if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge) =>
         {
@@ -237,13 +258,39 @@ async fn take(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Sum
     }
 }
 
+/// Takes a backup into a temporary file, since it may have to begin anew, and copies that to a stream.
+async fn take_into(client: &Client, mut stream: File, name: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
+    let (summary, mut file) = until_signal(async {
+        let dir = tempfile::tempdir().map_err(|error| local(&std::env::temp_dir(), error))?;
+        let path = dir.path().join("backup");
+        let summary = Box::pin(take(client, &path, secret)).await?;
+        Ok((summary, File::open(&path).map_err(|error| local(&path, error))?))
+    })
+    .await?;
+    let copy = tokio::task::spawn_blocking(move || std::io::copy(&mut file, &mut stream));
+    let copied = until_signal(async { copy.await.map_err(|error| local(name, error)) }).await?;
+    copied.map_err(|error| local(name, format!("{error}; the backup is not whole")))?;
+    Ok(summary)
+}
+
+impl Existing {
+    /// Opens the backup and reads all of it.
+    fn verify(&self, progress: impl FnMut(&v1::BackupMoment, Counts)) -> Result<(Input, Summary), Failure> {
+        let (secret, input) = (self.key.secret()?, Input::open(&self.file)?);
+        match backup::verify(&input.path(), secret.as_deref(), progress) {
+            Ok(summary) => Ok((input, summary)),
+            Err(error) => Err(file_failure(&input.name, &error)),
+        }
+    }
+}
+
 fn cat(existing: &Existing, prefix: &[u8]) -> Result<Exit, Failure> {
-    let secret = existing.key.secret()?;
-    let secret = secret.as_deref();
-    let failed = |error: FileError| file_failure(&existing.file, &error);
     // First, so that no import gets half of a damaged one.
-    backup::verify(&existing.file, secret, |_, _| {}).map_err(failed)?;
-    let mut reader = backup::open(&existing.file, secret).map_err(failed)?;
+    let secret = existing.key.secret()?;
+    let input = Input::open(&existing.file)?;
+    let failed = |error: FileError| file_failure(&input.name, &error);
+    backup::verify(&input.path(), secret.as_deref(), |_, _| {}).map_err(failed)?;
+    let mut reader = backup::open(&input.path(), secret.as_deref()).map_err(failed)?;
     // Leases come before their keys, which are to end in an import, too.
     let mut lease_ends = HashMap::new();
     while let Some(page) = reader.page().map_err(failed)? {
@@ -254,7 +301,14 @@ fn cat(existing: &Existing, prefix: &[u8]) -> Result<Exit, Failure> {
                     lease_ends.insert(it.lease, reader.moment.taken_unix_ms + record.left_ms);
                 }
                 Some(Record::Item(mut item)) if item.key.starts_with(prefix) => {
-                    item.expires_unix_ms = *lease_ends.get(&item.lease).unwrap_or(&item.expires_unix_ms);
+                    item.expires_unix_ms = match lease_ends.get(&item.lease) {
+                        Some(end) => *end,
+                        // A TTL stands still while the cluster has no leader.
+                        None if record.left_ms > 0 => {
+                            item.expires_unix_ms.max(reader.moment.taken_unix_ms + record.left_ms)
+                        }
+                        None => item.expires_unix_ms,
+                    };
                     json_line(&mut lines, &item).map_err(Failure::Local)?;
                 }
                 _ => {}
@@ -268,16 +322,16 @@ fn cat(existing: &Existing, prefix: &[u8]) -> Result<Exit, Failure> {
 impl Backup {
     pub async fn run(self, connect: impl Fn() -> Result<Connection, Failure>, format: Format) -> Result<Exit, Failure> {
         let given = match (self.command, self.file) {
-            (Some(Command::Verify(Existing { file, key })), _) => {
-                let summary = backup::verify(&file, key.secret()?.as_deref(), progress("verifying"));
-                return show("whole", &file, &summary.map_err(|error| file_failure(&file, &error))?, format);
+            (Some(Command::Verify(existing)), _) => {
+                let (input, summary) = existing.verify(progress("verifying"))?;
+                return show("whole", &input.name, &summary, format);
             }
-            (Some(Command::Users(Existing { file, key })), _) => {
-                let whole = backup::verify(&file, key.secret()?.as_deref(), |_, _| {});
-                let policy = whole.map_err(|error| file_failure(&file, &error))?.moment.policy;
-                let policy = <v1::Policy as prost::Message>::decode(policy).ok().filter(|it| it.number > 0);
+            (Some(Command::Users(existing)), _) => {
+                let (input, summary) = existing.verify(|_, _| {})?;
+                let policy =
+                    <v1::Policy as prost::Message>::decode(summary.moment.policy).ok().filter(|it| it.number > 0);
                 return output::json(
-                    &policy.ok_or_else(|| Failure::Local(format!("{} has no users", file.display())))?,
+                    &policy.ok_or_else(|| Failure::Local(format!("{} has no users", input.name.display())))?,
                 );
             }
             (Some(Command::Cat { backup, prefix }), _) => return cat(&backup, &bytes_of(&prefix)),
@@ -286,12 +340,19 @@ impl Backup {
         if !given.is_dir() && (self.keep.is_some() || given.as_os_str().to_string_lossy().ends_with('/')) {
             return Err(Failure::Usage(format!("{} is no directory: make it first", given.display())));
         }
-        if given == Path::new("-") || given.metadata().is_ok_and(|it| !it.is_dir() && !it.is_file()) {
-            return Err(Failure::Usage(format!(
-                "{}: a backup is written to a file, not to a pipe or a device",
-                given.display()
-            )));
-        }
+        let secret = self.key.secret()?;
+        let file = match (!given.is_dir()).then(|| Destination::of(&given)).transpose()? {
+            None => None,
+            Some(Destination::Stream(stream)) if stream.is_terminal() => {
+                return Err(Failure::Usage("a backup is not written to a terminal: name a file, or use a pipe".into()));
+            }
+            Some(Destination::Stream(stream)) => {
+                let summary = take_into(&with_members(connect()?).await?, stream, &given, secret.as_deref()).await?;
+                output::to_stderr(&(text_of("backed up", &given, &summary) + "\n"));
+                return Ok(Exit::Done);
+            }
+            Some(Destination::File(file)) => Some(file),
+        };
         if given.metadata().is_ok_and(|it| it.is_file() && it.len() > 0)
             && matches!(backup::open(&given, None), Err(FileError::Foreign(_)))
         {
@@ -300,20 +361,14 @@ impl Backup {
                 given.display()
             )));
         }
-        refuse_dangling(&given)?;
-        let secret = self.key.secret()?;
         let client = with_members(connect()?).await?;
-        let path = match given.canonicalize() {
-            _ if given.is_dir() => name_in(&given),
-            // A link stays one.
-            Ok(target) if given.is_symlink() => target,
-            _ => given.clone(),
-        };
+        let mut path = file.unwrap_or_else(|| name_in(&given));
         let summary = take(&client, &path, secret.as_deref()).await?;
-        if !summary.moment.policy.is_empty()
-            && crate::auth::caller(client.connection()).await.is_ok_and(|it| it.by == "nothing" && it.mode != "closed")
-        {
-            output::to_stderr("note: a backup that is taken without credentials lacks the users' passwords\n");
+        if given.is_dir() && summary.resumed_at > 0 {
+            // It lacks the writes since its moment, so a later time would mislead.
+            let earlier = name_at(&given, summary.moment.taken_unix_ms);
+            std::fs::rename(&path, &earlier).map_err(|error| local(&path, error))?;
+            path = earlier;
         }
         if let Some(keep) = self.keep {
             // The new one stays, also if the clock was set back. So do those of other clusters: this one may be empty by accident.
@@ -326,58 +381,5 @@ impl Backup {
             }
         }
         show("backed up", &path, &summary, format)
-    }
-}
-
-async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
-    let records = client.abandon_restore().await?;
-    let keys = match records {
-        // Who may restore need not be allowed to read.
-        Some(_) => client.count(mareedb_client::prefix("")).await.ok(),
-        None => None,
-    };
-    match (format, records) {
-        (Format::Json, _) => output::json(&serde_json::json!({ "abandoned": records.is_some(), "keys": keys })),
-        (Format::Table, None) => output::line("no restore is under way"),
-        (Format::Table, Some(records)) => {
-            let part = keys.map_or(format!("{records} records"), |keys| format!("{keys} keys"));
-            output::line(&format!("abandoned: the cluster serves again, with only {part} of the backup"))
-        }
-    }
-}
-
-impl Restore {
-    pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
-        let Some(file) = self.file else {
-            return abandon(&Client::from(connection), format).await;
-        };
-        let secret = self.key.secret()?;
-        // All of it first: a file that is not whole leaves the cluster untouched.
-        backup::verify(&file, secret.as_deref(), progress("verifying")).map_err(|error| file_failure(&file, &error))?;
-        let client = with_members(connection).await?;
-        let users = if self.without_users { Users::LeaveOut } else { Users::Restore };
-        match client.restore(&file, secret.as_deref(), users, progress("restoring")).await {
-            Ok(summary) => show("restored", &file, &summary, format),
-            Err(BackupError::File(error)) => Err(file_failure(&file, &error)),
-            Err(BackupError::Cluster(error)) => {
-                if !matches!(
-                    error.code(),
-                    Some(ErrorCode::PreconditionFailed | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied)
-                ) {
-                    output::to_stderr(
-                        "note: the restore is not whole. The same command goes on where it has ended. maree-db-cli cluster status may name the cause.\n",
-                    );
-                }
-                Err(error.into())
-            }
-        }
-    }
-}
-
-/// A link to nothing would be replaced by the file, which was meant for elsewhere.
-pub(crate) fn refuse_dangling(path: &Path) -> Result<(), Failure> {
-    match path.is_symlink() && !path.exists() {
-        true => Err(Failure::Usage(format!("{} is a link to nothing: name its target", path.display()))),
-        false => Ok(()),
     }
 }

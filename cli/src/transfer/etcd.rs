@@ -18,6 +18,8 @@ use tonic::{Code, Status};
 
 /// Keys of a page at first. Pages that are too large are asked for again, with half as many.
 const PAGE_KEYS: i64 = 2_000;
+/// After a small page the next one has up to so many times its keys.
+const GROWTH_MAX: usize = 4;
 const PAGE_BYTES_MAX: usize = 64 << 20;
 const TIME_LIMIT: Duration = Duration::from_secs(30);
 
@@ -98,6 +100,12 @@ pub(super) async fn copy(
     prefix: &Bytes,
     out: &mut impl Write,
 ) -> Result<(), Failure> {
+    if url.contains('@') {
+        // The URL is not shown, since it may have a password.
+        return Err(Failure::Usage(
+            "the URL of --etcd has a user or a password, and neither is sent: give --etcd-cert of a user, or start an etcd from a snapshot".into(),
+        ));
+    }
     let failed = |why: &dyn std::fmt::Display, way_out: &str| {
         Failure::Local(format!("{url}: {why}; nothing was imported\n       {way_out}"))
     };
@@ -116,7 +124,13 @@ pub(super) async fn copy(
                 "Give the client URL of an etcd 3 that runs, for example http://10.0.0.5:2379; https:// if it has TLS."
             }
         };
-        failed(&status.message(), way_out)
+        match status.message() {
+            _ if status.code() == Code::Unimplemented => {
+                failed(&"that server does not have the API of etcd 3", way_out)
+            }
+            "" => failed(&status.code(), way_out),
+            why => failed(&why, way_out),
+        }
     };
     let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
     let security = if scheme == "https" { Security::with_tls(credentials) } else { Security::new(credentials) }?;
@@ -149,8 +163,10 @@ pub(super) async fn copy(
             page => page.map_err(refused)?,
         };
         if request.revision == 0 {
-            request.revision = page.header.map_or(0, |header| header.revision);
+            request.revision = page.header.as_ref().map_or(0, |header| header.revision);
         }
+        let growth = (PAGE_BYTES_MAX / 2 / page.encoded_len().max(1)).clamp(1, GROWTH_MAX);
+        request.limit = PAGE_KEYS.min(request.limit * growth as i64);
         let mut lines = Vec::new();
         for KeyValue { key, value, lease } in page.kvs {
             let expires_unix_ms = match ends.entry(lease) {

@@ -1,25 +1,28 @@
 //! The command `export`: the keys of one revision, into a file that is there only when it is whole.
 
+use super::FileFormat;
 use super::file::{csv, json};
-use super::{FileFormat, local};
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output;
 use crate::process::until_signal;
 use crate::progress::Progress;
+use crate::streams::{Destination, local, write_to};
 use clap::Args;
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::{Client, Connection, Repeat};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ffi::OsString;
-use std::io::Write;
+use std::fs::File;
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
+use tempfile::NamedTempFile;
 
 /// Writes keys.
 #[derive(Args)]
 pub struct Export {
-    /// The file; - is standard output.
+    /// The file, or a pipe; - is standard output. It replaces no file but an export.
     #[arg(default_value = "-")]
     file: PathBuf,
     /// Only the keys that begin with it.
@@ -33,34 +36,64 @@ pub struct Export {
     at: Option<u64>,
 }
 
+/// Where the lines go.
+enum Sink {
+    /// The file gets its name only when it is whole.
+    File {
+        part: NamedTempFile,
+        target: PathBuf,
+    },
+    Stream(File),
+}
+
+/// Whether a file has keys as an export writes them. Any other content is somebody's data, and an error.
+fn has_exported_keys(path: &Path) -> Result<bool, Failure> {
+    let mut start = Vec::new();
+    match File::open(path).and_then(|file| file.take(2 * csv::HEAD.len() as u64).read_to_end(&mut start)) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(local(path, error)),
+        _ => {}
+    }
+    let start = String::from_utf8_lossy(&start);
+    let without_mark = |text| str::trim_matches(text, ['\u{feff}', '\r', '\n']);
+    match without_mark(&start).strip_prefix(without_mark(csv::HEAD)) {
+        Some(rows) => Ok(!rows.is_empty()),
+        None if start.is_empty() || start.starts_with(r#"{"key":""#) => Ok(!start.is_empty()),
+        None => {
+            let what = if start.starts_with("MAREEBAK") { "a backup" } else { "no export" };
+            Err(Failure::Usage(format!("{} exists and is {what}: remove it, or choose another name", path.display())))
+        }
+    }
+}
+
 impl Export {
     pub async fn run(self, connection: Connection) -> Result<Exit, Failure> {
-        // A write to standard output may block, and has nothing to clean up.
-        match self.file == Path::new("-") {
-            true => self.write(connection).await,
-            false => until_signal(self.write(connection)).await,
+        match Destination::of(&self.file)? {
+            // A write to a stream may block, and has nothing to clean up.
+            Destination::Stream(stream) => self.write(connection, Sink::Stream(stream), false).await,
+            Destination::File(target) => {
+                let had_keys = has_exported_keys(&target)?;
+                let target = std::path::absolute(target).map_err(|error| local(&self.file, error))?;
+                until_signal(async {
+                    let part = NamedTempFile::new_in(target.parent().unwrap_or(&target));
+                    let part = part.map_err(|error| local(&self.file, error))?;
+                    self.write(connection, Sink::File { part, target }, had_keys).await
+                })
+                .await
+            }
         }
     }
 
-    async fn write(self, connection: Connection) -> Result<Exit, Failure> {
+    /// `had_keys`: whether the file that is replaced has any.
+    async fn write(&self, connection: Connection, mut sink: Sink, had_keys: bool) -> Result<Exit, Failure> {
         let is_csv = self
             .format
             .map_or(self.file.extension().is_some_and(|it| it.eq_ignore_ascii_case("csv")), |it| it == FileFormat::Csv);
-        crate::backup::refuse_dangling(&self.file)?;
         let (path, client) = (&self.file, Client::from(connection).with_members().await?);
-        // The file is there only when it is whole.
-        let is_file = path != Path::new("-") && path.metadata().map_or(true, |it| it.is_file());
-        let target = path.canonicalize().or_else(|_| std::path::absolute(path)).map_err(|error| local(path, error))?;
-        let dir = target.parent().unwrap_or(&target);
-        let mut part =
-            is_file.then(|| tempfile::NamedTempFile::new_in(dir)).transpose().map_err(|error| local(path, error))?;
-        if !is_file && path != Path::new("-") {
-            return Err(Failure::Usage(format!("{} is no file: name one, or - for standard output", path.display())));
-        }
         let mut request = v1::RangeRequest {
             prefix: Some(bytes_of(&self.prefix)),
             at_unix_ms: self.at.unwrap_or(0),
             limit: 10_000,
+            correct_expiry: true,
             ..v1::RangeRequest::default()
         };
         let (mut out, mut keys, mut too_long, mut progress) =
@@ -70,14 +103,15 @@ impl Export {
             let page = client.next_page(&mut request).await;
             let mut page = page.map_err(|error| failure(error, keys))?;
             for item in &mut page.items {
-                // Only keys of the first partition tell when their lease ends.
-                if item.lease != 0 && item.expires_unix_ms == 0 {
+                // Only keys of the first partition tell when their lease ends, and that time passes while the cluster is stopped.
+                if item.lease != 0 && item.expires_unix_ms <= crate::now_ms() {
                     let ends = match &mut ends {
                         Some(ends) => ends,
                         None => ends.insert(lease_ends(client.connection()).await?),
                     };
                     item.expires_unix_ms = match ends.entry(item.lease) {
                         Entry::Occupied(end) => *end.get(),
+                        Entry::Vacant(_) if item.expires_unix_ms != 0 => item.expires_unix_ms,
                         Entry::Vacant(end) => *end.insert(lease_end(client.connection(), item.lease).await?),
                     };
                     ended += u64::from(item.expires_unix_ms == ENDED);
@@ -88,25 +122,29 @@ impl Export {
                     json::write(&mut out, item).map_err(Failure::Local)?;
                 }
             }
-            match &mut part {
-                Some(file) => {
-                    file.write_all(&out).map_err(|error| local(path, format!("{error}; it is not written")))?
+            match &mut sink {
+                Sink::File { part, .. } => {
+                    part.write_all(&out).map_err(|error| local(path, format!("{error}; it is not written")))?
                 }
-                None => drop(output::bytes(&out)?),
+                Sink::Stream(stream) => write_to(stream, path, &out)?,
             }
             if page.items.is_empty() {
                 break;
             }
             out.clear();
             keys += page.items.len();
-            if is_file {
+            if matches!(sink, Sink::File { .. }) {
                 progress.show(&format!("exporting: {keys} keys"));
             }
         }
         drop(progress);
-        if let Some(part) = part {
+        if let Sink::File { part, target } = sink {
             let written = part.as_file().sync_all().and_then(|()| Ok(part.persist(&target)?));
-            written.and_then(|_| std::fs::File::open(dir)?.sync_all()).map_err(|error| local(path, error))?;
+            let dir = target.parent().unwrap_or(&target);
+            written.and_then(|_| File::open(dir)?.sync_all()).map_err(|error| local(path, error))?;
+        }
+        if had_keys && keys == 0 {
+            output::to_stderr("note: there are no keys, and an export that had some was replaced\n");
         }
         if ended > 0 {
             output::to_stderr(&format!("note: {ended} keys are written as expired: their lease has ended\n"));
@@ -133,8 +171,14 @@ async fn lease_ends(connection: &Connection) -> Result<BTreeMap<u64, u64>, Failu
         if leases.is_empty() {
             return Ok(ends);
         }
-        ends.extend(leases.iter().map(|it| (it.lease, it.expires_unix_ms)));
+        ends.extend(leases.iter().map(|it| (it.lease, end_of_living(it))));
     }
+}
+
+/// A lease that lives after its end has stood still, and has its TTL left at most.
+fn end_of_living(lease: &v1::Lease) -> u64 {
+    let now_ms = crate::now_ms();
+    if lease.expires_unix_ms > now_ms { lease.expires_unix_ms } else { now_ms + lease.ttl_ms }
 }
 
 /// When a lease that is gone has ended.
@@ -147,7 +191,7 @@ async fn lease_end(connection: &Connection, lease: u64) -> Result<u64, Failure> 
     });
     let remedy = "A key has that lease, so its end is not known. Export as a user who may read all keys.";
     match found.await.map_err(Failure::from) {
-        Ok(found) => Ok(found.into_inner().expires_unix_ms),
+        Ok(found) => Ok(end_of_living(found.get_ref())),
         Err(Failure::Api(error)) if error.code == ErrorCode::NotFound => Ok(ENDED),
         Err(Failure::Api(error)) if error.code == ErrorCode::PermissionDenied => {
             Err(Failure::Api(error.with_remedy(remedy)))

@@ -1,12 +1,13 @@
 //! The command `import`: it checks all of its input, and then writes it in many transactions.
 
 use super::file::{self, Entries, Entry};
-use super::{FileFormat, etcd, local};
+use super::{FileFormat, etcd};
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output::{self, Format, readable};
 use crate::process::until_signal;
 use crate::progress::Progress;
+use crate::streams::{Input, temporary_file};
 use clap::Args;
 use futures::future::try_join_all;
 use mareedb_api::keys::lease_in_name;
@@ -186,32 +187,18 @@ impl Writing<'_> {
 }
 
 impl Import {
-    /// The input as a file that can be read twice, and its name.
-    async fn input(&self) -> Result<(File, PathBuf), Failure> {
-        let spool = || tempfile::tempfile().map_err(|error| local(&std::env::temp_dir(), error));
+    async fn input(&self) -> Result<Input, Failure> {
         if let Some(url) = &self.etcd {
-            let mut file = spool()?;
+            let mut file = temporary_file()?;
             let credentials = mareedb_client::Credentials {
                 ca: self.etcd_ca.clone(),
                 cert: self.etcd_cert.clone(),
                 ..Default::default()
             };
             etcd::copy(url, &credentials, &self.prefix.as_ref().map(bytes_of).unwrap_or_default(), &mut file).await?;
-            return Ok((file, url.into()));
+            return Ok(Input { file, name: url.into() });
         }
-        let path = self.file.clone().unwrap_or_default();
-        let (mut input, name): (Box<dyn std::io::Read>, _) = match path.as_os_str() == "-" {
-            true => (Box::new(std::io::stdin()), "standard input".into()),
-            false => match File::open(&path).map_err(|error| local(&path, error))? {
-                file if path.is_file() => return Ok((file, path)),
-                pipe => (Box::new(pipe), path),
-            },
-        };
-        let mut file = spool()?;
-        std::io::copy(&mut input, &mut file).map_err(|error| {
-            local(&name, format!("{error}; nothing was imported. It is copied to a file in TMPDIR first."))
-        })?;
-        Ok((file, name))
+        Input::open(&self.file.clone().unwrap_or_default())
     }
 
     /// The entries of the input, from its beginning.
@@ -239,14 +226,17 @@ impl Import {
     }
 
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
-        let (input, name) = self.input().await?;
+        let Input { file: input, name } = self.input().await?;
         let place = |line| match self.etcd {
             Some(_) => format!("key number {line} of {}", name.display()),
             None => format!("{}:{line}", name.display()),
         };
         let broken = |(line, why), done| Failure::Local(format!("{}: {why}\n       {done}", place(line)));
-        let untouched = |error| broken(error, "Nothing was imported. Mend that, and run it again.");
+        let untouched = |error| broken(error, "Nothing was imported. Fix that, and run it again.");
         let (all, longest) = self.check(&input).map_err(untouched)?;
+        if all == 0 {
+            output::to_stderr(&format!("note: {} is empty: it has no keys\n", name.display()));
+        }
         let client = &Client::from(connection).with_members().await?;
         for entry in longest.iter().flatten() {
             ask(client, entry).await.map_err(|error| match is_refusal(&error) {
@@ -274,7 +264,7 @@ impl Import {
                 writing.progress.show("");
                 output::to_stderr(&format!(
                     "error: the import is not whole: it has stopped at {}. The {} keys before are written.\n       \
- Mend the cause and run it again: it writes the same keys anew.\n",
+ Fix the cause and run it again: it writes the same keys anew.\n",
                     place(writing.line),
                     writing.written
                 ));

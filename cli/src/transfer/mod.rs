@@ -9,9 +9,7 @@ pub use export::Export;
 pub use file::json::write as json_line;
 pub use import::Import;
 
-use crate::failure::Failure;
 use clap::ValueEnum;
-use std::path::Path;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum FileFormat {
@@ -19,8 +17,4 @@ enum FileFormat {
     Jsonl,
     /// For spreadsheets.
     Csv,
-}
-
-fn local(path: &Path, error: impl std::fmt::Display) -> Failure {
-    Failure::Local(format!("{}: {error}", path.display()))
 }

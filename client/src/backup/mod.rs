@@ -1,14 +1,16 @@
 //! Takes a backup into a file, checks one, and restores it into a new cluster.
 
+mod check;
 mod file;
 
+pub use check::{Inspected, inspect};
 pub use file::{Counts, FileError, Reader, Writer};
 
 use crate::{ApiError, Client, Connection, Error, ErrorCode, Repeat, call, status_of, v1};
 use bytes::Bytes;
 use std::fs::{File, TryLockError};
 use std::io::{self, BufReader, Seek, SeekFrom};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -104,11 +106,51 @@ fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Taking
         cursor = page.next;
     }
     part.set_len(reader.counts().file_bytes).and_then(|()| part.seek(SeekFrom::End(0))).ok()?;
-    (reader.moment.cluster_id == cluster).then(|| Taking {
+    // Without a record nothing is saved by going on, and a new moment has the writes since.
+    (reader.moment.cluster_id == cluster && reader.counts().records > 0).then(|| Taking {
         moment: reader.moment.clone(),
         writer: reader.into_writer(part),
         cursor,
     })
+}
+
+/// The name under which the backup at a path is kept, if one of another cluster takes its place. `None`: there is no file.
+pub fn kept_name(path: &Path) -> Option<PathBuf> {
+    let mut name = path.as_os_str().to_owned();
+    name.push(format!(".replaced-{}", path.metadata().ok()?.mtime()));
+    Some(name.into())
+}
+
+/// Describes the backup at a path, unless there is none or it is known to be of this cluster.
+fn other_backup(path: &Path, cluster: &str, secret: Option<&[u8]>) -> Option<String> {
+    let existing = match open(path, None) {
+        Err(FileError::NeedsKey) => open(path, secret),
+        other => other,
+    };
+    match existing {
+        Ok(existing) if existing.moment.cluster_id != cluster => {
+            Some(format!("of the cluster {}", existing.moment.cluster_id))
+        }
+        Err(FileError::NeedsKey | FileError::WrongKey) => Some("with another key".into()),
+        Err(FileError::Io(error)) if error.kind() != io::ErrorKind::NotFound => {
+            Some(format!("that cannot be read ({error})"))
+        }
+        Err(FileError::Newer(_)) => Some("of a later release".into()),
+        _ => None,
+    }
+}
+
+/// Gives a whole backup its name. One of another cluster is never lost by that: this cluster may be new by accident.
+fn put_in_place(path: &Path, cluster: &str, counts: Counts, secret: Option<&[u8]>) -> io::Result<()> {
+    if let Some((other, kept)) = other_backup(path, cluster, secret).zip(kept_name(path)) {
+        if counts.keys == 0 {
+            let why = format!("it is a backup {other}, and this cluster has no keys, so it is not replaced");
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
+        }
+        std::fs::rename(path, kept)?;
+    }
+    std::fs::rename(part_of(path), path)?;
+    File::open(std::path::absolute(path)?.parent().unwrap_or(path))?.sync_all()
 }
 
 impl Client {
@@ -134,6 +176,7 @@ impl Client {
 
     /// Writes one moment of all data to a file, from a node that does not lead if there is one. With a secret it is encrypted. It goes on with what a
     /// run before has left, if it can. The file is there only when it is whole and on disk.
+    /// A backup of another cluster, or with another key, gets its [`kept_name`]; the backup of an empty cluster does not take its place.
     ///
     /// # Errors
     /// See [`BackupError`].
@@ -180,8 +223,7 @@ impl Client {
             };
             let (file, counts) = writer.finish()?;
             file.sync_all()?;
-            std::fs::rename(part_of(path), path)?;
-            File::open(std::path::absolute(path)?.parent().unwrap_or(path))?.sync_all()?;
+            put_in_place(path, &moment.cluster_id, counts, secret)?;
             return Ok(Summary { moment, counts, resumed_at });
         }
     }

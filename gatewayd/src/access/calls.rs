@@ -8,7 +8,7 @@ use super::{Need, Policy, Transport, Who};
 use crate::bft::hex;
 use crate::core::{Core, Fresh};
 use crate::kv::left_ms;
-use crate::vitals::ask_others;
+use crate::vitals::{ask_others, is_newcomer_closed};
 use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -46,6 +46,22 @@ impl Core {
         }));
         all.sort_by(|one, other| one.0.cmp(&other.0));
         all
+    }
+
+    /// In BFT mode each node has its own users, and gets all keys. So a closed node approves only a new node that is closed, too.
+    pub(crate) async fn check_newcomer_is_closed(&self, addr: &str, deadline: Instant) -> Result<(), ApiError> {
+        if !self.is_bft() || Policy::decode(self.newest_policy(deadline).await?).mode != AuthMode::Closed {
+            return Ok(());
+        }
+        let what = match is_newcomer_closed(self, addr).await {
+            Some(true) => return Ok(()),
+            Some(false) => "would serve all keys without credentials",
+            None => "does not say whether it needs credentials",
+        };
+        Err(precondition(
+            format!("this node is closed, and the node at {addr} {what}: in BFT mode each node has its own users"),
+            "Start that node and close it first, on its machine: maree-db-cli user add, and maree-db-cli auth close. Nothing was approved.",
+        ))
     }
 
     /// ACCESS-3: users mean nothing while anybody can pose as a node. In BFT mode no node's word counts, and each keeps its own users.
@@ -266,6 +282,18 @@ impl Core {
             document.users.iter_mut().for_each(|user| user.password_hash.clear());
         }
         Ok(document.encode_to_vec().into())
+    }
+
+    /// Whether a backup has users, roles or a mode that this cluster does not have. A restore that goes on has brought them already.
+    pub(crate) async fn lacks_users_of(&self, theirs: Bytes, deadline: Instant) -> Result<bool, ApiError> {
+        let (theirs, own) = (Policy::decode(theirs), Policy::decode(self.newest_policy(deadline).await?));
+        let users = |policy: &Policy| -> Vec<_> {
+            policy.document.users.iter().map(|user| (user.name.clone(), user.rights.clone())).collect()
+        };
+        Ok(theirs.is_used()
+            && (theirs.mode != own.mode
+                || theirs.document.roles != own.document.roles
+                || users(&theirs) != users(&own)))
     }
 
     /// ACCESS-4: the change that has to come before any key of a backup; `None`: this cluster's own policy stays.

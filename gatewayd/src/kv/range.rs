@@ -136,7 +136,10 @@ impl Core {
                 after,
             }))
         };
-        let response = self.read(who, Kind::Other, &start, query, freshness, deadline).await?;
+        let mut response = self.read(who, Kind::Other, &start, query, freshness, deadline).await?;
+        if request.correct_expiry {
+            self.correct_expiry(&mut response.items, deadline).await?;
+        }
         let last = response.items.last().filter(|_| response.more);
         Ok(Page {
             next: last.map(|last| next_after(last, order)),

@@ -270,6 +270,7 @@ pub(super) async fn list(
 ) -> Result<Response, Failure> {
     let answer = async {
         let mut request = v1::RangeRequest {
+            correct_expiry: false,
             start: params.bytes("start").unwrap_or_default(),
             end: params.bytes("end").unwrap_or_default(),
             prefix: params.bytes("prefix"),

@@ -6,8 +6,8 @@ use crate::counted::{Counted, Parts};
 use crate::tls::Socket;
 use hyper_util::rt::TokioIo;
 use mareedb_api::v1;
+use mareedb_api::values::AuthMode;
 
-use mareedb_ipc::wire::view::MemberView;
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{BOUNDS_US, SAMPLE_BYTES_MAX, Series};
 use prost::Message;
@@ -97,7 +97,7 @@ impl Asker {
                     vitals.hear(name, told);
                 }
                 Err(Silence::Unknown) => *next = now + INTERVAL_UNKNOWN,
-                Err(Silence::NoAnswer) => {}
+                Err(Silence::NoAnswer | Silence::Denied) => {}
             }
         }
     }
@@ -140,7 +140,7 @@ impl Asker {
                 continue;
             }
             let is_plain = core.peers().is_plain(&member.addr);
-            let Some(client) = client(core, member, is_plain) else {
+            let Some(client) = client(core, &member.addr, Some(&member.name), is_plain) else {
                 continue;
             };
             let asked =
@@ -150,22 +150,33 @@ impl Asker {
     }
 }
 
-/// A client of a member. It connects when it is used, with this node's certificate unless `is_plain`.
-fn client(core: &Core, member: &MemberView, is_plain: bool) -> Option<Client> {
-    let (peers, member) = (core.shared_peers(), Arc::new(member.clone()));
-    let endpoint = Endpoint::from_shared(format!("http://{}", member.addr)).ok()?;
+/// Asks a node that is no member yet whether it is closed; `None`: it does not say.
+pub(crate) async fn is_newcomer_closed(core: &Core, addr: &str) -> Option<bool> {
+    let request = v1::VitalsRequest { slow_since_unix_ms: u64::MAX, ..v1::VitalsRequest::default() };
+    match ask(&mut client(core, addr, None, false)?, request).await {
+        Ok(told) => Some(told.vitals.status?.security?.auth_mode == AuthMode::Closed.as_str()),
+        // To that node this one is a stranger.
+        Err(Silence::Denied) => Some(true),
+        Err(_) => None,
+    }
+}
+
+/// A client of a node. It connects when it is used, with this node's certificate unless `is_plain`. Without a name any node of the cluster will do.
+fn client(core: &Core, addr: &str, name: Option<&str>, is_plain: bool) -> Option<Client> {
+    let (peers, node) = (core.shared_peers(), Arc::new((addr.to_owned(), name.map(str::to_owned))));
+    let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
     let connect = tower::service_fn(move |_| {
-        let (peers, member) = (peers.clone(), member.clone());
+        let (peers, node) = (peers.clone(), node.clone());
         async move {
-            let stream = TcpStream::connect(&member.addr).await?;
+            let (addr, name) = &*node;
+            let stream = TcpStream::connect(addr).await?;
             stream.set_nodelay(true)?;
             if is_plain {
                 return Ok(TokioIo::new(Box::new(stream) as Socket));
             }
             let (stream, certificate) = peers.tls.connect(stream).await?;
-            peers
-                .tls
-                .why_not_of(&certificate, &member.name)
+            name.as_ref()
+                .and_then(|name| peers.tls.why_not_of(&certificate, name))
                 .map_or(Ok(TokioIo::new(stream)), |why| Err(std::io::Error::other(why)))
         }
     });
@@ -185,7 +196,8 @@ pub(crate) async fn ask_others(core: &Core, request: v1::VitalsRequest) -> Vec<(
     };
     let others = view.members.iter().filter(|member| Some(member.id) != view.me.id);
     let answers = others.map(|member| {
-        let client = client(core, member, core.peers().is_plain(&member.addr)).filter(|_| member.online);
+        let client = client(core, &member.addr, Some(&member.name), core.peers().is_plain(&member.addr))
+            .filter(|_| member.online);
         let (name, request) = (member.name.clone(), request.clone());
         async move {
             let told = match client {
@@ -202,6 +214,8 @@ pub(crate) async fn ask_others(core: &Core, request: v1::VitalsRequest) -> Vec<(
 enum Silence {
     /// It does not know the question.
     Unknown,
+    /// It needs credentials.
+    Denied,
     NoAnswer,
 }
 
@@ -223,6 +237,9 @@ async fn ask(client: &mut Client, request: v1::VitalsRequest) -> Result<Told, Si
             round_trip_us: u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
         }),
         Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(Silence::Unknown),
+        Ok(Err(status)) if matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied) => {
+            Err(Silence::Denied)
+        }
         _ => Err(Silence::NoAnswer),
     }
 }

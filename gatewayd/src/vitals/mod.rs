@@ -16,7 +16,7 @@ pub use partition_writes::PartitionWrites;
 use crate::core::Core;
 use crate::status::{self, Boards};
 use ask::Asker;
-pub(crate) use ask::ask_others;
+pub(crate) use ask::{ask_others, is_newcomer_closed};
 use counters::quantile_us;
 pub(crate) use counters::{DISK, FAILURES, STEPS};
 use mareedb_api::v1;

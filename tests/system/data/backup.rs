@@ -1,11 +1,13 @@
 //! Backups and restores.
 
-use super::{cli, cluster, done};
+use super::{Protection, cli, cluster, cluster_with, done};
 use crate::support::{PATIENCE, cli_path};
 use futures::FutureExt;
 use mareedb_client::{Client, ErrorCode, backup, prefix, v1};
+use mareedb_testbed::cluster::Node;
+use mareedb_testbed::tls;
 use std::cell::Cell;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -145,8 +147,49 @@ async fn what_is_no_whole_backup_is_named_and_changes_nothing() {
     done(node, &["backup", folder, "--keep", "1"]);
     assert!(kept.iter().all(|file| file.exists()));
     assert!(cli(node, &["restore", first]).1.contains("Raise storage.quota_bytes"));
-    assert!(cli(node, &["restore", kept[1].to_str().unwrap()]).1.contains("another backup"));
+    assert_eq!(db.count(prefix("")).await, Ok(0), "the restore has not begun");
+    for command in ["backup", "export"] {
+        assert_eq!(cli(node, &[command, first]).0, 64);
+    }
+    assert_eq!(std::fs::read(first).unwrap(), whole);
+    // The library leaves the check to its caller.
+    assert!(db.restore(&kept[0], None, backup::Users::Restore, |_, _| {}).await.is_err());
+    let other = db.restore(&kept[1], None, backup::Users::Restore, |_, _| {}).await;
+    assert!(other.unwrap_err().to_string().contains("another backup"));
     let told = done(node, &["restore", "--abandon"]);
     let keys = db.count(prefix("")).await.unwrap();
     assert!(told.contains(&format!("only {keys} keys")), "{told}");
+    db.put("new", "").await.unwrap();
+    let other = backup::kept_name(&kept[0]).unwrap();
+    assert!(done(node, &["backup", first]).contains("is kept as"));
+    assert_eq!(std::fs::read(other).unwrap(), whole);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_goes_through_pipes_and_a_restore_names_what_it_leaves_out() {
+    let ((old, db), (new, new_db)) =
+        (cluster_with(Protection::Users, 1, "").await, cluster_with(Protection::Users, 1, "").await);
+    let (strict, _) = cluster(1, "[limits]\nvalue_bytes_max = 10000\n").await;
+    let [old, new, strict] = [&old, &new, &strict].map(|bed| &bed.cluster.nodes[0]);
+    db.put("large", vec![7; 20_000]).await.unwrap();
+    done(old, &["user", "add", "anna", "--no-password", "--read", "a/"]);
+    let command = |node: &Node, line: &str| {
+        let mut command = Command::new(cli_path());
+        command.envs(tls::variables(node)).args(["--endpoint", &node.grpc()]).args(line.split(' '));
+        command
+    };
+    let pipe = |from: &str, node: &Node, to: &str| {
+        let mut writer = command(old, from).stdout(Stdio::piped()).spawn().unwrap();
+        let read = command(node, to).stdin(writer.stdout.take().unwrap()).output().unwrap();
+        assert!(writer.wait().unwrap().success());
+        (read.status.success(), String::from_utf8_lossy(&read.stderr).into_owned())
+    };
+    let (is_done, said) = pipe("backup -", strict, "restore --without-users -");
+    assert!(!is_done && said.contains("limits.value_bytes_max") && said.contains("Nothing was restored"), "{said}");
+    done(strict, &["scan"]);
+    let (is_done, said) = pipe("backup /dev/stdout", new, "restore /dev/stdin");
+    assert!(is_done && said.contains("the users of the backup were left out"), "{said}");
+    db.put("later", "v").await.unwrap();
+    assert!(pipe("export /dev/stdout", new, "import /dev/stdin").0);
+    assert_eq!(new_db.count(prefix("")).await, Ok(2));
 }

@@ -1,7 +1,7 @@
 //! Export and import.
 
 use super::{Running, cli, cluster, done};
-use crate::support::{PATIENCE, block_on};
+use crate::support::{PATIENCE, await_healthy, block_on, stop};
 use http::Method;
 use mareedb_client::{Client, prefix, time};
 use std::process::{Command, Stdio};
@@ -52,6 +52,26 @@ async fn what_is_exported_is_imported_and_a_broken_line_imports_nothing() {
     let (code, text) = cli(node, &["import", path.to_str().unwrap()]);
     assert!(code == 1 && text.contains("long.csv:3: "), "{text}");
     assert_eq!(contents(&db).await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_has_the_time_that_is_left_after_a_stop() {
+    const STOP: Duration = Duration::from_secs(2);
+    let (mut bed, db) = cluster(1, "").await;
+    db.put("session", "").ttl(PATIENCE * 10).await.unwrap();
+    let end = |node: &_| {
+        let exported = done(node, &["export"]);
+        let item: serde_json::Value = serde_json::from_str(exported.lines().next().unwrap()).unwrap();
+        item["expires_unix_ms"].to_string().trim_matches('"').parse::<u64>().unwrap()
+    };
+    let node = &mut bed.cluster.nodes[0];
+    let before = end(node);
+    assert_eq!(before, db.get("session").await.unwrap().unwrap().expires_unix_ms);
+    stop(node);
+    tokio::time::sleep(STOP).await;
+    node.start().unwrap();
+    await_healthy(&bed).await;
+    assert!(end(&bed.cluster.nodes[0]) >= before + STOP.as_secs() * 1_000);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use super::{Entries, Entry, encoding_of};
 use mareedb_api::rest::Encoding;
 use mareedb_api::{time, v1};
+use std::collections::VecDeque;
 use std::io::BufRead;
 
 /// The first line. Without the byte-order mark Excel reads another encoding than UTF-8.
@@ -23,6 +24,12 @@ fn needs_guard(text: &str) -> bool {
         || is_date
 }
 
+/// Whether a text has a formula that a spreadsheet takes for a cell if it splits lines at semicolons or tabs. Quotes do not prevent that.
+fn hides_formula(text: &[u8]) -> bool {
+    let later_parts = text.split(|byte| b";\t\n".contains(byte)).skip(1);
+    later_parts.filter_map(|part| part.iter().find(|byte| !b" \"".contains(byte))).any(|first| b"=+-@".contains(first))
+}
+
 fn guard(text: String) -> String {
     if needs_guard(&text) { format!("'{text}") } else { text }
 }
@@ -34,7 +41,10 @@ fn unguard(cell: &str) -> &str {
 /// Adds the row of an item. Returns whether a spreadsheet's cells hold it.
 pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<bool, String> {
     let failed = |error: &dyn std::fmt::Display| error.to_string();
-    let (encoding, name) = encoding_of(item);
+    let (encoding, name) = match hides_formula(&item.key) || hides_formula(&item.value) {
+        true => (Encoding::Base64, "base64"),
+        false => encoding_of(item),
+    };
     let cell = |bytes| encoding.write(bytes).map(guard).map_err(|error| failed(&error));
     let expires = if item.expires_unix_ms == 0 { String::new() } else { time::show(item.expires_unix_ms) };
     let row = [
@@ -61,12 +71,68 @@ struct Columns {
     count: usize,
     /// The encoding of rows that name none.
     unnamed: Encoding,
+    /// Whether a space follows each separator of the first line, and so belongs to no cell.
+    is_padded: bool,
+    /// The same of a space before each separator.
+    is_padded_before: bool,
+}
+
+/// What spreadsheets call the row of a sum.
+const TOTALS: [&str; 12] = [
+    "total",
+    "totals",
+    "subtotal",
+    "sum",
+    "summe",
+    "gesamt",
+    "gesamtergebnis",
+    "ergebnis",
+    "totale",
+    "totaal",
+    "somme",
+    "suma",
+];
+
+/// What a row seems to be if it is not a key with its value.
+fn other_kind_of_row(key: &str, value: &str, follows_gap: bool) -> Option<&'static str> {
+    let key = key.trim_matches(|it: char| it.is_whitespace() || ":\u{feff}".contains(it)).to_lowercase();
+    let mut words = key.split_whitespace();
+    if key == "key" && value.trim().eq_ignore_ascii_case("value") {
+        Some("a repeated header")
+    } else if [words.next(), words.next_back()].into_iter().flatten().any(|word| TOTALS.contains(&word)) {
+        Some("a total")
+    } else {
+        (follows_gap && value.trim().is_empty()).then_some("a title or a note")
+    }
+}
+
+/// Reads a whole number, also as a spreadsheet writes it: `600.0`, `6E+05`.
+fn whole_number(text: &str) -> Option<u64> {
+    let exact = |number: &f64| number.fract() == 0.0 && (0.0..1e15).contains(number);
+    text.parse().ok().or_else(|| format!("{:.0}", text.parse().ok().filter(exact)?).parse().ok())
 }
 
 impl Columns {
-    fn entry(&self, line: u64, row: &csv::ByteRecord) -> Result<Entry, String> {
+    /// `follows_gap`: whether the row before is empty.
+    fn entry(&self, line: u64, row: &csv::ByteRecord, follows_gap: bool) -> Result<Entry, String> {
         let cells: Result<Vec<&str>, _> = row.iter().map(std::str::from_utf8).collect();
-        let cells = cells.map_err(|_| "it is not in UTF-8: save the file as CSV in UTF-8")?;
+        let mut cells = cells.map_err(|_| "it is not in UTF-8: save the file as CSV in UTF-8")?;
+        for cell in cells.iter_mut().skip(1).filter(|_| self.is_padded) {
+            if cell.starts_with(' ') && cell.trim_start_matches(' ').starts_with('"') {
+                return Err("a space stands between a separator and a quote: remove it".into());
+            }
+            *cell = cell.trim_start_matches(' ');
+        }
+        if self.is_padded_before {
+            cells.iter_mut().rev().skip(1).for_each(|cell| *cell = cell.trim_end_matches(' '));
+        }
+        if let [only] = cells[..] {
+            let only: String = only.chars().take(100).collect();
+            return Err(format!(
+                "the row '{}' has only one cell: delete it if it is a title or a note",
+                only.escape_debug()
+            ));
+        }
         if cells.len() <= self.key.max(self.value) || cells.iter().skip(self.count).any(|cell| !cell.is_empty()) {
             return Err(format!(
                 "it has {} cells, and the first line {}: a cell with a separator or a quote in it needs quotes",
@@ -75,7 +141,17 @@ impl Columns {
             ));
         }
         let optional = |at: Option<usize>| cells.get(at?).map(|cell| cell.trim()).filter(|cell| !cell.is_empty());
-        let encoding = match optional(self.encoding).map(str::to_lowercase).as_deref() {
+        let named = optional(self.encoding).map(str::to_lowercase).filter(|name| name != "encoding");
+        // Each row of an export names its encoding.
+        if let Some(kind) =
+            other_kind_of_row(cells[self.key], cells[self.value], follows_gap).filter(|_| named.is_none())
+        {
+            return Err(format!(
+                "the row '{}' looks like {kind}: delete it. If it is a key, write utf8 for it into a column named encoding",
+                cells[self.key].trim_start_matches('\u{feff}').escape_debug()
+            ));
+        }
+        let encoding = match named.as_deref() {
             None => self.unnamed,
             Some("utf8" | "utf-8" | "text") => Encoding::Utf8,
             Some("base64") => Encoding::Base64,
@@ -84,18 +160,16 @@ impl Columns {
         let bytes = |at: usize, what| {
             encoding.read(unguard(cells[at])).map_err(|_| format!("the {what} is not base64, which its encoding says"))
         };
-        let ttl_ms = optional(self.ttl_ms).map(|ms| {
-            ms.strip_suffix(".0")
-                .unwrap_or(ms)
-                .parse()
-                .map_err(|_| format!("ttl_ms is '{ms}', a whole number is wanted"))
-        });
-        let expires = optional(self.expires).map(|text| time::parse(text).map_err(|error| format!("expires: {error}")));
+        let ttl_ms = optional(self.ttl_ms)
+            .map(|ms| whole_number(ms).ok_or_else(|| format!("ttl_ms is '{ms}', a whole number is wanted")));
+        // As in the API, 0 means none.
+        let expires = optional(self.expires).filter(|text| *text != "0");
+        let expires = expires.map(|text| time::parse(text).map_err(|error| format!("expires: {error}")));
         Ok(Entry {
             line,
             key: bytes(self.key, "key")?,
             value: bytes(self.value, "value")?,
-            ttl_ms: ttl_ms.transpose()?,
+            ttl_ms: ttl_ms.transpose()?.filter(|ms| *ms != 0),
             expires_unix_ms: expires.transpose()?,
             on_expiry: None,
         })
@@ -105,9 +179,6 @@ impl Columns {
 /// What in the first line would make rows be read otherwise than they are meant.
 fn doubtful(names: &csv::ByteRecord) -> Option<String> {
     const KNOWN: [&str; 5] = ["key", "value", "encoding", "ttl_ms", "expires"];
-    if names.iter().skip(1).all(|name| name.starts_with(b" ")) {
-        return Some("a space follows each separator, and would be a part of each cell: remove those".into());
-    }
     let names: Vec<String> = names.iter().map(|name| String::from_utf8_lossy(name).trim().to_lowercase()).collect();
     names.iter().enumerate().find_map(|(at, name)| match KNOWN.contains(&&**name) {
         true => names[..at].contains(name).then(|| format!("there are two columns '{name}'")),
@@ -116,19 +187,35 @@ fn doubtful(names: &csv::ByteRecord) -> Option<String> {
     })
 }
 
-/// Follows the quotes that pass: the library reads a cell whose quote is never closed to the end of the file, without an error.
+/// Follows the quotes that pass: the library reads a cell whose quote is never closed to the end of the file, without an error. Nor does it
+/// count the empty lines that it skips.
 struct Quotes<R> {
     input: R,
     delimiter: u8,
     is_open: bool,
     /// Whether a quote would open a cell here, or be the second of two.
     may_open: bool,
+    /// The present line, and the byte before.
+    line: u64,
+    previous: u8,
+    /// Line ends since the last byte of a row; `None`: this is within a row.
+    ends: Option<u64>,
+    /// For each row that has passed and is not read yet: its first line, and whether an empty line stands before it.
+    rows: VecDeque<(u64, bool)>,
 }
 
 impl<R: std::io::Read> std::io::Read for Quotes<R> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let read = self.input.read(buffer)?;
         for byte in &buffer[..read] {
+            let is_break = b"\r\n".contains(byte);
+            let ends_line = u64::from(is_break && [self.previous, *byte] != *b"\r\n");
+            if is_break && !self.is_open {
+                self.ends = Some(self.ends.unwrap_or(0) + ends_line);
+            } else if let Some(ends) = self.ends.take() {
+                self.rows.push_back((self.line, ends > 1));
+            }
+            (self.line, self.previous) = (self.line + ends_line, *byte);
             let counts = *byte == b'"' && (self.is_open || self.may_open);
             self.is_open ^= counts;
             self.may_open = counts || [self.delimiter, b'\r', b'\n'].contains(byte);
@@ -151,13 +238,17 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Resul
         delimiter,
         is_open: false,
         may_open: true,
+        line: 1 + skipped,
+        previous: 0,
+        ends: Some(0),
+        rows: VecDeque::new(),
     });
     let names = reader.byte_headers().map_err(|error| unreadable(&error))?.clone();
     let find = |name: &str| names.iter().position(|cell| cell.trim_ascii().eq_ignore_ascii_case(name.as_bytes()));
     let (Some(key), Some(value)) = (find("key"), find("value")) else {
         return Err((
             1 + skipped,
-            "the first line has to name the columns, key and value among them; or begin with { for JSON lines".into(),
+            "the first line has to name the columns, key and value among them: delete a title above them. JSON lines begin with {".into(),
         ));
     };
     if let Some(why) = doubtful(&names) {
@@ -171,27 +262,28 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Resul
         expires: find("expires"),
         count: names.len(),
         unnamed,
+        is_padded: names.iter().skip(1).all(|name| name.starts_with(b" ")),
+        is_padded_before: names.iter().rev().skip(1).all(|name| name.ends_with(b" ")),
     };
-    let (mut row, mut last) = (csv::ByteRecord::new(), (1 + skipped, 0));
+    let (mut line, _) = reader.get_mut().rows.pop_front().unwrap_or((1 + skipped, false));
+    let (mut row, mut follows_gap) = (csv::ByteRecord::new(), false);
     Ok(Box::new(std::iter::from_fn(move || {
         loop {
             match reader.read_byte_record(&mut row) {
-                Err(error) => return Some(Err((last.0, error.to_string()))),
+                Err(error) => return Some(Err((line, error.to_string()))),
                 Ok(false) if std::mem::take(&mut reader.get_mut().is_open) => {
-                    return Some(Err((last.0, "a quote is never closed".into())));
+                    return Some(Err((line, "a quote is never closed".into())));
                 }
                 Ok(false) => return None,
                 Ok(true) => {}
             }
-            let breaks = row.as_slice().iter().filter(|byte| **byte == b'\n').count() as u64;
-            // After a line that ends with CRLF the library has not counted the LF yet.
-            let next = last.0 + last.1 + 1;
-            let line = row.position().map_or(next, |at| (at.line() + skipped).max(next));
-            last = (line, breaks);
+            let (begins, is_after_empty_line) = reader.get_mut().rows.pop_front().unwrap_or((line + 1, false));
+            (line, follows_gap) = (begins, follows_gap || is_after_empty_line);
             // A key of spaces would have its apostrophe.
             if !row.as_slice().trim_ascii().is_empty() {
-                return Some(columns.entry(line, &row).map_err(|why| (line, why)));
+                return Some(columns.entry(line, &row, std::mem::take(&mut follows_gap)).map_err(|why| (line, why)));
             }
+            follows_gap = true;
         }
     })))
 }
@@ -210,7 +302,8 @@ mod tests {
     #[test]
     fn text_stays_text_and_comes_back() {
         let guarded = ["007", "1e5", "=1+1", "-5", "@x", "TRUE", "MARCH1", "2026-12-18", " a", "'007"];
-        for text in guarded.into_iter().chain(["plain", "'tis", "a,\"b\"\nc", "", "\r\0"]) {
+        for text in guarded.into_iter().chain(["plain", "a;=1", "a\t \"@b", "a\n-1", "'tis", "a,\"b\"\nc", "", "\r\0"])
+        {
             let item = v1::Item { key: "k".into(), value: text.into(), ..v1::Item::default() };
             let mut file = HEAD.trim_start_matches('\u{feff}').as_bytes().to_vec();
             write(&mut file, &item).unwrap();
@@ -219,8 +312,19 @@ mod tests {
                 guarded.contains(&text),
                 "{text}"
             );
+            let rows = file.split(|byte| *byte == b'\n').skip(1);
+            let mut cells = rows.flat_map(|row| row.split(|byte| b";\t".contains(byte)));
+            assert!(cells.all(|cell| cell.first().is_none_or(|first| !b"=+-@ ".contains(first))), "{text}");
             assert_eq!(pairs(&file), Ok(vec![(2, item.key, item.value)]));
         }
+    }
+
+    #[test]
+    fn a_ttl_is_read_as_spreadsheets_write_numbers() {
+        let file = b"key,value,ttl_ms\na,,6E+05\nb,,1.5e3\nc,,0\nd,,1.5\ne,,-1\nf,,inf\n";
+        let ttls: Vec<_> =
+            read(&file[..], Encoding::Utf8).unwrap().map(|entry| entry.ok().map(|it| it.ttl_ms)).collect();
+        assert_eq!(ttls, [Some(Some(600_000)), Some(Some(1_500)), Some(None), None, None, None]);
     }
 
     #[test]
@@ -229,6 +333,8 @@ mod tests {
         assert_eq!(pairs(b"key;value;ttl_ms\n  \na;1,5;600.0\n"), one(3));
         assert_eq!(pairs(b"Value;Key\r\n1,5;a\r\n;\r\n"), one(2));
         assert_eq!(pairs(b"sep=\t\nkey\tvalue\na\t1,5"), one(3));
+        assert_eq!(pairs(b"key ; value\na ; 1,5"), one(2));
+        assert_eq!(pairs(b"key,value,encoding\ntotal,3,utf8\ntotal/a,1,\n").map(|rows| rows.len()), Ok(2));
         for (file, line, cause) in [
             (&b"a,1\n"[..], 1, "name the columns"),
             (b"key,value\r\na,1\r\nb,\"x\ny\"\r\nc,1,5\r\n", 5, "3 cells"),
@@ -236,7 +342,13 @@ mod tests {
             (b"key,value\na,12\" pipe\nb,\"x\"\"", 3, "never closed"),
             (b"key,value,TTL\n", 1, "call it ttl_ms"),
             (b"key,value,value\n", 1, "two columns"),
-            (b"key, value\n", 1, "a space follows"),
+            (b"key, value\na, \"1\"\n", 2, "a space stands"),
+            (b"key,value\r\na,1\r\n\r\n\r\nSection,\r\n", 5, "a title or a note"),
+            (b"key,value\ra,\"1\r\r2\"\r\rSection\r", 6, "only one cell"),
+            (b"Prices\nkey,value\n", 1, "delete a title"),
+            (b"key,value\na,1\nGrand Total:,1\n", 3, "'Grand Total:' looks like a total"),
+            (b"key,value,encoding\na,1,\n\xef\xbb\xbfkey,value,encoding\n", 3, "a repeated header"),
+            (b"key,value\na,\n,\nAs of May,\n", 4, "a title or a note"),
             (b"key,value\na,\"1\nb,2\n", 2, "never closed"),
         ] {
             assert!(matches!(pairs(file), Err((at, why)) if at == line && why.contains(cause)), "{:?}", pairs(file));

@@ -66,13 +66,15 @@ fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, Str
         let value = put.value.map(|value| bytes(&value, "on_expiry.value")).transpose()?;
         Ok::<_, String>(v1::OnExpiry { key: bytes(&put.key, "on_expiry.key")?, value })
     });
+    // As in the API, 0 means none.
+    let given = |number: Option<Decimal>| number.map(|it| it.0).filter(|it| *it != 0);
     Ok(Entry {
         line,
         key: bytes(&read.key, "the key")?,
         value: bytes(&read.value, "the value")?,
-        ttl_ms: read.ttl_ms.map(|ms| ms.0),
+        ttl_ms: given(read.ttl_ms),
         // A lease that has ended tells no time.
-        expires_unix_ms: read.expires_unix_ms.map(|ms| ms.0).or(read.lease.filter(|lease| lease.0 != 0).map(|_| 0)),
+        expires_unix_ms: given(read.expires_unix_ms).or(given(read.lease).map(|_| 0)),
         on_expiry: on_expiry.transpose()?,
     })
 }
@@ -92,6 +94,12 @@ pub(super) fn read<'a>(input: impl BufRead + 'a, unnamed: Option<Encoding>) -> E
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn zero_means_no_expiry() {
+        let read = entry(1, br#"{"key":"a","value":"","ttl_ms":0,"expires_unix_ms":"0","lease":"0"}"#, None).unwrap();
+        assert_eq!((read.ttl_ms, read.expires_unix_ms), (None, None));
+    }
 
     #[test]
     fn a_line_says_its_encoding_or_shows_it() {

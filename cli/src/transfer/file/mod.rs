@@ -50,6 +50,16 @@ pub fn read<'a>(
         [b'P', b'K', 3, 4, ..] => {
             return Err((1, "it is a workbook or an archive: save it as CSV in UTF-8".into()));
         }
+        [0x1f, 0x8b, ..]
+        | [0x28, 0xb5, 0x2f, 0xfd, ..]
+        | [0xfd, b'7', b'z', ..]
+        | [b'B', b'Z', b'h', b'1'..=b'9', b'1', b'A', b'Y', ..] => {
+            return Err((
+                1,
+                "it is compressed: unpack it, for example with gunzip -c FILE | maree-db-cli import -".into(),
+            ));
+        }
+        [0xd0, 0xcf, 0x11, 0xe0, ..] => return Err((1, "it is a workbook: save it as CSV in UTF-8".into())),
         start if start.starts_with(b"MAREEBAK") => {
             return Err((1, "it is a backup: maree-db-cli restore or backup cat reads it".into()));
         }

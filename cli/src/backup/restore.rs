@@ -1,0 +1,106 @@
+//! The command `restore`.
+
+use super::{KeyOption, file_failure, json_of, progress, text_of, with_members};
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format};
+use crate::streams::Input;
+use clap::Args;
+use mareedb_api::{ErrorCode, v1};
+use mareedb_client::backup::{self, BackupError, Users};
+use mareedb_client::{Client, Connection};
+use std::path::PathBuf;
+
+/// Restores a backup.
+#[derive(Args)]
+pub struct Restore {
+    /// The backup; - is standard input. A restore of it that was broken off goes on.
+    #[arg(required_unless_present = "abandon")]
+    file: Option<PathBuf>,
+    /// Ends a restore that is under way. The cluster serves again, with a part of the keys.
+    #[arg(long, conflicts_with = "file")]
+    abandon: bool,
+    /// Leaves out the users of the backup. In a cluster without users of its own, its keys are then open to all.
+    #[arg(long, conflicts_with = "abandon")]
+    without_users: bool,
+    #[command(flatten)]
+    key: KeyOption,
+}
+
+async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
+    let records = client.abandon_restore().await?;
+    let keys = match records {
+        // Who may restore need not be allowed to read.
+        Some(_) => client.count(mareedb_client::prefix("")).await.ok(),
+        None => None,
+    };
+    match (format, records) {
+        (Format::Json, _) => output::json(&serde_json::json!({ "abandoned": records.is_some(), "keys": keys })),
+        (Format::Table, None) => output::line("no restore is under way"),
+        (Format::Table, Some(records)) => {
+            let part = keys.map_or(format!("{records} records"), |keys| format!("{keys} keys"));
+            output::line(&format!("abandoned: the cluster serves again, with only {part} of the backup"))
+        }
+    }
+}
+
+/// The failure of the check before a restore, with the setting that the backup exceeds.
+fn check_failure(error: mareedb_client::Error) -> Failure {
+    let settings = match error.code() {
+        Some(ErrorCode::KeyTooLarge) => "limits.key_bytes_max",
+        Some(ErrorCode::ValueTooLarge) => "limits.value_bytes_max (and limits.request_bytes_max, if it is lower)",
+        Some(ErrorCode::QuotaExceeded) => "storage.quota_bytes",
+        _ => return error.into(),
+    };
+    match error.into() {
+        Failure::Api(error) => Failure::Api(error.with_remedy(format!(
+            "Nothing was restored. Raise {settings} on all nodes, restart them, and restore it again. A cluster keeps data that is over a limit, so you can lower it afterwards."
+        ))),
+        other => other,
+    }
+}
+
+impl Restore {
+    pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+        let Some(file) = self.file else {
+            return abandon(&Client::from(connection), format).await;
+        };
+        let (secret, input) = (self.key.secret()?, Input::open(&file)?);
+        // All of it first: a file that is not whole, or does not fit, leaves the cluster untouched.
+        let inspected = backup::inspect(&input.path(), secret.as_deref(), progress("verifying"));
+        let inspected = inspected.map_err(|error| file_failure(&input.name, &error))?;
+        let client = with_members(connection).await?;
+        let users = if self.without_users { Users::LeaveOut } else { Users::Restore };
+        let keeps_own_users = client.check_restore(&inspected, users).await.map_err(check_failure)?;
+        let summary = match client.restore(&input.path(), secret.as_deref(), users, progress("restoring")).await {
+            Ok(summary) => summary,
+            Err(BackupError::File(error)) => return Err(file_failure(&input.name, &error)),
+            Err(BackupError::Cluster(error)) => {
+                if !matches!(
+                    error.code(),
+                    Some(ErrorCode::PreconditionFailed | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied)
+                ) {
+                    output::to_stderr(
+                        "note: the restore is not whole. The same command goes on where it has ended. maree-db-cli cluster status may name the cause.\n",
+                    );
+                }
+                return Err(error.into());
+            }
+        };
+        let policy = <v1::Policy as prost::Message>::decode(summary.moment.policy.clone()).unwrap_or_default();
+        let lacks_users = keeps_own_users || (self.without_users && !policy.users.is_empty());
+        if lacks_users {
+            let why = if keeps_own_users { "this cluster has users of its own" } else { "of --without-users" };
+            output::to_stderr(&format!(
+                "note: the users of the backup were left out, because {why}. To put them in place of this cluster's:\n      \
+                 maree-db-cli backup users FILE | maree-db-cli auth import -\n"
+            ));
+        }
+        if format == Format::Json {
+            let mut document = json_of(&input.name, &summary);
+            document["users_left_out"] = lacks_users.into();
+            return output::json(&document);
+        }
+        output::to_stderr("note: a backup has no history, members, settings, licence or certificates\n");
+        output::line(&text_of("restored", &input.name, &summary))
+    }
+}

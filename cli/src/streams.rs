@@ -1,0 +1,98 @@
+//! What a path of the command line stands for: a file, a link to one, a pipe, or standard input or output.
+
+use crate::failure::Failure;
+use std::fs::{File, Metadata};
+use std::io::{self, Write};
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+/// The failure of a local file.
+pub fn local(path: &Path, error: impl std::fmt::Display) -> Failure {
+    Failure::Local(format!("{}: {error}", path.display()))
+}
+
+/// Where a command writes.
+pub enum Destination {
+    /// A regular file, which may not exist yet. Links are resolved, so that they stay when it is replaced.
+    File(PathBuf),
+    /// Standard output, a pipe or a character device.
+    Stream(File),
+}
+
+fn standard_output() -> io::Result<File> {
+    io::stdout().as_fd().try_clone_to_owned().map(File::from)
+}
+
+fn is_standard_output(found: &Metadata) -> bool {
+    standard_output()
+        .and_then(|out| out.metadata())
+        .is_ok_and(|out| (out.dev(), out.ino()) == (found.dev(), found.ino()))
+}
+
+impl Destination {
+    /// For a named pipe this waits for its reader.
+    pub fn of(path: &Path) -> Result<Destination, Failure> {
+        let usage = |what| Err(Failure::Usage(format!("{} is {what}", path.display())));
+        let destination = match path.metadata() {
+            _ if path == Path::new("-") => standard_output().map(Destination::Stream),
+            Ok(found) if is_standard_output(&found) => standard_output().map(Destination::Stream),
+            Ok(found) if found.is_file() && path.is_symlink() => path.canonicalize().map(Destination::File),
+            Ok(found) if found.is_file() => Ok(Destination::File(path.to_owned())),
+            Ok(found) if found.file_type().is_fifo() || found.file_type().is_char_device() => {
+                File::options().write(true).open(path).map(Destination::Stream)
+            }
+            Ok(_) => return usage("no file: name one, or - for standard output"),
+            // The link would be replaced by the file, which was meant for elsewhere.
+            Err(_) if path.is_symlink() => return usage("a link to nothing: name its target"),
+            Err(_) => Ok(Destination::File(path.to_owned())),
+        };
+        destination.map_err(|error| local(path, error))
+    }
+}
+
+/// Writes to a stream whose reader may have gone.
+pub fn write_to(stream: &mut File, path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+    stream.write_all(bytes).map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::Closed,
+        _ => local(path, error),
+    })
+}
+
+/// An input that can be read more than once. A pipe is copied to a temporary file without a name, which goes with this process.
+pub struct Input {
+    pub file: File,
+    /// What messages call it.
+    pub name: PathBuf,
+}
+
+impl Input {
+    pub fn open(path: &Path) -> Result<Input, Failure> {
+        let (mut pipe, name): (Box<dyn io::Read>, PathBuf) = match path == Path::new("-") {
+            true => (Box::new(io::stdin()), "standard input".into()),
+            false if path.is_dir() => return Err(local(path, "it is a directory: name a file in it")),
+            false => match File::open(path).map_err(|error| local(path, error))? {
+                file if path.is_file() => return Ok(Input { file, name: path.to_owned() }),
+                pipe => (Box::new(pipe), path.to_owned()),
+            },
+        };
+        let mut file = temporary_file()?;
+        io::copy(&mut pipe, &mut file).map_err(|error| {
+            local(&name, format!("{error}; nothing was done. A pipe is copied to a file in TMPDIR first."))
+        })?;
+        Ok(Input { file, name })
+    }
+
+    /// A path that opens it at its beginning.
+    pub fn path(&self) -> PathBuf {
+        if self.name.is_file() && self.file.metadata().is_ok_and(|own| own.nlink() > 0) {
+            return self.name.clone();
+        }
+        format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
+    }
+}
+
+/// A file in `TMPDIR` without a name.
+pub fn temporary_file() -> Result<File, Failure> {
+    tempfile::tempfile().map_err(|error| local(&std::env::temp_dir(), error))
+}

@@ -1,0 +1,67 @@
+//! Finds out before a restore whether the cluster would take a backup.
+
+use super::{Counts, FileError, Users, open};
+use crate::{Client, Error, ErrorCode, Repeat, call, v1};
+use prost::Message;
+use std::path::Path;
+use v1::backup_record::Record;
+
+/// What a cluster has to know of a backup that is whole.
+#[derive(Clone, Debug)]
+pub struct Inspected {
+    /// With the exact bytes of keys and values.
+    moment: v1::BackupMoment,
+    /// The records with the longest key, the longest value and the most bytes, each with that length.
+    largest: [Option<(usize, v1::BackupRecord)>; 3],
+}
+
+/// Reads all of a backup, as [`super::verify`] does.
+///
+/// # Errors
+/// See [`FileError`].
+pub fn inspect(
+    path: &Path,
+    secret: Option<&[u8]>,
+    mut progress: impl FnMut(&v1::BackupMoment, Counts),
+) -> Result<Inspected, FileError> {
+    let (mut reader, mut largest) = (open(path, secret)?, [None, None, None]);
+    while let Some(page) = reader.page()? {
+        for record in &page.records {
+            let Some(Record::Item(item)) = &record.record else { continue };
+            for (known, bytes) in largest.iter_mut().zip([item.key.len(), item.value.len(), record.encoded_len()]) {
+                if known.as_ref().is_none_or(|(most, _)| *most < bytes) {
+                    *known = Some((bytes, record.clone()));
+                }
+            }
+        }
+        progress(&reader.moment, reader.counts());
+    }
+    let data_bytes = reader.counts().data_bytes;
+    Ok(Inspected { moment: v1::BackupMoment { data_bytes, ..reader.moment }, largest })
+}
+
+impl Client {
+    /// Asks whether a backup fits the cluster's limits and quota, and changes nothing. Returns whether a restore would leave out the users of
+    /// the backup, because the cluster has its own. Nodes of release 0.2.0 check only the limits.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn check_restore(&self, backup: &Inspected, users: Users) -> Result<bool, Error> {
+        let policy = if users == Users::Restore { backup.moment.policy.clone() } else { bytes::Bytes::new() };
+        let check = async |policy, largest: Option<&v1::BackupRecord>| {
+            // Release 0.2.0 rejects the empty record before it writes anything.
+            let records = largest.into_iter().cloned().chain([v1::BackupRecord::default()]).collect();
+            let (moment, first) =
+                (Some(v1::BackupMoment { policy, ..backup.moment.clone() }), mareedb_api::RESTORE_CHECK);
+            let request = v1::RestoreRequest { moment, first, records, last: false, timeout_ms: 0 };
+            match call!(self.connection, Repeat::Harmless, backups.restore(request)).await {
+                Err(error) if error.code() == Some(ErrorCode::BadRequest) => Ok(false),
+                response => response.map(|response| response.keeps_own_users),
+            }
+        };
+        for (_, record) in backup.largest.iter().flatten() {
+            check(bytes::Bytes::new(), Some(record)).await?;
+        }
+        check(policy, None).await
+    }
+}

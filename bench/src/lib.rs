@@ -13,6 +13,7 @@ mod outcome;
 pub mod overload;
 pub mod partitions;
 pub mod proofs;
+pub mod space;
 pub mod stall;
 pub mod system;
 mod uncached;

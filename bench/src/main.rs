@@ -47,6 +47,8 @@ enum Command {
     Watch(mareedb_bench::watch::Args),
     /// How fast a backup is taken and restored, beside what the disk reads.
     Backup(mareedb_bench::backup::Args),
+    /// How much disk space comes back after keys are deleted or overwritten, side by side with etcd.
+    Space(mareedb_bench::space::Args),
 }
 
 fn main() -> ExitCode {
@@ -104,5 +106,6 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Wakeups(args) => mareedb_bench::wakeups::run(args).await,
         Command::Watch(args) => mareedb_bench::watch::run(args).await,
         Command::Backup(args) => mareedb_bench::backup::run(args).await,
+        Command::Space(args) => mareedb_bench::space::run(args).await,
     }
 }

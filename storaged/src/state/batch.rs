@@ -68,6 +68,8 @@ pub(super) struct Batch<'a> {
     /// Bytes of all that changed and was superseded, about: so many are in memory.
     bytes: u64,
     outcome_bytes: u64,
+    /// Bytes of the versions that were superseded, about.
+    pub(super) superseded_bytes: u64,
     savepoint: Option<Savepoint>,
     /// The chain in `state` lacks these entries until the batch ends.
     new_leaves: NewLeaves,
@@ -88,6 +90,8 @@ pub(super) struct Finished {
     pub(super) state: StateRecord,
     /// Bytes of outcomes, which are written later.
     pub(super) outcome_bytes: u64,
+    /// Bytes of the versions that were superseded, about.
+    pub(super) superseded_bytes: u64,
     /// What the chain gains.
     pub(super) added: Added,
 }
@@ -109,6 +113,7 @@ impl<'a> Batch<'a> {
             history: Vec::new(),
             bytes: 0,
             outcome_bytes: 0,
+            superseded_bytes: 0,
             savepoint: None,
             new_leaves: NewLeaves::with_capacity(entries.len()),
             written: Written::default(),
@@ -362,6 +367,12 @@ impl<'a> Batch<'a> {
             }
         }
         changes.extend(self.changes);
-        Finished { changes, state: self.state, outcome_bytes: self.outcome_bytes, added: added.unwrap_or_default() }
+        Finished {
+            changes,
+            state: self.state,
+            outcome_bytes: self.outcome_bytes,
+            superseded_bytes: self.superseded_bytes,
+            added: added.unwrap_or_default(),
+        }
     }
 }

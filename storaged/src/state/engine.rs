@@ -37,6 +37,8 @@ pub(super) type Held = Box<dyn Fn(Bound<Vec<u8>>, Bound<Vec<u8>>) -> Pairs + Sen
 /// From so many runs of level 0 on a flush merges first. Each flush makes one, merges may come later than flushes, and with 256 runs the
 /// engine would write a file list that cannot be read: it stores their number as one byte.
 const RUNS_MAX: usize = 128;
+/// Bytes of each table, as the engine's own merges make them.
+const TABLE_BYTES: u64 = 64 << 20;
 /// Bytes of the longest key that the engine takes.
 pub(super) const KEY_BYTES_MAX: usize = u16::MAX as usize;
 
@@ -87,6 +89,8 @@ pub(super) trait Engine: Send + Sync {
     fn link_into(&self, dir: &Path) -> Result<(), StoreError>;
     /// Merges all tables if many of their pairs are deletions, and that takes seconds and finds room. Returns whether it did.
     fn rewrite(&self, watermark: u64) -> Result<bool, StoreError>;
+    /// Merges all tables. Returns whether the disk had room for what is kept.
+    fn merge_all(&self, watermark: u64) -> Result<bool, StoreError>;
 }
 
 /// Gives a file a second name, or copies it durably where the file system allows none.
@@ -329,6 +333,20 @@ impl Lsm {
         Ok(false)
     }
 
+    /// Bytes that a merge of all tables would write, about. This reads all pairs.
+    fn kept_bytes(&self) -> Result<u64, StoreError> {
+        /// What a table needs for a pair besides its key and value.
+        const PAIR_BYTES: usize = 24;
+        let (horizon, mut bytes) = (self.horizon.get(), 0);
+        for pair in self.range(Bound::Unbounded, Bound::Unbounded, u64::MAX) {
+            let (key, value) = pair?;
+            if !horizon.is_behind(&key) {
+                bytes += (key.len() + value.len() + PAIR_BYTES) as u64;
+            }
+        }
+        Ok(bytes)
+    }
+
     fn map_error<T>(&self, done: lsm_tree::Result<T>) -> Result<T, StoreError> {
         done.map_err(|error| damage::tree_error(error, &self.tree, &self.dir, &self.damage))
     }
@@ -522,8 +540,6 @@ impl Engine for Lsm {
     }
 
     fn rewrite(&self, watermark: u64) -> Result<bool, StoreError> {
-        /// Bytes of each table, as the engine's own merges make them.
-        const TABLE_BYTES: u64 = 64 << 20;
         /// No other merge runs meanwhile, and when too many flushes wait for one, the writes of all groups do.
         const BYTES_MAX: u64 = if cfg!(test) { 4 << 20 } else { 1 << 30 };
         let merges = &mut self.merging.lock();
@@ -532,6 +548,14 @@ impl Engine for Lsm {
             return Ok(false);
         }
         self.merge_with(merges, |tree| tree.major_compact(TABLE_BYTES, watermark))
+    }
+
+    fn merge_all(&self, watermark: u64) -> Result<bool, StoreError> {
+        let merges = &mut self.merging.lock();
+        if self.check_room(self.disk_bytes()).is_err() && self.check_room(self.kept_bytes()?).is_err() {
+            return Ok(false);
+        }
+        self.merge_with(merges, |tree| tree.major_compact(TABLE_BYTES, watermark)).map(|_| true)
     }
 }
 

@@ -66,7 +66,7 @@ impl CompactionFilter for Horizon {
 }
 
 impl Horizon {
-    fn is_behind(&self, key: &[u8]) -> bool {
+    pub(super) fn is_behind(&self, key: &[u8]) -> bool {
         // WATCH-2: a change goes no earlier than the version that it has superseded.
         match keys::parse_changes(key) {
             Some(last) => last < self.revision || failpoint(Failpoint::ChangesEarly),

@@ -60,7 +60,8 @@ impl Store {
         let replicas = self.all_replicas().into_iter();
         let expiring = replicas.filter(|replica| {
             !replica.standing.is_quarantined()
-                && replica.with_state(|state| state.extension.due_pairs + state.extension.leases > 0)
+                && (replica.with_state(|state| state.extension.due_pairs + state.extension.leases > 0)
+                    || replica.awaits_history())
         });
         // Who asks needs no prefixes, and there may be a thousand groups.
         let status =
@@ -134,6 +135,7 @@ impl Store {
 }
 
 fn status(replica: &Replica, view: &View) -> ReplicaStatus {
+    let awaits_history = replica.awaits_history();
     replica.with_state(|state| {
         let extension = &state.extension;
         let retained = extension.retained.iter();
@@ -141,7 +143,9 @@ fn status(replica: &Replica, view: &View) -> ReplicaStatus {
             level: state.level,
             revision: state.clock,
             clock_ms: extension.clock_ms,
-            due_ms: (extension.due_pairs > 0).then_some(extension.due_ms),
+            due_ms: (extension.due_pairs > 0)
+                .then_some(extension.due_ms)
+                .or(awaits_history.then_some(extension.clock_ms + state.rules.history_ms)),
             leases: extension.leases,
             is_restoring: extension.is_restoring(),
             oldest: view.state.oldest,

@@ -13,6 +13,7 @@ mod backup;
 mod batch;
 mod chain;
 mod changes;
+mod cleanup;
 mod collect;
 mod cut;
 mod damage;
@@ -454,8 +455,15 @@ impl Store {
             let collected =
                 replica.collect().and_then(|()| replica.collect_retained()).and_then(|()| replica.reclaim());
             // Also if there was no room for that: files that were merged give some back.
-            let done = replica.merge();
-            match self.contain(&replica, collected.and(done)) {
+            let done = match replica.merge() {
+                Ok(false) => replica.clean_up(),
+                // A cleanup needs room only for what it keeps.
+                Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => {
+                    replica.clean_up().and_then(|is_done| if is_done { Ok(true) } else { Err(StoreError::Io(error)) })
+                }
+                merged => merged,
+            };
+            match self.contain(&replica, collected.and_then(|has_more| Ok(done? || has_more))) {
                 Err(StoreError::Quarantined(_)) => {}
                 // The next replica may free some room.
                 Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => {

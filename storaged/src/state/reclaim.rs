@@ -16,11 +16,12 @@ const PART_BYTES: u64 = 1 << 20;
 const FLUSH_BYTES: u64 = 16 << 20;
 
 impl Replica {
-    /// Looks at as many files as are due. Blocks for the disk.
-    pub(super) fn reclaim(&self) -> Result<(), StoreError> {
-        let values = self.tree().values();
+    /// Looks at some of the files that are due. Returns whether there may be more. Blocks for the disk.
+    pub(super) fn reclaim(&self) -> Result<bool, StoreError> {
+        let (values, mut has_more) = (self.tree().values(), true);
         for at in 0..AT_ONCE {
             let Some(file) = values.next_due(at == 0) else {
+                has_more = false;
                 break;
             };
             let pin = self.tree().pin();
@@ -35,7 +36,7 @@ impl Replica {
         if values.unused_bytes(&self.tree().readers()) >= FLUSH_BYTES {
             self.flush()?;
         }
-        Ok(())
+        Ok(has_more)
     }
 
     /// Writes the values that are still used, which puts them into a new file.

@@ -7,6 +7,7 @@ pub(super) use read::check_length;
 use super::apply;
 use super::batch::Batch;
 use super::chain::{ChainReader, Leaves};
+use super::cleanup::Cleanup;
 use super::collect::Collected;
 use super::engine::Pair;
 use super::keys::{self};
@@ -63,6 +64,7 @@ pub(super) struct Replica {
     /// Locked during a collection.
     pub(super) collecting: Mutex<()>,
     pub(super) collected: Mutex<Collected>,
+    pub(super) cleanup: Mutex<Cleanup>,
     pub(super) collected_retained: Mutex<retained::Collected>,
     /// How the next entry is to differ, in tests.
     #[cfg(any(feature = "faults", feature = "simulation"))]
@@ -131,6 +133,7 @@ impl Replica {
             standing: SharedStanding::new(listed.standing.clone(), chain_size),
             leaves: Mutex::new(leaves),
             seals: Mutex::default(),
+            cleanup: Mutex::new(Cleanup::new(tree.disk_bytes(), state.data_bytes, state.clock)),
             tree,
             floor,
             writer: Mutex::new(writer),
@@ -168,6 +171,10 @@ impl Replica {
         }
         let flushed = self.flushed.load(Ordering::Acquire);
         self.written.load(Ordering::Acquire).saturating_sub(flushed)
+    }
+    /// Bytes written since the start.
+    pub(super) fn written(&self) -> u64 {
+        self.written.load(Ordering::Acquire)
     }
     #[cfg(test)]
     pub(super) fn data_bytes(&self) -> u64 {
@@ -290,6 +297,9 @@ impl Replica {
             }
             drop(state);
             writer.needs_write_back = true;
+            if finished.superseded_bytes > 0 {
+                self.cleanup.lock().add(finished.superseded_bytes, self.newest_revision());
+            }
             self.written.fetch_add(bytes, Ordering::AcqRel);
             if is_sealed {
                 self.write_back(writer);

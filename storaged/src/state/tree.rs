@@ -283,6 +283,24 @@ impl Tree {
         Ok(())
     }
 
+    /// Merges all tables into new ones. Returns whether the disk had room for that. Blocks for the disk.
+    pub(super) fn merge_all(&self) -> Result<bool, StoreError> {
+        self.publish_files();
+        let merged = self.engine().merge_all(self.watermark());
+        self.publish_files();
+        if merged? {
+            self.note_files();
+            self.drop_replaced()?;
+            return Ok(true);
+        }
+        Ok(false)
+    }
+
+    /// Bytes of the tables, without the files of large values.
+    pub(super) fn table_bytes(&self) -> u64 {
+        self.engine().disk_bytes()
+    }
+
     /// From here on merges may drop what is behind this horizon. To be called when all that was written below it is on disk.
     pub(super) fn set_horizon(&self, horizon: Horizon) {
         self.engine().set_horizon(horizon);

@@ -220,6 +220,7 @@ fn supersede(
 ) -> Result<bool, StoreError> {
     uncount(batch, key, old)?;
     batch.written.superseded_bytes += raw.len();
+    batch.superseded_bytes += (key.len() + raw.len()) as u64;
     let has_level = batch.state.level > 0;
     // Merges drop small ones. Large ones are removed one by one, since their files count them (SM-13); releases before level 1 know no others.
     if has_level && raw.len() < large_bytes() {

@@ -1,6 +1,7 @@
 //! What programs expect of their data, on real nodes: watches, expiry, locks, the past, backups, and the example programs.
 
 mod backup;
+mod disk_space;
 mod expiry;
 mod locks;
 mod past;

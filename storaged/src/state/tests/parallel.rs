@@ -127,6 +127,9 @@ impl Engine for Failing {
     fn rewrite(&self, watermark: u64) -> Result<bool, StoreError> {
         self.lsm.rewrite(watermark)
     }
+    fn merge_all(&self, watermark: u64) -> Result<bool, StoreError> {
+        self.lsm.merge_all(watermark)
+    }
     fn list(&self) -> (u64, Vec<(PathBuf, u128)>) {
         self.lsm.list()
     }

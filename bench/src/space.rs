@@ -1,0 +1,114 @@
+//! `maree-db-bench space`: how much disk space comes back after keys are deleted or overwritten, without further requests.
+
+use crate::system::etcd_api::DeleteRangeRequest;
+use crate::system::etcd_api::kv_client::KvClient;
+use crate::system::{self, Api, Plan, Servers, check_installed};
+use crate::usage::disk_bytes;
+use mareedb_client::{Client, prefix};
+use mareedb_testbed::directory::lock_and_empty;
+use std::io::Read;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// Bytes of one transaction.
+const TXN_BYTES: usize = 512 << 10;
+/// How long both systems keep old versions.
+const HISTORY: Duration = Duration::from_secs(2);
+/// A quarter of the keys stays as it is, one is overwritten, and the others are deleted.
+const QUARTERS: [&str; 4] = ["kept/", "overwritten/", "deleted/a/", "deleted/b/"];
+
+/// Options of the measurement.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Megabytes of values that are written first.
+    #[arg(long, default_value_t = 200)]
+    pub megabytes: usize,
+    /// Bytes of each value; a run for each.
+    #[arg(long, value_delimiter = ',', default_values_t = [1_000, 65_536], value_parser = clap::value_parser!(u32).range(1..=500_000))]
+    pub value_bytes: Vec<u32>,
+    /// Seconds for which the idle node is watched.
+    #[arg(long, default_value_t = 30)]
+    pub seconds: u64,
+    /// The systems that are measured.
+    #[arg(long, value_delimiter = ',', default_values_t = [Api::MareeGrpc, Api::Etcd])]
+    pub systems: Vec<Api>,
+    /// Directory for data and logs, made anew.
+    #[arg(long, default_value = "target/space")]
+    pub dir: PathBuf,
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+/// Writes so many keys with a prefix, with values that no compression shortens.
+async fn fill(servers: &Servers, prefix: &str, keys: usize, value_bytes: usize) -> Result<(), String> {
+    let mut client = system::Client::connect(servers.api, servers.addrs[0]).await?;
+    let mut random = std::fs::File::open("/dev/urandom").map_err(text)?;
+    for numbers in Vec::from_iter(0..keys).chunks((TXN_BYTES / value_bytes).min(128)) {
+        let mut values = vec![0; numbers.len() * value_bytes];
+        random.read_exact(&mut values).map_err(text)?;
+        let pairs = numbers.iter().zip(values.chunks(value_bytes));
+        client
+            .put_all(pairs.map(|(number, value)| (format!("{prefix}{number:09}"), value.to_vec().into())).collect())
+            .await?;
+    }
+    Ok(())
+}
+
+async fn delete(servers: &Servers) -> Result<(), String> {
+    let addr = servers.addrs[0];
+    if servers.api == Api::Etcd {
+        let request = DeleteRangeRequest { key: "deleted/".into(), range_end: "deleted0".into() };
+        let mut client = KvClient::connect(format!("http://{addr}")).await.map_err(text)?;
+        return client.delete_range(request).await.map(drop).map_err(text);
+    }
+    let client = Client::connect([addr.to_string()]).await.map_err(text)?.with_timeout(Duration::from_secs(60));
+    client.delete_range(prefix("deleted/")).await.map(drop).map_err(text)
+}
+
+/// Returns a row of the table.
+async fn measure(args: &Args, api: Api, value_bytes: usize) -> Result<String, String> {
+    let dir = lock_and_empty(&args.dir)?;
+    let servers = Servers::start(&Plan { history: Some(HISTORY), nodes: 1, ..Plan::new(api, "") }, &dir).await?;
+    let keys = args.megabytes * 1_000_000 / value_bytes / QUARTERS.len();
+    let megabytes = || disk_bytes(&servers.data_and_log(0).0) / 1_000_000;
+    for prefix in QUARTERS {
+        fill(&servers, prefix, keys, value_bytes).await?;
+    }
+    let written = megabytes();
+    fill(&servers, QUARTERS[1], keys, value_bytes).await?;
+    delete(&servers).await?;
+    let (began, mut last) = (Instant::now(), (megabytes(), 0));
+    while began.elapsed().as_secs() < args.seconds {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let now = megabytes();
+        if now != last.0 {
+            last = (now, began.elapsed().as_secs());
+        }
+    }
+    servers.stop().await?;
+    Ok(format!("| {api} | {value_bytes} | {written} MB | {} MB | {} MB | {} s |", args.megabytes / 2, last.0, last.1))
+}
+
+/// Runs the measurement and prints its figures.
+///
+/// # Errors
+/// A node does not start, or a request fails.
+#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+pub async fn run(args: &Args) -> Result<(), String> {
+    check_installed(&args.systems)?;
+    if args.systems.contains(&Api::MareeRest) {
+        return Err("this is measured over gRPC".into());
+    }
+    println!(
+        "| system | bytes a value | on disk at first | live at the end | on disk at the end | last change after |"
+    );
+    println!("|---|--:|--:|--:|--:|--:|");
+    for value_bytes in &args.value_bytes {
+        for api in &args.systems {
+            println!("{}", measure(args, *api, *value_bytes as usize).await?);
+        }
+    }
+    Ok(())
+}

@@ -55,16 +55,22 @@ impl Method {
 }
 
 /// Carries out a call whose whole body this is, and counts it.
-pub async fn carry_out(core: Arc<Core>, who: Who, head: Head, body: Bytes) -> Result<Answer, ApiError> {
-    let message = message(body, core.body_bytes_max()).map_err(|error| match error {
-        Unreadable::TooLarge => core.too_large("message"),
-        Unreadable::Broken(error) => error,
-    })?;
+pub async fn carry_out(core: Arc<Core>, who: Who, head: Head, mut body: Bytes) -> Result<Answer, ApiError> {
+    let next_message = |body: &mut Bytes| {
+        take_message(body, core.body_bytes_max()).map_err(|error| match error {
+            Unreadable::TooLarge => core.too_large("message"),
+            Unreadable::Broken(error) => error,
+        })
+    };
     let code = |error: &ApiError| error.code.as_str();
     let what = head.method.operation();
     macro_rules! carry_out {
         ($request:ty, $answer:path, $call:ident) => {{
-            let mut request: $request = crate::counted::OF_REQUEST.decode(message)?;
+            let mut request: $request = crate::counted::OF_REQUEST.decode(next_message(&mut body)?)?;
+            // Like tonic, this ignores further messages only if they are valid.
+            while !body.is_empty() {
+                let _: $request = crate::counted::OF_REQUEST.decode(next_message(&mut body)?)?;
+            }
             grpc::fill_timeout(&core, head.timeout_ms, &mut request.timeout_ms);
             let answer = core.metrics.measure(what, core.$call(&who, request), code).await;
             answer.map($answer)
@@ -91,8 +97,8 @@ impl From<ApiError> for Unreadable {
     }
 }
 
-/// The first message of a body, of at most `max` bytes. As with other gRPC servers, what follows is ignored.
-fn message(mut body: Bytes, max: usize) -> Result<Bytes, Unreadable> {
+/// Takes the first message off a body. It has `max` bytes at most.
+fn take_message(body: &mut Bytes, max: usize) -> Result<Bytes, Unreadable> {
     if body.is_empty() {
         return Err(ApiError::bad_request("Missing request message.").into());
     }
@@ -118,8 +124,7 @@ fn message(mut body: Bytes, max: usize) -> Result<Bytes, Unreadable> {
     if body.len() < len {
         return Err(cut_short().into());
     }
-    body.truncate(len);
-    Ok(body)
+    Ok(body.split_to(len))
 }
 
 /// BODY-1: nothing was done.
@@ -134,7 +139,7 @@ mod tests {
 
     #[test]
     fn a_body_has_a_whole_message_that_is_not_compressed() {
-        let body = |bytes: &[u8]| match message(Bytes::copy_from_slice(bytes), 9) {
+        let body = |bytes: &[u8]| match take_message(&mut Bytes::copy_from_slice(bytes), 9) {
             Ok(message) => Ok(message),
             Err(Unreadable::TooLarge) => Err("too large".to_owned()),
             Err(Unreadable::Broken(error)) => Err(error.message),

@@ -12,8 +12,8 @@ use std::sync::Arc;
 const KNOWN_MAX: usize = 8;
 /// The longest block that is looked into.
 const BLOCK_BYTES_MAX: usize = 1 << 10;
-/// The longest name or value that matters.
-const TEXT_BYTES_MAX: usize = 32;
+/// The longest name that is looked into.
+const NAME_BYTES_MAX: usize = 64;
 /// The longest header with a token.
 const TOKEN_BYTES_MAX: usize = 128;
 /// Entries of the static table.
@@ -108,59 +108,53 @@ impl Headers {
             _ => 4,
         };
         let name = match rest.number(prefix)? {
-            0 => Name::of(&rest.text()?.short()),
+            0 => Name::of(&rest.text()?.decode(NAME_BYTES_MAX).unwrap_or_default()),
             index @ 1..=STATIC_MAX => Name::indexed(index),
             _ => return None,
         };
         Some(Field::Literal(name, rest.text()?))
     }
 
+    /// Whatever is not plainly well-formed is left to hyper, which knows all rules of RFC 9113.
     fn parse(&self, block: &[u8]) -> Option<Head> {
         if block.len() > BLOCK_BYTES_MAX {
             return None;
         }
         let (mut method, mut timeout_ms, mut token) = (None, None, None);
-        let (mut is_post, mut is_grpc) = (false, false);
-        let mut rest = Reader(block);
+        let (mut seen, mut rest) = (Vec::new(), Reader(block));
         while !rest.0.is_empty() {
             let (name, value) = match self.next_field(&mut rest)? {
-                Field::Indexed(3) => {
-                    is_post = true;
-                    continue;
-                }
-                // `GET`, `/`, `/index.html`, an empty `authorization`.
-                Field::Indexed(2 | 4 | 5 | 23) => return None,
-                Field::Indexed(_) => continue,
-                Field::Literal(name, value) => (name, value),
+                Field::Indexed(3) => (Name::Method, b"POST".to_vec()),
+                Field::Indexed(6 | 7) => (Name::Scheme, b"http".to_vec()),
+                // `accept-encoding: gzip, deflate`
+                Field::Indexed(16) => (Name::Other, Vec::new()),
+                Field::Indexed(_) => return None,
+                Field::Literal(name, value) => (name, value.decode(BLOCK_BYTES_MAX)?),
             };
-            match name {
-                Name::Path => {
-                    // Twice is once too often.
-                    if method.is_some() {
-                        return None;
-                    }
-                    method = Some(method_of(&value.short())?);
+            let is_late = name.is_pseudo() && seen.last().is_some_and(|last: &Name| !last.is_pseudo());
+            let is_repeated = name != Name::Other && seen.contains(&name);
+            if is_late || is_repeated || !value.iter().all(|byte| (b' '..=b'~').contains(byte)) {
+                return None;
+            }
+            seen.push(name);
+            match (name, &value[..]) {
+                (Name::Path, path) => method = Some(method_of(path)?),
+                (Name::Timeout, text) => timeout_ms = Some(crate::grpc::parse_timeout_ms(str::from_utf8(text).ok()?)?),
+                (Name::Authorization, text) if text.len() <= TOKEN_BYTES_MAX => {
+                    token = Some(Arc::new(Some(Credential::parse(text)).filter(Credential::is_token)?));
                 }
-                Name::ContentType => {
-                    is_grpc = matches!(&value.short()[..], b"application/grpc" | b"application/grpc+proto");
-                }
-                Name::Timeout => {
-                    let text = String::from_utf8(value.short()).ok()?;
-                    timeout_ms = Some(crate::grpc::parse_timeout_ms(&text)?);
-                }
-                Name::Authorization => {
-                    let credential = Credential::parse(&value.up_to(TOKEN_BYTES_MAX));
-                    if !credential.is_token() || token.replace(Arc::new(credential)).is_some() {
-                        return None;
-                    }
-                }
-                Name::Encoding if value.short() == b"identity" => {}
-                Name::Encoding | Name::Unusual => return None,
-                Name::Other => {}
+                (Name::Authority, text) if http::uri::Authority::try_from(text).is_ok() => {}
+                (Name::Method, b"POST")
+                | (Name::Scheme, b"http" | b"https")
+                | (Name::ContentType, b"application/grpc" | b"application/grpc+proto")
+                | (Name::Te, b"trailers")
+                | (Name::Encoding, b"identity")
+                | (Name::Other, _) => {}
+                _ => return None,
             }
         }
         let head = Head { method: method?, timeout_ms, token };
-        (is_post && is_grpc).then_some(head)
+        [Name::Method, Name::Scheme, Name::ContentType].iter().all(|name| seen.contains(name)).then_some(head)
     }
 }
 
@@ -172,9 +166,13 @@ enum Field<'a> {
 }
 
 /// What a header is about.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Name {
+    Method,
+    Scheme,
+    Authority,
     Path,
+    Te,
     ContentType,
     Timeout,
     Authorization,
@@ -187,34 +185,41 @@ enum Name {
 
 impl Name {
     fn of(name: &[u8]) -> Name {
+        let is_plain = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(byte);
         match name {
+            b":method" => Name::Method,
+            b":scheme" => Name::Scheme,
+            b":authority" => Name::Authority,
             b":path" => Name::Path,
-            b":authority" | b":scheme" => Name::Other,
+            b"te" => Name::Te,
             b"content-type" => Name::ContentType,
             b"grpc-timeout" => Name::Timeout,
             b"authorization" => Name::Authorization,
             b"grpc-encoding" => Name::Encoding,
-            b"te" | b"user-agent" | b"grpc-accept-encoding" => Name::Other,
-            b"content-length" | b"content-encoding" | b"connection" | b"transfer-encoding" | b"upgrade" | b"host"
-            | b"expect" => Name::Unusual,
-            [b':', ..] => Name::Unusual,
-            // Names are in lower case, and empty ones are none.
-            name if name.is_empty() || name.iter().any(u8::is_ascii_uppercase) => Name::Unusual,
-            _ => Name::Other,
+            b"content-length" | b"content-encoding" | b"connection" | b"keep-alive" | b"proxy-connection"
+            | b"transfer-encoding" | b"upgrade" | b"host" | b"expect" => Name::Unusual,
+            name if !name.is_empty() && name.iter().all(is_plain) => Name::Other,
+            _ => Name::Unusual,
         }
     }
 
     /// The name of an entry of the static table.
     fn indexed(index: usize) -> Name {
         match index {
-            1 | 6 | 7 => Name::Other,
+            1 => Name::Authority,
+            2 | 3 => Name::Method,
             4 | 5 => Name::Path,
+            6 | 7 => Name::Scheme,
             23 => Name::Authorization,
             31 => Name::ContentType,
-            // Other names with a colon; content-encoding, content-length, expect, host, transfer-encoding.
-            2 | 3 | 8..=14 | 26 | 28 | 35 | 38 | 57 => Name::Unusual,
+            // :status, content-encoding, content-length, expect, host, transfer-encoding.
+            8..=14 | 26 | 28 | 35 | 38 | 57 => Name::Unusual,
             _ => Name::Other,
         }
+    }
+
+    fn is_pseudo(self) -> bool {
+        matches!(self, Name::Method | Name::Scheme | Name::Authority | Name::Path)
     }
 }
 
@@ -238,19 +243,13 @@ struct Text<'a> {
 }
 
 impl Text<'_> {
-    /// The string; one that is none, or too long to be any that matters, is not empty and equals none of those.
-    fn short(&self) -> Vec<u8> {
-        self.up_to(TEXT_BYTES_MAX)
-    }
-
-    fn up_to(&self, bytes_max: usize) -> Vec<u8> {
-        const NONE_OF_THOSE: &[u8] = b"?";
-        let short = if self.is_huffman {
+    /// `None`: its code is invalid, or it is longer than `bytes_max`.
+    fn decode(&self, bytes_max: usize) -> Option<Vec<u8>> {
+        if self.is_huffman {
             huffman::decode(self.bytes, bytes_max)
         } else {
             (self.bytes.len() <= bytes_max).then(|| self.bytes.to_vec())
-        };
-        short.unwrap_or_else(|| NONE_OF_THOSE.to_vec())
+        }
     }
 }
 

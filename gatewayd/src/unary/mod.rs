@@ -45,8 +45,10 @@ const READ_BYTES: usize = 4 << 10;
 /// Bytes that are read at once from a client that sends much.
 const READ_BYTES_MAX: usize = 64 << 10;
 /// Calls that may come together with their cancellation, beyond those that are answered. They take no place among those in flight, and
-/// cost work.
-const CANCELLED_AT_ONCE_MAX: usize = 1000;
+/// cost work. After a stall of the network all calls that have passed their deadline meanwhile come like that.
+const CANCELLED_AT_ONCE_MAX: usize = if cfg!(test) { 1000 } else { 100_000 };
+/// After this long without such a call they are counted anew.
+const CANCELLED_MEMORY: Duration = Duration::from_secs(10);
 /// Parts of a client's time after which it is looked whether it is over.
 const CHECKS: u32 = 16;
 
@@ -84,6 +86,7 @@ pub struct ClientSocket {
     written: u64,
     /// Calls that came together with their cancellation, less those that were answered since.
     cancelled_at_once: usize,
+    last_cancelled: Instant,
     /// When the client read something last, or there was nothing to read.
     progress: Instant,
     /// How long a client may take for a body, and to read an answer.
@@ -117,6 +120,7 @@ impl ClientSocket {
             unwritten: VecDeque::new(),
             written: 0,
             cancelled_at_once: 0,
+            last_cancelled: Instant::now(),
             progress: Instant::now(),
             limit,
             timer: None,
@@ -295,7 +299,9 @@ impl ClientSocket {
                 Event::Body { stream, bytes, is_end } => self.take_body(stream, bytes, is_end),
                 Event::Reset { stream } => {
                     if first.is_some_and(|first| stream >= first) {
-                        self.cancelled_at_once += 1;
+                        let is_recent =
+                            std::mem::replace(&mut self.last_cancelled, Instant::now()).elapsed() < CANCELLED_MEMORY;
+                        self.cancelled_at_once = if is_recent { self.cancelled_at_once + 1 } else { 1 };
                     }
                     if self.cancelled_at_once > CANCELLED_AT_ONCE_MAX {
                         return Err(io::Error::other("the client only begins calls and cancels them"));

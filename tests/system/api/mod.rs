@@ -5,4 +5,5 @@ mod diagnosis;
 mod licence;
 mod receipts;
 mod staleness;
+mod unary;
 mod vertical;

@@ -1,7 +1,7 @@
 //! Parses `If-Match` and `If-None-Match` (RFC 9110). An entity tag is the revision of the last change, in quotes.
 //!
-//! A revision without quotes is accepted, too. A weak tag (`W/`), which proxies make when they compress, names the same version for
-//! `If-None-Match`, and none for `If-Match`.
+//! A revision without quotes is accepted, too. A weak tag (`W/`), which proxies make when they compress, names the same version. RFC 9110
+//! excludes it from `If-Match`, but a revision identifies the value exactly, however it was encoded on the way.
 
 use crate::kv::{Condition, Versions};
 use axum::http::{HeaderMap, HeaderName, header};
@@ -10,12 +10,12 @@ use mareedb_api::ApiError;
 /// The conditions in a request's headers.
 pub(super) fn condition(headers: &HeaderMap) -> Result<Condition, ApiError> {
     Ok(Condition {
-        if_match: versions(headers, &header::IF_MATCH, false)?,
-        if_none_match: versions(headers, &header::IF_NONE_MATCH, true)?,
+        if_match: versions(headers, &header::IF_MATCH)?,
+        if_none_match: versions(headers, &header::IF_NONE_MATCH)?,
     })
 }
 
-fn versions(headers: &HeaderMap, name: &HeaderName, allows_weak: bool) -> Result<Option<Versions>, ApiError> {
+fn versions(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Versions>, ApiError> {
     let mut revisions = Vec::new();
     let mut given = false;
     for value in headers.get_all(name) {
@@ -24,7 +24,7 @@ fn versions(headers: &HeaderMap, name: &HeaderName, allows_weak: bool) -> Result
         if text.trim() == "*" {
             return Ok(Some(Versions::Any));
         }
-        tags(&text, allows_weak, &mut revisions).ok_or_else(|| {
+        tags(&text, &mut revisions).ok_or_else(|| {
             ApiError::bad_request(format!("{name} is '{text}': *, or revisions in quotes as ETag has them"))
         })?;
     }
@@ -34,16 +34,13 @@ fn versions(headers: &HeaderMap, name: &HeaderName, allows_weak: bool) -> Result
 }
 
 /// Adds the revisions in a list of tags. Tags of other servers name none. `None`: this is no such list.
-fn tags(text: &str, allows_weak: bool, revisions: &mut Vec<u64>) -> Option<()> {
+fn tags(text: &str, revisions: &mut Vec<u64>) -> Option<()> {
     let mut rest = text.trim_start();
     let mut has_tags = false;
     while !rest.is_empty() {
-        let weak = rest.strip_prefix("W/");
-        if let Some(quoted) = weak.unwrap_or(rest).strip_prefix('"') {
+        if let Some(quoted) = rest.strip_prefix("W/").unwrap_or(rest).strip_prefix('"') {
             let (tag, after) = quoted.split_once('"')?;
-            if weak.is_none() || allows_weak {
-                revisions.extend(tag.parse::<u64>().ok());
-            }
+            revisions.extend(tag.parse::<u64>().ok());
             has_tags = true;
             rest = after.trim_start();
         } else {
@@ -80,23 +77,21 @@ mod tests {
     #[test]
     fn every_form_of_the_rfc_is_taken() {
         let of = |revisions: &[u64]| Some(Versions::Of(revisions.to_vec()));
-        for (values, strong, weak) in [
-            (&[][..], None, None),
-            (&["*"], Some(Versions::Any), Some(Versions::Any)),
-            (&["\"7\""], of(&[7]), of(&[7])),
+        for (values, versions) in [
+            (&[][..], None),
+            (&["*"], Some(Versions::Any)),
+            (&["\"7\""], of(&[7])),
             // Accepted since the first release.
-            (&["7"], of(&[7]), of(&[7])),
-            (&["\"7\", \"9\""], of(&[7, 9]), of(&[7, 9])),
-            (&["\"9\"", "\"7\",\"9\""], of(&[7, 9]), of(&[7, 9])),
-            (&[", \"7\" ,, 9 ,"], of(&[7, 9]), of(&[7, 9])),
-            (&["W/\"7\""], of(&[]), of(&[7])),
-            (&["W/\"7\", \"9\""], of(&[9]), of(&[7, 9])),
+            (&["7"], of(&[7])),
+            (&["\"7\", \"9\""], of(&[7, 9])),
+            (&["\"9\"", "\"7\",\"9\""], of(&[7, 9])),
+            (&[", \"7\" ,, 9 ,"], of(&[7, 9])),
+            (&["W/\"7\", \"9\""], of(&[7, 9])),
             // Tags of other servers.
-            (&["\"xyzzy\", \"a,b\", \"\""], of(&[]), of(&[])),
+            (&["\"xyzzy\", \"a,b\", \"\""], of(&[])),
         ] {
-            assert_eq!(read(header::IF_MATCH, values).unwrap().if_match, strong, "{values:?}");
-            let not = read(header::IF_NONE_MATCH, values).unwrap().if_none_match;
-            assert_eq!(not, weak, "{values:?}");
+            assert_eq!(read(header::IF_MATCH, values).unwrap().if_match, versions, "{values:?}");
+            assert_eq!(read(header::IF_NONE_MATCH, values).unwrap().if_none_match, versions, "{values:?}");
         }
         for bad in ["", "seven", "\"7", "\"7\" \"9\"", "7 9", "W/7", "-1", ","] {
             for name in [header::IF_MATCH, header::IF_NONE_MATCH] {

@@ -49,7 +49,7 @@ async fn conditional_requests_work_for_reads_and_writes_in_every_form() {
         ("if-match", &both, 200),
         ("if-match", "*", 200),
         ("if-match", &old, 412),
-        ("if-match", &weak, 412),
+        ("if-match", &weak, 200),
     ] {
         let get = call(node, Method::GET, path, &[(name, value)], b"").await;
         assert_eq!(get.status, status, "{name}: {value}: {get:?}");

@@ -18,6 +18,9 @@ pub(crate) fn peer_problem(peer: &str) -> Option<&'static str> {
     if peer.contains("://") {
         return Some("begins as a link does: leave out what stands before the host");
     }
+    if peer.trim().contains([',', ';', ' ']) && peer.matches(':').count() > 1 {
+        return Some("has several peers in one string: put each in its own quotes");
+    }
     if peer.ends_with('/') {
         return Some("ends with a slash: leave it out");
     }
@@ -158,6 +161,7 @@ mod tests {
             ("db1:70000", "has no port from"),
             ("fe80::1:7001", "without brackets"),
             ("[fe80::x]:7001", "no IPv6 address"),
+            ("a:7001,b:7001", "several peers"),
             ("192.168.1.1111:7001", "no IPv4 address"),
             ("192.168.1:7001", "no IPv4 address"),
             ("192.168.1.11.:7001", "no IPv4 address"),

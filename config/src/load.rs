@@ -9,6 +9,17 @@ use serde::Deserialize;
 use std::path::Path;
 use toml_edit::{Item, Value};
 
+/// Settings whose checks depend on no other one, and so hold even if a line of the file cannot be read.
+const INDEPENDENT: [&str; 7] = [
+    "server.data_dir",
+    "cluster.replication_factor",
+    "cluster.heal_after_ms",
+    "storage.history_ms",
+    "limits.timeout_ms_max",
+    "log.level",
+    "log.format",
+];
+
 /// Reads and checks a file.
 ///
 /// # Errors
@@ -55,10 +66,16 @@ pub fn parse(text: &str, file: &str) -> Result<Config, Problems> {
 fn parse_with(text: &str, file: &str, check: impl FnOnce(&Config) -> Findings) -> Result<Config, Problems> {
     let mut problems = Vec::new();
     let config = read(text, &mut problems);
-    if let Some((config, lines, complete)) = &config
-        && *complete
-    {
-        for (key, message) in validate(config).into_iter().chain(check(config)) {
+    if let Some((config, lines, complete)) = &config {
+        let mut findings = validate(config);
+        if *complete {
+            let mut further = check(config);
+            further.retain(|(key, _)| findings.iter().all(|(known, _)| known != key));
+            findings.extend(further);
+        } else {
+            findings.retain(|(key, _)| INDEPENDENT.contains(&key.as_str()) && lines.of(key).is_some());
+        }
+        for (key, message) in findings {
             problems.push(Problem { line: lines.of(&key), key, message });
         }
     }

@@ -43,6 +43,10 @@ const PROCESSES: [&str; 4] = ["supervisor", "consensusd", "storaged", "gatewayd"
 /// others.
 pub fn filter(text: &str) -> Result<EnvFilter, String> {
     let is_level = |part: &str| !part.contains(['=', '[']);
+    // The library would take such a word for a target, and print advice about how it was compiled.
+    if let Some(word) = text.split(',').find(|part| is_level(part) && part.parse::<LevelFilter>().is_err()) {
+        return Err(format!("{word:?} is no level such as info or debug"));
+    }
     let mut full = if text.split(',').any(is_level) { String::new() } else { "info,".to_owned() };
     let parts = text.split(',').map(|part| {
         // Released executables have no `trace` lines, and the library would print advice to rebuild them.

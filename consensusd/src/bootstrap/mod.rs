@@ -384,6 +384,9 @@ impl Bootstrap {
     pub fn refuse(&mut self, reason: Reason, now: u64) {
         // Not all members know at once that this node was added.
         if self.identity.formed.is_none() {
+            if self.refused().is_none_or(|before| before.code != reason.code) {
+                tracing::warn!(code = %reason.code, "{}", reason.message);
+            }
             self.refused = Some((reason, now));
         }
     }

@@ -124,6 +124,16 @@ impl CommandLimit {
         self.bounded(self.members.lock().least_reported())
     }
 
+    /// The size of blocks that this node approves in BFT mode, where it is `current` now. It grows only as far as all members report. A report
+    /// lowers it no further than to `needed`, which this node's requests take, since a faulty member may report anything.
+    pub fn block_bytes(&self, current: usize, needed: usize) -> usize {
+        let members = self.members.lock();
+        let reported = members.least_reported().map_or(usize::MAX, |(bytes, _)| bytes);
+        let is_known = members.all.is_some() && members.unreported().is_none();
+        let wanted = if is_known { reported } else { reported.min(current) };
+        wanted.max(needed.min(current)).min(self.own)
+    }
+
     fn bounded(&self, least: Option<(usize, Other<'_>)>) -> Largest {
         match least {
             Some((bytes, other)) if bytes < self.own => Largest { bytes, by: other.to_owned() },
@@ -199,6 +209,20 @@ impl Largest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blocks_follow_the_smallest_rings_but_no_faulty_report() {
+        let limit = CommandLimit::new(9_000 + OVERHEAD_BYTES, usize::MAX);
+        limit.set_members(&["a".into(), "b".into()].into());
+        limit.set_member_limit("a", "node1", 8_000);
+        assert_eq!(limit.block_bytes(5_000, 3_000), 5_000, "node2 has not reported");
+        for (reported, current, approved) in
+            [(7_000, 5_000, 7_000), (4_000, 5_000, 4_000), (1, 5_000, 3_000), (2_000, 2_000, 2_000)]
+        {
+            limit.set_member_limit("b", "node2", reported);
+            assert_eq!(limit.block_bytes(current, 3_000), approved);
+        }
+    }
     use mareedb_ipc::Role;
     use mareedb_ipc::testing::NodeInProcess;
 

@@ -11,6 +11,7 @@ use mareedb_testbed::cluster::{DAEMONS, Node, Placement};
 use mareedb_testbed::http::{Response, json_u64};
 use mareedb_testbed::load::{Load, Plan, check};
 use mareedb_testbed::net::{Network, Segment};
+use mareedb_testbed::tls::Protection;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::fs;
@@ -381,4 +382,31 @@ fn a_node_joins_by_a_snapshot_beside_a_forger_and_another_one_leaves() {
         settle(&bed, load).await;
         healthy(bed).await;
     });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_closed_node_approves_only_a_new_node_that_is_closed() {
+    let mut bed = bed(8, "").protected_by(Protection::Tls);
+    bed.cluster.set_bft_mode().unwrap();
+    let mut new = first_seven(&mut bed);
+    let bed = healthy(bed).await;
+    new.start().unwrap();
+    let as_root = |node: &Node, line: &str| {
+        let output = Command::new(cli_path()).arg("--config").arg(&node.config).args(line.split(' ')).output().unwrap();
+        if output.status.success() { Ok(text(&output)) } else { Err(text(&output)) }
+    };
+    let close = async |node| {
+        until(async || as_root(node, "user add anna --no-password --power admin")).await;
+        as_root(node, "auth close").unwrap();
+    };
+    let (member, add) = (&bed.cluster.nodes[0], format!("cluster add-node {}", new.peer_addr()));
+    close(member).await;
+    until(async || match as_root(member, &add).unwrap_err() {
+        said if said.contains("would serve all keys without credentials") => Ok(()),
+        said => Err(said),
+    })
+    .await;
+    close(&new).await;
+    let approved = as_root(member, &add).unwrap();
+    assert!(approved.contains("1 of 5"), "{approved}");
 }

@@ -3,7 +3,7 @@
 //! BFT-10: a node bundles nothing else. What peers forward is refused by gatewayd.
 
 use super::block::{
-    BUNDLE_COMMANDS_MAX, BUNDLE_EXTRA_BYTES, Body, Bundle, BundleHead, COMMAND_EXTRA_BYTES, Header, room,
+    BUNDLE_COMMANDS_MAX, BUNDLE_EXTRA_BYTES, Body, Bundle, BundleHead, COMMAND_EXTRA_BYTES, Header, room, transfer_ms,
 };
 use super::pool::{AUTHOR_BUNDLES_MAX, AUTHOR_BYTES_MAX};
 use super::tip::Tip;
@@ -23,10 +23,13 @@ const BUNDLE_BYTES: usize = 256 << 10;
 const WAITING_BYTES_MAX: usize = 8 << 20;
 /// A bundle is valid for so long, and for the allowed offset of clocks before and after that.
 const VALID_MS: u64 = 1_000;
-/// An open bundle is sent again so often.
+/// An open bundle is sent again so long after its last copy should have arrived.
 const RESEND_MS: u64 = 200;
 /// After so long without a block that tells its fate, its outcome counts as unknown.
 const OPEN_MS_MAX: u64 = 10_000;
+
+/// A bundle crosses links as itself and in a proposal, and perhaps in a second one.
+const CROSSINGS: u64 = 3;
 
 /// A bundle that may still get into a block.
 struct Open {
@@ -34,6 +37,12 @@ struct Open {
     calls: Vec<Call>,
     made_at: u64,
     sent_at: u64,
+}
+
+impl Open {
+    fn transfer_ms(&self) -> u64 {
+        transfer_ms(self.bundle.body.0.len())
+    }
 }
 
 /// This node's commands.
@@ -91,7 +100,10 @@ impl Author {
             return None;
         }
         let (time_ms, offset_ms) = (clock_ms.max(judge.tip.time_ms), judge.config.settings.clock_offset_ms);
-        let (from_ms, until_ms) = (time_ms.saturating_sub(offset_ms), time_ms + VALID_MS + offset_ms);
+        // Only a bundle with a single command has more than `BUNDLE_BYTES`.
+        let large_bytes = self.waiting.front().map(|first| first.command.len()).filter(|bytes| *bytes > BUNDLE_BYTES);
+        let valid_ms = VALID_MS + large_bytes.map_or(0, transfer_ms);
+        let (from_ms, until_ms) = (time_ms.saturating_sub(offset_ms), time_ms + valid_ms + offset_ms);
         let room = room(judge.config).saturating_sub(BUNDLE_EXTRA_BYTES);
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while let Some(next) = self.waiting.front() {
@@ -167,8 +179,11 @@ impl Author {
         {
             self.replies.proposed(late.call, Err(ConsensusError::NotReady));
         }
-        self.give_up(|open| now > open.made_at + OPEN_MS_MAX, &ConsensusError::Uncertain);
-        let due = self.open.iter_mut().filter(|open| now >= open.sent_at + RESEND_MS);
+        self.give_up(
+            |open| now > open.made_at + OPEN_MS_MAX + CROSSINGS * open.transfer_ms(),
+            &ConsensusError::Uncertain,
+        );
+        let due = self.open.iter_mut().filter(|open| now >= open.sent_at + RESEND_MS + open.transfer_ms());
         due.map(|open| {
             open.sent_at = now;
             open.bundle.clone()

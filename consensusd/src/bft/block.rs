@@ -29,6 +29,11 @@ pub fn room(config: &ClusterConfig) -> usize {
     all.saturating_sub(BLOCK_EXTRA_BYTES + MEMBER_EXTRA_BYTES * config.members().count())
 }
 
+/// The time that waits allow for so many bytes to cross a slow link, of 4 Mbit/s.
+pub fn transfer_ms(bytes: usize) -> u64 {
+    bytes as u64 / 500
+}
+
 /// Encoded commands, each after its length as four bytes, little-endian.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Body(#[serde(with = "mareedb_ipc::wire::large")] pub Bytes);

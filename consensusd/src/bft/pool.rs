@@ -1,6 +1,6 @@
 //! The pool: bundles that are checked and wait for a block. Each author sends its own to all, so that whoever proposes has them.
 
-use super::block::{BUNDLES_MAX, Body, Bundle, BundleHead, COMMANDS_MAX, SignedBundleHead};
+use super::block::{BUNDLES_MAX, Body, Bundle, BundleHead, COMMANDS_MAX, SignedBundleHead, transfer_ms};
 use super::tip::Tip;
 use super::validate::is_due;
 use mareedb_ipc::wire::NodeId;
@@ -26,6 +26,12 @@ impl Pool {
 
     pub(super) fn bundles(&self) -> impl Iterator<Item = &Bundle> + Clone {
         self.0.iter().map(|(bundle, _)| bundle)
+    }
+
+    /// How long the largest bundle that a block of this time may have takes over a slow link.
+    pub(super) fn transfer_ms(&self, tip: &Tip, time_ms: u64) -> u64 {
+        let due = self.bundles().filter(|it| is_due(&it.signed.head, tip.number_of(it.signed.head.author), time_ms));
+        transfer_ms(due.map(|bundle| bundle.body.0.len()).max().unwrap_or(0))
     }
 
     fn of(&self, author: NodeId) -> impl Iterator<Item = &Bundle> + Clone {
@@ -80,9 +86,9 @@ impl Pool {
 
     /// Drops the bundles that no later block can have, and those that are old.
     pub(super) fn advance(&mut self, tip: &Tip, now: u64) {
-        self.0.retain(|(Bundle { signed, .. }, at)| {
-            let head = &signed.head;
-            head.number > tip.number_of(head.author) && head.until_ms >= tip.time_ms && now < at + KEPT_MS
+        self.0.retain(|(Bundle { signed, body }, at)| {
+            let (head, kept_ms) = (&signed.head, KEPT_MS + transfer_ms(body.0.len()));
+            head.number > tip.number_of(head.author) && head.until_ms >= tip.time_ms && now < at + kept_ms
         });
     }
 

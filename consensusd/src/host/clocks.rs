@@ -96,10 +96,11 @@ impl Host {
         self.clocks.check.start(now, pause_ms);
     }
 
-    /// Whether this node's clock is so far behind that the others' blocks wait for longer than a round lasts, in BFT mode.
+    /// Whether this node's clock is so far behind that the others' blocks wait for longer than a round lasts, in BFT mode. The others report
+    /// their wall clocks, so a jump that all nodes hold back does not count.
     pub(super) fn is_clock_behind(&self) -> bool {
         let (others, limit_ms) = (self.member_addrs(), 2 * self.config.cluster.max_clock_offset_ms);
-        self.clocks.offsets.is_behind(others.iter().map(String::as_str), self.clock.time_ms(), limit_ms, self.now())
+        self.clocks.offsets.is_behind(others.iter().map(String::as_str), self.clock.wall_ms(), limit_ms, self.now())
     }
 
     /// The new `ahead_ms`. Logs a change.

@@ -96,6 +96,13 @@ pub enum Due {
     Again,
 }
 
+/// Whether a validator wants a regular seal although it reports a mismatch. A faulty validator need never go into quarantine, which would end
+/// that mismatch, and must not stop the seals of the others.
+pub fn is_due_beside_outvoted(own: &Member, is_old: bool) -> bool {
+    let is_of_others = |mismatch: &Mismatch| mismatch.has_majority && !mismatch.nodes.contains(&own.node);
+    is_old && own.sound_report().is_some_and(|it| !it.is_sealing && it.mismatch.as_ref().is_some_and(is_of_others))
+}
+
 /// Whether a seal is due. `is_old`: the last one is older than the interval.
 pub fn due(members: &[Member], last: Option<SealMark>, is_old: bool) -> Option<Due> {
     let Some(last) = last else {
@@ -158,6 +165,18 @@ mod tests {
         assert!(is_awaited(&members, new), "two witnesses judge it");
         change(&mut members, 2, |it| it.standing.is_unconfirmed = true);
         assert!(!is_awaited(&members, new), "nobody can");
+    }
+
+    #[test]
+    fn a_validator_goes_on_sealing_beside_a_copy_that_is_outvoted() {
+        let mut members = members(3);
+        change(&mut members, 1, |it| it.seal = Some(signed(SEAL.size, 9)));
+        let found = mismatch(&members, SEAL);
+        for node in [1, 2] {
+            change(&mut members, node, |it| it.mismatch = found.clone());
+        }
+        assert!(is_due_beside_outvoted(&members[1], true));
+        assert!(!is_due_beside_outvoted(&members[1], false) && !is_due_beside_outvoted(&members[0], true));
     }
 
     #[test]

@@ -125,6 +125,9 @@ impl Core {
         deadline: Instant,
     ) -> Result<v1::JobsResponse, ApiError> {
         check_addr(&action)?;
+        if let MembersAction::Add { addr, .. } = &action {
+            self.check_newcomer_is_closed(addr, deadline).await?;
+        }
         let mut request = MembersRequest { by: who.does(&action), wait_ms: 0, action };
         let when_done = refusal_when_done(&request.action, self.view().as_deref());
         // Whether an attempt without an answer may have begun it.

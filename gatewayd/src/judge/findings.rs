@@ -441,6 +441,8 @@ pub(super) fn is_plain(text: &str) -> bool {
 /// What an operator may want to do. Without a quorum no node can be added.
 pub(crate) fn notices(view: &ClusterView, has_quorum: bool) -> Vec<v1::Reason> {
     let info = |code: &str, message: String| finding(code, message).level(level::INFO);
+    // In BFT mode each operator's command is one approval.
+    let place = |in_raft_mode| if view.bft.is_some() { "On a quorum of the members:" } else { in_raft_mode };
     let waiting = view.waiting.iter().filter(|_| has_quorum);
     let waiting = waiting.filter(|(name, addr)| is_plain(name) && is_plain(addr));
     let waiting = waiting.map(|(name, addr)| {
@@ -450,7 +452,7 @@ pub(crate) fn notices(view: &ClusterView, has_quorum: bool) -> Vec<v1::Reason> {
         match view.member_named(name) {
             None => waits(format!("{name} waits to be added to this cluster: {add}"))
                 .says(format!("{name} waits to be added"), "It runs, and has asked for this cluster.")
-                .run("On any node:", add),
+                .run(place("On any node:"), add),
             Some(member) if member.online => {
                 let what = format!("a node at {addr} waits to be added, and is called {name} like a member: give it another cluster.node_id");
                 waits(what.clone()).says(format!("Two nodes are called {name}"), sentence(&what))
@@ -466,7 +468,7 @@ pub(crate) fn notices(view: &ClusterView, has_quorum: bool) -> Vec<v1::Reason> {
             }
             Some(_) => waits(format!("{name} waits with an empty directory, to take its own place: {replace}"))
                 .says(format!("{name} came back without its data"), "It waits to take its own place.")
-                .run("On any other node:", replace),
+                .run(place("On any other node:"), replace),
         }
     });
     let moved = view.moved.iter().map(|(name, addr)| {

@@ -1,6 +1,7 @@
 //! When this node must not vote: before the others have told it its last vote, on a disk that is old or full, and beside a clone.
 
 use super::Validator;
+use crate::bft::block::{Block, room};
 use crate::bft::vote::SignedVote;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::bft::Abstention;
@@ -29,8 +30,15 @@ impl Validator {
     pub(super) fn takes_blocks(&self) -> bool {
         // In quarantine nothing is purged, and the log must not fill the disk.
         let has_room = !(self.surroundings.is_quarantined && self.surroundings.is_log_full);
-        let fits = self.config.settings.block_bytes <= self.io.link.message_max() as u64;
-        has_room && fits && self.tip.height > 0 && !self.is_installing && !self.storage.is_congested()
+        has_room && self.tip.height > 0 && !self.is_installing && !self.storage.is_congested()
+    }
+
+    /// Whether this node's log ring carries a block. A node with small rings still follows the small blocks, one of which lowers the setting.
+    pub(super) fn carries(&self, block: &Block) -> bool {
+        let (largest, carried) = (self.config.settings.block_bytes, self.io.link.message_max() as u64);
+        let commands: usize = block.bundles().map(|(signed, body)| signed.head.bytes(body)).sum();
+        let unused = room(&self.config).saturating_sub(commands) as u64;
+        largest.saturating_sub(unused) <= carried
     }
 
     /// BFT-3: takes the last vote that a member has of this node.

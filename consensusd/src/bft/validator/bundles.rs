@@ -31,7 +31,8 @@ impl Validator {
 
     /// Makes a bundle of the commands that wait, and sends it to all.
     pub(super) fn send_bundle(&mut self) {
-        if self.author.waiting_since().is_none() {
+        // A block with the time of a slow clock would begin TTLs in the past. The commands are rejected when their time is over.
+        if self.author.waiting_since().is_none() || self.surroundings.is_clock_behind {
             return;
         }
         let judge = Judge { cluster: self.io.cluster, config: &self.config, keys: &self.keys, tip: &self.tip };

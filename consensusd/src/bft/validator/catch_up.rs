@@ -82,6 +82,9 @@ impl Validator {
                 self.blame(node, what);
                 return self.fetch.failed(node, self.now);
             }
+            if !self.carries(&block) {
+                break;
+            }
             self.commit(block, certificate);
         }
         if self.tip.height > before || from < self.tip.entries {

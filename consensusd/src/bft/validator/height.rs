@@ -20,6 +20,8 @@ const IDLE_MS: u64 = 10_000;
 const REMIND_MS: u64 = 20;
 /// Round trips that a proposer gets beside the configured time: it may decide later than this node, and a large block needs some.
 const ROUND_TRIPS: u64 = 4;
+/// What a proposer gets at most for a large bundle, since a faulty one may use it to be late. On slower links later rounds wait longer.
+const TRANSFER_MS_MAX: u64 = 1_000;
 /// A node that is further behind fetches blocks, and votes for none of them.
 const BEHIND_MAX: u64 = 4;
 /// Proposals of one round that are checked. The second one is evidence, and may still be the one that is decided (BFT-14).
@@ -61,7 +63,11 @@ impl Validator {
 
     /// How long the first round of a height waits for its proposal.
     pub(super) fn propose_ms(&self) -> u64 {
-        self.propose_ms + ROUND_TRIPS * self.surroundings.round_trip_ms
+        let transfer_ms = match self.pool.is_empty() {
+            true => 0,
+            false => self.pool.transfer_ms(&self.tip, self.block_time()).min(TRANSFER_MS_MAX),
+        };
+        self.propose_ms + ROUND_TRIPS * self.surroundings.round_trip_ms + transfer_ms
     }
 
     /// Whether a block of this time may have a seal. One that is being computed would be lost by the next.

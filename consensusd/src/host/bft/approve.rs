@@ -2,19 +2,24 @@
 
 use super::super::Host;
 use super::super::admin::{Waiting, not_ready};
-use crate::bft::config::{Change, ClusterConfig, PublicKey};
+use crate::bft::config::{Change, ClusterConfig, PublicKey, Settings};
 use crate::bft::{GROUP, Validator};
 use crate::bootstrap::{Facts, incarnation_of};
 use crate::members::requests::is_next_policy;
+use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, RefusalKind};
 use mareedb_ipc::wire::{NodeId, encode};
+use std::collections::BTreeSet;
 
 /// Name of the record with the text of the licence.
 pub(super) const LICENCE: &str = "licence";
 /// Name of the record with users and rights.
 pub(super) const POLICY: &str = "auth";
+
+/// The size of blocks is chosen anew so often. More often, the changing reports of a faulty member could fill a node's approvals.
+const FITTING_MS: u64 = 2_000;
 
 fn refused(why: impl Into<String>) -> MembersError {
     MembersError::new(
@@ -184,17 +189,34 @@ impl Host {
         pending.chain(joining).collect()
     }
 
+    /// The size of blocks that fits the members' rings.
+    fn fitting_block_bytes(&mut self) -> Option<u64> {
+        let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        let current = size(self.validator()?.config().settings.block_bytes);
+        let (needed, now) = (size(self.config.limits.request_bytes_max + 2 * MESSAGE_EXTRA_BYTES), self.now());
+        let fitting = &mut self.bft.as_mut()?.fitting;
+        if now >= fitting.1 {
+            *fitting = (self.rpc.command_limit().block_bytes(current, needed) as u64, now + FITTING_MS);
+        }
+        Some(fitting.0)
+    }
+
     /// Approves what needs no operator: the settings of this node's file, and the vote of a node that has joined and has the right state.
     pub(super) fn approve_by_itself(&mut self) {
+        let Some(fitting) = self.fitting_block_bytes() else {
+            return;
+        };
         let Some(validator) = self.validator() else {
             return;
         };
-        let (config, settings) = (validator.config(), self.own_settings());
+        let (config, own) = (validator.config(), self.own_settings());
         let ready = self.close_joiners().filter(|node| self.tamperlock.has_own_seal(GROUP, *node) == Some(true));
-        let changes: Vec<Change> = ready
-            .map(Change::Promote)
-            .chain((settings != config.settings).then_some(Change::Settings(settings)))
-            .collect();
+        let current = config.settings.block_bytes;
+        // A faulty member may report other rings to each node. That must not hold up a change of the other settings.
+        let sizes = BTreeSet::from([fitting, current.min(own.block_bytes)]);
+        let settings = sizes.into_iter().map(|block_bytes| Settings { block_bytes, ..own.clone() });
+        let settings = settings.filter(|settings| *settings != config.settings).map(Change::Settings);
+        let changes: Vec<Change> = ready.map(Change::Promote).chain(settings).collect();
         if let Some(validator) = self.validator_mut() {
             changes.into_iter().for_each(|change| validator.keep_approving(change));
         }

@@ -7,7 +7,7 @@ mod frames;
 
 use super::Host;
 use super::events::Event;
-use crate::bft::config::{Settings, median};
+use crate::bft::config::{FIRST_LEVEL, Settings, median};
 use crate::bft::genesis::{Founder, GENESIS, Saved, Terms};
 use crate::bft::record::{ANCHORS, Anchors, Restored, Start};
 use crate::bft::welcomes::Welcomes;
@@ -15,7 +15,6 @@ use crate::bft::{GROUP, Io, JOURNAL, Surroundings, Validator};
 
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::decode;
-use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::view::{ClusterView, Forming};
 use serde::de::DeserializeOwned;
@@ -55,6 +54,8 @@ pub(super) struct Bft {
     policy: Option<bytes::Bytes>,
     /// Those that are being saved.
     next_policy: Option<bytes::Bytes>,
+    /// The size of blocks that fits the members' rings, and until when it is not looked at again.
+    fitting: (u64, u64),
 }
 
 impl Bft {
@@ -148,9 +149,9 @@ impl Host {
         else {
             return;
         };
-        // MEM-6
-        if bootstrap.saved_level() < LEVEL {
-            return self.save_in_bootstrap(|bootstrap| bootstrap.save_level(LEVEL));
+        // MEM-6: the cluster's level, and not this release's, so that the node can go back to the release before.
+        if bootstrap.saved_level() < FIRST_LEVEL {
+            return self.save_in_bootstrap(|bootstrap| bootstrap.save_level(FIRST_LEVEL));
         }
         let terms = Terms {
             public_key: secret.verifying_key().to_bytes(),

@@ -72,7 +72,9 @@ impl Host {
         // A seal that was just proposed may not show in the status yet.
         let is_settled = !chain.is_proposing_seal && !chain.is_polling && !chain.poll.is_due(now);
         let is_old = chain.seal_age.exceeds(interval_ms, now);
-        let due = seals::due(&members, own.seal, is_old || is_awaited);
+        let goes_on =
+            proposals.is_none() && members.iter().any(|own| seals::is_due_beside_outvoted(own, is_old || is_awaited));
+        let due = seals::due(&members, own.seal, is_old || is_awaited).or(goes_on.then_some(Due::Regular));
         let is_confirmed = |it: &Member| {
             it.report.as_ref().is_some_and(|it| {
                 it.is_sound() && !it.is_sealing && !it.standing.is_unconfirmed && it.mismatch.is_none()

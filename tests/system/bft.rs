@@ -410,3 +410,20 @@ async fn a_closed_node_approves_only_a_new_node_that_is_closed() {
     let approved = as_root(member, &add).unwrap();
     assert!(approved.contains("1 of 5"), "{approved}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocks_shrink_when_more_nodes_than_may_fail_come_back_with_smaller_rings() {
+    const LARGE_RINGS: &str = "log_ring_bytes = 33554432\npeer_ring_bytes = 33554432\n";
+    let mut bed = seven(bed(7, &format!("[ipc]\n{LARGE_RINGS}"))).await;
+    for node in &mut bed.cluster.nodes[..3] {
+        node.kill9().unwrap();
+    }
+    for node in &mut bed.cluster.nodes[..3] {
+        let file = fs::read_to_string(&node.config).unwrap();
+        assert!(file.contains(LARGE_RINGS));
+        fs::write(&node.config, file.replace(LARGE_RINGS, "")).unwrap();
+        node.start().unwrap();
+    }
+    crate::support::await_healthy(&bed).await;
+    run(&bed.cluster.nodes[0], &["put", "k", "v"], 0);
+}

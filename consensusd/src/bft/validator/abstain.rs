@@ -17,8 +17,6 @@ impl Validator {
             Some(Abstention::Asking)
         } else if self.doubt.abstains_until > self.tip.height {
             Some(Abstention::StaleDisk)
-        } else if self.config.settings.block_bytes > self.io.rpc.command_limit().own() as u64 {
-            Some(Abstention::SmallRings)
         } else if !self.takes_blocks() {
             Some(Abstention::Disk)
         } else {
@@ -33,12 +31,21 @@ impl Validator {
         has_room && self.tip.height > 0 && !self.is_installing && !self.storage.is_congested()
     }
 
-    /// Whether this node's log ring carries a block. A node with small rings still follows the small blocks, one of which lowers the setting.
+    /// Bytes by which the largest block exceeds this node's rings.
+    pub(super) fn missing_ring_bytes(&self) -> usize {
+        let largest = usize::try_from(self.config.settings.block_bytes).unwrap_or(usize::MAX);
+        largest.saturating_sub(self.io.rpc.command_limit().own())
+    }
+
+    /// The room for bundles in a block that this node's rings carry.
+    pub(super) fn own_room(&self) -> usize {
+        room(&self.config).saturating_sub(self.missing_ring_bytes())
+    }
+
+    /// Whether this node's rings carry a block. With small rings it still votes for small blocks, since the one that lowers the setting needs a quorum.
     pub(super) fn carries(&self, block: &Block) -> bool {
-        let (largest, carried) = (self.config.settings.block_bytes, self.io.link.message_max() as u64);
-        let commands: usize = block.bundles().map(|(signed, body)| signed.head.bytes(body)).sum();
-        let unused = room(&self.config).saturating_sub(commands) as u64;
-        largest.saturating_sub(unused) <= carried
+        self.missing_ring_bytes() == 0
+            || block.bundles().map(|(signed, body)| signed.head.bytes(body)).sum::<usize>() <= self.own_room()
     }
 
     /// BFT-3: takes the last vote that a member has of this node.

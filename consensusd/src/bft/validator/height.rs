@@ -2,7 +2,7 @@
 
 use super::Validator;
 use crate::bft::To;
-use crate::bft::block::{Block, Header, room};
+use crate::bft::block::{Block, Header};
 use crate::bft::core::{Core, Input, Output};
 use crate::bft::journal::Entry;
 use crate::bft::messages::Message;
@@ -204,11 +204,8 @@ impl Validator {
         self.send_bundle();
         let time_ms = self.block_time();
         let change = self.approvals.approved(&self.config).map(Box::new);
-        let bundles = if change.is_some() {
-            Vec::new()
-        } else {
-            self.pool.choose(self.me, &self.tip, time_ms, room(&self.config))
-        };
+        let bundles =
+            if change.is_some() { Vec::new() } else { self.pool.choose(self.me, &self.tip, time_ms, self.own_room()) };
         let mut evidence =
             self.witness.evidence().filter(|it| self.tip.lacks(it) && self.config.is_validator(it.slot().validator));
         let header = Header {
@@ -314,7 +311,10 @@ impl Validator {
             return Ok(());
         }
         let of_round = height.proposals.iter().filter(|known| known.slot().round == slot.round);
-        if of_round.clone().any(|known| known.vote == signed.vote) || of_round.count() >= PROPOSALS_MAX {
+        if of_round.clone().any(|known| known.vote == signed.vote)
+            || of_round.count() >= PROPOSALS_MAX
+            || !self.carries(&block)
+        {
             return Ok(());
         }
         let is_new = !height.taken.contains(&id);

@@ -33,6 +33,7 @@ impl Validator {
     /// Why this node does not vote, or not in time.
     pub(super) fn shown_abstention(&self) -> Option<Abstention> {
         self.abstention()
+            .or((self.missing_ring_bytes() > 0).then_some(Abstention::SmallRings))
             .or(self.is_far_behind().then_some(Abstention::Behind))
             .or(self.surroundings.is_clock_behind.then_some(Abstention::ClockBehind))
     }

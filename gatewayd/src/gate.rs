@@ -18,9 +18,9 @@ use crate::stream::Requests;
 use crate::{grpc, rest};
 use axum::Router;
 use axum::body::Body;
+use bytes::Bytes;
 use futures::future::{BoxFuture, Either, Ready, ready};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
-use hyper::body::{Body as _, Incoming};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use mareedb_api::{ApiError, ErrorCode};
@@ -98,6 +98,11 @@ impl Gate {
     /// The same, once it is known who has made the connection.
     pub fn of(self, client: Arc<Client>) -> Gate {
         Gate { client, ..self }
+    }
+
+    /// The port that the connection came to.
+    pub fn port(&self) -> Port {
+        self.port
     }
 
     /// Who has made the connection.
@@ -186,7 +191,15 @@ fn error_answer(error: ApiError, api: Api) -> Response<AnswerBody> {
     answer.map(AnswerBody::small)
 }
 
-impl Service<Request<Incoming>> for Gate {
+/// The body of a request, as hyper or h2 receives it.
+pub trait ReceivedBody:
+    hyper::body::Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Unpin + Send + 'static
+{
+}
+
+impl ReceivedBody for hyper::body::Incoming {}
+
+impl<B: ReceivedBody> Service<Request<B>> for Gate {
     type Response = Response<AnswerBody>;
     type Error = Infallible;
     type Future = Either<
@@ -194,7 +207,7 @@ impl Service<Request<Incoming>> for Gate {
         BoxFuture<'static, Result<Response<AnswerBody>, Infallible>>,
     >;
 
-    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
+    fn call(&self, mut request: Request<B>) -> Self::Future {
         let open = self.requests.open();
         let origin = rest::allowed_origin(&self.core, request.headers()).filter(|_| self.port == Port::Rest);
         let asked = Asked { version: request.version(), origin: origin.cloned() };
@@ -305,15 +318,15 @@ fn with_capacity(core: &Core, answer: Response<Body>, api: Api, kind: AnswerKind
 
 impl Gate {
     /// `capacity` is held until the request is answered.
-    fn serve(
+    fn serve<B: ReceivedBody>(
         &self,
-        request: Request<Incoming>,
+        request: Request<B>,
         entrance: Entrance,
         capacity: Option<Arc<RequestCapacity>>,
         api: Api,
         kind: AnswerKind,
         asked: Asked,
-    ) -> impl Future<Output = Result<Response<AnswerBody>, Infallible>> + use<> {
+    ) -> impl Future<Output = Result<Response<AnswerBody>, Infallible>> + use<B> {
         let until = Instant::now() + self.body_limit;
         let body_capacity = capacity.clone();
         let mut metered = Metered::request(request, body_capacity, until);

@@ -35,8 +35,12 @@ pub(super) async fn read_short_body(
 /// Length of the body, if the client waits for `100 Continue` before it sends it. Only then is a request refused before its body is read:
 /// other clients would see the connection end while they send, and not the answer.
 pub(super) fn expected_bytes(headers: &HeaderMap, body: &Body) -> Option<u64> {
-    let expect = headers.get(header::EXPECT)?.to_str().ok()?;
-    expect.eq_ignore_ascii_case("100-continue").then(|| body.size_hint().lower())
+    expects_continue(headers).then(|| body.size_hint().lower())
+}
+
+/// Whether the client waits for `100 Continue` before it sends the body.
+pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
+    headers.get(header::EXPECT).is_some_and(|expect| expect.as_bytes().eq_ignore_ascii_case(b"100-continue"))
 }
 
 /// An error and its causes.

@@ -22,6 +22,7 @@ mod watch;
 use crate::console::Console;
 use crate::core::Core;
 use crate::status::{self, Boards};
+pub(crate) use body::expects_continue;
 pub(crate) use origin::{add_cors_headers, allowed_origin};
 pub use pages::Manual;
 

@@ -1,5 +1,7 @@
 //! Accepts connections, and finds out what each of them speaks.
 
+mod http2;
+
 use crate::access::{Client, Transport};
 use crate::answers::Watchdog;
 use crate::core::Core;
@@ -22,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -249,7 +251,27 @@ async fn serve_connection(
     }
 }
 
-/// Has hyper serve a connection.
+/// Serves HTTP/1 or gRPC until the connection ends. After `closing` is notified, the client may start no more requests.
+async fn serve_with_hyper(stream: ClientStream<Socket>, gate: Gate, watchdog: &Watchdog, closing: &Notify) -> Served {
+    let mut builder = auto::Builder::new(watchdog.stream_executor());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_LIMIT);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING_INTERVAL)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(RESETS_AT_ONCE_MAX)
+        .max_local_error_reset_streams(LATE_FRAMES_MAX);
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), gate));
+    tokio::select! {
+        biased;
+        () = closing.notified() => connection.as_mut().graceful_shutdown(),
+        served = connection.as_mut() => return served,
+    }
+    connection.await
+}
+
+/// Serves a client's connection, and closes it when the node stops or the client misbehaves.
 async fn serve_http(
     context: &ServerContext,
     stream: ClientStream<Socket>,
@@ -264,16 +286,12 @@ async fn serve_http(
     let mut stop = context.stop.clone();
     let mut shutdown = context.core.shutdown.watch();
     shutdown.mark_unchanged();
-    let mut builder = auto::Builder::new(watchdog.stream_executor());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_LIMIT);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_INTERVAL)
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(RESETS_AT_ONCE_MAX)
-        .max_local_error_reset_streams(LATE_FRAMES_MAX);
-    let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), gate));
+    let closing = Notify::new();
+    let mut serving = pin!(if is_http2 && gate.port() == Port::Rest {
+        Box::pin(http2::serve(stream, gate, watchdog, &closing)).left_future()
+    } else {
+        serve_with_hyper(stream, gate, watchdog, &closing).right_future()
+    });
     let outdated = async || match certificate {
         Some(_) => context.peers.tls.outdated(renewals, certificate).await,
         None => std::future::pending().await,
@@ -288,7 +306,7 @@ async fn serve_http(
             () = outdated() => false,
             Ok(()) = shutdown.changed(), if is_http2 => true,
         };
-        serving.as_mut().graceful_shutdown();
+        closing.notify_one();
         if is_draining {
             // Clients that do not know it yet are served until the stop.
             tokio::select! {

@@ -2,6 +2,7 @@
 
 mod contract;
 mod diagnosis;
+mod http2;
 mod licence;
 mod receipts;
 mod staleness;

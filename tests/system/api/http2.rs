@@ -1,0 +1,49 @@
+//! REST over HTTP/2, as proxies speak it.
+
+use crate::support::{PATIENCE, bed, healthy};
+use bytes::Bytes;
+use http::{Request, StatusCode};
+use std::future::poll_fn;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+/// BODY-1
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upload_gets_100_continue_unless_it_is_rejected_and_counts_only_when_it_is_whole() {
+    let bed = healthy(bed(1, "")).await;
+    let addr = bed.cluster.nodes[0].rest();
+    let (mut client, connection) = h2::client::handshake(TcpStream::connect(addr).await.unwrap()).await.unwrap();
+    tokio::spawn(connection);
+    let uri = format!("http://{addr}/v1/kv/large");
+    let put = || Request::put(&uri).header("expect", "100-continue");
+    // It is larger than the flow control windows in both directions.
+    let value: Bytes = (0..1_200_000_u32).map(|at| (at % 251) as u8).collect();
+
+    for is_whole in [true, false] {
+        let (mut response, mut body) = client.send_request(put().body(()).unwrap(), false).unwrap();
+        let interim = timeout(PATIENCE, poll_fn(|context| response.poll_informational(context))).await;
+        assert_eq!(interim.unwrap().unwrap().unwrap().status(), StatusCode::CONTINUE);
+        if is_whole {
+            body.send_data(value.clone(), true).unwrap();
+            assert_eq!(response.await.unwrap().status(), StatusCode::OK);
+        } else {
+            body.send_data("a part".into(), false).unwrap();
+            body.send_reset(h2::Reason::NO_ERROR);
+        }
+    }
+
+    let too_large = put().header("content-length", 1 << 30).body(()).unwrap();
+    let (mut response, _body) = client.send_request(too_large, false).unwrap();
+    assert!(poll_fn(|context| response.poll_informational(context)).await.is_none());
+    assert_eq!(response.await.unwrap().status(), StatusCode::PAYLOAD_TOO_LARGE);
+
+    let (response, _) = client.send_request(Request::get(&uri).body(()).unwrap(), true).unwrap();
+    let (head, mut body) = response.await.unwrap().into_parts();
+    assert!(head.headers["content-length"] == "1200000" && head.headers.contains_key("date"), "{head:?}");
+    let mut read = Vec::new();
+    while let Some(data) = body.data().await.transpose().unwrap() {
+        body.flow_control().release_capacity(data.len()).unwrap();
+        read.extend(data);
+    }
+    assert!(read == value);
+}

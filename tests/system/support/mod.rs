@@ -2,6 +2,7 @@
 
 pub mod description;
 pub mod peer;
+pub mod releases;
 
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::load::{Load, check};

@@ -1,6 +1,6 @@
 //! What programs were written against, as `0.1.0/` has it: it is all there still. A contract may grow.
 
-use super::server;
+use crate::support::releases::this_server;
 use crate::support::{PATIENCE, healthy, plain_bed_of};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -72,7 +72,7 @@ fn metrics(page: &str) -> BTreeSet<&str> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_released_api_and_metrics_are_all_there() {
-    let bed = healthy(plain_bed_of(server(), 3, "")).await;
+    let bed = healthy(plain_bed_of(this_server(), 3, "")).await;
     let node = &bed.cluster.nodes[0];
     let new = node.get_json("/openapi.json").await.expect("a description of the API");
     let old: Value = serde_json::from_str(&released("openapi.json")).expect("JSON");

@@ -1,16 +1,15 @@
-//! Nodes of the first release and of this one: in one cluster, while they are replaced one by one under load, and back; over the data of the
-//! first release; and its command line against new nodes.
-//!
-//! `MAREEDB_RELEASED` names a directory with the executables of commit 5eb6252, which `./test` gets from `scripts/released`. Without it, only the
-//! data that is stored beside this file is tested.
+//! Released nodes beside those of this version: rolling upgrades and downgrades under load, stored data, and the released
+//! command line. Without the released executables, only the data that is stored beside this file is tested.
 
 mod contract;
 mod data;
 
-use crate::support::{Bed, PATIENCE, await_one_leader, block_on, healthy, plain_bed_of, settle};
+use crate::support::releases::{Release, replace, this_server};
+use crate::support::{Bed, PATIENCE, await_one_leader, block_on, done, healthy, plain_bed_of, run, settle};
 use data::Content;
 use mareedb_testbed::cluster::{Cluster, GRPC_PORT, Node, Options};
 use mareedb_testbed::load::{Load, Plan};
+use mareedb_testbed::tls::Protection;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -20,59 +19,48 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-/// Names a directory with the executables of a release.
-const RELEASED: &str = "MAREEDB_RELEASED";
-
-/// The directory with the first release; `None`, and a word about it: there is none.
-fn released() -> Option<PathBuf> {
-    let Some(dir) = std::env::var_os(RELEASED) else {
-        eprintln!("SKIPPED: {RELEASED} names no directory with the executables of commit 5eb6252");
-        return None;
-    };
-    let dir = PathBuf::from(dir);
-    let server = dir.join("maree-db-server");
-    assert!(server.is_file(), "{RELEASED}: there is no {}", server.display());
-    Some(dir)
-}
-
-fn server() -> PathBuf {
-    env!("CARGO_BIN_EXE_maree-db-server").into()
-}
-
 /// Replaces the nodes one by one, each as soon as the cluster is healthy with the one before.
 async fn replace_all(bed: &mut Bed, server: &Path, load: &Load) {
     for at in 0..bed.cluster.nodes.len() {
-        let before = load.acknowledged();
-        let node = &mut bed.cluster.nodes[at];
-        node.signal(Signal::SIGTERM);
-        node.await_exit(PATIENCE).expect("it ends");
-        node.runs(server.to_owned());
-        node.start().expect("it starts");
-        crate::support::await_healthy(bed).await;
-        // Others write through this one, too.
-        while load.acknowledged() < before + 100 {
-            assert_eq!(load.failed(), 0);
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        replace(bed, at, server, load).await;
     }
+}
+
+fn load_on(bed: &Bed, prefix: &str) -> Load {
+    let targets = bed.cluster.nodes.iter().map(Node::rest).collect();
+    Load::start(Plan { targets, clients: 6, rate: 150, value_bytes: 2_000, prefix: prefix.into() })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_of_the_second_release_with_users_is_upgraded_and_split_under_load() {
+    let Some(old) = Release::Second.server() else {
+        return;
+    };
+    let mut bed = healthy(plain_bed_of(old.clone(), 3, "").protected_by(Protection::Users)).await;
+    let load = load_on(&bed, "second-");
+    replace_all(&mut bed, &this_server(), &load).await;
+    // Until the upgrade is finished, a node can go back.
+    replace(&mut bed, 1, &old, &load).await;
+    run(&bed.cluster.nodes[0], &["cluster", "finalize"], 1);
+    replace(&mut bed, 1, &this_server(), &load).await;
+    let node = &bed.cluster.nodes[0];
+    done(node, &["cluster", "finalize"]);
+    done(node, &["partition", "split", "second-003"]);
+    settle(&bed, load).await;
+    done(node, &["tamperlock", "seal"]);
+    done(node, &["tamperlock", "verify"]);
 }
 
 #[test]
 fn a_cluster_is_upgraded_and_taken_back_under_load() {
-    let Some(released) = released() else {
+    let Some(released) = Release::First.dir() else {
         return;
     };
     let old = released.join("maree-db-server");
     block_on(async {
         let mut bed = healthy(plain_bed_of(old.clone(), 3, "")).await;
-        let load = Load::start(Plan {
-            targets: bed.cluster.nodes.iter().map(|node| node.rest()).collect(),
-            clients: 6,
-            rate: 150,
-            value_bytes: 2_000,
-            prefix: "upgrade-".into(),
-        });
-        replace_all(&mut bed, &server(), &load).await;
+        let load = load_on(&bed, "upgrade-");
+        replace_all(&mut bed, &this_server(), &load).await;
         replace_all(&mut bed, &old, &load).await;
         settle(&bed, load).await;
     });
@@ -89,7 +77,7 @@ fn screen(node: &Node, arguments: &[&str]) -> (Option<i32>, String) {
 /// Three nodes of the first release are upgraded under load; the members change once the upgrade is finished, and no node goes back from then on.
 #[test]
 fn members_change_once_the_upgrade_is_finished() {
-    let Some(released) = released() else {
+    let Some(released) = Release::First.dir() else {
         return;
     };
     let old = released.join("maree-db-server");
@@ -101,19 +89,13 @@ fn members_change_once_the_upgrade_is_finished() {
             node.set_peers(&founders).expect("a configuration");
         }
         let mut bed = healthy(bed).await;
-        let load = Load::start(Plan {
-            targets: bed.cluster.nodes.iter().map(|node| node.rest()).collect(),
-            clients: 6,
-            rate: 150,
-            value_bytes: 2_000,
-            prefix: "finished-".into(),
-        });
-        fourth.runs(server());
+        let load = load_on(&bed, "finished-");
+        fourth.runs(this_server());
         fourth.start().expect("it starts");
         let addr = format!("{}:{GRPC_PORT}", fourth.host);
         let add = ["cluster", "add-node", &addr];
 
-        replace_all(&mut bed, &server(), &load).await;
+        replace_all(&mut bed, &this_server(), &load).await;
         let node = &bed.cluster.nodes[0];
 
         let (code, text) = screen(node, &add);
@@ -166,7 +148,7 @@ fn members_change_once_the_upgrade_is_finished() {
 
         let exit = node.await_exit(PATIENCE).expect("it ends");
         assert_eq!(exit, Some(82), "{}", node.log_tail());
-        node.runs(server());
+        node.runs(this_server());
         node.start().expect("it starts");
 
         crate::support::await_healthy(&bed).await;
@@ -194,7 +176,7 @@ fn store(bed: &Bed, content: &Content, archive: &Path) {
 
 #[test]
 fn the_data_of_released_nodes_opens_whole() {
-    let Some(released) = released() else {
+    let Some(released) = Release::First.dir() else {
         return;
     };
     block_on(async {
@@ -209,7 +191,7 @@ fn the_data_of_released_nodes_opens_whole() {
             store(&bed, &content, Path::new(&archive));
         }
         for node in &mut bed.cluster.nodes {
-            node.runs(server());
+            node.runs(this_server());
         }
         let bed = healthy(bed).await;
         data::expect(&bed, &content).await;
@@ -242,7 +224,7 @@ fn opens_whole(archive: &Path) {
     };
     let hosts = vec![host(1), host(2), host(3)];
     let cluster = Cluster::prepare(&Options {
-        server: server(),
+        server: this_server(),
         dir: dir.path().to_owned(),
         hosts: hosts.clone(),
         config: String::new(),
@@ -261,7 +243,7 @@ fn opens_whole(archive: &Path) {
 fn the_data_of_the_first_release_opens_whole() {
     let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/system/upgrade");
     opens_whole(&here.join("0.1.0/data.tar.gz"));
-    let larger = std::env::var_os(RELEASED).map(|dir| PathBuf::from(dir).join("data.tar.zst"));
+    let larger = std::env::var_os(Release::First.variable()).map(|dir| PathBuf::from(dir).join("data.tar.zst"));
     if let Some(larger) = larger.filter(|larger| larger.is_file()) {
         opens_whole(&larger);
     }
@@ -337,7 +319,7 @@ fn names_of(json: &Value, at: &str, names: &mut BTreeSet<String>) {
 
 #[test]
 fn the_released_command_line_finds_in_new_nodes_what_it_knows() {
-    let Some(released) = released() else {
+    let Some(released) = Release::First.dir() else {
         return;
     };
     // The leaders are asked: what a node says depends on its role, and any may win.
@@ -353,7 +335,7 @@ fn the_released_command_line_finds_in_new_nodes_what_it_knows() {
     };
     block_on(async {
         let old = plain_bed_of(released.join("maree-db-server"), 3, "");
-        let (old, new) = (healthy(old).await, healthy(plain_bed_of(server(), 3, "")).await);
+        let (old, new) = (healthy(old).await, healthy(plain_bed_of(this_server(), 3, "")).await);
         for command in COMMANDS {
             // The leader tells the lags a moment after it leads.
             let end = Instant::now() + PATIENCE;

@@ -1,0 +1,56 @@
+//! The executables of earlier releases, which `./test` gets from `scripts/released`.
+
+use super::{Bed, await_healthy, stop, until};
+use mareedb_testbed::load::Load;
+use std::path::{Path, PathBuf};
+
+#[derive(Clone, Copy)]
+pub enum Release {
+    /// 0.1.0, commit 5eb6252.
+    First,
+    /// 0.2.0, commit 23c1f6e.
+    Second,
+}
+
+impl Release {
+    /// The variable that names its directory.
+    pub fn variable(self) -> &'static str {
+        match self {
+            Release::First => "MAREEDB_RELEASED",
+            Release::Second => "MAREEDB_RELEASED_0_2",
+        }
+    }
+
+    /// The directory with its executables. Without one, the test is reported as skipped.
+    pub fn dir(self) -> Option<PathBuf> {
+        let Some(dir) = std::env::var_os(self.variable()).map(PathBuf::from) else {
+            eprintln!("SKIPPED: {} is not set (see scripts/released)", self.variable());
+            return None;
+        };
+        assert!(dir.join("maree-db-server").is_file(), "{}: {} has no server", self.variable(), dir.display());
+        Some(dir)
+    }
+
+    pub fn server(self) -> Option<PathBuf> {
+        self.dir().map(|dir| dir.join("maree-db-server"))
+    }
+}
+
+/// The server under test.
+pub fn this_server() -> PathBuf {
+    env!("CARGO_BIN_EXE_maree-db-server").into()
+}
+
+/// Restarts a node with another executable, and waits until the cluster is healthy and has taken more writes.
+pub async fn replace(bed: &mut Bed, at: usize, server: &Path, load: &Load) {
+    let (before, node) = (load.acknowledged(), &mut bed.cluster.nodes[at]);
+    stop(node);
+    node.runs(server.to_owned());
+    node.start().expect("it starts");
+    await_healthy(bed).await;
+    until(async || {
+        assert_eq!(load.failed(), 0);
+        (load.acknowledged() >= before + 100).then_some(()).ok_or("the load makes no progress".into())
+    })
+    .await;
+}

@@ -99,6 +99,8 @@ pub enum Command {
         name: String,
     },
     /// Finishes an upgrade, when all nodes run the new release: none of them can go back from then on.
+    ///
+    /// In BFT mode, run it on a quorum of the nodes.
     Finalize,
 }
 

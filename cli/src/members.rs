@@ -415,13 +415,23 @@ pub async fn undrain(connection: &Connection, name: String, format: Format) -> R
 
 /// `cluster finalize`
 pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, Failure> {
-    connection
-        .call(BEGIN, |channel, timeout_ms| async move {
-            Connection::cluster(channel).finalize(v1::FinalizeRequest { timeout_ms }).await
-        })
-        .await?;
     let is_job = |job: &v1::Job| job.kind == JobKind::Finalize.as_str();
-    follow(connection, is_job, |_| Ok(())).await?;
+    // In BFT mode the job also ends when approvals are withdrawn. Only a request that starts none proves success.
+    loop {
+        let begun = connection
+            .call(BEGIN, |channel, timeout_ms| async move {
+                Connection::cluster(channel).finalize(v1::FinalizeRequest { timeout_ms }).await
+            })
+            .await?;
+        let job = begun.get_ref().jobs.iter().find(|job| is_job(job));
+        if let Some(status) = lacks_approvals(connection, job).await? {
+            return bft::approved(&status, format);
+        }
+        follow(connection, |job| is_job(job) && !job.waits_for.starts_with(APPROVALS), |_| Ok(())).await?;
+        if job.is_none() {
+            break;
+        }
+    }
     match format {
         Format::Json => output::json(&document(&get_status(connection).await?)?),
         Format::Table => output::line("The upgrade is finished: no node can go back to the release before."),

@@ -49,6 +49,7 @@ static CLUSTER: LazyLock<(ClusterConfig, Keys)> = LazyLock::new(|| {
     let config = ClusterConfig {
         genesis: [1; 32],
         number: 0,
+        raised_level: None,
         nodes: (1..=7).map(row).collect(),
         settings,
         guards: [("guarded".into(), vec![[2; 32]])].into(),

@@ -98,6 +98,8 @@ pub enum Failpoint {
     CertificateBelieved,
     /// A block's time is not compared with the validator's clock (BFT-8).
     TimeBelieved,
+    /// A block's monotonic time is not compared with the time that has really passed (BFT-22).
+    ElapsedUnchecked,
     /// Commands that cannot be decoded get votes (BFT-9).
     CommandsUnread,
     /// A node may use the sessions of others (BFT-10).
@@ -154,7 +156,7 @@ pub enum Failpoint {
 
 impl Failpoint {
     /// The failpoints that the simulation finds. The others need a planned order of events, and show in tests of consensusd and of storaged.
-    pub const ALL: [Failpoint; 53] = [
+    pub const ALL: [Failpoint; 54] = [
         Failpoint::RestoreAlways,
         Failpoint::LeaseReads,
         Failpoint::RestoredReads,
@@ -194,6 +196,7 @@ impl Failpoint {
         Failpoint::SnapshotBelieved,
         Failpoint::CertificateBelieved,
         Failpoint::TimeBelieved,
+        Failpoint::ElapsedUnchecked,
         Failpoint::CommandsUnread,
         Failpoint::SessionsShared,
         Failpoint::FingerprintBelieved,

@@ -52,6 +52,7 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
         Failpoint::SnapshotBelieved => &["TL-1", "DET-1", "differs from the majority"],
         Failpoint::CertificateBelieved => &["BFT-1"],
         Failpoint::TimeBelieved => &["BFT-8"],
+        Failpoint::ElapsedUnchecked => &["BFT-22"],
         Failpoint::CommandsUnread => &["cannot decode"],
         Failpoint::SessionsShared | Failpoint::BundlesUnsigned => &["INVENTED"],
         // The client is answered, and its key is not written.
@@ -86,7 +87,7 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
 fn exploited_by(fault: Failpoint) -> Option<Lie> {
     Some(match fault {
         Failpoint::SnapshotBelieved | Failpoint::CertificateBelieved | Failpoint::BundlesUnsigned => Lie::Forge,
-        Failpoint::TimeBelieved => Lie::Future,
+        Failpoint::TimeBelieved | Failpoint::ElapsedUnchecked => Lie::Future,
         Failpoint::CommandsUnread => Lie::Garbage,
         Failpoint::SessionsShared => Lie::Hijack,
         Failpoint::FingerprintBelieved => Lie::Squat,

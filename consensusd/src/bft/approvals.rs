@@ -112,6 +112,11 @@ impl Approvals {
         }
     }
 
+    /// The changes that a validator approves, with its signatures.
+    pub(super) fn of(&self, node: NodeId) -> Vec<(Change, Signature)> {
+        self.signed.get(&node).into_iter().flatten().map(|it| (it.change.clone(), it.signature)).collect()
+    }
+
     /// The changes that somebody approves, with the signatures so far.
     pub(super) fn all(&self) -> Vec<Approved> {
         let mut all: Vec<Approved> = Vec::new();

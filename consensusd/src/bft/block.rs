@@ -1,6 +1,7 @@
 //! Blocks, and the bundles of commands in them (docs/formats/bft.md).
 
 use super::config::{Change, ClusterConfig};
+use super::extended::extended_format;
 use super::keys::{Keys, Purpose, Signature};
 use super::vote::{Evidence, Signatures};
 use bytes::Bytes;
@@ -127,7 +128,7 @@ pub struct Approved {
 }
 
 /// All of a block but its commands, which the heads of its bundles name by their hashes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     /// Its number. The genesis is block 1.
     pub height: u64,
@@ -135,8 +136,10 @@ pub struct Header {
     pub round: u32,
     /// The hash of the tip that it follows.
     pub parent: Hash,
-    /// Its time, in milliseconds since 1970. Revisions and logged time follow from it.
+    /// Its wall-clock time, in milliseconds since 1970. Revisions follow from it.
     pub time_ms: u64,
+    /// Its [monotonic time](super::monotonic), from level 4 on.
+    pub monotonic_ms: Option<u64>,
     /// Its bundles, in the order in which they are applied.
     pub bundles: Vec<SignedBundleHead>,
     /// Whether TamperLock seals the state after it.
@@ -147,7 +150,14 @@ pub struct Header {
     pub change: Option<Box<Approved>>,
 }
 
+extended_format!(Header { [height, monotonic_ms], round, parent, time_ms, bundles, seals, evidence, change });
+
 impl Header {
+    /// The time by which durations are measured: the monotonic one, or the wall-clock time below level 4.
+    pub fn clock_ms(&self) -> u64 {
+        self.monotonic_ms.unwrap_or(self.time_ms)
+    }
+
     /// The id of the block, which validators vote for.
     pub fn id(&self) -> Hash {
         sha256(&[b"maree-db/bft/block\n", &encode(self)])

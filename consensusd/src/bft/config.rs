@@ -1,12 +1,13 @@
 //! The cluster's configuration: members with their keys, settings, and guards. It begins with the genesis, and changes only by a block.
 
+use super::extended::extended_format;
 use crate::bootstrap::Facts;
 use crate::members::{ClusterRow, NodeRow, NodeState, Rows};
 use bytes::Bytes;
 use ed25519_dalek::VerifyingKey;
 use mareedb_config::Config;
 use mareedb_config::bounds::{BFT_VALIDATORS_MAX, BFT_VALIDATORS_MIN};
-use mareedb_ipc::wire::lasting::command::{Rules, WATCH_LEVEL};
+use mareedb_ipc::wire::lasting::command::{LEVEL, Rules, WATCH_LEVEL};
 use mareedb_ipc::wire::{NodeId, encode};
 use mareedb_trust::hash::{Hash, sha256};
 use serde::{Deserialize, Serialize};
@@ -25,12 +26,14 @@ pub const GUARD_PREFIX_BYTES_MAX: usize = 256;
 pub type PublicKey = [u8; 32];
 
 /// What holds for all blocks until one changes it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
     /// The hash of the genesis, which every signature names.
     pub genesis: Hash,
     /// How often it was changed.
     pub number: u64,
+    /// The format level, once it is above [`FIRST_LEVEL`].
+    pub raised_level: Option<u32>,
     /// All nodes that ever were members. The validators are those that may vote.
     pub nodes: BTreeMap<NodeId, NodeRow>,
     /// Settings that all must agree on.
@@ -38,6 +41,8 @@ pub struct ClusterConfig {
     /// By prefix, the clients' keys of which one has to sign each write there.
     pub guards: BTreeMap<Bytes, Vec<PublicKey>>,
 }
+
+extended_format!(ClusterConfig { genesis, [number, raised_level], nodes, settings, guards });
 
 /// The settings that decide whether a block is valid, and what its commands do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +133,8 @@ pub enum Change {
     },
     /// Other settings.
     Settings(Settings),
+    /// A higher format level, which finishes an upgrade.
+    Raise(u32),
 }
 
 /// The key, unless it is no point of the curve or one whose signatures anybody can make (BFT-13).
@@ -139,6 +146,11 @@ impl ClusterConfig {
     /// What blocks name it by.
     pub fn hash(&self) -> Hash {
         sha256(&[&encode(self)])
+    }
+
+    /// The format level of blocks, log entries and the state.
+    pub fn level(&self) -> u32 {
+        self.raised_level.unwrap_or(FIRST_LEVEL)
     }
 
     /// The members: validators, and nodes that join.
@@ -178,8 +190,8 @@ impl ClusterConfig {
     pub fn rows(&self) -> Rows {
         let cluster = ClusterRow {
             changes: self.number,
-            level: FIRST_LEVEL,
-            next_level: FIRST_LEVEL,
+            level: self.level(),
+            next_level: self.level(),
             next_node: self.next_node(),
             next_group: 0,
             next_replica: 0,
@@ -231,6 +243,8 @@ impl ClusterConfig {
                 check_guard(prefix, keys, next.guards.len())?;
             }
             Change::Settings(settings) => next.settings = settings.clone(),
+            Change::Raise(level) if (self.level() + 1..=LEVEL).contains(level) => next.raised_level = Some(*level),
+            Change::Raise(level) => return Err(format!("level {} cannot be raised to {level}", self.level())),
         }
         Ok(next)
     }

@@ -193,7 +193,10 @@ impl Founder {
         let settings = Settings::agreed(&settings);
         let time_ms = median(self.terms.values().map(|terms| terms.time_ms));
         let genesis = sha256(&[b"maree-db/bft/genesis\n", &encode(&(self.formed.cluster, &nodes, &settings, time_ms))]);
-        Genesis { config: ClusterConfig { genesis, number: 0, nodes, settings, guards: BTreeMap::new() }, time_ms }
+        Genesis {
+            config: ClusterConfig { genesis, number: 0, raised_level: None, nodes, settings, guards: BTreeMap::new() },
+            time_ms,
+        }
     }
 
     /// What it waits for, and the addresses of those members. `None`: for nobody.

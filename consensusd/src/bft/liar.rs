@@ -306,10 +306,12 @@ impl Liar {
         let victim = judge.config.validators().find(|node| *node != me).unwrap_or(me);
         let (author, commands) = match self.lie {
             Lie::Future => {
-                return Block {
-                    header: Header { time_ms: time_ms + 3_600_000, bundles: Vec::new(), ..block.header },
-                    bodies: Vec::new(),
-                };
+                let mut header = Header { bundles: Vec::new(), ..block.header };
+                match judge.tip.monotonic_ms.filter(|_| header.height.is_multiple_of(2)) {
+                    Some(parent_ms) => header.monotonic_ms = Some(parent_ms + super::tip::ELAPSED_MS_MAX),
+                    None => header.time_ms += 3_600_000,
+                }
+                return Block { header, bodies: Vec::new() };
             }
             Lie::Replay => {
                 for old in self

@@ -4,6 +4,7 @@ use super::block::{Block, Bundle};
 use super::config::{Change, ClusterConfig};
 use super::core::Proof;
 use super::keys::Signature;
+use super::monotonic::LimitReport;
 use super::tip::Tip;
 use super::vote::{Certificate, SignedVote};
 use mareedb_ipc::wire::RandomId;
@@ -48,6 +49,8 @@ pub enum Message {
     Approval(Box<Change>, Signature),
     /// The receiver was removed.
     Removed,
+    /// The latest monotonic time that the sender votes for. Sent twice a second, from level 4 on.
+    Limit(LimitReport),
 }
 
 impl Message {

@@ -5,8 +5,9 @@
 
 use super::block::{Block, Body, Header};
 use super::config::{Change, ClusterConfig, FIRST_LEVEL};
+use super::extended::extended_format;
 use super::vote::{Certificate, Evidence};
-use mareedb_ipc::wire::lasting::command::{Cause, Command, STAMP_BYTES, Stamp, encode_command};
+use mareedb_ipc::wire::lasting::command::{Cause, Command, MONOTONIC_LEVEL, STAMP_BYTES, Stamp, encode_command};
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::{LogPosition, NodeId, Revision, decode, encode};
 use mareedb_trust::hash::{Hash, sha256};
@@ -14,26 +15,28 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The logged time between two blocks is at most so long: a cluster that stands still ends no sessions (ONCE-1).
-const ELAPSED_MS_MAX: u64 = 15_000;
+pub(super) const ELAPSED_MS_MAX: u64 = 15_000;
 /// A proposer that has failed is passed over for so many heights.
 const PASSED_OVER_HEIGHTS: u64 = 64;
 /// That doubles so often while it fails again and again.
 const DOUBLINGS_MAX: u32 = 4;
 
 /// The state of consensus after a block. It follows from the blocks alone, and the next header has its hash.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tip {
     /// The height of the last block; 0: this node has joined, and has none yet.
     pub height: u64,
     /// Its id.
     pub block: Hash,
-    /// Its time.
+    /// Its wall-clock time.
     pub time_ms: u64,
+    /// Its [monotonic time](super::monotonic). That starts at the wall-clock time of the block that raises the level to 4.
+    pub monotonic_ms: Option<u64>,
     /// How many entries all blocks have.
     pub entries: u64,
     /// Time that has passed since the last command. The next one logs it.
     pub unlogged_ms: u64,
-    /// The time of the last block with a seal.
+    /// The [`Header::clock_ms`] of the last block with a seal.
     pub sealed_ms: u64,
     /// The hash of the configuration for the next block.
     pub config: Hash,
@@ -44,6 +47,10 @@ pub struct Tip {
     /// Members that have signed two votes for one slot.
     pub offences: BTreeMap<NodeId, Offence>,
 }
+
+extended_format!(Tip {
+    [height, monotonic_ms], block, time_ms, entries, unlogged_ms, sealed_ms, config, numbers, failures, offences
+});
 
 /// Why a validator is passed over as a proposer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,6 +161,11 @@ impl Tip {
         sha256(&[&encode(self)])
     }
 
+    /// The [`Header::clock_ms`] of the last block.
+    pub fn clock_ms(&self) -> u64 {
+        self.monotonic_ms.unwrap_or(self.time_ms)
+    }
+
     /// The last entry of the last block.
     pub fn last(&self) -> Option<LogPosition> {
         let index = self.entries.checked_sub(1)?;
@@ -197,10 +209,12 @@ impl Tip {
         let changed = change.map(|change| config.changed(change).expect("a decided change is possible"));
         let mut tip = self.clone();
         tip.note_failures(config, header.round);
-        tip.unlogged_ms += header.time_ms.saturating_sub(self.time_ms).min(ELAPSED_MS_MAX);
+        tip.unlogged_ms += header.clock_ms().saturating_sub(self.clock_ms()).min(ELAPSED_MS_MAX);
+        let level = changed.as_ref().unwrap_or(config).level();
+        tip.monotonic_ms = (level >= MONOTONIC_LEVEL).then(|| header.clock_ms());
         (tip.height, tip.block, tip.time_ms) = (header.height, header.id(), header.time_ms);
         if header.seals {
-            tip.sealed_ms = header.time_ms;
+            tip.sealed_ms = header.clock_ms();
         }
         let heads = header.bundles.iter().map(|signed| signed.head);
         tip.numbers.extend(heads.map(|head| (head.author, head.number)));
@@ -215,9 +229,13 @@ impl Tip {
             tip.failures.retain(|node, _| next.is_validator(*node));
             tip.offences.retain(|node, _| next.is_validator(*node));
         }
-        let settings = changed.as_ref().filter(|_| matches!(change, Some(Change::Settings(_))));
+        let for_state = match change {
+            Some(Change::Settings(_)) => changed.as_ref().map(lead),
+            Some(Change::Raise(_)) => Some(Command::Raise { level }),
+            _ => None,
+        };
         let commands = bodies.iter().flat_map(Body::commands).flatten();
-        let commands = commands.chain(settings.map(|next| encode_command(&lead(next))));
+        let commands = commands.chain(for_state.as_ref().map(encode_command));
         let (tip, entries) = entries(tip, commands, header, certificate);
         Logged { tip, config: changed, entries }
     }

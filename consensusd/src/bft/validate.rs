@@ -6,9 +6,9 @@ use super::block::{
 use super::config::ClusterConfig;
 use super::guards;
 use super::keys::{Keys, Purpose};
-use super::tip::Tip;
+use super::tip::{ELAPSED_MS_MAX, Tip};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{ClientSignature, Command, SessionRef, Txn};
+use mareedb_ipc::wire::lasting::command::{ClientSignature, Command, Op, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, decode_record};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::ops::RangeInclusive;
@@ -70,6 +70,9 @@ impl Judge<'_> {
             }
             Ok(Command::Write { origin, txn, .. } | Command::WriteBy { origin, txn, .. }) => {
                 check_origin(origin, author)?;
+                // BFT-9: there is one partition, and release 0.2.0 cannot even decode these.
+                let is_for_partitions = |op: &Op| matches!(op, Op::AdoptLease { .. } | Op::ExpireLeases { .. });
+                require(!txn.ops().any(is_for_partitions), "an operation that no gateway sends")?;
                 guards::check(self.config, &txn, None)
             }
             Ok(Command::Signed { origin, idempotency_key, txn, signature, .. }) => {
@@ -83,7 +86,7 @@ impl Judge<'_> {
         }
     }
 
-    /// BFT-19: a signed write is valid only while the record of its idempotency key would be kept. So no node can use the signature twice.
+    /// BFT-19: a signed write is valid until its signature expires. The state machine remembers it for that long, which this bounds.
     fn client_signature(
         &self,
         key: &str,
@@ -153,7 +156,15 @@ impl Judge<'_> {
         let (tip, config) = (self.tip, self.config);
         require(header.height == tip.height + 1 && header.parent == tip.hash(), "a block of another parent")?;
         require(header.time_ms >= tip.time_ms, "a block that is older than its parent")?;
-        require(!header.seals || header.time_ms >= tip.sealed_ms + SEAL_GAP_MS, "a seal too soon after the last one")?;
+        let is_in_range = match (tip.monotonic_ms, header.monotonic_ms) {
+            (Some(parent_ms), Some(ms)) => (parent_ms..=parent_ms + ELAPSED_MS_MAX).contains(&ms),
+            (parent, own) => parent == own,
+        };
+        require(is_in_range, "a block whose monotonic time does not follow its parent's")?;
+        require(
+            !header.seals || header.clock_ms() >= tip.sealed_ms + SEAL_GAP_MS,
+            "a seal too soon after the last one",
+        )?;
         if let Some(evidence) = &header.evidence {
             let is_new = config.is_validator(evidence.slot().validator) && tip.lacks(evidence);
             require(is_new && evidence.is_proof(self.keys), "evidence that proves nothing new")?;

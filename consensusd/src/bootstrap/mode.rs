@@ -5,7 +5,6 @@ use bytes::Bytes;
 use mareedb_config::Cluster;
 use mareedb_config::bounds::BFT_VALIDATORS_MIN;
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 
@@ -95,7 +94,7 @@ impl Bootstrap {
     }
 
     /// Joins the cluster that more nodes have named than can lie, in BFT mode.
-    pub fn welcomed(&mut self, cluster: InitialCluster) -> Option<Action> {
-        self.join(cluster, LEVEL).pop()
+    pub fn welcomed(&mut self, cluster: InitialCluster, level: u32) -> Option<Action> {
+        self.join(cluster, level).pop()
     }
 }

@@ -198,7 +198,7 @@ impl Host {
     }
 
     /// MEM-6: the data directory names the next level before any log has it.
-    fn save_level(&mut self) {
+    pub(super) fn save_level(&mut self) {
         let Some(level) = self.cluster.rows().map(|rows| rows.cluster.next_level) else {
             return;
         };

@@ -26,7 +26,7 @@ pub fn sources(
     match quarantine.order.map(|order| order.from) {
         Some(Some(from)) => return ordered(members, from),
         Some(None) => {}
-        None => check_needs_no_operator(sound.clone(), standing, quarantine, unix_ms)?,
+        None => check_needs_no_operator(sound.clone().map(|(_, report)| report), 0, standing, quarantine, unix_ms)?,
     }
     let (needed, found) = (majority(members), sound.clone().count());
     if found < needed {
@@ -75,10 +75,22 @@ pub fn sources(
 ///
 /// # Errors
 /// Why it waits for an operator.
-pub fn check_alone(standing: &Standing, quarantine: &Quarantine, unix_ms: u64) -> Result<(), Healing> {
+pub fn check_among_validators(
+    members: &[Member],
+    (standing, quarantine): (&Standing, &Quarantine),
+    unix_ms: u64,
+) -> Result<(), Healing> {
+    let validators = members.iter().filter(|member| member.is_voter);
+    let faulty = mareedb_trust::attested::tolerance(validators.clone().count());
     match quarantine.order {
         Some(_) => Ok(()),
-        None => check_needs_no_operator(std::iter::empty(), standing, quarantine, unix_ms),
+        None => check_needs_no_operator(
+            validators.filter_map(Member::witness_report),
+            faulty,
+            standing,
+            quarantine,
+            unix_ms,
+        ),
     }
 }
 
@@ -96,8 +108,10 @@ fn ordered(members: &[Member], from: NodeId) -> Result<Vec<NodeId>, Healing> {
     Err(Healing::Waiting(format!("its source, {name}, {why}")))
 }
 
+/// `faulty`: how many of the reports may be lies. So few nodes with another version cannot have outvoted this one.
 fn check_needs_no_operator<'a>(
-    sound: impl Iterator<Item = (&'a Member, &'a ChainReport)>,
+    sound: impl Iterator<Item = &'a ChainReport>,
+    faulty: usize,
     standing: &'a Standing,
     quarantine: &Quarantine,
     unix_ms: u64,
@@ -115,8 +129,7 @@ fn check_needs_no_operator<'a>(
     };
     // The majority may be the version that has the fault.
     let is_other = |it: &Standing| it.version != standing.version || it.version_since > equal_up_to;
-    let mut all = sound.map(|(_, report)| &report.standing).chain([standing]);
-    if all.any(is_other) {
+    if is_other(standing) || sound.filter(|report| is_other(&report.standing)).count() > faulty {
         let why = "the difference may have begun while the nodes ran different versions";
         return Err(Healing::NeedsOperator(why.into()));
     }
@@ -193,6 +206,17 @@ mod tests {
             it.healing = Some(Healing::Copying { from, bytes: 0 });
         });
         assert!(planned(&members).contains("node5 is rebuilt first"));
+    }
+
+    #[test]
+    fn a_validator_waits_for_an_operator_if_more_nodes_than_can_lie_run_another_version() {
+        let mut members = odd_first(7);
+        for (node, is_free) in [(2, true), (3, true), (4, false)] {
+            change(&mut members, node, |it| it.standing.version = "9".into());
+            let standing = &members[0].report.as_ref().unwrap().standing;
+            let checked = check_among_validators(&members, (standing, standing.quarantine.as_ref().unwrap()), NOW);
+            assert_eq!(checked.is_ok(), is_free, "{checked:?}");
+        }
     }
 
     #[test]

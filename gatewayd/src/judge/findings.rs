@@ -6,6 +6,7 @@ use super::words::{count, list, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::{MemberStatus, Verdict};
 use mareedb_ipc::wire::META_GROUP;
+use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
@@ -483,15 +484,30 @@ pub(crate) fn notices(view: &ClusterView, has_quorum: bool) -> Vec<v1::Reason> {
     });
     let finalize = (view.can_finalize && has_quorum).then(|| {
         let command = "maree-db-cli cluster finalize";
-        let what = "all members run a release that can store more than the last one: when none of them is to go back, \
-                    maree-db-cli cluster finalize";
-        info("UPGRADE_CAN_BE_FINISHED", what.to_owned())
+        let nodes = if view.bft.is_some() { "run on a quorum of them: " } else { "" };
+        let what = format!(
+            "all members run a release that can store more than the last one: when none of them is to go back, {nodes}{command}"
+        );
+        info("UPGRADE_CAN_BE_FINISHED", what)
             .says(
                 "The upgrade can be finished",
                 "All members run a release that can store more than the last one. After this none of them can go back.",
             )
-            .run("On any node:", command)
+            .run(place("On any node:"), command)
             .see("docs/members.md")
     });
-    waiting.chain(moved).chain(finalize).collect()
+    waiting.chain(moved).chain(finalize).chain(blocked_upgrade(view).filter(|_| has_quorum)).collect()
+}
+
+/// Names the members that keep a BFT cluster at an older format level. A faulty one can do so from the start.
+fn blocked_upgrade(view: &ClusterView) -> Option<v1::Reason> {
+    let older = view.members.iter().filter(|member| member.known_level < Some(LEVEL));
+    let names: Vec<&str> = older.map(|member| member.name.as_str()).collect();
+    (view.bft.is_some() && view.level < LEVEL && !names.is_empty()).then(|| {
+        let what = format!("the cluster works as in the previous release until this one runs on {}", names.join(", "));
+        finding("UPGRADE_INCOMPLETE", what.clone())
+            .level(level::INFO)
+            .says("Not all members run this release", sentence(&what))
+            .see("docs/bft.md")
+    })
 }

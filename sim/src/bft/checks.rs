@@ -15,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A block's time may be so far ahead of the true one.
 const AHEAD_MS_MAX: u64 = 5_000;
+/// Keys and leases live so much longer than their TTL, so blocks may count so much more time than has passed.
+const GRACE_MS: u64 = 2_000;
 /// So many validators hold a vote that one of any quorum's answers has it (BFT-3).
 const HOLDERS: usize = 3;
 
@@ -30,6 +32,8 @@ pub struct Watch {
     blocks: BTreeMap<u64, Decided>,
     /// The time of the first block, less the time of the run then.
     epoch_ms: Option<u64>,
+    /// The lowest difference so far between the monotonic time of a block and the time of the run at its decision.
+    least_lead_ms: Option<u64>,
     /// The first vote of each slot, and who has got it.
     votes: BTreeMap<Slot, (Vote, BTreeSet<usize>)>,
 }
@@ -66,6 +70,12 @@ impl Watch {
         require(tip.time_ms <= true_ms + AHEAD_MS_MAX, "BFT-8", || {
             format!("block {} is {} ms ahead", tip.height, tip.time_ms - true_ms)
         })?;
+        if let Some(lead_ms) = tip.monotonic_ms.map(|ms| ms - now_ms) {
+            let least_ms = *self.least_lead_ms.insert(self.least_lead_ms.map_or(lead_ms, |least| least.min(lead_ms)));
+            require(lead_ms - least_ms <= GRACE_MS, "BFT-22", || {
+                format!("block {} counts {} ms that have not passed", tip.height, lead_ms - least_ms)
+            })?;
+        }
         let before = self.blocks.get(&(tip.height - 1)).into_iter().flat_map(|it| &it.numbers);
         let grows = |(author, last): (&NodeId, &u64)| tip.numbers.get(author).is_none_or(|now| now >= last);
         require({ before }.all(grows), "BFT-12", || format!("block {} has a bundle again", tip.height))?;

@@ -7,12 +7,12 @@ use super::StoreError;
 use super::apply::ApplyContext;
 use super::batch::Batch;
 use super::keys;
-use super::records::{IdempotencyRecord, NEVER, Session, StateRecord};
+use super::records::{self, IdempotencyRecord, NEVER, Session, StateRecord};
 use super::tree::after_prefix;
 use super::txn;
 use bytes::Bytes;
 use mareedb_config::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
-use mareedb_ipc::wire::lasting::command::{IdempotencyKey, Outcome, SessionRef, Txn};
+use mareedb_ipc::wire::lasting::command::{IdempotencyKey, MONOTONIC_LEVEL, Outcome, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use mareedb_trust::hash::sha256;
@@ -122,6 +122,7 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
     let old = batch.range(from, after_prefix(b"e"), EXPIRE_AT_ONCE + 1)?;
     let mut next = None;
     let mut last = horizon;
+    let mut still_signed = Vec::new();
     for (count, (key, _)) in old.into_iter().enumerate() {
         let (at, name) =
             keys::parse_expiry(&key).ok_or_else(|| StoreError::Damaged("an idempotency key's expiry".into()))?;
@@ -135,6 +136,9 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
         if let Some(live) = batch.read::<IdempotencyRecord>(&record)?.filter(|live| live.at == at) {
             batch.remove(record)?;
             count_key(&mut batch.state, live.fingerprint, -1);
+            if let Some(until) = valid_signature(batch, name, at, context)? {
+                still_signed.push((name.to_owned(), IdempotencyRecord { at: context.logged_ms, ..live }, until));
+            }
         }
         batch.remove(key)?;
     }
@@ -144,7 +148,30 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
         _ => horizon,
     };
     batch.state.next_expiry = next.unwrap_or(NEVER);
-    Ok(())
+    still_signed.iter().try_for_each(|(name, record, until)| keep_key(batch, name, record, Some(*until)))
+}
+
+/// BFT-19: the wall-clock time until which a signature of the request with this record may be valid, unless that has
+/// passed. The record is kept until then, because the TTL may be lowered, and logged time may run ahead of that clock.
+fn valid_signature(batch: &Batch, key: &str, at: u64, context: &ApplyContext) -> Result<Option<u64>, StoreError> {
+    if !batch.state.is_bft || batch.state.level < MONOTONIC_LEVEL {
+        return Ok(None);
+    }
+    let until = match batch.get(&keys::expiry(at, key))? {
+        Some(value) if !value.is_empty() => records::read(&value)?,
+        // A record under its hash may be that of a write that was signed before the level was raised.
+        _ if key.starts_with('h') => {
+            batch.state.partition.since.unix_ms().saturating_add(context.rules.idempotency_ttl_ms)
+        }
+        _ => return Ok(None),
+    };
+    Ok((until >= context.unix_ms).then_some(until))
+}
+
+/// Whether a retry still gets the outcome in this record.
+fn is_live(batch: &Batch, key: &str, record: &IdempotencyRecord, context: &ApplyContext) -> Result<bool, StoreError> {
+    Ok(context.since(record.at) <= context.rules.idempotency_ttl_ms
+        || valid_signature(batch, key, record.at, context)?.is_some())
 }
 
 /// Keeps an idempotency key of a backup as if it were used now, while there is room. Not in BFT mode, where a liar may have made it up (BFT-11).
@@ -160,12 +187,27 @@ pub(super) fn restore_key(
         return Ok(());
     }
     let used = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome: outcome.clone() };
-    keep_key(batch, key, &used)
+    keep_key(batch, key, &used, None)
 }
 
-fn keep_key(batch: &mut Batch, key: &str, used: &IdempotencyRecord) -> Result<(), StoreError> {
+/// Removes the `i` pair of an idempotency key. Its `e` pair expires as usual.
+pub(super) fn erase_key(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
+    let used: IdempotencyRecord = records::read(raw)?;
+    count_key(&mut batch.state, used.fingerprint, -1);
+    batch.remove(key.to_vec())
+}
+
+fn keep_key(
+    batch: &mut Batch,
+    key: &str,
+    used: &IdempotencyRecord,
+    signed_until: Option<u64>,
+) -> Result<(), StoreError> {
     batch.put(keys::idempotency(key), used)?;
-    batch.put(keys::expiry(used.at, key), &())?;
+    match signed_until.filter(|_| batch.state.level >= MONOTONIC_LEVEL) {
+        Some(until) => batch.put(keys::expiry(used.at, key), &until)?,
+        None => batch.put(keys::expiry(used.at, key), &())?,
+    }
     batch.state.next_expiry = batch.state.next_expiry.min(used.at);
     count_key(&mut batch.state, used.fingerprint, 1);
     Ok(())
@@ -208,9 +250,10 @@ fn record_among_liars(
     let request = u128::from_be_bytes(*hash.first_chunk().expect("32 bytes")) >> 32;
     let own = request << 32 | u128::from(node.0);
     let live = |name: &str| -> Result<Option<u128>, StoreError> {
-        let known = batch.read::<IdempotencyRecord>(&keys::idempotency(name))?;
-        let known = known.filter(|it| context.since(it.at) <= context.rules.idempotency_ttl_ms);
-        Ok(known.map(|known| known.fingerprint))
+        let Some(known) = batch.read::<IdempotencyRecord>(&keys::idempotency(name))? else {
+            return Ok(None);
+        };
+        Ok(is_live(batch, name, &known, context)?.then_some(known.fingerprint))
     };
     let (by_key, by_hash) = (format!("k{key}"), format!("h{request:024x}"));
     if let Some(known) = live(&by_hash)? {
@@ -248,7 +291,9 @@ fn write_by_key(
     };
     let known = batch.read::<IdempotencyRecord>(&keys::idempotency(&key))?;
     let replaced = known.as_ref().map(|known| known.fingerprint);
-    let outcome = if let Some(known) = known.filter(|known| context.since(known.at) <= context.rules.idempotency_ttl_ms)
+    let mut signed_until = author.is_signed.then(|| context.unix_ms.saturating_add(context.rules.idempotency_ttl_ms));
+    let outcome = if let Some(known) = known
+        && is_live(batch, &key, &known, context)?
     {
         if known.fingerprint != fingerprint {
             return Ok(encode(&Outcome::IdempotencyKeyReused).into());
@@ -257,6 +302,7 @@ fn write_by_key(
         if !author.is_signed {
             return Ok(known.outcome);
         }
+        signed_until = signed_until.max(valid_signature(batch, &key, known.at, context)?);
         known.outcome
     } else {
         // BFT-14: a node's own keys count twice, so that each one leaves as much room as it takes.
@@ -277,6 +323,6 @@ fn write_by_key(
     if let Some(replaced) = replaced {
         count_key(&mut batch.state, replaced, -1);
     }
-    keep_key(batch, &key, &used)?;
+    keep_key(batch, &key, &used, signed_until)?;
     Ok(used.outcome)
 }

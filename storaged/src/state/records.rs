@@ -468,7 +468,7 @@ pub(super) fn is_record(key: &[u8], value: &[u8]) -> bool {
             std::str::from_utf8(&key[1..]).is_ok()
                 && read::<IdempotencyRecord>(value).is_ok_and(|record| read::<Outcome>(&record.outcome).is_ok())
         }
-        Some(b'e') => keys::parse_expiry(key).is_some() && value.is_empty(),
+        Some(b'e') => keys::parse_expiry(key).is_some() && (value.is_empty() || read::<u64>(value).is_ok()),
         Some(b'o') => keys::parse_session(key).is_some() && read::<Session>(value).is_ok(),
         Some(b'r') => keys::parse_result(key).is_some() && read::<Outcome>(value).is_ok(),
         Some(b'v') => keys::parse_election(key).is_some() && read::<Election>(value).is_ok(),

@@ -1,5 +1,8 @@
 //! BFT mode on seven real nodes: the guide's files, liars of each kind, and what clients and operators do.
 
+mod timing;
+mod upgrade;
+
 use crate::support::description::Description;
 use crate::support::{
     Bed, PATIENCE, bed, bed_at, bed_of, block_on, cli, cli_path, healthy, put_file, says, server_with_faults, settle,

@@ -1,8 +1,6 @@
 //! What is stored, sent or signed keeps its bytes (docs/formats/bft.md).
 
 use super::*;
-use crate::bft::block::Approved;
-use crate::bft::config::Change;
 use crate::bft::core::{Input, Proof, ProofKind, Wait};
 use crate::bft::genesis::{Founding, Genesis, Saved, Terms};
 use crate::bft::journal::Entry;
@@ -97,6 +95,15 @@ fn each_value_has_the_bytes_that_it_always_had() {
             "signed write 5d30d49f4924ba4a"
         ]
     );
+}
+
+#[test]
+fn level_4_keeps_its_bytes() {
+    let chain = Chain::new(7).raised();
+    let limit = Message::Limit(crate::bft::monotonic::LimitReport { height: 2, limit_ms: 3 });
+    let values = (Change::Raise(4), limit, chain.block(Vec::new()), chain.tip, chain.config);
+    assert_eq!(mareedb_ipc::wire::decode(&encode(&values)).ok(), Some(values.clone()));
+    assert_eq!(print(&values), "44265e6bdedc26f3");
 }
 
 /// Members of different versions make the first block each by itself.

@@ -1,14 +1,15 @@
-//! Tests of the parts, with real signatures. Whole validators run in `validator/tests.rs`, in the simulation and in `tests/system/bft.rs`.
+//! Tests of the parts, with real signatures. Whole validators run in `validator/tests.rs`, in the simulation and in `tests/system/bft/mod.rs`.
 
 mod blocks;
 mod format;
 mod guards;
 mod members;
+mod monotonic;
 mod parts;
 mod votes;
 
-use super::block::{Block, Body, Bundle, BundleHead, Header};
-use super::config::{ClusterConfig, Settings};
+use super::block::{Approved, Block, Body, Bundle, BundleHead, Header};
+use super::config::{Change, ClusterConfig, Settings};
 use super::keys::Keys;
 use super::tip::{Tip, first_block};
 use super::validate::Judge;
@@ -17,7 +18,7 @@ use crate::bootstrap::{Facts, incarnation_of};
 use crate::members::{NodeRow, NodeState};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use mareedb_ipc::wire::lasting::command::{Command, Op, Rules, SessionRef, Txn, encode_command};
+use mareedb_ipc::wire::lasting::command::{Command, MONOTONIC_LEVEL, Op, Rules, SessionRef, Txn, encode_command};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_trust::hash::Hash;
 use std::sync::Arc;
@@ -82,8 +83,24 @@ impl Chain {
             ..NodeRow::new(facts(node), NodeState::Member)
         };
         let nodes = (1..=validators).map(|node| (NodeId(node), row(node))).collect();
-        let config = ClusterConfig { genesis: [1; 32], number: 0, nodes, settings: settings(), guards: [].into() };
+        let config = ClusterConfig {
+            genesis: [1; 32],
+            number: 0,
+            raised_level: None,
+            nodes,
+            settings: settings(),
+            guards: [].into(),
+        };
         Chain { keys: Keys::new(&config, secret(1)), tip: first_block(&config, NOW_MS).tip, config }
+    }
+
+    /// Decides the block that raises the level to 4.
+    pub(super) fn raised(mut self) -> Chain {
+        let mut block = self.block(Vec::new());
+        let (change, approvals) = (Change::Raise(MONOTONIC_LEVEL), Signatures(Vec::new()));
+        block.header.change = Some(Box::new(Approved { change, approvals }));
+        self.decide(block);
+        self
     }
 
     pub(super) fn keys_of(&self, node: u64) -> Keys {
@@ -119,6 +136,7 @@ impl Chain {
             height: self.tip.height + 1,
             parent: self.tip.hash(),
             time_ms: NOW_MS + 1,
+            monotonic_ms: self.tip.monotonic_ms,
             bundles,
             ..Header::default()
         };

@@ -3,7 +3,7 @@
 use super::Validator;
 use crate::bft::To;
 use crate::bft::approvals::APPROVALS_MAX;
-use crate::bft::block::Approved;
+use crate::bft::block::{Approved, Header};
 use crate::bft::config::Change;
 use crate::bft::messages::Message;
 use mareedb_ipc::wire::NodeId;
@@ -36,6 +36,13 @@ impl Validator {
     /// Ends this node's approvals of some changes. Returns whether there was one.
     pub fn withdraw(&mut self, which: impl Fn(&Change) -> bool) -> bool {
         self.approvals.withdraw(self.me, which)
+    }
+
+    /// MEM-6: whether a block raises the level above what a member knows. A faulty proposer may use approvals that were
+    /// withdrawn when that member was downgraded.
+    pub(super) fn locks_member_out(&self, header: &Header) -> bool {
+        let change = header.change.as_ref().map(|approved| &approved.change);
+        matches!(change, Some(Change::Raise(level)) if *level > self.surroundings.common_level)
     }
 
     /// The changes that some validator approves.

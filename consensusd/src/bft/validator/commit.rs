@@ -93,6 +93,7 @@ impl Validator {
         if let Some(config) = config {
             self.set_config(config);
         }
+        self.monotonic.decided(&self.tip, &self.config, rt::now());
         self.witness.advance(&self.tip, |node| self.config.is_validator(node));
         self.pool.advance(&self.tip, self.now);
         self.fetch.advanced();
@@ -103,6 +104,7 @@ impl Validator {
     fn set_config(&mut self, config: ClusterConfig) {
         tracing::info!(
             number = config.number,
+            format_level = config.level(),
             validators = config.validators().count(),
             "the configuration has changed"
         );

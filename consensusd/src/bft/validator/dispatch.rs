@@ -59,6 +59,11 @@ impl Validator {
             }
             Message::AskLastVote(number) => {
                 let last = self.peers.of(from).last_vote;
+                // The sender has just started, and may be the next proposer.
+                self.send_limit(To::One(from));
+                for (change, signature) in self.approvals.of(self.me) {
+                    self.send(To::One(from), Message::Approval(Box::new(change), signature));
+                }
                 self.send(To::One(from), Message::LastVote(number, last));
             }
             Message::LastVote(number, vote) => self.last_vote_told(from, number, vote),
@@ -78,6 +83,7 @@ impl Validator {
             Message::Approval(change, signature) => {
                 self.approvals.take(from, (*change, signature), &self.config, &self.keys, now)
             }
+            Message::Limit(report) => self.monotonic.received(from, report, &self.config, crate::rt::now()),
             Message::Removed => {
                 self.removed_by.insert(from);
                 self.is_removed = self.removed_by.len() > self.config.tolerance();

@@ -37,6 +37,8 @@ pub(super) struct Height {
     /// The proposals that the engine has got.
     proposals: Vec<SignedVote>,
     pub(super) began: Instant,
+    /// The monotonic time that this node would have proposed then.
+    pub(super) started_ms: Option<u64>,
     /// The present round, and since when it is that.
     pub(super) round: (u32, u64),
     has_reminded: bool,
@@ -70,14 +72,9 @@ impl Validator {
         self.propose_ms + ROUND_TRIPS * self.surroundings.round_trip_ms + transfer_ms
     }
 
-    /// Whether a block of this time may have a seal. One that is being computed would be lost by the next.
-    fn may_seal(&self, time_ms: u64) -> bool {
-        !self.surroundings.is_sealing && time_ms >= self.tip.sealed_ms + SEAL_GAP_MS
-    }
-
-    /// The time of a block that this node would propose now.
-    fn block_time(&self) -> u64 {
-        self.io.clock.time_ms().max(self.tip.time_ms)
+    /// Whether a block with this [`Header::clock_ms`] may have a seal. One that is being computed would be lost by the next.
+    fn may_seal(&self, clock_ms: u64) -> bool {
+        !self.surroundings.is_sealing && clock_ms >= self.tip.sealed_ms + SEAL_GAP_MS
     }
 
     fn wants_block(&self) -> bool {
@@ -85,13 +82,13 @@ impl Validator {
         let is_new = self.first_voted.is_none();
         is_new
             || !self.pool.is_empty()
-// A block after its time ends a bundle that no pool takes any more.
-|| self.author.has_outdated(self.block_time())
+            // A block after its time ends a bundle that no pool takes any more.
+            || self.author.has_outdated(self.block_time())
             || !self.restored.is_empty()
             || self.early.has(self.tip.height + 1)
             || self.offers.awaits_blocks()
             || self.now >= self.tip_at + IDLE_MS
-            || self.is_seal_wanted && self.may_seal(self.block_time())
+            || self.is_seal_wanted && self.may_seal(self.monotonic_time().unwrap_or_else(|| self.block_time()))
             || self.approvals.approved(&self.config).is_some()
     }
 
@@ -136,9 +133,17 @@ impl Validator {
         let proposed = self.witness.of_round(height, proposal.round).find(|signed| signed.slot() == proposal);
         outputs.splice(..0, proposed.copied().map(Output::Vote));
         let round = (core.round(), self.now);
-        let began = crate::rt::now();
-        self.height =
-            Some(Box::new(Height { core, blocks, taken, proposals: Vec::new(), began, round, has_reminded: false }));
+        let (began, started_ms) = (crate::rt::now(), self.monotonic_time());
+        self.height = Some(Box::new(Height {
+            core,
+            blocks,
+            taken,
+            proposals: Vec::new(),
+            began,
+            started_ms,
+            round,
+            has_reminded: false,
+        }));
         self.first_voted.get_or_insert(height);
         self.carry_out(outputs);
         self.take_early();
@@ -202,7 +207,7 @@ impl Validator {
 
     fn propose_block(&mut self, round: u32) {
         self.send_bundle();
-        let time_ms = self.block_time();
+        let (time_ms, monotonic_ms) = (self.block_time(), self.monotonic_time());
         let change = self.approvals.approved(&self.config).map(Box::new);
         let bundles =
             if change.is_some() { Vec::new() } else { self.pool.choose(self.me, &self.tip, time_ms, self.own_room()) };
@@ -213,8 +218,9 @@ impl Validator {
             round,
             parent: self.tip.hash(),
             time_ms,
+            monotonic_ms,
             bundles: bundles.iter().map(|bundle| bundle.signed).collect(),
-            seals: self.is_seal_wanted && self.may_seal(time_ms),
+            seals: self.is_seal_wanted && self.may_seal(monotonic_ms.unwrap_or(time_ms)),
             evidence: evidence.next().cloned().map(Box::new),
             change,
         };
@@ -318,8 +324,11 @@ impl Validator {
             return Ok(());
         }
         let is_new = !height.taken.contains(&id);
-        let must_wait =
-            self.judge().is_early(header, self.io.clock.time_ms()) || header.seals && self.surroundings.is_sealing;
+        // A block that is proposed again gets a vote only if a quorum has accepted it before.
+        if signed.vote.valid_round.is_none() && (self.is_stale(header) || self.locks_member_out(header)) {
+            return Ok(());
+        }
+        let must_wait = self.is_early(header) || header.seals && self.surroundings.is_sealing;
         if slot.round > height.core.round() || is_new && must_wait {
             self.early.push(from, Message::Proposal(signed, block));
             return Ok(());

@@ -12,6 +12,7 @@ mod dispatch;
 mod height;
 #[cfg(test)]
 mod tests;
+mod time;
 mod view;
 
 use super::approvals::Approvals;
@@ -26,6 +27,7 @@ use super::journal::{Entry, Journal};
 use super::keys::Keys;
 use super::links::LinkKeys;
 use super::messages::Message;
+use super::monotonic::MonotonicClock;
 use super::offers::{Hashed, Offers};
 use super::peers::Peers;
 use super::pool::Pool;
@@ -79,6 +81,8 @@ pub struct Surroundings {
     pub round_trip_ms: u64,
     /// Whether this node's clock is far behind most others'.
     pub is_clock_behind: bool,
+    /// The highest format level that all members know, as far as they have reported theirs.
+    pub common_level: u32,
 }
 
 /// The result of a task.
@@ -129,6 +133,8 @@ pub struct Validator {
     removed_by: BTreeSet<NodeId>,
     tick_at: u64,
     status_at: u64,
+    report_limit_at: u64,
+    monotonic: MonotonicClock,
     storage: Storage,
     journal: Journal,
     tasks: Tasks<Event>,
@@ -173,6 +179,8 @@ impl Validator {
             removed_by: BTreeSet::new(),
             tick_at: 0,
             status_at: 0,
+            report_limit_at: 0,
+            monotonic: MonotonicClock::new(&tip, crate::rt::now()),
             storage: Storage::start(&io),
             journal: Journal::new(restored.journal_last, io.link.message_max() / 2),
             tasks: Tasks::new(io.wake.clone()),
@@ -200,7 +208,9 @@ impl Validator {
             match entry {
                 Entry::Input(Input::Vote(signed)) => validator.remember(*signed),
                 Entry::Input(Input::Proof(proof)) => proof.votes.iter().for_each(|signed| validator.remember(*signed)),
-                _ => {}
+                // The others may be locked on this block, which was within the limit before the restart.
+                Entry::Block(_, block) => validator.monotonic.raise_to(block.header.clock_ms(), crate::rt::now()),
+                Entry::Input(_) => {}
             }
         }
         validator.restored = restored.journal;
@@ -346,6 +356,7 @@ impl Validator {
             self.want_seal();
         }
         self.send_approvals();
+        self.report_limit();
         self.look_at_height();
         self.catch_up();
         self.purge_log();

@@ -5,6 +5,7 @@ use crate::bft::block::{Approved, Block};
 use crate::bft::config::Change;
 use crate::bft::keys::Purpose;
 use crate::bft::messages::Offer;
+use crate::bft::monotonic::LimitReport;
 use crate::bft::record::{ANCHORS, Anchors};
 use crate::bft::tests::{CLUSTER, Chain, secret};
 use crate::bft::transfer::Receiving;
@@ -29,7 +30,11 @@ struct Tried {
 
 impl Tried {
     fn new() -> Tried {
-        let (node, mut chain) = (NodeInProcess::small("{}"), Chain::new(7));
+        Tried::on(Chain::new(7))
+    }
+
+    fn on(mut chain: Chain) -> Tried {
+        let node = NodeInProcess::small("{}");
         chain.config.settings.block_bytes = 16 << 10;
         chain.tip.config = chain.config.hash();
         let nodes = chain.tip.proposers(&chain.config);
@@ -70,6 +75,21 @@ impl Tried {
         let mut block = self.chain.block(Vec::new());
         block.header.time_ms += number;
         block
+    }
+
+    /// A block with the first change, which a quorum has approved.
+    fn block_with(&self, change: Change) -> Block {
+        let approve = |node| (NodeId(node), self.chain.keys_of(node).sign(Purpose::Approval, &(0_u64, &change)));
+        let approvals = Signatures((1..=5).map(approve).collect());
+        let mut block = self.block(1);
+        block.header.change = Some(Box::new(Approved { change, approvals }));
+        block
+    }
+
+    /// Proposes a block, and returns whether the validator votes for it.
+    fn votes_for(&mut self, block: &Block) -> bool {
+        self.hear(0..1, 0, Step::Propose, block);
+        self.validator.witness.has(&self.vote(6, 0, Step::Prevote, block).vote)
     }
 
     /// A vote of the node at this place. A proposal after the first round is that of a block of the first.
@@ -115,6 +135,35 @@ async fn the_third_block_of_a_round_is_decided_when_it_is_proposed_again() {
     assert_eq!(tried.validator.tip().block, third.header.id());
 }
 
+/// BFT-22, BFT-23
+#[tokio::test]
+async fn a_block_gets_no_vote_if_it_counts_too_much_time_or_too_little() {
+    for (counted_ms, restarted, gets_vote) in [(0, 0, false), (5_000, 0, true), (15_000, 0, false), (0, 3, true)] {
+        let mut tried = Tried::on(Chain::new(7).raised());
+        let (parent_ms, height) = (tried.chain.tip.clock_ms(), tried.chain.tip.height);
+        // The height starts five seconds after its parent.
+        tried.validator.monotonic.raise_to(parent_ms + 5_000, crate::rt::now());
+        tried.validator.height = None;
+        tried.validator.begin_height();
+        for node in &tried.nodes[..restarted] {
+            tried.validator.heard(*node, Message::Limit(LimitReport { height, limit_ms: parent_ms }), 0);
+        }
+        let mut block = tried.block(1);
+        block.header.monotonic_ms = Some(parent_ms + counted_ms);
+        assert_eq!(tried.votes_for(&block), gets_vote, "{counted_ms} ms, {restarted} restarted");
+    }
+}
+
+/// MEM-6
+#[tokio::test]
+async fn an_approved_level_gets_no_vote_while_a_member_does_not_know_it() {
+    for common_level in [3, 4] {
+        let mut tried = Tried::new();
+        tried.validator.surroundings.common_level = common_level;
+        assert_eq!(tried.votes_for(&tried.block_with(Change::Raise(4))), common_level == 4);
+    }
+}
+
 /// BFT-4
 #[tokio::test]
 async fn a_validator_that_is_shown_a_proposal_of_its_clone_votes_no_more() {
@@ -145,10 +194,7 @@ async fn who_has_said_that_this_node_was_removed_counts_for_one_configuration() 
     };
     assert!(!say(&mut tried, 0..2));
     let change = Change::Guard { prefix: "a".into(), keys: vec![secret(9).verifying_key().to_bytes()] };
-    let approve = |node| (NodeId(node), tried.chain.keys_of(node).sign(Purpose::Approval, &(0_u64, &change)));
-    let approvals = Signatures((1..=5).map(approve).collect());
-    let mut block = tried.block(1);
-    block.header.change = Some(Box::new(Approved { change, approvals }));
+    let block = tried.block_with(change);
     tried.hear(0..1, 0, Step::Propose, &block);
     tried.hear(0..5, 0, Step::Precommit, &block);
     assert_eq!(tried.validator.config().number, 1);

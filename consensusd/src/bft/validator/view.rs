@@ -142,6 +142,7 @@ impl Validator {
                 let keys: Vec<String> = keys.iter().map(|key| STANDARD.encode(key)).collect();
                 format!("guard '{}' by {}", prefix.escape_ascii(), keys.join(" or "))
             }
+            Change::Raise(level) => format!("finish the upgrade (format level {level})"),
             Change::Settings(settings) => {
                 let pairs = settings.named().into_iter().zip(self.config.settings.named());
                 let changed = pairs

@@ -41,19 +41,20 @@ fn named(config: &ClusterConfig, name: &str) -> Result<NodeId, MembersError> {
     })
 }
 
-/// The node that a change adds or removes, as a job.
+/// The job that shows a change of members or of the level.
 fn job_of(config: &ClusterConfig, change: &Change) -> Option<Job> {
     let (kind, node, facts) = match change {
-        Change::Add { facts, .. } => (JobKind::Add, 0, facts),
-        Change::Promote(node) => (JobKind::Add, node.0, &config.nodes.get(node)?.facts),
-        Change::Remove(node) => (JobKind::Remove, node.0, &config.nodes.get(node)?.facts),
+        Change::Add { facts, .. } => (JobKind::Add, 0, Some(facts)),
+        Change::Promote(node) => (JobKind::Add, node.0, Some(&config.nodes.get(node)?.facts)),
+        Change::Remove(node) => (JobKind::Remove, node.0, Some(&config.nodes.get(node)?.facts)),
+        Change::Raise(_) => (JobKind::Finalize, 0, None),
         Change::Guard { .. } | Change::Settings(_) => return None,
     };
     Some(Job {
         kind,
         node,
-        name: facts.name.clone(),
-        addr: facts.addr.clone(),
+        name: facts.map(|it| it.name.clone()).unwrap_or_default(),
+        addr: facts.map(|it| it.addr.clone()).unwrap_or_default(),
         waits_for: String::new(),
         done_bytes: 0,
         total_bytes: 0,
@@ -99,7 +100,11 @@ impl Host {
             return Some(Err(not_ready("this node has no configuration yet")));
         };
         let change = match &waiting.request.action {
-            MembersAction::Jobs | MembersAction::Finalize => return Some(Ok(())),
+            MembersAction::Jobs => return Some(Ok(())),
+            MembersAction::Finalize => match self.finalizing_change() {
+                Some(change) => change,
+                None => return Some(Ok(())),
+            },
             MembersAction::Partition(_) => {
                 return Some(Err(crate::members::requests::refused(
                     "in BFT mode there is one partition, which each validator has",
@@ -250,6 +255,10 @@ fn addition(
             "Stop it, empty its data directory, start it with cluster.bft_mode = true, and add it then.",
         ));
     };
+    if newcomer.report.as_ref().is_some_and(|report| report.known_level < config.level()) {
+        let what = format!("the node at {} runs an older release, which cannot read this cluster's data", node.addr);
+        return Err(MembersError::new(RefusalKind::Precondition, what, "Upgrade that node, and add it again."));
+    }
     let facts = Facts {
         name: node.name.clone(),
         incarnation: node.incarnation,

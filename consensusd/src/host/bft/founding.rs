@@ -72,9 +72,11 @@ impl Host {
                 bft.welcomes.take(own, sender, (cluster, config));
                 let invitation = self.welcomed().and_then(|(cluster, config)| {
                     let rows = config.rows();
-                    Some(rows.invitation(*cluster, rows.with_directory(own)?.0))
+                    Some((rows.invitation(*cluster, rows.with_directory(own)?.0), config.level()))
                 });
-                self.save_in_bootstrap(|bootstrap| bootstrap.welcomed(invitation?));
+                if let Some((cluster, level)) = invitation {
+                    self.save_in_bootstrap(|bootstrap| bootstrap.welcomed(cluster, level));
+                }
             }
             _ => {}
         }

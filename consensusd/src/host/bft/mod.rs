@@ -4,6 +4,7 @@ mod approve;
 mod attest;
 mod founding;
 mod frames;
+mod upgrade;
 
 use super::Host;
 use super::events::Event;
@@ -136,6 +137,7 @@ impl Host {
                 self.tell_surroundings();
                 self.welcome_joiners();
                 self.approve_by_itself();
+                self.watch_level();
             }
             _ => {}
         }
@@ -248,6 +250,7 @@ impl Host {
         let surroundings = Surroundings {
             round_trip_ms: median(round_trips),
             is_clock_behind: self.is_clock_behind(),
+            common_level: self.common_level(),
             is_sealing: self.tamperlock.is_sealing(GROUP),
             is_quarantined: self.tamperlock.quarantine(GROUP).is_some(),
             wants_copy: self.tamperlock.wants_copy(GROUP),
@@ -276,14 +279,13 @@ impl Host {
         };
         view.licence.clone_from(&bft.licence);
         view.access.clone_from(&bft.policy);
-        view.can_finalize = false;
         let Some(validator) = self.validator() else {
             if let Some((message, awaited)) = bft.founder.as_ref().and_then(Founder::awaited) {
                 view.forming = Some(Forming { message, awaited });
             }
             return;
         };
-        view.level = validator.config().rows().cluster.level;
+        view.level = validator.config().level();
         for member in &mut view.members {
             member.voter = validator.config().is_validator(member.id);
             member.lag_ms = validator.lag_ms(member.id);

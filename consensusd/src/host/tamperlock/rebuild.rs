@@ -74,7 +74,8 @@ impl Host {
     /// Takes the next step for a replica with this standing. Returns what it does about its quarantine; `None`: it is in none.
     pub(super) fn heal(&mut self, group: &Group, standing: &Standing, now: u64) -> Option<Healing> {
         if let Some(healing) = self.validator().map(Validator::healing) {
-            let may_heal = standing.quarantine.as_ref().map(|it| healing::check_alone(standing, it, wall_ms()));
+            let check = |quarantine| healing::check_among_validators(&group.members, (standing, quarantine), wall_ms());
+            let may_heal = standing.quarantine.as_ref().map(check);
             self.tamperlock.chain(group.id).rebuild.wants_copy = may_heal == Some(Ok(()));
             return Some(may_heal?.err().unwrap_or(healing));
         }

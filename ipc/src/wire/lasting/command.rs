@@ -155,6 +155,8 @@ pub struct ClientSignature {
 pub const LEVEL: u32 = 4;
 /// From this level on a group can be split.
 pub const PARTITION_LEVEL: u32 = 4;
+/// The level from which BFT mode measures durations with monotonic clocks, and remembers a signed write until its signature expires.
+pub const MONOTONIC_LEVEL: u32 = 4;
 
 /// From this level on a group keeps what watches need, and has expiry, leases, restores and the other operations after [`Op::Range`].
 pub const WATCH_LEVEL: u32 = 3;

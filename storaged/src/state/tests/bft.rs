@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::state::keys;
-use mareedb_ipc::wire::lasting::command::ClientSignature;
+use mareedb_ipc::wire::lasting::command::{ClientSignature, MONOTONIC_LEVEL};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
 
 /// A store whose log has a block.
@@ -141,6 +141,35 @@ fn pass(store: &Store, ms: u64) {
     outcome(store, &later(index, index + 1, u32::try_from(ms).unwrap(), &Command::Tick));
 }
 
+fn write_signed(store: &Store, session: RandomId) -> Outcome {
+    let sequence = next_index(store);
+    let signature = Box::new(ClientSignature { public_key: [0; 32], expires_unix_ms: 0, signature: Bytes::new() });
+    let txn = Txn { success: vec![put(b"k", b"signed")], ..Txn::default() };
+    let origin = SessionRef { session, sequence, low_water: sequence };
+    run(store, &Command::Signed { origin, epoch: 1, idempotency_key: "once".into(), txn, signature })
+}
+
+/// BFT-19
+#[test]
+fn a_signed_write_is_remembered_until_its_ttl_has_also_passed_on_the_wall_clock() {
+    let dir = TempDir::new().unwrap();
+    let store = store_with_block(&dir);
+    let tick = |unix_ms, elapsed_ms: u64| {
+        outcome(&store, &later(next_index(&store), unix_ms, elapsed_ms.try_into().unwrap(), &Command::Tick));
+    };
+    let first = write_signed(&store, open(&store, 1));
+    run(&store, &Command::Raise { level: MONOTONIC_LEVEL });
+    // The wall clock stands nearly still. The short waits end before expired records are removed.
+    for wait_ms in [TTL_MS + 1, 5 * TTL_MS, TTL_MS + 1] {
+        tick(0, wait_ms);
+        assert_eq!(write_signed(&store, open(&store, 1)), first);
+    }
+    tick(next_index(&store) + TTL_MS, 5 * TTL_MS);
+    assert_eq!(write_signed(&store, open(&store, 1)), first, "the last millisecond");
+    tick(2 * TTL_MS, 5 * TTL_MS);
+    assert_ne!(write_signed(&store, open(&store, 1)), first, "the record is not kept for ever");
+}
+
 /// BFT-11, BFT-19
 #[test]
 fn a_signed_write_is_never_refused_for_its_key_and_each_repeat_is_remembered_anew() {
@@ -149,11 +178,7 @@ fn a_signed_write_is_never_refused_for_its_key_and_each_repeat_is_remembered_ane
     let session = open(&store, 1);
     write_in(&store, session, Some("once"), b"squatted");
     for _ in 0..3 {
-        let sequence = next_index(&store);
-        let signature = Box::new(ClientSignature { public_key: [0; 32], expires_unix_ms: 0, signature: Bytes::new() });
-        let txn = Txn { success: vec![put(b"k", b"signed")], ..Txn::default() };
-        let origin = SessionRef { session, sequence, low_water: sequence };
-        run(&store, &Command::Signed { origin, epoch: 1, idempotency_key: "once".into(), txn, signature });
+        write_signed(&store, session);
         assert_eq!(get(&store, b"k", None), Some(("signed".into(), 2)));
         pass(&store, TTL_MS - 1);
     }

@@ -1,0 +1,49 @@
+//! Finishes an upgrade in BFT mode. Raising the format level is a change that a quorum approves (BFT-20).
+//!
+//! MEM-6: a node approves it only while all members run a release that knows the level.
+
+use super::super::Host;
+use crate::bft::config::Change;
+use crate::members::{AllSeen, Rows, plan, requests};
+use mareedb_ipc::wire::lasting::command::LEVEL;
+use mareedb_ipc::wire::lasting::members::MembersError;
+
+impl Host {
+    /// The highest level that all members know, as far as they have reported theirs.
+    pub(super) fn common_level(&self) -> u32 {
+        let known = |addr: &String| Some(self.peers.get(addr)?.report.as_ref()?.known_level);
+        self.member_addrs().iter().filter_map(known).fold(LEVEL, u32::min)
+    }
+
+    /// The members and their reports, while the cluster is below the level of this release.
+    fn unfinished_upgrade(&mut self) -> Option<(Rows, AllSeen)> {
+        let config = self.validator()?.config();
+        let rows = (config.level() < LEVEL).then(|| config.rows())?;
+        let seen = self.see_all(&rows, self.now());
+        Some((rows, seen))
+    }
+
+    /// The change that `cluster finalize` approves. `None`: the upgrade is finished already.
+    pub(super) fn finalizing_change(&mut self) -> Option<Result<Change, MembersError>> {
+        let (rows, seen) = self.unfinished_upgrade()?;
+        Some(requests::finalize(&rows, &seen).map(|_| Change::Raise(LEVEL)))
+    }
+
+    /// Approves the level of a new cluster without an operator, and withdraws the approval if a member is downgraded.
+    pub(super) fn watch_level(&mut self) {
+        self.save_level();
+        let known = self.common_level();
+        let (Some((rows, seen)), Some(validator)) = (self.unfinished_upgrade(), self.validator_mut()) else {
+            return;
+        };
+        if validator.withdraw(|change| matches!(change, Change::Raise(level) if *level > known)) {
+            tracing::warn!(
+                "a member runs an older release again, so this node no longer approves finishing the upgrade"
+            );
+        }
+        let initial = plan::next_level(&rows, &seen).min(known);
+        if initial > rows.cluster.level {
+            validator.keep_approving(Change::Raise(initial));
+        }
+    }
+}

@@ -204,12 +204,22 @@ impl<'a> Planner<'a> {
                 self.add_learner(group, *node);
             }
         }
+        let unmeasured = self.unmeasured_nodes();
+        let measured: Vec<NodeId> = members.into_iter().filter(|node| !unmeasured.contains(node)).collect();
         while self.copying.len() < COPIES_MAX
-            && let Some((group, from, to)) = self.next_move(&members)
+            && let Some((group, from, to)) = self.next_move(&measured)
         {
             self.set_role(group, to, Role::Voter);
             self.set_role(group, from, Role::Leaving);
         }
+    }
+
+    /// The nodes whose load is not known now. A partition without a leader reports no size, and both halves of a split
+    /// report that of the whole until they are swept.
+    fn unmeasured_nodes(&self) -> BTreeSet<NodeId> {
+        let has_size = |group: GroupId| self.report(group).is_some_and(|it| !it.is_splitting && !it.is_sweeping);
+        let unknown = self.rows.partitions.iter().filter(|(group, _)| !has_size(**group));
+        unknown.flat_map(|(_, row)| &row.replicas).map(|replica| replica.node).collect()
     }
 
     /// Adds a voter if fewer than `count` are on nodes that may keep them.
@@ -268,9 +278,7 @@ impl<'a> Planner<'a> {
         let mean = nodes.iter().map(|node| self.load(*node)).sum::<u64>().checked_div(nodes.len() as u64)?;
         let is_movable = |(group, report): &&(GroupId, &Report)| {
             let row = self.row(*group);
-            // Its bytes are not known while it is swept.
             !row.are_replicas_pinned
-                && !report.is_sweeping
                 && row.is_met(report)
                 && row.replicas.iter().all(|it| is_sound(report, self.known.seen, it.id))
         };

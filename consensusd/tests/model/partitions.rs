@@ -117,9 +117,14 @@ impl World {
         is_busy
     }
 
-    /// One look of the coordinator, with the rules that hold at each. Returns whether anything was to do.
+    /// Lets the groups work, and then the coordinator. Returns whether anything was to do.
     fn turn(&mut self) -> bool {
-        let mut is_busy = self.work();
+        self.work() | self.coordinate()
+    }
+
+    /// One look of the coordinator, with the rules that hold at each. Returns whether anything was to do.
+    fn coordinate(&mut self) -> bool {
+        let mut is_busy = false;
         let voters: BTreeSet<NodeId> = (1..=3).map(NodeId).collect();
         let reports = self.reports();
         let planned = plan::next(&Known {
@@ -239,6 +244,27 @@ fn twenty_nodes_with_ten_terabytes_come_to_rest_and_move_no_more_than_they_must(
     let (removed, _) = world.rest();
     world.check_even(18, 10);
     assert!((held..=held * 110 / 100).contains(&removed), "{removed} copies for {held}");
+}
+
+#[test]
+fn nothing_is_moved_because_of_an_election_or_a_sweep() {
+    for seed in 0..12 {
+        let mut world = World::new(seed, 6, 24, 10_000_000_000);
+        world.rest();
+        let node = seed % 6 + 1;
+        world.kill(node);
+        world.coordinate();
+        world.seen.insert(NodeId(node), well());
+        assert_eq!(world.rest().0, 0, "an election, seed {seed}");
+
+        let swept = world.groups[&GroupId(1)].clone();
+        world
+            .groups
+            .insert(GroupId(1), (swept.0, Report { is_sweeping: true, bytes: 4 * swept.1.bytes, ..swept.1.clone() }));
+        world.coordinate();
+        world.groups.insert(GroupId(1), swept);
+        assert_eq!(world.rest().0, 0, "a sweep, seed {seed}");
+    }
 }
 
 #[test]

@@ -140,6 +140,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     let looking = vitals.run(context.stop.clone());
     let judging = console.run(context.stop.clone());
     tokio::spawn(lease::end_what_is_due(core.clone()));
+    tokio::spawn(crate::watch::check_former_sources(core.clone()));
     tokio::spawn(core.clone().measure_age());
     tokio::spawn(core.clone().notice_restores());
     let serving = tokio::spawn(async move {

@@ -4,17 +4,18 @@
 use super::behind::Behind;
 use super::limits::Usage;
 use super::pages::Aged;
+use super::sources::Sources;
 use super::watchers::{BUFFER_BYTES, Watchers, Wish};
 use crate::core::{Core, Fresh, about_to_stop, inquiry_error};
 use crate::shutdown::Phase;
 use bytes::Bytes;
 use mareedb_api::ApiError;
 use mareedb_api::keys::next_key;
+use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use mareedb_ipc::wire::lasting::inquiry::{
     Change, ChangesPage, ChangesQuestion, Detail, Filter, InquiryError, Position,
 };
-use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,13 +42,10 @@ pub(crate) struct Feeds {
     running: Mutex<HashMap<Ranges, Arc<Feed>>>,
     pub(super) usage: Mutex<Usage>,
     pub(super) behind: Behind,
-    /// The last rebuild of each replica that was read, and how often one of those has changed.
-    rebuilds: Mutex<(HashMap<Source, Option<u64>>, u64)>,
+    pub(super) sources: Mutex<Sources>,
 }
 
 type Ranges = Vec<(Bytes, Bytes)>;
-/// A group's replica on a node.
-type Source = (GroupId, NodeId);
 
 /// The watches within one partition, or those of the same ranges in several.
 pub(super) struct Feed {
@@ -68,18 +66,6 @@ impl Feeds {
         self.running.lock().values().for_each(|feed| feed.watchers.lock().wake_all());
     }
 
-    /// Takes what a page says of its replica's last rebuild. Returns a number that changes whenever any replica was rebuilt (WATCH-6).
-    pub(super) fn count_rebuilds(&self, source: Source, rebuild: Option<u64>) -> Option<u64> {
-        let (known, count) = &mut *self.rebuilds.lock();
-        *count += u64::from(
-            known
-                .insert(source, rebuild)
-                // A new replica on the same node has had none.
-                .is_some_and(|before| before != rebuild && rebuild.is_some()),
-        );
-        Some(*count)
-    }
-
     /// Adds a watch for the changes after `from`. All its partitions have reached `newest`, and are at most `age` old.
     /// Returns its feed, and its id there.
     pub(super) fn add(
@@ -94,7 +80,7 @@ impl Feeds {
             [part] => vec![(part.range.start.clone(), part.range.end.clone())],
             _ => wish.filter.ranges().to_vec(),
         };
-        let rebuild = Some(core.feeds.rebuilds.lock().1);
+        let rebuild = Some(core.feeds.sources.lock().found_wrong());
         let mut running = core.feeds.running.lock();
         if core.shutdown.has_begun() {
             return Err(about_to_stop());

@@ -6,11 +6,13 @@ mod feed;
 mod index;
 mod limits;
 mod pages;
+mod sources;
 #[cfg(test)]
 mod tests;
 mod watchers;
 
 pub(crate) use feed::Feeds;
+pub(crate) use sources::check_former_sources;
 
 use crate::access::{KeyRequest, Who};
 use crate::answers;

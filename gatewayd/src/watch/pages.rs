@@ -171,11 +171,13 @@ impl Core {
         let own =
             ChangesQuestion { after, filter: question.filter.within(&part.range).ok_or_else(not_yet)?, ..*question };
         let inquiry = Inquiry { group, epoch: 0, min_index: 0, question: Question::Changes(own) };
-        let Answer::Changes(mut page) = self.ask_node(node, inquiry, waits, until).await? else {
+        let response = self.ask_node(node, inquiry, waits, until).await;
+        self.feeds.sources.lock().record((group, node), &response);
+        let Answer::Changes(mut page) = response? else {
             return Err(not_yet());
         };
         self.see(page.newest);
-        page.rebuild = self.feeds.count_rebuilds((group, node), page.rebuild);
+        page.rebuild = Some(self.feeds.sources.lock().found_wrong());
         let lacks_previous = std::mem::take(&mut page.lacks_previous);
         if let Some(change) = page.changes.first_mut().filter(|_| lacks_previous) {
             let query = Query::Get { key: change.key.clone(), revision: Some(Revision(change.revision.0 - 1)) };

@@ -12,11 +12,12 @@ use crate::support::{cli_at as cli, done};
 use mareedb_api::v1::PartitionStatus;
 use mareedb_client::{Client, Connection};
 use mareedb_testbed::cluster::Node;
+use mareedb_testbed::tls;
 use std::time::{Duration, Instant};
 
 /// A client that asks this node alone.
 fn client_at(node: &Node) -> Client {
-    Client::from(Connection::new(vec![node.grpc()], PATIENCE / 4))
+    Client::from(Connection::secured(vec![node.grpc()], PATIENCE / 4, tls::security(node.rest())))
 }
 
 /// Waits until the partitions are so, as a node shows them. Nodes send no event of that.

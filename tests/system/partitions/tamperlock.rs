@@ -3,6 +3,9 @@
 use super::spread::are_whole;
 use super::{await_partitions, client_at, done};
 use crate::support::{Bed, PATIENCE, bed, bed_of, put_file, server_with_faults};
+use mareedb_api::ErrorCode;
+use mareedb_client::prefix;
+use tokio::time::timeout;
 
 /// Five nodes with three replicas of each partition, so that one can move away from most of its nodes.
 async fn five() -> Bed {
@@ -59,6 +62,27 @@ async fn proofs_hold_wherever_a_partition_goes() {
     assert!(sealed.contains(&format!("Group {id}: root")), "{sealed}");
     let rebuilt = done(asked, &["tamperlock", "rebuild", &voters[2], "--limit", "1m"]);
     assert!(rebuilt.contains(&format!("Group {id}: {} has a new copy", voters[2])), "{rebuilt}");
+}
+
+/// WATCH-6
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_ends_when_a_former_leader_that_fed_it_is_rebuilt() {
+    let bed = spread(bed(4, "")).await;
+    let nodes = &bed.cluster.nodes;
+    let partition = await_partitions(&nodes[0], "a leader", are_whole).await.remove(0);
+    let outsider = nodes.iter().find(|node| !partition.voters.contains(&node.name)).unwrap();
+    let client = client_at(outsider);
+    let mut watch = client.watch(prefix("k")).await.unwrap();
+    for leader in &partition.voters[..2] {
+        done(outsider, &["partition", "move", "1", "--leader", leader]);
+        for _ in 0..2 {
+            client.put("k", "v").await.unwrap();
+            timeout(PATIENCE, watch.changes()).await.unwrap().expect("a new leader alone does not end it");
+        }
+    }
+    done(outsider, &["tamperlock", "rebuild", &partition.voters[0], "--limit", "1m"]);
+    let ended = timeout(PATIENCE, watch.changes()).await.expect("the watch ends").unwrap_err();
+    assert_eq!(ended.code(), Some(ErrorCode::RevisionCompacted), "{ended}");
 }
 
 /// TL-3: both right replicas move away, and their successors are copies of the wrong one.

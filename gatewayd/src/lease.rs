@@ -135,7 +135,7 @@ impl Core {
         }
         if self.is_partitioned() {
             // If this fails, their leaders do it.
-            let _ = self.revoke_adopted(request.lease, deadline).await;
+            let _ = self.revoke_adopted(request.lease, &grant.user, deadline).await;
         }
         Ok(v1::RevokeResponse { revision })
     }

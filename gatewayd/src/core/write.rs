@@ -84,9 +84,21 @@ impl Core {
         op: Op,
         deadline: Instant,
     ) -> Result<Option<OpResult>, ApiError> {
+        self.write_in_for("", part, operation, op, deadline).await
+    }
+
+    /// Like [`Core::write_in`], but records the changes under the name of a user whose request was authorized already.
+    pub(crate) async fn write_in_for(
+        &self,
+        by: &str,
+        part: &Part,
+        operation: &'static str,
+        op: Op,
+        deadline: Instant,
+    ) -> Result<Option<OpResult>, ApiError> {
         let write = Write {
             who: Who::itself(),
-            by: "",
+            by,
             operation,
             txn: &Authorized::internal(op.into()),
             idempotency: None,
@@ -97,13 +109,13 @@ impl Core {
     }
 
     /// The partition that a write goes to first. One whose keys are in several is refused, unless an earlier request may have left its outcome there.
-    fn route(&self, write: &Write<'_>, key: &[u8], was_refused: bool) -> Result<Part, AttemptError> {
+    fn route(&self, write: &Write<'_>, key: &[u8], rejected_by: Option<GroupId>) -> Result<Part, AttemptError> {
         let part = match write.part {
-            Some(_) if was_refused => return Err(AttemptError::Final(super::outdated())),
+            Some(_) if rejected_by.is_some() => return Err(AttemptError::Final(super::outdated())),
             Some(part) => part.clone(),
             None => self.group_of(key)?.0,
         };
-        if (write.idempotency.is_none() || was_refused) && !write.txn.is_within(&part.range) {
+        if (write.idempotency.is_none() || rejected_by == Some(part.group)) && !write.txn.is_within(&part.range) {
             let why = format!(
                 "the keys of the transaction are in more than one partition: {} is in partition {}, and not all others are; nothing was done",
                 display_key(key),
@@ -138,7 +150,7 @@ impl Core {
         }
         let key = first_key(txn);
         let trace = Trace::begin(self, operation, &key);
-        let (mut uncertain, mut is_repeat, mut was_refused) = (false, false, false);
+        let (mut uncertain, mut is_repeat, mut rejected_by) = (false, false, None);
         let mut request: Option<(GroupId, Request, Bytes)> = None;
         loop {
             // ACCESS-2: its rights may have ended while it waited.
@@ -161,7 +173,7 @@ impl Core {
                 let (group, command) = match &request {
                     Some((group, _, command)) => (*group, command.clone()),
                     None => {
-                        let Part { group, range } = self.route(write, &key, was_refused)?;
+                        let Part { group, range } = self.route(write, &key, rejected_by)?;
                         self.open_session(group, connected_at).await?;
                         let open = self.sessions.begin(group);
                         let command = encode_command(&self.command(write, open.origin, range.epoch));
@@ -208,7 +220,7 @@ impl Core {
                     }
                     // No attempt of this number has applied anything, or ever will: routed again, with a new one.
                     Outcome::WrongEpoch { .. } => {
-                        (request, uncertain, was_refused) = (None, false, true);
+                        (rejected_by, uncertain) = (request.take().map(|(group, ..)| group), false);
                         rerouted("the partition of the key takes no writes until its split has ended")
                     }
                     // All members have the level, and the group logs it in a moment.

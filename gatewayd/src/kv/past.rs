@@ -119,19 +119,23 @@ impl Core {
                     self.write_in(&part, "retention", op.clone(), deadline).await.map(drop)
                 }
             };
-            self.in_each(&keys, deadline, retain).await?;
+            self.in_each(&keys, deadline, retain).await.map_err(|error| {
+                let why = format!("the retention is not yet set in all partitions: {}", error.message);
+                ApiError::new(mareedb_api::ErrorCode::OutcomeUnknown, why).with_remedy("Repeat the request.")
+            })?;
         }
         let mut status = self.replica_status(Fresh::Linearizable, deadline).await?;
         if self.is_partitioned() {
             // What all partitions can read.
             let ask = |part: crate::core::Part| async move {
-                Ok((self.status_of(&part, Fresh::Local, deadline).await?, part.range))
+                Ok((self.status_of(&part, Fresh::Linearizable, deadline).await?, part.range))
             };
             for (other, range) in self.in_each(&[Default::default()], deadline, ask).await? {
                 status.oldest = status.oldest.max(other.oldest);
-                for (prefix, _, oldest) in &mut status.retained {
+                for (prefix, history_ms, oldest) in &mut status.retained {
                     if range.contains(prefix) || range.start.starts_with(prefix) {
                         let there = other.retained.iter().find(|it| it.0 == *prefix);
+                        *history_ms = (*history_ms).min(there.map_or(0, |it| it.1));
                         *oldest = (*oldest).max(there.map_or(other.oldest, |it| it.2));
                     }
                 }

@@ -16,6 +16,17 @@ use tokio::time::{Instant, sleep};
 /// Leases that are compared at once.
 const PAGE: u32 = 4_096;
 
+/// What one pass over the partitions has learned from the first one.
+#[derive(Default)]
+struct Pass {
+    /// The last page of its leases that was read. Many partitions have inherited the same ones.
+    living: Vec<u64>,
+    /// Adopted leases that it does not have.
+    missing: BTreeSet<u64>,
+    /// Those of the pass before. Only these are expired, so that a revocation has time to reach all partitions.
+    missing_before: BTreeSet<u64>,
+}
+
 /// The leases that a transaction gives to keys.
 pub(super) fn leases_of(txn: &Txn) -> BTreeSet<u64> {
     let life = |op: &Op| match op {
@@ -68,10 +79,10 @@ impl Core {
     }
 
     /// Ends the keys of a lease that was revoked, in the partitions that have adopted it.
-    pub(super) async fn revoke_adopted(&self, lease: u64, deadline: Instant) -> Result<(), ApiError> {
+    pub(super) async fn revoke_adopted(&self, lease: u64, by: &str, deadline: Instant) -> Result<(), ApiError> {
         let revoke = |part: Part| async move {
             if self.leases_in(&part, (lease, 1), Fresh::Linearizable, deadline).await? == [lease] {
-                match self.write_in(&part, "revoke", Op::Revoke { lease }, deadline).await {
+                match self.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await {
                     Ok(Some(OpResult::End { more: true })) => end_due(self, &part).await,
                     // Its leader was quicker.
                     Err(error) if error.code != ErrorCode::NotFound => return Err(error),
@@ -109,7 +120,7 @@ impl Core {
     }
 
     /// Ends those of a partition's leases that the first one does not have any more. A lease is adopted after its grant, and never comes back.
-    async fn expire_adopted(&self, part: &Part) -> Result<(), ApiError> {
+    async fn expire_adopted(&self, part: &Part, pass: &mut Pass) -> Result<(), ApiError> {
         let mut from = 0;
         loop {
             let deadline = Instant::now() + PROPOSAL_LIMIT;
@@ -117,10 +128,15 @@ impl Core {
             let Some(first) = leases.first() else {
                 return Ok(());
             };
-            let living = self.leases_from(*first, PAGE, Fresh::Linearizable, deadline).await?;
+            if leases.iter().any(|id| pass.living.binary_search(id).is_err()) {
+                let living = self.leases_from(*first, PAGE, Fresh::Linearizable, deadline).await?;
+                pass.living = living.iter().map(|lease| lease.id).collect();
+            }
             // Either page may have been cut.
-            let last = living.last().map_or(u64::MAX, |lease| lease.id).min(leases[leases.len() - 1]);
-            leases.retain(|id| *id <= last && living.binary_search_by_key(id, |lease| lease.id).is_err());
+            let last = pass.living.last().copied().unwrap_or(u64::MAX).min(leases[leases.len() - 1]);
+            leases.retain(|id| *id <= last && pass.living.binary_search(id).is_err());
+            pass.missing.extend(&leases);
+            leases.retain(|id| pass.missing_before.contains(id));
             if !leases.is_empty() {
                 self.write_in(part, "expire", Op::ExpireLeases { leases }, deadline).await?;
                 end_due(self, part).await;
@@ -132,13 +148,15 @@ impl Core {
 
 /// Looks after the adopted leases of the partitions that this node leads, for ever.
 pub(super) async fn end_with_their_leases(core: &Core, interval: Duration) {
+    let mut pass = Pass::default();
     loop {
         let began = Instant::now();
+        pass = Pass { missing_before: pass.missing, ..Pass::default() };
         let all = if core.is_partitioned() { expiring(core).await } else { Vec::new() };
         for (part, status) in all {
             if status.leases > 0
                 && !part.is_first()
-                && let Err(error) = core.expire_adopted(&part).await
+                && let Err(error) = core.expire_adopted(&part, &mut pass).await
             {
                 tracing::debug!(group = %part.group, why = error.message, "its leases are not looked at");
             }

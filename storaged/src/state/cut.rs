@@ -71,6 +71,12 @@ fn between(before: &[u8], key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&key[..key.len().min(common + 1)])
 }
 
+/// LEASE-5: whether `key` waits for a lock, and `before` is under the same name. A border between them would disable the lock.
+fn share_lock(before: &[u8], key: &[u8], version: &VersionRef<'_>) -> bool {
+    write::is_in_lock_queue(key, version.expiry.as_deref())
+        && key.iter().rposition(|byte| *byte == b'/').is_some_and(|slash| before.starts_with(&key[..=slash]))
+}
+
 impl Store {
     fn make_cut(&self, parent: &Replica) -> Result<Cut, StoreError> {
         self.0.check_settled()?;
@@ -191,10 +197,12 @@ impl Store {
         let (pin, mut last, mut sum) = (replica.tree().pin(), None::<Vec<u8>>, 0);
         for pair in pin.range(Bound::Included(keys::current(from)), after_prefix(b"d")) {
             let (key, raw) = pair?;
-            if let Some(last) = last.filter(|_| sum >= bytes.min(MEASURE_BYTES)) {
+            let version = VersionRef::decode(&raw)?;
+            if let Some(last) = last.filter(|last| sum >= bytes.min(MEASURE_BYTES) && !share_lock(last, &key, &version))
+            {
                 return Ok(Some((sum, between(&last[1..], &key[1..]))));
             }
-            sum += write::size(&key[1..], VersionRef::decode(&raw)?.value);
+            sum += write::size(&key[1..], version.value);
             last = Some(key);
         }
         Ok(None)

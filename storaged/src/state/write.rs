@@ -93,7 +93,7 @@ pub(super) fn current(batch: &Batch, key: &[u8]) -> Result<Option<Version>, Stor
 }
 
 /// Whether a key with this expiry is in the queue of a lock: it is called `NAME/LEASE`, and is attached to that lease.
-fn is_in_lock_queue(key: &[u8], expiry: Option<&Expiry>) -> bool {
+pub(super) fn is_in_lock_queue(key: &[u8], expiry: Option<&Expiry>) -> bool {
     expiry.is_some_and(|expiry| expiry.lease != 0 && key.ends_with(format!("/{}", expiry.lease).as_bytes()))
 }
 

@@ -1,7 +1,7 @@
 //! Locks work in any partition, and are rejected where a border would let two holders get the same token.
 
-use super::{client_at, done};
-use crate::support::{PATIENCE, healthy_three};
+use super::{are_at_rest, await_partitions, client_at, done};
+use crate::support::{PATIENCE, bed, healthy, healthy_three};
 use mareedb_api::ErrorCode;
 use mareedb_client::prefix;
 use std::time::Duration;
@@ -39,4 +39,24 @@ async fn a_lock_whose_queue_spans_partitions_is_rejected() {
         assert!(lock.release().await.unwrap());
         assert!(client.lock(name, &first).await.unwrap().token() > token);
     }
+}
+
+/// LEASE-5
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_split_by_size_keeps_the_queue_of_a_lock_together() {
+    let bed = bed(1, "");
+    bed.cluster.nodes[0].add_setting("cluster", "split_bytes = 100000").unwrap();
+    let bed = healthy(bed).await;
+    let node = &bed.cluster.nodes[0];
+    let (client, mut leases) = (client_at(node), Vec::new());
+    // The middle of the data lies between the second and the third key of the queue.
+    for _ in 0..3 {
+        let lease = client.lease(Duration::from_secs(60)).await.unwrap();
+        let put = node.client().put(&format!("job/{0}?lease={0}", lease.id()), &[7; 30_000]).await;
+        assert_eq!(put.unwrap().status, 200);
+        leases.push(lease);
+    }
+    client.put("later", vec![7; 20_000]).await.unwrap();
+    await_partitions(node, "a split", |all| all.len() == 2 && are_at_rest(all)).await;
+    client.lock("job", &leases[0]).await.unwrap();
 }

@@ -5,6 +5,7 @@ use crate::support::{Bed, PATIENCE, bed};
 use mareedb_api::v1::PartitionStatus;
 use mareedb_client::prefix;
 use mareedb_testbed::load::{Load, Plan, check};
+use mareedb_testbed::tls::Protection;
 
 fn held_by(all: &[PartitionStatus], node: &str) -> usize {
     all.iter().filter(|it| it.voters.iter().any(|voter| voter == node)).count()
@@ -15,9 +16,9 @@ pub fn are_whole(all: &[PartitionStatus]) -> bool {
         && all.iter().all(|it| it.voters.len() == 3 && it.learners.is_empty() && it.failures_tolerated == 1)
 }
 
-/// Five nodes, of which four have formed a cluster.
+/// Five nodes, of which four have formed a cluster with TLS and users.
 async fn four_of_five() -> Bed {
-    let mut bed = bed(5, "");
+    let mut bed = bed(5, "").protected_by(Protection::Users);
     let hosts: Vec<_> = bed.cluster.nodes[..4].iter().map(|node| node.host).collect();
     for node in &bed.cluster.nodes {
         node.set_peers(&hosts).unwrap();
@@ -28,6 +29,7 @@ async fn four_of_five() -> Bed {
         node.start().unwrap();
     }
     await_partitions(&bed.cluster.nodes[0], "three replicas of four", are_whole).await;
+    bed.close();
     bed
 }
 
@@ -80,6 +82,15 @@ async fn partitions_follow_the_nodes_that_come_and_go() {
         client_at(&nodes[4]).put(key, "1").await.unwrap();
         assert_eq!(tokio::time::timeout(PATIENCE, watch.changes()).await.unwrap().unwrap()[0].key, key);
     }
+    // LEASE-6: a revocation is its user's deletion in other partitions, too.
+    let client = client_at(&nodes[4]);
+    let lease = client.lease(PATIENCE).await.unwrap();
+    client.put("mark/z", "2").lease(&lease).await.unwrap();
+    let put = watch.changes().await.unwrap().remove(0);
+    lease.revoke().await.unwrap();
+    let deleted = watch.changes().await.unwrap().remove(0);
+    assert!(!put.by.is_empty() && deleted.by == put.by, "{put:?}, {deleted:?}");
+
     let summary = load.stop().await;
     assert_eq!(summary.failures, Vec::<String>::new(), "failed requests");
     for at in [0, 1, 4] {

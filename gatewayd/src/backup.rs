@@ -174,18 +174,32 @@ impl Core {
         // ACCESS-4: a step without records shows that the cluster is empty, and keeps it so.
         if let Some(policy) = policy {
             let begin = RestoreStep { first: 0, records: Vec::new(), is_last: false, ..step };
-            let begun =
-                self.write_one(who, "restore", Op::Restore(Box::new(begin)), "", deadline).await.map_err(step_error)?;
+            let begun = self.write_restore_step(who, begin, deadline).await?;
             // One that is whole already is not touched.
             if matches!(begun, (_, Some(OpResult::Restore { is_whole: false, .. }))) {
                 self.change_policy(who, policy).await?;
             }
         }
-        match self.write_one(who, "restore", Op::Restore(Box::new(step)), "", deadline).await.map_err(step_error)? {
+        match self.write_restore_step(who, step, deadline).await? {
             (revision, Some(OpResult::Restore { records, is_whole })) => {
                 Ok(v1::RestoreResponse { records, whole: is_whole, revision, keeps_own_users: false })
             }
             _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Applies a step. The state machine first removes what an abandoned restore has left, which may take many entries.
+    async fn write_restore_step(
+        &self,
+        who: &Who,
+        step: RestoreStep,
+        deadline: Instant,
+    ) -> Result<(u64, Option<OpResult>), ApiError> {
+        loop {
+            match self.write_one(who, "restore", Op::Restore(Box::new(step.clone())), "", deadline).await {
+                Ok((_, Some(OpResult::End { .. }))) => {}
+                done => return done.map_err(step_error),
+            }
         }
     }
 
@@ -197,7 +211,13 @@ impl Core {
         largest: Vec<v1::BackupRecord>,
         deadline: Instant,
     ) -> Result<v1::RestoreResponse, ApiError> {
-        largest.into_iter().filter(|it| it.record.is_some()).try_for_each(|record| self.to_record(record).map(drop))?;
+        for record in largest.into_iter().filter(|it| it.record.is_some()) {
+            // The put that follows a key's expiry may make its record larger than key and value.
+            let bytes = mareedb_ipc::wire::encode(&self.to_record(record)?).len() as u64;
+            if bytes > self.config.limits.request_bytes_max + mareedb_config::MESSAGE_EXTRA_BYTES / 4 {
+                return Err(self.too_large("largest record of the backup"));
+            }
+        }
         let quota = self.config.storage.quota_bytes;
         if quota > 0 && moment.data_bytes > quota {
             let why =
@@ -247,8 +267,9 @@ fn step_error(error: ApiError) -> ApiError {
     match error.code {
         _ if error == restoring() => {
             ApiError::new(ErrorCode::PreconditionFailed, "a restore of another backup is under way")
-                .with_remedy("Finish that one, or empty the data directories.")
+                .with_remedy("Finish that one, or end it with: maree-db-cli restore --abandon")
         }
+        _ if crate::core::is_low_disk(&error) => error.with_remedy("Grow the volumes, and run the restore again."),
         ErrorCode::QuotaExceeded => error.with_remedy("Raise storage.quota_bytes on all nodes, and restart them."),
         _ => error,
     }

@@ -61,6 +61,10 @@ pub enum Gauge {
     ByThreads,
     /// consensusd: 1 if an operator has drained the node.
     Draining,
+    /// storaged: with fewer free bytes than this, writes that add data are rejected.
+    PutReserveBytes,
+    /// storaged: with fewer free bytes than this, deletes have to wait for the cleanup of earlier ones.
+    DeleteReserveBytes,
 }
 
 /// A small record on a status board.

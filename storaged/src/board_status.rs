@@ -63,8 +63,12 @@ pub fn start(board: BoardWriter, store: Store, data_dir: PathBuf) -> std::io::Re
     Ok(status)
 }
 
-/// `true`: the data directory is not there.
-fn update(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
+/// Publishes the used, reserved and free disk space. Returns `true` if the directory does not exist.
+pub(crate) fn update_space(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
+    let reserve = store.reserve();
+    board.set(Gauge::PutReserveBytes, reserve.puts);
+    board.set(Gauge::DeleteReserveBytes, reserve.deletes);
+    board.set(Gauge::DataBytes, store.data_bytes());
     let free = io::free_bytes(data_dir);
     let is_gone = matches!(&free, Err(error) if error.kind() == ErrorKind::NotFound);
     match free {
@@ -76,6 +80,11 @@ fn update(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
             disk_error::record_fault(&error);
         }
     }
+    is_gone
+}
+
+/// `true`: the data directory is not there.
+fn update(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
     // A cell of the board has room for so many.
     let replicas = store.replicas().into_iter().take(32);
     let digests: Vec<GroupDigest> = replicas
@@ -85,8 +94,7 @@ fn update(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
         })
         .collect();
     board.put(Cell::Digests, &digests);
-    board.set(Gauge::DataBytes, store.data_bytes());
-    is_gone
+    update_space(board, store, data_dir)
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub struct Restore {
     /// The backup; - is standard input. A restore of it that was broken off goes on.
     #[arg(required_unless_present = "abandon")]
     file: Option<PathBuf>,
-    /// Ends a restore that is under way. The cluster serves again, with a part of the keys.
+    /// Ends a restore that is under way. The cluster serves again, with a part of the keys, which a new restore replaces.
     #[arg(long, conflicts_with = "file")]
     abandon: bool,
     /// Leaves out the users of the backup. In a cluster without users of its own, its keys are then open to all.
@@ -38,23 +38,24 @@ async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
         (Format::Table, None) => output::line("no restore is under way"),
         (Format::Table, Some(records)) => {
             let part = keys.map_or(format!("{records} records"), |keys| format!("{keys} keys"));
+            output::to_stderr("note: until a client writes to this cluster, a new restore can replace this part\n");
             output::line(&format!("abandoned: the cluster serves again, with only {part} of the backup"))
         }
     }
 }
 
-/// The failure of the check before a restore, with the setting that the backup exceeds.
-fn check_failure(error: mareedb_client::Error) -> Failure {
-    let settings = match error.code() {
-        Some(ErrorCode::KeyTooLarge) => "limits.key_bytes_max",
-        Some(ErrorCode::ValueTooLarge) => "limits.value_bytes_max (and limits.request_bytes_max, if it is lower)",
-        Some(ErrorCode::QuotaExceeded) => "storage.quota_bytes",
-        _ => return error.into(),
-    };
+/// The failure of the check before a restore. It lists all settings that the backup needs, so that one restart is enough.
+fn check_failure(error: mareedb_client::Error, backup: &backup::Inspected) -> Failure {
+    use ErrorCode::{KeyTooLarge, QuotaExceeded, ValueTooLarge};
     match error.into() {
-        Failure::Api(error) => Failure::Api(error.with_remedy(format!(
-            "Nothing was restored. Raise {settings} on all nodes, restart them, and restore it again. A cluster keeps data that is over a limit, so you can lower it afterwards."
-        ))),
+        Failure::Api(error) if matches!(error.code, KeyTooLarge | ValueTooLarge | QuotaExceeded) => {
+            let settings = backup.required_settings().map(|(name, value)| format!("{name} = {value}")).join(", ");
+            Failure::Api(error.with_remedy(format!(
+                "Nothing was restored. This backup needs at least {settings} (or no quota). Raise the lower ones on all nodes; \
+                 maree-db-server --check names any setting that has to grow with them. Restart the nodes, and restore again. \
+                 You can lower the settings afterwards."
+            )))
+        }
         other => other,
     }
 }
@@ -70,7 +71,8 @@ impl Restore {
         let inspected = inspected.map_err(|error| file_failure(&input.name, &error))?;
         let client = with_members(connection).await?;
         let users = if self.without_users { Users::LeaveOut } else { Users::Restore };
-        let keeps_own_users = client.check_restore(&inspected, users).await.map_err(check_failure)?;
+        let keeps_own_users =
+            client.check_restore(&inspected, users).await.map_err(|error| check_failure(error, &inspected))?;
         let summary = match client.restore(&input.path(), secret.as_deref(), users, progress("restoring")).await {
             Ok(summary) => summary,
             Err(BackupError::File(error)) => return Err(file_failure(&input.name, &error)),

@@ -15,6 +15,19 @@ pub struct Inspected {
     largest: [Option<(usize, v1::BackupRecord)>; 3],
 }
 
+impl Inspected {
+    /// The lowest settings with which a cluster accepts this backup, by name.
+    pub fn required_settings(&self) -> [(&'static str, u64); 4] {
+        let [key, value, record] = self.largest.each_ref().map(|it| it.as_ref().map_or(0, |(bytes, _)| *bytes as u64));
+        [
+            ("limits.key_bytes_max", key),
+            ("limits.value_bytes_max", value),
+            ("limits.request_bytes_max", record.max(key + value)),
+            ("storage.quota_bytes", self.moment.data_bytes),
+        ]
+    }
+}
+
 /// Reads all of a backup, as [`super::verify`] does.
 ///
 /// # Errors

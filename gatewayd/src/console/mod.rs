@@ -153,6 +153,9 @@ impl Console {
             let dir = &self.core.config.server.data_dir;
             by_vitals.push(disk_full(&view.me.name, Some(dir)));
         }
+        let mut low = self.core.low_disks(Gauge::PutReserveBytes);
+        low.retain(|name| !by_vitals.iter().any(|it| it.code == "DISK_FULL" && it.node.as_ref() == Some(name)));
+        by_vitals.extend(low.iter().map(|name| judge::disk_low(name)));
         let mut judgement = judge::judge(scene, view, by_vitals);
         let is_alone = self.core.peers().connected() == 0;
         let discovery: &Discovery = &self.core.discovery;

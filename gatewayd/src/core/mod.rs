@@ -2,6 +2,7 @@
 //! The state machine applies each id once.
 
 mod chain;
+mod disk_space;
 mod errors;
 mod inquiry;
 mod members;
@@ -25,6 +26,7 @@ use crate::peer::frame::{Call, Reply};
 use crate::peer::{CallError, Peers};
 use crate::session::Sessions;
 use crate::shutdown::Shutdown;
+pub(crate) use disk_space::is_low_disk;
 pub(crate) use errors::{inquiry_error, lease_unknown, restoring};
 pub(crate) use inquiry::{Fresh, unexpected_answer};
 use mareedb_api::{ApiError, ErrorCode};
@@ -103,6 +105,7 @@ pub struct Core {
     pub(crate) audit: crate::audit::Audit,
     /// Whether a restore was under way when this node has last looked.
     pub(crate) is_restoring: std::sync::atomic::AtomicBool,
+    pub(crate) disk_space: disk_space::DiskSpace,
     pub(crate) recent_backups: crate::backup::parts::RecentBackups,
     /// The watches of this node.
     pub(crate) feeds: crate::watch::Feeds,
@@ -190,6 +193,7 @@ impl Core {
             access: crate::access::Access::default(),
             audit: crate::audit::Audit::new(&config),
             is_restoring: false.into(),
+            disk_space: disk_space::DiskSpace::default(),
             recent_backups: crate::backup::parts::RecentBackups::default(),
             feeds: crate::watch::Feeds::default(),
             highest_seen: 0.into(),

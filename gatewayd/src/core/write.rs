@@ -149,6 +149,7 @@ impl Core {
             self.await_watch_level(deadline).await?;
         }
         let key = first_key(txn);
+        self.check_disk_space(&key, txn)?;
         let trace = Trace::begin(self, operation, &key);
         let (mut uncertain, mut is_repeat, mut rejected_by) = (false, false, None);
         let mut request: Option<(GroupId, Request, Bytes)> = None;

@@ -17,7 +17,7 @@ pub(crate) use explain::{Explain, finding, level};
 pub(crate) use findings::{LAGGING_MS, disk_full, member_status, votes};
 pub(crate) use headline::{Headline, headline, spare, starting};
 pub(crate) use security::expiries;
-pub(crate) use told::{by_vitals, has_slow_disk};
+pub(crate) use told::{by_vitals, disk_low, has_slow_disk};
 
 use crate::vitals::Told;
 use findings::Voters;

@@ -53,6 +53,16 @@ pub(crate) fn by_vitals(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason
     found
 }
 
+/// A node has less free disk space than the reserve for deletes and their cleanup.
+pub(crate) fn disk_low(name: &str) -> v1::Reason {
+    let means = "Puts are rejected unless a quorum has more space. Delete keys, or grow the volume.";
+    finding("DISK_LOW", format!("the disk of {name} is nearly full: puts are rejected unless a quorum has more space"))
+        .on(name)
+        .says(format!("The disk of {name} is nearly full"), means)
+        .run(format!("See how much is free, on {name}:"), "df -h")
+        .see("docs/runbooks/disk-full.md")
+}
+
 /// Pairs of members that this node hears, and that do not hear each other. One that falls behind for that is told as such.
 fn cut_links(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason> {
     let others = view.members.iter().filter(|member| {

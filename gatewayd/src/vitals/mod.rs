@@ -96,6 +96,7 @@ pub(crate) type SamplesByNode = BTreeMap<String, Vec<v1::Sample>>;
 impl Vitals {
     /// Goes on with what the last run of gatewayd has left.
     pub fn new(core: Arc<Core>, boards: Arc<Boards>, store: SampleStore) -> Arc<Vitals> {
+        core.disk_space.attach(boards.clone());
         let recorder = Recorder::new(store, &core, &boards, wall_ms());
         Arc::new(Vitals {
             core,
@@ -117,7 +118,7 @@ impl Vitals {
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             }
             self.look(wall_ms());
-            let is_watched = *self.watched_until.lock() > Instant::now();
+            let is_watched = *self.watched_until.lock() > Instant::now() || self.core.disk_space.is_any_low();
             tokio::select! {
                 () = async { self.asker.lock().await.turn(&self.core, &self, is_watched).await } => {}
                 _ = stopping.wait_for(|stopping| *stopping) => return,
@@ -252,6 +253,10 @@ impl Vitals {
             let view = view.as_ref();
             view.is_some_and(|view| view.member_named(name).is_some())
         };
+        let disk = told.vitals.status.as_ref().and_then(|status| status.disk.as_ref());
+        if let Some(disk) = disk.filter(|disk| disk.free_bytes > 0) {
+            self.core.disk_space.report(node, disk.free_bytes, is_member);
+        }
         let memories = memories.into_iter().filter(|memory| is_member(&memory.node));
         let mut others = self.others.lock();
         others.keep(node, samples);

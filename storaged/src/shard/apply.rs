@@ -10,7 +10,7 @@ use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
 
 /// Applying waits for a flush while more than `storage.unflushed_bytes_max` times this is in memory.
 const UNFLUSHED_FACTOR: u64 = 4;
@@ -150,7 +150,12 @@ fn apply_entries(
             }
             outcomes.push(outcome);
         }
-        if shared.store.unflushed_bytes() > UNFLUSHED_FACTOR * shared.unflushed_bytes_max {
+        let unflushed = shared.store.unflushed_bytes();
+        if shared.store.has_space_news(unflushed) && !is_simulated() {
+            // Fast writes could use up the reserve between two periodic updates.
+            crate::board_status::update_space(&shared.board, &shared.store, shared.store.dir());
+        }
+        if unflushed > UNFLUSHED_FACTOR * shared.unflushed_bytes_max {
             // Backpressure: the flushing thread does not keep up. Applying does not wait for room on a full disk, which would not help:
             // what is not flushed is bounded by the log, which gets no room then either, and the data that it supersedes.
             if let Err(error) = shared.store.flush_all()

@@ -7,7 +7,7 @@ use super::engine::Pair;
 use super::recent::Recent;
 use super::records::{self, Session, StateRecord};
 use super::sessions::{Changing, Sessions};
-use super::tree::{Change, Changes, Pin, change_bytes};
+use super::tree::{Change, Changes, Pin, after_prefix, change_bytes};
 use super::write::Written;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::WATCH_LEVEL;
@@ -70,6 +70,8 @@ pub(super) struct Batch<'a> {
     outcome_bytes: u64,
     /// Bytes of the versions that were superseded, about.
     pub(super) superseded_bytes: u64,
+    /// The part of those bytes that was copied for retained prefixes.
+    pub(super) retained_bytes: u64,
     savepoint: Option<Savepoint>,
     /// The chain in `state` lacks these entries until the batch ends.
     new_leaves: NewLeaves,
@@ -92,6 +94,8 @@ pub(super) struct Finished {
     pub(super) outcome_bytes: u64,
     /// Bytes of the versions that were superseded, about.
     pub(super) superseded_bytes: u64,
+    /// The part of those bytes that was copied for retained prefixes.
+    pub(super) retained_bytes: u64,
     /// What the chain gains.
     pub(super) added: Added,
 }
@@ -114,6 +118,7 @@ impl<'a> Batch<'a> {
             bytes: 0,
             outcome_bytes: 0,
             superseded_bytes: 0,
+            retained_bytes: 0,
             savepoint: None,
             new_leaves: NewLeaves::with_capacity(entries.len()),
             written: Written::default(),
@@ -227,6 +232,17 @@ impl<'a> Batch<'a> {
         self.history.push((key, Some(value)));
     }
 
+    /// Removes all superseded versions. Replicas may have different ones, so nothing of this may show in an outcome (DET-1).
+    pub(super) fn remove_history(&mut self) -> Result<(), StoreError> {
+        self.history.clear();
+        for space in [b"a", b"b", b"g", b"h"] {
+            for key in self.base.keys_backwards(space.to_vec(), after_prefix(space)) {
+                self.history.push((key?, None));
+            }
+        }
+        Ok(())
+    }
+
     /// Notes for the chain and for watches what the entry at hand has written for good.
     pub(super) fn keep_written(&mut self) {
         let writes = self.written.in_key_order();
@@ -234,7 +250,9 @@ impl<'a> Batch<'a> {
             self.new_leaves.add_writes(writes.iter().map(|it| Write { key: &it.key, value: it.value.as_deref() }));
         }
         if self.state.level >= WATCH_LEVEL && !writes.is_empty() {
-            self.state.extension.is_written = true;
+            // Keys of an abandoned restore that merely expire do not prevent the next restore.
+            self.state.extension.is_written |=
+                !self.state.partition.has_abandoned_restore || writes.iter().any(|write| !write.kind().is_expiry);
             // Nobody watches a restore.
             if self.state.clock > self.state.extension.changes_since {
                 for write in writes {
@@ -372,6 +390,7 @@ impl<'a> Batch<'a> {
             state: self.state,
             outcome_bytes: self.outcome_bytes,
             superseded_bytes: self.superseded_bytes,
+            retained_bytes: self.retained_bytes,
             added: added.unwrap_or_default(),
         }
     }

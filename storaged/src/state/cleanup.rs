@@ -1,11 +1,13 @@
-//! Gives back the disk space of deleted and overwritten versions when ordinary merges, which follow the writes, do not get to them.
+//! Releases the disk space of deleted and overwritten versions that ordinary merges, which follow the writes, do not reach.
 //!
-//! A replica counts the bytes that it supersedes. When those that have left the history are a good part of its files, it merges all tables.
+//! A replica counts the bytes that it supersedes. A cleanup starts when those that have left the history are a substantial part of its files.
+//! A small tree is merged as a whole. A large one is evacuated table by table, so that each step needs little time and free space.
 
 use super::StoreError;
 use super::replica::Replica;
+use super::reserve::Pressure;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::world::now;
+use mareedb_ipc::world::{is_simulated, now};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -15,26 +17,16 @@ const DUE_BYTES_MIN: u64 = 2 << 20;
 const DUE_DIVISOR: u64 = 8;
 /// Marks for the bytes that make a cleanup due.
 const MARKS: u64 = 4;
-/// The pause after a cleanup is so many times its duration.
+/// The pause after a cleanup is so many times the duration of its merges, up to a limit.
 const PAUSE_FACTOR: u32 = 10;
-/// The pause after a cleanup that found no room on the disk.
-const NO_ROOM_PAUSE: Duration = Duration::from_secs(10);
-
-/// No other merge runs during a cleanup, and writes wait when too many flushes do. So a larger tree needs fewer writes for a longer time.
-struct Quiet {
-    table_bytes_max: u64,
-    time: Duration,
-    bytes_per_second: u64,
-}
-
-const QUIET: [Quiet; 2] = [
-    Quiet { table_bytes_max: 1 << 30, time: Duration::from_secs(2), bytes_per_second: 8 << 20 },
-    Quiet { table_bytes_max: 4 << 30, time: Duration::from_secs(60), bytes_per_second: 256 << 10 },
-];
-
-fn due_bytes(disk_bytes: u64) -> u64 {
-    DUE_BYTES_MIN.max(disk_bytes / DUE_DIVISOR)
-}
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The additional pause after a cleanup that found no space on the disk.
+const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
+/// The most table bytes that are merged as a whole. No other merge runs meanwhile, and writes wait when too many flushes do.
+const MERGE_ALL_BYTES_MAX: u64 = 1 << 30;
+/// A cleanup starts only after writes have stayed below this rate for this time. Under more load, ordinary merges do the work.
+const QUIET_BYTES_PER_SECOND: u64 = 8 << 20;
+const QUIET_TIME: Duration = Duration::from_secs(2);
 
 /// What a replica has superseded since its last cleanup.
 #[derive(Debug, Default)]
@@ -44,30 +36,53 @@ pub(super) struct Cleanup {
     unmarked_at: Revision,
     /// Bytes that were superseded up to a revision, and after the mark before.
     marks: VecDeque<(Revision, u64)>,
+    /// Bytes in the history of retained prefixes, and the revision by which they were superseded.
+    retained: u64,
+    retained_at: Revision,
     /// Bytes that have left the history.
     expired: u64,
+    /// Whether a cleanup is to start regardless of these counts.
+    is_requested: bool,
+    /// Whether the disk is so full that puts are rejected.
+    is_urgent: bool,
+    /// Whether the last cleanup found no space on the disk.
+    lacks_space: bool,
+    /// The tables that the running cleanup has yet to check, with the next one last.
+    unchecked: Vec<u64>,
     /// Since when writes are watched, with the bytes that were written until then.
     watched: Option<(Instant, u64)>,
     paused_until: Option<Instant>,
 }
 
 impl Cleanup {
-    /// The count is lost with the process, so it begins with what the files have beyond the data and its usual overhead.
+    /// The counts are lost with the process, so they start with what the files have beyond the data and its usual overhead.
     pub(super) fn new(disk_bytes: u64, data_bytes: u64, newest: Revision) -> Cleanup {
-        Cleanup {
-            unmarked: disk_bytes.saturating_sub(data_bytes + data_bytes / 2),
-            unmarked_at: newest,
-            ..Cleanup::default()
+        let (mut cleanup, excess) = (Cleanup::default(), disk_bytes.saturating_sub(data_bytes + data_bytes / 2));
+        cleanup.add(excess, excess, newest);
+        cleanup
+    }
+
+    /// Counts the bytes that were superseded by the revision `at`, and the part of them that retained prefixes keep longer.
+    pub(super) fn add(&mut self, superseded_bytes: u64, retained_bytes: u64, at: Revision) {
+        (self.unmarked, self.unmarked_at) = (self.unmarked + superseded_bytes, at);
+        if retained_bytes > 0 {
+            (self.retained, self.retained_at) = (self.retained + retained_bytes, at);
         }
     }
 
-    pub(super) fn add(&mut self, superseded_bytes: u64, at: Revision) {
-        (self.unmarked, self.unmarked_at) = (self.unmarked + superseded_bytes, at);
+    /// Counts bytes that have left the history of a retained prefix.
+    pub(super) fn release_retained(&mut self, bytes: u64) {
+        self.retained = self.retained.saturating_sub(bytes);
+        self.expired += bytes;
+    }
+
+    fn due_bytes(&self, disk_bytes: u64) -> u64 {
+        if self.is_urgent { DUE_BYTES_MIN } else { DUE_BYTES_MIN.max(disk_bytes / DUE_DIVISOR) }
     }
 
     /// Versions that were superseded before `horizon` have left the history.
     fn advance(&mut self, horizon: Revision, disk_bytes: u64) {
-        if self.unmarked >= due_bytes(disk_bytes) / MARKS {
+        if self.unmarked >= self.due_bytes(disk_bytes) / MARKS {
             self.marks.push_back((self.unmarked_at, std::mem::take(&mut self.unmarked)));
         }
         while let Some((_, bytes)) = self.marks.front().filter(|(at, _)| *at < horizon) {
@@ -76,21 +91,37 @@ impl Cleanup {
         }
     }
 
-    /// Whether a cleanup will be due when the history has moved on.
-    fn awaits_history(&self, disk_bytes: u64) -> bool {
-        let marked: u64 = self.marks.iter().map(|(_, bytes)| bytes).sum();
-        marked > 0 && self.expired + marked >= due_bytes(disk_bytes)
+    fn marked(&self) -> u64 {
+        self.marks.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Whether a cleanup will be due when the history has moved on. `oldest_retained` is the oldest revision of any retained prefix.
+    fn awaits_history(&self, disk_bytes: u64, oldest_retained: Option<Revision>) -> bool {
+        let is_retained = oldest_retained.is_some_and(|oldest| oldest <= self.retained_at);
+        let waiting = self.marked() + if is_retained { self.retained } else { 0 };
+        waiting > 0 && self.expired + waiting >= self.due_bytes(disk_bytes)
+    }
+
+    /// Whether a nearly full disk will get space back without further deletes.
+    pub(super) fn is_pending(&self) -> bool {
+        let expired = if self.lacks_space { 0 } else { self.expired };
+        self.unmarked + self.marked() + expired >= DUE_BYTES_MIN || !self.lacks_space && !self.unchecked.is_empty()
     }
 
     /// Whether few bytes were written for long enough. `written` only grows.
-    fn is_quiet(&mut self, quiet: &Quiet, now: Instant, written: u64) -> bool {
+    fn is_quiet(&mut self, now: Instant, written: u64) -> bool {
         let (since, before) = *self.watched.get_or_insert((now, written));
         let passed = now.saturating_duration_since(since);
-        if passed < quiet.time {
+        if passed < QUIET_TIME {
             return false;
         }
         self.watched = None;
-        written - before <= quiet.bytes_per_second * passed.as_secs()
+        written - before <= QUIET_BYTES_PER_SECOND * passed.as_secs()
+    }
+
+    fn should_start(&mut self, now: Instant, disk_bytes: u64, written: u64) -> bool {
+        self.paused_until.is_none_or(|until| now >= until)
+            && (self.is_requested || self.expired >= self.due_bytes(disk_bytes) && self.is_quiet(now, written))
     }
 }
 
@@ -98,33 +129,60 @@ impl Replica {
     /// Whether time has to be logged so that disk space comes back: the history moves on only with entries.
     pub(super) fn awaits_history(&self) -> bool {
         let disk_bytes = self.disk_bytes();
-        self.cleanup.lock().awaits_history(disk_bytes)
+        let oldest_retained = self.with_state(|state| state.extension.retained.iter().map(|it| it.oldest).min());
+        self.cleanup.lock().awaits_history(disk_bytes, oldest_retained)
     }
 
-    /// Merges all tables if that is due. Returns whether it did. Blocks for the disk.
-    pub(super) fn clean_up(&self) -> Result<bool, StoreError> {
+    /// Schedules a cleanup after keys were removed without history, as after a split, unless there is little to gain.
+    pub(super) fn request_cleanup(&self) {
+        let disk_bytes = self.disk_bytes() + self.unflushed();
+        let excess = disk_bytes.saturating_sub(self.with_state(|state| state.data_bytes));
+        let mut cleanup = self.cleanup.lock();
+        cleanup.is_requested |= excess >= cleanup.due_bytes(disk_bytes) || cfg!(test) || is_simulated();
+    }
+
+    /// Takes the next step of a cleanup, if one is due. Returns whether there may be more to do. Blocks for the disk.
+    pub(super) fn clean_up(&self, pressure: Pressure) -> Result<bool, StoreError> {
         let (horizon, disk_bytes) = (self.collected.lock().horizon().revision, self.disk_bytes());
-        let (table_bytes, began) = (self.tree().table_bytes(), now());
-        {
-            let mut cleanup = self.cleanup.lock();
-            cleanup.advance(horizon, disk_bytes);
-            let is_due =
-                cleanup.expired >= due_bytes(disk_bytes) && cleanup.paused_until.is_none_or(|until| began >= until);
-            let quiet = QUIET.iter().find(|quiet| is_due && table_bytes <= quiet.table_bytes_max);
-            if !quiet.is_some_and(|quiet| cleanup.is_quiet(quiet, began, self.written())) {
-                return Ok(false);
-            }
+        let mut cleanup = self.cleanup.lock();
+        cleanup.is_urgent = pressure == Pressure::Full;
+        cleanup.advance(horizon, disk_bytes);
+        let table = cleanup.unchecked.pop();
+        if table.is_none() && !cleanup.should_start(now(), disk_bytes, self.written()) {
+            return Ok(false);
         }
-        // Merges see neither the deletions nor the horizon before that.
-        self.flush()?;
-        let is_done = self.tree().merge_all()?;
+        drop(cleanup);
+        let Some(table) = table else {
+            return self.start_cleanup();
+        };
+        let dead_divisor = if pressure >= Pressure::Scarce { 16 } else { 4 };
+        if self.tree().evacuate(table, dead_divisor, || self.flush().map(drop))? {
+            // Another pass follows, because tombstones in other tables may be dead now.
+            self.cleanup.lock().is_requested = true;
+        }
+        Ok(true)
+    }
+
+    /// Merges the whole tree if it is small and the disk has space. Otherwise it starts a pass over the tables.
+    fn start_cleanup(&self) -> Result<bool, StoreError> {
+        let (tree, started) = (self.tree(), now());
+        // Merges see neither the deletions nor the horizon before a flush.
+        self.flush().inspect_err(|_| self.cleanup.lock().lacks_space = true)?;
+        let was_requested = std::mem::take(&mut self.cleanup.lock().is_requested);
+        let is_small = || tree.table_bytes() <= MERGE_ALL_BYTES_MAX;
+        let merge_all = || if is_small() { tree.merge_all() } else { Ok(false) };
+        let is_done = merge_all()? || tree.merge_newest()? && merge_all()?;
+        let (lacks_space, unchecked) = if is_done { (false, Vec::new()) } else { (is_small(), tree.table_ids()) };
         let (ended, mut cleanup) = (now(), self.cleanup.lock());
-        if is_done {
+        let mut pause = PAUSE_MAX.min(ended.saturating_duration_since(started) * PAUSE_FACTOR);
+        if lacks_space {
+            cleanup.is_requested |= was_requested;
+            pause += NO_SPACE_PAUSE;
+        } else {
             cleanup.expired = 0;
         }
-        let pause = if is_done { Duration::ZERO } else { NO_ROOM_PAUSE };
-        cleanup.paused_until = Some(ended + pause + ended.saturating_duration_since(began) * PAUSE_FACTOR);
-        Ok(is_done)
+        (cleanup.lacks_space, cleanup.unchecked, cleanup.paused_until) = (lacks_space, unchecked, Some(ended + pause));
+        Ok(true)
     }
 }
 
@@ -138,22 +196,21 @@ mod tests {
     fn superseded_bytes_count_when_they_have_left_the_history() {
         let mut cleanup = Cleanup::new(80 * MIB, 70 * MIB, Revision(1));
         for (revision, awaits_history) in [(10, false), (20, true)] {
-            cleanup.add(6 * MIB, Revision(revision));
+            cleanup.add(6 * MIB, 0, Revision(revision));
             cleanup.advance(Revision(0), 80 * MIB);
-            assert_eq!(cleanup.awaits_history(80 * MIB), awaits_history);
+            assert_eq!(cleanup.awaits_history(80 * MIB, None), awaits_history);
         }
         cleanup.advance(Revision(20), 80 * MIB);
-        assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB)), (6 * MIB, true));
+        assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB, None)), (6 * MIB, true));
         cleanup.advance(Revision(21), 80 * MIB);
-        assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB)), (12 * MIB, false));
+        assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB, None)), (12 * MIB, false));
     }
 
     #[test]
     fn a_cleanup_waits_until_little_is_written() {
         let (mut cleanup, start) = (Cleanup::default(), Instant::now());
         let looks = [(0, 0), (2, 100), (3, 100), (4, 101), (5, 102)];
-        let quiet =
-            looks.map(|(seconds, mib)| cleanup.is_quiet(&QUIET[0], start + Duration::from_secs(seconds), mib * MIB));
+        let quiet = looks.map(|(seconds, mib)| cleanup.is_quiet(start + Duration::from_secs(seconds), mib * MIB));
         assert_eq!(quiet, [false, false, false, false, true]);
     }
 }

@@ -82,7 +82,9 @@ impl Replica {
     /// Removes versions that were superseded in `[from, horizon)` and have a garbage pair, not all if there are many. Returns up to which
     /// revision; `None`: a snapshot has replaced the tree.
     fn remove_garbage(&self, from: Revision, horizon: Revision) -> Result<Option<Revision>, StoreError> {
-        // Searched without the writer's lock: nobody else changes what lies before the horizon.
+        // Searched without the writer's lock: only a restore that replaces an abandoned one changes what lies before the horizon.
+        let is_abandoned = || self.with_state(|state| state.partition.has_abandoned_restore);
+        let was_abandoned = is_abandoned();
         let pin = self.tree().pin();
         let (old, upto) = garbage(&pin, from, horizon)?;
         let mut changes = Changes::new();
@@ -99,6 +101,9 @@ impl Replica {
             let writer = self.lock_writer();
             if writer.replaced {
                 return Ok(None);
+            }
+            if was_abandoned && !is_abandoned() {
+                return Ok(Some(from));
             }
             self.write(changes);
         }

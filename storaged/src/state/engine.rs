@@ -4,16 +4,19 @@
 //! lsm-tree numbers its file lists from the counter that it is configured with, and a read at number S sees the newest list
 //! numbered below S. Batches therefore take their numbers from that same counter (SM-4): with numbers of their own, a tree
 //! that was flushed and merged more often than written showed an old list, without what was applied since.
-//! `drop_range` brings deleted keys back when it drops their tombstones: so it gets only tables without any.
+//! `drop_range` brings deleted keys back when it drops their tombstones: so it gets only tables whose tombstones are not needed.
+
+mod evacuation;
+mod forced_merges;
 
 use super::horizon::{Horizon, SharedHorizon};
-use super::merges::{L1_BYTES, Level, Merge, next_merge};
+use super::merges::{L1_BYTES, Level, postponed_bytes};
 use super::replaced::ReplacedFiles;
 use super::{StoreError, damage};
 use crate::disk_error;
 use crate::io::free_bytes;
 use bytes::Bytes;
-use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
+use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Guard, SequenceNumberCounter};
 use parking_lot::{Mutex, MutexGuard};
@@ -37,8 +40,6 @@ pub(super) type Held = Box<dyn Fn(Bound<Vec<u8>>, Bound<Vec<u8>>) -> Pairs + Sen
 /// From so many runs of level 0 on a flush merges first. Each flush makes one, merges may come later than flushes, and with 256 runs the
 /// engine would write a file list that cannot be read: it stores their number as one byte.
 const RUNS_MAX: usize = 128;
-/// Bytes of each table, as the engine's own merges make them.
-const TABLE_BYTES: u64 = 64 << 20;
 /// Bytes of the longest key that the engine takes.
 pub(super) const KEY_BYTES_MAX: usize = u16::MAX as usize;
 
@@ -87,10 +88,8 @@ pub(super) trait Engine: Send + Sync {
     fn list(&self) -> (u64, Vec<(PathBuf, u128)>);
     /// Links the present tables into another tree's directory, with their list.
     fn link_into(&self, dir: &Path) -> Result<(), StoreError>;
-    /// Merges all tables if many of their pairs are deletions, and that takes seconds and finds room. Returns whether it did.
-    fn rewrite(&self, watermark: u64) -> Result<bool, StoreError>;
-    /// Merges all tables. Returns whether the disk had room for what is kept.
-    fn merge_all(&self, watermark: u64) -> Result<bool, StoreError>;
+    /// The underlying tree, for the operations of [`super::cleanup`].
+    fn lsm(&self) -> &Lsm;
 }
 
 /// Gives a file a second name, or copies it durably where the file system allows none.
@@ -126,6 +125,8 @@ pub(super) struct Lsm {
     renewed: AtomicU64,
     /// Whether an older list holds a large memtable that is in a file by now.
     holds_flushed: AtomicBool,
+    /// Bytes of the sealed memtables. The engine's own sum counts a memtable once for each list that holds it.
+    sealed_bytes: AtomicU64,
     /// Bytes of the open memtable at the last look.
     last_active: AtomicU64,
     /// Gives the free bytes of the directory's disk.
@@ -181,6 +182,7 @@ impl Lsm {
             horizon,
             renewed: AtomicU64::new(0),
             holds_flushed: AtomicBool::new(false),
+            sealed_bytes: AtomicU64::new(0),
             last_active: AtomicU64::new(u64::MAX),
             free_bytes,
             damage: Arc::default(),
@@ -254,17 +256,28 @@ impl Lsm {
     fn merge(&self, merges: &mut Merges<'_>, watermark: u64) -> Result<bool, StoreError> {
         // First, since a full disk may need their room.
         self.replaced.remove_unlisted(&self.tree);
-        match next_merge(&self.levels()) {
-            Merge::Nothing => {}
-            Merge::Writes(bytes) => self.check_room(bytes)?,
-            // Not if there may be no room for it later, which needs half as much again. It gives room back, too.
-            Merge::Later(bytes) => {
-                if self.check_room(2 * bytes).is_ok() || self.check_room(bytes).is_err() {
-                    return Ok(false);
-                }
-            }
+        // A small merge is not postponed if there may be no space for it later, when it is half as large again.
+        if let Some(bytes) = postponed_bytes(&self.levels())
+            && (self.check_room(2 * bytes).is_ok() || self.check_room(bytes).is_err())
+        {
+            return Ok(false);
         }
-        self.merge_by(merges, Arc::new(Leveled::default()), watermark)
+        self.merge_leveled(merges, Leveled::default(), watermark)
+    }
+
+    /// Runs the merge that `strategy` chooses, at whatever level, if the disk has space for a copy of its input.
+    fn merge_leveled(&self, merges: &mut Merges<'_>, strategy: Leveled, watermark: u64) -> Result<bool, StoreError> {
+        let version = self.tree.current_version();
+        // The last argument lists the tables of running merges, and `merges` guarantees that there are none.
+        match strategy.choose(&version, self.tree.tree_config(), &Default::default()) {
+            Choice::DoNothing => return Ok(false),
+            Choice::Merge(input) => {
+                let tables = version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
+                self.check_room(tables.map(|table| table.metadata.file_size).sum())?;
+            }
+            Choice::Move(_) | Choice::Drop(_) => {}
+        }
+        self.merge_by(merges, Arc::new(strategy), watermark)
     }
 
     fn merge_by(
@@ -331,20 +344,6 @@ impl Lsm {
         }
         self.renewed.store(end, Ordering::Relaxed);
         Ok(false)
-    }
-
-    /// Bytes that a merge of all tables would write, about. This reads all pairs.
-    fn kept_bytes(&self) -> Result<u64, StoreError> {
-        /// What a table needs for a pair besides its key and value.
-        const PAIR_BYTES: usize = 24;
-        let (horizon, mut bytes) = (self.horizon.get(), 0);
-        for pair in self.range(Bound::Unbounded, Bound::Unbounded, u64::MAX) {
-            let (key, value) = pair?;
-            if !horizon.is_behind(&key) {
-                bytes += (key.len() + value.len() + PAIR_BYTES) as u64;
-            }
-        }
-        Ok(bytes)
     }
 
     fn map_error<T>(&self, done: lsm_tree::Result<T>) -> Result<T, StoreError> {
@@ -416,12 +415,13 @@ impl Engine for Lsm {
 
     fn rotate(&self) {
         const LARGE_BYTES: u64 = 256 << 10;
-        let sealed = self.tree.rotate_memtable();
-        self.holds_flushed.fetch_or(sealed.is_some_and(|it| it.size() > LARGE_BYTES), Ordering::Relaxed);
+        let sealed = self.tree.rotate_memtable().map_or(0, |memtable| memtable.size());
+        self.sealed_bytes.fetch_add(sealed, Ordering::Relaxed);
+        self.holds_flushed.fetch_or(sealed > LARGE_BYTES, Ordering::Relaxed);
     }
 
     fn check_flush(&self, more: u64) -> Result<(), StoreError> {
-        let bytes = self.tree.version_memtable_size_sum() + more;
+        let bytes = self.sealed_bytes.load(Ordering::Relaxed) + more;
         if self.check_room(bytes).is_err() {
             self.replaced.remove_unlisted(&self.tree);
             self.check_room(bytes)?;
@@ -451,6 +451,9 @@ impl Engine for Lsm {
         let first = self.tree.next_table_id();
         let merges = self.merging.try_lock().map(|merges| *merges);
         let done = self.write(|tree| tree.flush(&lock, watermark).map(|_| ()));
+        if done.is_ok() {
+            self.sealed_bytes.store(0, Ordering::Relaxed);
+        }
         // Not if a merge has run meanwhile: its old tables are in no list any more, but may still be read.
         if done.is_err()
             && let Some(now) = self.merging.try_lock()
@@ -539,23 +542,8 @@ impl Engine for Lsm {
         Ok(())
     }
 
-    fn rewrite(&self, watermark: u64) -> Result<bool, StoreError> {
-        /// No other merge runs meanwhile, and when too many flushes wait for one, the writes of all groups do.
-        const BYTES_MAX: u64 = if cfg!(test) { 4 << 20 } else { 1 << 30 };
-        let merges = &mut self.merging.lock();
-        let has_few_deletions = self.tree.tombstone_count() * 16 < self.tree.approximate_len() as u64;
-        if has_few_deletions || self.disk_bytes() > BYTES_MAX || self.check_room(self.disk_bytes()).is_err() {
-            return Ok(false);
-        }
-        self.merge_with(merges, |tree| tree.major_compact(TABLE_BYTES, watermark))
-    }
-
-    fn merge_all(&self, watermark: u64) -> Result<bool, StoreError> {
-        let merges = &mut self.merging.lock();
-        if self.check_room(self.disk_bytes()).is_err() && self.check_room(self.kept_bytes()?).is_err() {
-            return Ok(false);
-        }
-        self.merge_with(merges, |tree| tree.major_compact(TABLE_BYTES, watermark)).map(|_| true)
+    fn lsm(&self) -> &Lsm {
+        self
     }
 }
 

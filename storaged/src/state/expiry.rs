@@ -174,8 +174,18 @@ fn forget_look(batch: &mut Batch, id: u64, lease: &Lease) {
     }
 }
 
+/// Removes the `l` pair of a lease that has no keys.
+pub(super) fn erase_lease(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
+    let id = keys::parse_lease(key).ok_or_else(|| StoreError::Damaged("a lease's key".into()))?;
+    forget_look(batch, id, &records::read(raw)?);
+    batch.state.extension.leases = batch.state.extension.leases.saturating_sub(1);
+    batch.remove(key.to_vec())
+}
+
 pub(super) fn grant(batch: &mut Batch, ttl_ms: u64, context: &ApplyContext) -> Result<OpResult, Stop> {
     check_room(batch)?;
+    // The next restore must not remove a client's lease.
+    batch.state.extension.is_written |= batch.state.partition.has_abandoned_restore;
     let by = batch.by.clone();
     add_lease(batch, context.revision.0, ttl_ms, ttl_ms, by, context)?;
     Ok(OpResult::Done)

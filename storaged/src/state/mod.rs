@@ -7,6 +7,7 @@
 //! the applied entries alone; ONCE-1; TL-1 so does the chain; TL-4 a replica in quarantine serves nothing.
 //! Non-goals: no clock and no randomness beyond the ids of snapshots; what is not flushed is durable in the raft log only.
 
+mod abandoned_restore;
 mod apply;
 mod audit;
 mod backup;
@@ -41,6 +42,7 @@ mod records;
 mod recount;
 mod replaced;
 mod replica;
+mod reserve;
 mod restore;
 mod retained;
 mod retention;
@@ -168,6 +170,8 @@ struct Shared {
     dropped: Mutex<Vec<lifecycle::Dropped>>,
     /// Counts the replicas that were scrubbed, while they take turns.
     scrubbed: std::sync::atomic::AtomicUsize,
+    /// See [`Store::has_space_news`].
+    reported_unflushed: std::sync::atomic::AtomicU64,
     listeners: RwLock<Vec<Listener>>,
     /// The first damage that a call has found.
     damage: OnceLock<Unreadable>,
@@ -250,6 +254,7 @@ impl Store {
             cuts: Mutex::default(),
             dropped: Mutex::default(),
             scrubbed: Default::default(),
+            reported_unflushed: Default::default(),
         })))
     }
 
@@ -443,6 +448,7 @@ impl Store {
         self.remove_dropped()?;
         let mut merged = Ok(false);
         let replicas = self.all_replicas();
+        let pressure = self.pressure();
         let is_written = |replica: &&Arc<Replica>| !replica.group.is_meta() && replica.has_recent_pairs();
         let share = self.0.options.cache_bytes / replicas.iter().filter(is_written).count().max(1) as u64;
         for replica in replicas {
@@ -453,14 +459,14 @@ impl Store {
             replica.shrink(share);
             replica.prune(self.0.options.proofs_bytes);
             let collected =
-                replica.collect().and_then(|()| replica.collect_retained()).and_then(|()| replica.reclaim());
+                replica.collect().and_then(|()| replica.collect_retained()).and_then(|()| replica.reclaim(pressure));
             // Also if there was no room for that: files that were merged give some back.
             let done = match replica.merge() {
-                Ok(false) => replica.clean_up(),
+                Ok(false) => replica.clean_up(pressure),
                 // A cleanup needs room only for what it keeps.
-                Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => {
-                    replica.clean_up().and_then(|is_done| if is_done { Ok(true) } else { Err(StoreError::Io(error)) })
-                }
+                Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => replica
+                    .clean_up(pressure)
+                    .and_then(|is_done| if is_done { Ok(true) } else { Err(StoreError::Io(error)) }),
                 merged => merged,
             };
             match self.contain(&replica, collected.and_then(|has_more| Ok(done? || has_more))) {

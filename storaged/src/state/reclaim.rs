@@ -5,6 +5,7 @@
 
 use super::StoreError;
 use super::replica::Replica;
+use super::reserve::Pressure;
 use super::tree::Changes;
 use super::values::Users;
 
@@ -17,8 +18,9 @@ const FLUSH_BYTES: u64 = 16 << 20;
 
 impl Replica {
     /// Looks at some of the files that are due. Returns whether there may be more. Blocks for the disk.
-    pub(super) fn reclaim(&self) -> Result<bool, StoreError> {
+    pub(super) fn reclaim(&self, pressure: Pressure) -> Result<bool, StoreError> {
         let (values, mut has_more) = (self.tree().values(), true);
+        values.set_space_scarce(pressure >= Pressure::Scarce);
         for at in 0..AT_ONCE {
             let Some(file) = values.next_due(at == 0) else {
                 has_more = false;
@@ -33,7 +35,8 @@ impl Replica {
                 self.write_anew(file, &users)?;
             }
         }
-        if values.unused_bytes(&self.tree().readers()) >= FLUSH_BYTES {
+        let unused = values.unused_bytes(&self.tree().readers());
+        if unused >= FLUSH_BYTES || unused > 0 && pressure == Pressure::Full {
             self.flush()?;
         }
         Ok(has_more)
@@ -68,7 +71,8 @@ impl Replica {
             let now = self.tree().pin();
             let mut kept = Changes::new();
             for (key, value) in changes {
-                if now.place_of(&key)?.is_some_and(|at| at.file == file) {
+                if let Some(place) = now.place_of(&key)?.filter(|at| at.file == file) {
+                    self.tree().values().forget(&place);
                     kept.insert(key, value);
                 }
             }

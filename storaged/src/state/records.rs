@@ -156,7 +156,7 @@ pub(super) struct Restore {
 pub(super) struct Extension {
     /// The changes after this revision are kept.
     pub(super) changes_since: Revision,
-    /// Whether a key may ever have been written.
+    /// Whether a key may ever have been written, other than by an abandoned restore.
     pub(super) is_written: bool,
     /// The expiry clock: logged time without what passed while the group stood still.
     pub(super) clock_ms: u64,
@@ -190,6 +190,8 @@ pub(super) struct Partitioning {
     pub(super) has_on_expiry: bool,
     /// The revision at which level 4 was reached.
     pub(super) since: Revision,
+    /// Whether the group has records of an abandoned restore, which the next restore has to remove first.
+    pub(super) has_abandoned_restore: bool,
 }
 
 /// A split that has not ended.

@@ -36,8 +36,6 @@ const BATCH_BYTES_MAX: u64 = 16 << 20;
 const RECENT_DIVISOR: u64 = 2;
 /// The most bytes of outcomes that one call returns.
 const OUTCOMES_BYTES_MAX: usize = 16 << 20;
-/// A smaller tree is not written anew after a sweep.
-const REWRITE_BYTES_MIN: u64 = 1 << 20;
 
 /// A replica of a group.
 pub(super) struct Replica {
@@ -59,8 +57,6 @@ pub(super) struct Replica {
     /// Bytes written since the start. Like `flushed` it only grows, so that flushes may overlap.
     written: AtomicU64,
     flushed: AtomicU64,
-    /// The range epoch whose sweep has given its room back.
-    rewritten: AtomicU64,
     /// Locked during a collection.
     pub(super) collecting: Mutex<()>,
     pub(super) collected: Mutex<Collected>,
@@ -141,7 +137,6 @@ impl Replica {
             state: RwLock::new(state),
             written: AtomicU64::new(0),
             flushed: AtomicU64::new(0),
-            rewritten: AtomicU64::new(0),
             collecting: Mutex::new(()),
             collected: Mutex::default(),
             collected_retained: Mutex::default(),
@@ -244,11 +239,13 @@ impl Replica {
         let mut batch = Batch::new(self.tree.pin(), sessions, recent, state, entries);
         let last_seal = |state: &StateRecord| state.chain.as_ref()?.seal;
         let seal_before = last_seal(&batch.state);
+        let was_abandoned = batch.state.partition.has_abandoned_restore;
+        let is_cleared = |state: &StateRecord| was_abandoned && !state.partition.has_abandoned_restore;
         let mut changed = false;
         let mut taken = 0;
         for entry in entries {
-            // A seal is of the state right after its entry.
-            if batch.bytes() > BATCH_BYTES_MAX || last_seal(&batch.state) != seal_before {
+            // A seal is of the state right after its entry. Removed history must not be written again in the same batch.
+            if batch.bytes() > BATCH_BYTES_MAX || last_seal(&batch.state) != seal_before || is_cleared(&batch.state) {
                 break;
             }
             taken += 1;
@@ -289,6 +286,8 @@ impl Replica {
             if finished.state.level > state.level {
                 self.tree.separate_values();
             }
+            let has_cleared = is_cleared(&finished.state);
+            let has_swept = state.partition.sweep_from.is_some() && finished.state.partition.sweep_from.is_none();
             *state = finished.state;
             self.leaves.lock().extend(&finished.added);
             if is_sealed {
@@ -298,7 +297,13 @@ impl Replica {
             drop(state);
             writer.needs_write_back = true;
             if finished.superseded_bytes > 0 {
-                self.cleanup.lock().add(finished.superseded_bytes, self.newest_revision());
+                self.cleanup.lock().add(finished.superseded_bytes, finished.retained_bytes, self.newest_revision());
+            }
+            if has_cleared {
+                self.tree.values().reset_usage();
+            }
+            if has_cleared || has_swept {
+                self.request_cleanup();
             }
             self.written.fetch_add(bytes, Ordering::AcqRel);
             if is_sealed {
@@ -412,24 +417,7 @@ impl Replica {
 
     /// Merges files. Returns whether there was anything to merge. Blocks for the disk.
     pub(super) fn merge(&self) -> Result<bool, StoreError> {
-        if self.tree.compact()? {
-            return Ok(true);
-        }
-        // The files that a sweep has emptied are in the last level, which no merge may come to.
-        let swept = self.with_state(|state| {
-            state.partition.range.as_ref().filter(|_| state.partition.sweep_from.is_none()).map(|range| range.epoch)
-        });
-        match swept {
-            Some(epoch) if self.rewritten.load(Ordering::Relaxed) != epoch => {
-                if self.disk_bytes() > REWRITE_BYTES_MIN || cfg!(test) || mareedb_ipc::world::is_simulated() {
-                    self.flush()?;
-                    self.tree.rewrite()?;
-                }
-                self.rewritten.store(epoch, Ordering::Relaxed);
-                Ok(true)
-            }
-            _ => Ok(false),
-        }
+        self.tree.compact()
     }
 
     /// The oldest revision that can be read, the newest one, and what is there by then.

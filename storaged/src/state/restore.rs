@@ -1,13 +1,14 @@
 //! Brings a backup back, part by part, into a group that was never written to. Until the last part it serves nothing else.
 //!
 //! A group that had keys is not taken even when they are deleted: their older versions would show through the restored ones.
+//! The exception is a group that has only what an abandoned restore has left ([`abandoned_restore`]).
 
 use super::apply::ApplyContext;
 use super::batch::Batch;
 use super::failpoint::{Failpoint, failpoint};
 use super::records::{self, Restore, Version};
 use super::txn::Stop;
-use super::{StoreError, expiry, keys, once, retained, txn_checks, write};
+use super::{StoreError, abandoned_restore, expiry, keys, once, retained, txn_checks, write};
 use mareedb_config::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
@@ -20,12 +21,21 @@ const CLOCK_MARGIN_MS: u64 = 60_000;
 
 pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext) -> Result<OpResult, Stop> {
     let state = &batch.state.extension;
+    let is_abandoned = batch.state.partition.has_abandoned_restore;
+    // A late step of the abandoned restore does not start a new one.
+    let is_unused = !state.is_written && if is_abandoned { step.first == 0 } else { state.leases == 0 };
     let mut restore = match state.restore {
         Some(restore) if restore.backup == step.backup => restore,
         Some(restore) if !restore.is_whole => return Err(Stop::Refused(Outcome::Restoring)),
-        None if !state.is_written && state.leases == 0 => Restore { backup: step.backup, records: 0, is_whole: false },
+        None if is_unused => Restore { backup: step.backup, records: 0, is_whole: false },
         _ => return Err(Stop::Refused(Outcome::NotEmpty)),
     };
+    if is_abandoned {
+        (batch.state.extension.restore, batch.state.extension.is_written) = (Some(restore), true);
+        abandoned_restore::remove_some(batch)?;
+        // The gateway sends this step again.
+        return Ok(OpResult::End { more: true });
+    }
     if !restore.is_whole {
         if step.above_unix_ms > context.unix_ms + TTL_MS_MAX {
             return Err(Stop::invalid("the backup's revisions are more than ten years ahead of this cluster's clock"));
@@ -65,7 +75,12 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
 pub(super) fn abandon(batch: &mut Batch) -> OpResult {
     let restore = &mut batch.state.extension.restore;
     match restore.take_if(|restore| !restore.is_whole) {
-        Some(Restore { records, is_whole, .. }) => OpResult::Restore { records, is_whole },
+        Some(Restore { records, is_whole, .. }) => {
+            if batch.state.level >= PARTITION_LEVEL {
+                (batch.state.partition.has_abandoned_restore, batch.state.extension.is_written) = (true, false);
+            }
+            OpResult::Restore { records, is_whole }
+        }
         None => OpResult::Done,
     }
 }

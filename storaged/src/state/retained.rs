@@ -83,6 +83,7 @@ pub(super) fn keep(batch: &mut Batch, write: &KeyWrite, old: Option<(&VersionRef
     batch.add_history(keys::retained_change(id, revision, &write.key), change);
     if let Some((old, raw)) = old {
         let key = keys::superseded(&write.key, old.modified, revision);
+        batch.retained_bytes += (key.len() + raw.len()) as u64;
         batch.add_history(Past::Retained.key(key), raw.clone());
     }
 }
@@ -127,7 +128,7 @@ impl Replica {
     fn remove_changes(&self, mut from: Vec<u8>, to: &[u8]) -> Result<(), StoreError> {
         while from[..] < *to {
             let pin = self.tree().pin();
-            let mut removals = Changes::new();
+            let (mut removals, mut bytes) = (Changes::new(), 0);
             let pairs =
                 pin.range(Bound::Included(std::mem::replace(&mut from, to.to_vec())), Bound::Excluded(to.to_vec()));
             for (number, pair) in pairs.enumerate() {
@@ -139,8 +140,11 @@ impl Replica {
                 let (revision, key) = keys::parse_retained_change(&pair)
                     .ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
                 if let (_, Some(before), _) = records::read::<RetainedChange<'_>>(&change)? {
-                    removals.insert(Past::Retained.key(keys::superseded(key, before, revision)), None);
+                    let version = Past::Retained.key(keys::superseded(key, before, revision));
+                    bytes += pin.get(&version)?.map_or(0, |value| version.len() + value.len());
+                    removals.insert(version, None);
                 }
+                bytes += pair.len();
                 removals.insert(pair, None);
             }
             let writer = self.lock_writer();
@@ -148,6 +152,7 @@ impl Replica {
                 break;
             }
             self.write(removals);
+            self.cleanup.lock().release_retained(bytes as u64);
         }
         Ok(())
     }

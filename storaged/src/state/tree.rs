@@ -4,6 +4,7 @@
 //! a batch when a flush comes in between; so readers use the one here, which is published after a whole batch, and a memtable is sealed
 //! only between batches (SM-1).
 
+mod cleanup;
 mod current;
 
 use super::engine::{self, Engine, Lsm, Pair};
@@ -262,31 +263,11 @@ impl Tree {
         if self.engine().has_replaced() && self.pins.lock().reads.is_empty() {
             self.drop_replaced()?;
         }
-        let merged = self.engine().compact(self.watermark());
-        self.publish_files();
-        if merged? {
-            self.note_files();
-            self.drop_replaced()?;
-            return Ok(true);
-        }
-        Ok(false)
+        self.finish_merge(self.engine().compact(self.watermark()))
     }
 
-    /// Writes all tables anew if many of their pairs are deleted. Blocks for the disk.
-    pub(super) fn rewrite(&self) -> Result<(), StoreError> {
-        let merged = self.engine().rewrite(self.watermark());
-        self.publish_files();
-        if merged? {
-            self.note_files();
-            self.drop_replaced()?;
-        }
-        Ok(())
-    }
-
-    /// Merges all tables into new ones. Returns whether the disk had room for that. Blocks for the disk.
-    pub(super) fn merge_all(&self) -> Result<bool, StoreError> {
-        self.publish_files();
-        let merged = self.engine().merge_all(self.watermark());
+    /// Publishes the result of a merge, and removes the files that it has replaced. Passes on whether there was a merge.
+    fn finish_merge(&self, merged: Result<bool, StoreError>) -> Result<bool, StoreError> {
         self.publish_files();
         if merged? {
             self.note_files();

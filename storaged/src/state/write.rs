@@ -198,6 +198,14 @@ pub(super) fn forget(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), S
     Ok(())
 }
 
+/// Deletes a key, whose version is `raw`, without keeping that version in the history.
+pub(super) fn erase(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
+    uncount(batch, key, &VersionRef::decode(raw)?)?;
+    batch.replace(keys::current(key), Some(raw), None);
+    note(batch, KeyWrite { key: Bytes::copy_from_slice(key), value: None, cause: Cause::Request });
+    Ok(())
+}
+
 /// Takes a version that is current no longer out of the bytes, and out of what can end.
 fn uncount(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) -> Result<(), StoreError> {
     // SM-5: it was counted when it was written.

@@ -142,11 +142,12 @@ async fn what_is_no_whole_backup_is_named_and_changes_nothing() {
     assert_eq!(done(node, &["backup", "cat", first, "--prefix", "k/1/"]).lines().count(), 100);
 
     // Another cluster, which has no room for it.
-    let (small, db) = cluster(1, "[storage]\nquota_bytes = 2000000\n").await;
+    let (mut small, db) = cluster(1, "[storage]\nquota_bytes = 2000000\n").await;
     let node = &small.cluster.nodes[0];
     done(node, &["backup", folder, "--keep", "1"]);
     assert!(kept.iter().all(|file| file.exists()));
-    assert!(cli(node, &["restore", first]).1.contains("Raise storage.quota_bytes"));
+    let rejected = cli(node, &["restore", first]).1;
+    let quota = rejected.split_once("storage.quota_bytes = ").expect(&rejected).1.split(' ').next().unwrap();
     assert_eq!(db.count(prefix("")).await, Ok(0), "the restore has not begun");
     for command in ["backup", "export"] {
         assert_eq!(cli(node, &[command, first]).0, 64);
@@ -159,7 +160,15 @@ async fn what_is_no_whole_backup_is_named_and_changes_nothing() {
     let told = done(node, &["restore", "--abandon"]);
     let keys = db.count(prefix("")).await.unwrap();
     assert!(told.contains(&format!("only {keys} keys")), "{told}");
-    db.put("new", "").await.unwrap();
+    // With exactly the quota that the error has named, another backup replaces the abandoned one.
+    let node = &mut small.cluster.nodes[0];
+    crate::support::stop(node);
+    let config = std::fs::read_to_string(&node.config).unwrap();
+    std::fs::write(&node.config, config.replace("2000000", quota)).unwrap();
+    let small = crate::support::healthy(small).await;
+    let node = &small.cluster.nodes[0];
+    done(node, &["restore", kept[1].to_str().unwrap()]);
+    assert_eq!(db.count(prefix("")).await, Ok(800));
     let other = backup::kept_name(&kept[0]).unwrap();
     assert!(done(node, &["backup", first]).contains("is kept as"));
     assert_eq!(std::fs::read(other).unwrap(), whole);
@@ -185,7 +194,10 @@ async fn a_backup_goes_through_pipes_and_a_restore_names_what_it_leaves_out() {
         (read.status.success(), String::from_utf8_lossy(&read.stderr).into_owned())
     };
     let (is_done, said) = pipe("backup -", strict, "restore --without-users -");
-    assert!(!is_done && said.contains("limits.value_bytes_max") && said.contains("Nothing was restored"), "{said}");
+    assert!(
+        !is_done && said.contains("limits.value_bytes_max = 20000,") && said.contains("Nothing was restored"),
+        "{said}"
+    );
     done(strict, &["scan"]);
     let (is_done, said) = pipe("backup /dev/stdout", new, "restore /dev/stdin");
     assert!(is_done && said.contains("the users of the backup were left out"), "{said}");

@@ -1,9 +1,15 @@
 //! Disk use follows the live data.
 
-use super::cluster;
-use crate::support::until;
-use mareedb_client::{Txn, prefix, v1};
+use super::{client_at, cluster, done};
+use crate::support::{bed, healthy, until};
+use mareedb_client::{Client, Error, ErrorCode, prefix};
+use mareedb_testbed::cluster::Node;
+use mareedb_testbed::disk::Disk;
+use std::ops::Range;
 use std::path::Path;
+
+const SHORT_HISTORY: &str = "[storage]\nhistory_ms = 1000\n";
+const MIB: u64 = 1 << 20;
 
 /// Bytes of the tables and the files of large values below a directory.
 fn stored_bytes(dir: &Path) -> u64 {
@@ -16,27 +22,61 @@ fn stored_bytes(dir: &Path) -> u64 {
     std::fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_node_gives_back_the_space_of_deleted_keys() {
-    const LIVE_BYTES: u64 = 128 * 3_000;
-    let (bed, db) = cluster(1, "[storage]\nhistory_ms = 1000\n").await;
-    let batches = (0..32).map(|batch| format!("old/{batch}")).chain(["live".into()]);
-    for batch in batches {
-        let put = |number| {
-            let (key, value) = (format!("{batch}/{number}").into(), vec![7; 3_000].into());
-            v1::op::Op::Put(v1::op::Put { key, value, ..Default::default() })
-        };
-        (0..128).map(put).fold(db.txn(), Txn::then).await.unwrap();
+async fn await_stored(node: &Node, range: Range<u64>) {
+    until(async || match stored_bytes(&node.data) {
+        bytes if range.contains(&bytes) => Ok(()),
+        bytes => Err(format!("{bytes} bytes are stored, expected {range:?}")),
+    })
+    .await
+}
+
+/// Writes batches of 128 values that are small enough to be stored in tables, 375 KiB a batch.
+async fn fill(db: &Client, prefix: &str, batches: u32) -> Result<(), Error> {
+    for batch in 0..batches {
+        (0..128).fold(db.txn(), |txn, number| txn.put(format!("{prefix}{batch}/{number}"), vec![7; 3_000])).await?;
     }
-    let stored_within = async |range: std::ops::Range<u64>| {
-        let stored = || stored_bytes(&bed.cluster.nodes[0].data);
-        until(async || {
-            Some(stored()).filter(|bytes| range.contains(bytes)).ok_or_else(|| format!("{} bytes", stored()))
-        })
-        .await
-    };
-    stored_within(8 << 20..u64::MAX).await;
-    super::done(&bed.cluster.nodes[0], &["del", "--prefix", "old/"]);
-    stored_within(0..2 * LIVE_BYTES + (1 << 20)).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_partitions_give_back_the_space_of_deleted_keys_and_of_retained_history() {
+    let (bed, db) = cluster(1, SHORT_HISTORY).await;
+    let node = &bed.cluster.nodes[0];
+    // This history ends after the cleanup that the deletes trigger.
+    done(node, &["retention", "old/retained/", "7s"]);
+    for (prefix, batches) in [("live/", 1), ("old/plain/", 16), ("old/retained/", 16)] {
+        fill(&db, prefix, batches).await.unwrap();
+    }
+    done(node, &["partition", "split", "old/r"]);
+    await_stored(node, 8 * MIB..u64::MAX).await;
+    done(node, &["del", "--prefix", "old/"]);
+    await_stored(node, 0..2 * MIB).await;
     assert_eq!(db.count(prefix("")).await, Ok(128));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_filled_its_disk_accepts_deletes_and_then_puts_again() {
+    let dir = tempfile::tempdir().unwrap();
+    if !Disk::is_available(dir.path()) {
+        return eprintln!("SKIPPED: mounting a file system needs root");
+    }
+    // The disk is declared first, so that it is unmounted after the node has stopped.
+    let disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
+    let mut bed = bed(1, SHORT_HISTORY);
+    let (node, data) = (&mut bed.cluster.nodes[0], dir.path().join("disk/data"));
+    let config = std::fs::read_to_string(&node.config).unwrap();
+    std::fs::write(&node.config, config.replace(node.data.to_str().unwrap(), data.to_str().unwrap())).unwrap();
+    node.data = data;
+    disk.fill(200 * MIB).unwrap();
+    let bed = healthy(bed).await;
+    let (node, db) = (&bed.cluster.nodes[0], client_at(&bed, 0));
+
+    let error = fill(&db, "old/", 600).await.unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::QuotaExceeded), "{error}");
+    assert!(error.to_string().contains("the disk is nearly full on node1"), "{error}");
+    await_stored(node, 16 * MIB..u64::MAX).await;
+    done(node, &["del", "--prefix", "old/"]);
+    await_stored(node, 0..2 * MIB).await;
+    until(async || db.put("first", "").await.map_err(|error| error.to_string())).await;
+    fill(&db, "new/", 24).await.unwrap();
 }

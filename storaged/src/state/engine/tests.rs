@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::state::merges::L0_TABLES;
+use crate::state::tree::Tree;
 use std::os::unix::fs::FileExt;
 
 const MIB: u64 = 1 << 20;
@@ -87,20 +88,89 @@ fn a_merge_waits_for_more_while_the_disk_has_room_for_that() {
     assert!(!merged(|_| Ok(RESERVE_BYTES + 500_000)));
 }
 
-#[test]
-fn only_a_small_tree_is_written_anew_as_a_whole() {
-    let is_rewritten = |keys: u32| {
-        let dir = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(MIB))).unwrap();
-        for key in 0..keys {
-            lsm.insert(key.to_be_bytes().into(), &[7; 100_000], lsm.take_number());
-            lsm.remove((keys + key).to_be_bytes().into(), lsm.take_number());
+/// Writes a table into an empty level. `None` deletes the keys.
+fn write_table(lsm: &Lsm, level: u8, keys: impl Iterator<Item = u8>, value: Option<&[u8]>) {
+    for key in keys {
+        match value {
+            Some(value) => lsm.insert(vec![b'd', key], value, lsm.take_number()),
+            None => lsm.remove(vec![b'd', key], lsm.take_number()),
         }
-        lsm.rotate();
-        lsm.flush(0).unwrap();
-        lsm.rewrite(lsm.next_number()).unwrap()
+    }
+    lsm.rotate();
+    lsm.flush(0).unwrap();
+    lsm.tree.compact(Arc::new(MoveDown(0, level)), 0).unwrap();
+}
+
+fn open(dir: &Path) -> Lsm {
+    Lsm::open(dir, Arc::new(Cache::with_capacity_bytes(MIB))).unwrap()
+}
+
+#[test]
+fn a_merge_of_deeper_levels_needs_space_for_its_input() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = open(dir.path());
+    for level in [6, 5] {
+        write_table(&lsm, level, 0..100, Some(&[level; 1_000]));
+    }
+    let strategy = Leveled::default().with_table_target_size(10_000);
+    let merge = |lsm: &Lsm| lsm.merge_leveled(&mut lsm.merging.lock(), strategy.clone(), 0);
+    let lsm = lsm.with_free_bytes(|_| Ok(RESERVE_BYTES + 150_000));
+    assert!(matches!(merge(&lsm), Err(StoreError::Io(error)) if disk_error::is_full(&error)));
+    let lsm = lsm.with_free_bytes(|_| Ok(RESERVE_BYTES + 250_000));
+    assert!(merge(&lsm).unwrap());
+    assert_eq!(lsm.tables()[5], 0);
+}
+
+fn pairs(tree: &Arc<Tree>) -> Vec<Pair> {
+    tree.pin().range(Bound::Unbounded, Bound::Unbounded).map(Result::unwrap).collect()
+}
+
+#[test]
+fn evacuations_free_dead_tables_and_change_no_read_whenever_they_are_interrupted() {
+    for is_oldest_first in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let lsm = open(dir.path());
+        write_table(&lsm, 6, 0..200, Some(&[6; 1_000]));
+        write_table(&lsm, 5, (100..250).step_by(2), Some(&[5; 1_000]));
+        // The table of level 5 contains this one, whose tombstones also hide values in level 6.
+        write_table(&lsm, 4, 110..240, None);
+        write_table(&lsm, 3, [0, 150, 255].into_iter(), Some(b"new"));
+        let mut tree = Tree::over(Box::new(lsm), dir.path()).unwrap();
+        let (expected, mut ids) = (pairs(&tree), tree.table_ids().split_off(2));
+        if is_oldest_first {
+            ids.reverse();
+        }
+        for (id, is_flushed) in ids.into_iter().flat_map(|id| [(id, false), (id, true)]) {
+            let flush = || if is_flushed { tree.flush() } else { Err(StoreError::Refused("crash".into())) };
+            let pin = tree.pin();
+            assert_eq!(tree.evacuate(id, 4, flush).ok(), is_flushed.then_some(true));
+            assert_eq!(pin.get(b"d\x01").unwrap().unwrap()[..], [6; 1_000]);
+            assert_eq!(pairs(&tree), expected);
+            drop((pin, tree));
+            tree = Tree::over(Box::new(open(dir.path())), dir.path()).unwrap();
+            assert_eq!(pairs(&tree), expected);
+        }
+        assert!(tree.table_bytes() < 130_000, "{} bytes for 114 values", tree.table_bytes());
+    }
+}
+
+#[test]
+fn an_evacuation_keeps_live_tables_and_concurrent_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = open(dir.path());
+    write_table(&lsm, 6, 0..100, Some(&[6; 1_000]));
+    let tree = Tree::over(Box::new(lsm), dir.path()).unwrap();
+    let id = tree.table_ids()[0];
+    assert!(!tree.evacuate(id, 4, || tree.flush()).unwrap());
+    tree.write((0..50).map(|key| (vec![b'd', key], None))).publish();
+    let flush_and_write_within_the_range = || {
+        tree.flush()?;
+        tree.write([(b"d\x07".to_vec(), Some("new".into()))]).publish();
+        tree.flush()
     };
-    assert!(is_rewritten(10) && !is_rewritten(100));
+    assert!(!tree.evacuate(id, 4, flush_and_write_within_the_range).unwrap());
+    assert!(tree.evacuate(id, 4, || tree.flush()).unwrap());
+    assert_eq!(pairs(&tree).len(), 51);
 }
 
 #[test]
@@ -108,7 +178,7 @@ fn an_idle_tree_does_not_keep_the_memtable_that_it_has_flushed() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(MIB))).unwrap();
     let inner = lsm.tree.clone();
-    let tree = crate::state::tree::Tree::over(Box::new(lsm), dir.path()).unwrap();
+    let tree = Tree::over(Box::new(lsm), dir.path()).unwrap();
     tree.write((0..10_000u32).map(|key| (key.to_be_bytes().to_vec(), Some(Bytes::from_static(&[7; 100]))))).publish();
     tree.flush().unwrap();
     let rest = || (0..3).for_each(|_| drop(tree.compact()));

@@ -152,10 +152,11 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
         sweep_from: Some(Bytes::new()),
         has_on_expiry: true,
         since: Revision(7),
+        has_abandoned_restore: true,
     };
     const LEVEL_AT: usize = 31;
     (bytes[0], bytes[LEVEL_AT]) = (9, 4);
-    bytes.extend(hex("01 0161 016d 02  01 02 00  01 02 016d 00 01 0178 0166  01 00  01 07"));
+    bytes.extend(hex("01 0161 016d 02  01 02 00  01 02 016d 00 01 0178 0166  01 00  01 07  01"));
     let sum = crc32c::crc32c(&bytes[5..]);
     bytes[1..5].copy_from_slice(&sum.to_le_bytes());
     assert_eq!(state.encode(), bytes);

@@ -124,11 +124,8 @@ impl Engine for Failing {
     fn link_into(&self, dir: &std::path::Path) -> Result<(), StoreError> {
         self.lsm.link_into(dir)
     }
-    fn rewrite(&self, watermark: u64) -> Result<bool, StoreError> {
-        self.lsm.rewrite(watermark)
-    }
-    fn merge_all(&self, watermark: u64) -> Result<bool, StoreError> {
-        self.lsm.merge_all(watermark)
+    fn lsm(&self) -> &Lsm {
+        &self.lsm
     }
     fn list(&self) -> (u64, Vec<(PathBuf, u128)>) {
         self.lsm.list()

@@ -388,3 +388,17 @@ fn many_small_files_become_few() {
     of.crash();
     of.check();
 }
+
+#[test]
+fn a_file_that_is_mostly_live_is_rewritten_only_when_space_is_scarce() {
+    let mut of = Fixture::new();
+    (0..8).for_each(|key| of.put(key, MIB));
+    of.store.flush(GROUP).unwrap();
+    of.put(0, 1);
+    of.wait();
+    of.maintain();
+    assert_eq!(of.value_bytes() >> 20, 8);
+    let _scarce = FreeBytes::set(RESERVE_BYTES + (10 << 20));
+    of.maintain();
+    assert_eq!(of.value_bytes() >> 20, 7);
+}

@@ -57,6 +57,7 @@ pub(super) struct State {
     durable: u64,
     /// Bytes that were forgotten of files which are not written yet.
     forgotten: BTreeMap<u64, u64>,
+    pub(super) is_space_scarce: bool,
 }
 
 /// What is known of a file.
@@ -78,10 +79,10 @@ struct Usage {
 }
 
 impl Written {
-    /// Whether less than half of it is used.
-    fn is_wasteful(&self) -> bool {
+    /// Whether more than half of it is unused, or more than a sixteenth if disk space is scarce.
+    fn is_wasteful(&self, is_space_scarce: bool) -> bool {
         let values = self.values;
-        values.is_some_and(|values| values.forgotten > values.all / 2)
+        values.is_some_and(|values| values.forgotten > values.all / if is_space_scarce { 16 } else { 2 })
     }
 }
 
@@ -95,7 +96,7 @@ impl State {
     /// The first file that should be written anew.
     fn due(&self) -> Option<u64> {
         let small = || self.kept().filter(|(_, file)| file.bytes < SMALL_BYTES);
-        let wasteful = self.kept().find(|(_, file)| file.is_wasteful());
+        let wasteful = self.kept().find(|(_, file)| file.is_wasteful(self.is_space_scarce));
         let due = wasteful.or_else(|| small().next().filter(|_| small().count() > SMALL_MAX));
         due.map(|(number, _)| number)
     }
@@ -136,6 +137,7 @@ impl Files {
             unused: BTreeMap::new(),
             durable: 0,
             forgotten: BTreeMap::new(),
+            is_space_scarce: false,
         };
         Ok(Files { dir, found, state: Mutex::new(state) })
     }
@@ -261,6 +263,16 @@ impl Files {
             }
             None => *state.forgotten.entry(place.file).or_default() += bytes,
         }
+    }
+
+    /// Counts all values as unreferenced. That makes each file due for a check, which finds its real usage.
+    pub(super) fn reset_usage(&self) {
+        let State { files, forgotten, open, sealed, .. } = &mut *self.state.lock();
+        for file in files.values_mut() {
+            file.values = Some(Usage { all: file.bytes, forgotten: file.bytes });
+        }
+        let waiting = sealed.iter().map(|waiting| &**waiting).chain([&*open]);
+        forgotten.extend(waiting.map(|waiting| (waiting.file, waiting.end)));
     }
 
     /// Notes how many bytes of a file's values are used. Returns whether it should be written anew.

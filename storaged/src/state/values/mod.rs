@@ -219,6 +219,16 @@ impl WithValues {
         self.files.forget(place);
     }
 
+    /// While disk space is scarce, files are rewritten for a smaller gain.
+    pub(super) fn set_space_scarce(&self, is_scarce: bool) {
+        self.files.state.lock().is_space_scarce = is_scarce;
+    }
+
+    /// Has all files checked again, after values were removed without [`WithValues::forget`].
+    pub(super) fn reset_usage(&self) {
+        self.files.reset_usage();
+    }
+
     /// A file that should be written anew; else, if `also_unknown`, one of which nobody knows how much is used.
     pub(super) fn next_due(&self, also_unknown: bool) -> Option<u64> {
         self.files.next_due(also_unknown)

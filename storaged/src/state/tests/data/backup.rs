@@ -204,3 +204,57 @@ fn a_step_with_a_record_that_no_backup_has_changes_nothing() {
     }
     assert!(has(&apply(&mut rig, step(0, &good, true)), 3, true));
 }
+
+/// A group of level 4 with an abandoned restore, of which the key `timed` has expired since.
+fn abandoned() -> Rig {
+    let mut rig = Rig::new();
+    rig.raise(mareedb_ipc::wire::lasting::command::PARTITION_LEVEL);
+    let expiring = |key, lease| Item { expiry: Some(Box::new(Expiry { lease, ..Expiry::default() })), ..item(key) };
+    let outcome = mareedb_ipc::wire::encode(&rig.run_unmodelled(0, None, Op::EndDue)).into();
+    let mut records = vec![
+        Record::Retention { prefix: "t".into(), history_ms: 60_000 },
+        Record::Lease { id: 1, ttl_ms: 60_000, left_ms: 60_000, by: String::new() },
+        Record::IdempotencyKey { key: "once".into(), fingerprint: 5, outcome },
+    ];
+    let large = Item { value: vec![7; 100].into(), ..item("large") };
+    records.extend([item("a"), item("b"), large, expiring("leased", 1), expiring("timed", 0)].map(Record::Item));
+    assert!(has(&apply(&mut rig, step(0, &records, false)), 8, false));
+    rig.run_unmodelled(0, None, Op::AbandonRestore);
+    rig.run_unmodelled(1_000, None, Op::EndDue);
+    assert_eq!(read_all(&rig.store, None).unwrap().items.len(), 4);
+    rig
+}
+
+#[test]
+fn a_restore_replaces_all_that_an_abandoned_one_has_left() {
+    for seed in 0..4 {
+        let (mut rig, dice) = (abandoned(), &mut Dice(seed));
+        assert_eq!(apply(&mut rig, step(8, &[], true)), Outcome::NotEmpty, "a late step of the abandoned restore");
+        let next = RestoreStep { backup: (1 + seed % 2).into(), ..step(0, &[Record::Item(item("timed"))], true) };
+        let entries = (0..10).position(|_| {
+            if seed > 0 {
+                rig.disturb(dice);
+            }
+            has(&apply(&mut rig, next.clone()), 1, true)
+        });
+        assert_eq!(entries, Some(3));
+        let restored = rig.status();
+        assert_eq!((restored.leases, restored.due_ms, restored.retained), (0, None, Vec::new()));
+        let once = Some(IdempotencyKey { key: "once".into(), fingerprint: 5 });
+        rig.run_unmodelled(0, once, put(b"timed", b"new"));
+        assert_eq!(read_all(&rig.store, None).unwrap().items[0].value, "new");
+        assert_eq!(read_all(&rig.store, Some(restored.revision)).unwrap().items, [item("timed")]);
+        rig.check_digest();
+        // The receiver counts all pairs again.
+        rig.move_by_snapshot();
+    }
+}
+
+#[test]
+fn a_restore_does_not_replace_what_clients_wrote_after_an_abandoned_one() {
+    for op in [put(b"k", b"v"), Op::Grant { ttl_ms: 100 }] {
+        let mut rig = abandoned();
+        rig.run_unmodelled(0, None, op);
+        assert_eq!(apply(&mut rig, step(0, &[], false)), Outcome::NotEmpty);
+    }
+}

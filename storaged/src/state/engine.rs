@@ -10,7 +10,7 @@ mod evacuation;
 mod forced_merges;
 
 use super::horizon::{Horizon, SharedHorizon};
-use super::merges::{L1_BYTES, Level, postponed_bytes};
+use super::merges::{L0_RUNS, L1_BYTES, Level, postponed_bytes};
 use super::replaced::ReplacedFiles;
 use super::{StoreError, damage};
 use crate::disk_error;
@@ -262,7 +262,14 @@ impl Lsm {
         {
             return Ok(false);
         }
-        self.merge_leveled(merges, Leveled::default(), watermark)
+        match self.merge_leveled(merges, Leveled::default(), watermark) {
+            // Level 0 must not pile up behind a merge that is too large for the disk: flushes would stop, and with them all cleanups.
+            Err(StoreError::Io(error)) if disk_error::is_full(&error) && self.tree.l0_run_count() >= L0_RUNS => {
+                self.check_room(self.levels()[0].bytes)?;
+                if self.merge_level_zero(merges, watermark)? { Ok(true) } else { Err(StoreError::Io(error)) }
+            }
+            merged => merged,
+        }
     }
 
     /// Runs the merge that `strategy` chooses, at whatever level, if the disk has space for a copy of its input.

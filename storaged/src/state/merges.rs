@@ -5,7 +5,7 @@ pub(super) const L0_TABLES: usize = 4;
 /// ... but not before it has this part of the bytes below, since a merge writes those, too, ...
 const L0_PART: u64 = 2;
 /// ... or so many runs, each of which every read looks into.
-const L0_RUNS: usize = 16;
+pub(super) const L0_RUNS: usize = 16;
 /// The target size of level 1.
 pub(super) const L1_BYTES: u64 = 256 << 20;
 const LEVEL_FACTOR: u64 = 10;

@@ -1,6 +1,6 @@
 //! Merges that a cleanup requests although no level has reached its target size. They need free space only for what they keep.
 
-use super::{Engine, Lsm};
+use super::{Engine, Lsm, Merges};
 use crate::state::StoreError;
 use crate::state::merges::L1_BYTES;
 use lsm_tree::AbstractTree;
@@ -28,7 +28,11 @@ impl Lsm {
 
     /// Merges level 0 into a small level below it, which drops the expired history of recent deletes. Returns whether it merged.
     pub(in crate::state) fn merge_newest(&self, watermark: u64) -> Result<bool, StoreError> {
-        let merges = &mut self.merging.lock();
+        self.merge_level_zero(&mut self.merging.lock(), watermark)
+    }
+
+    /// Merges level 0 into the first level that has tables if that is small, and otherwise into a new level above it.
+    pub(super) fn merge_level_zero(&self, merges: &mut Merges<'_>, watermark: u64) -> Result<bool, StoreError> {
         let levels = self.levels();
         let mut below = (0u8..).zip(&levels).skip(1);
         let Some((first, level)) = below.find(|(_, level)| level.tables > 0).filter(|_| levels[0].tables > 0) else {

@@ -121,6 +121,21 @@ fn a_merge_of_deeper_levels_needs_space_for_its_input() {
     assert_eq!(lsm.tables()[5], 0);
 }
 
+#[test]
+fn flushes_continue_when_the_disk_has_no_space_to_merge_level_zero_with_the_next_level() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = open(dir.path());
+    write_table(&lsm, 6, 0..200, Some(&[6; 10_000]));
+    let lsm = lsm.with_free_bytes(|_| Ok(RESERVE_BYTES + MIB));
+    for _ in 0..=RUNS_MAX {
+        lsm.remove(b"d\x07".to_vec(), lsm.take_number());
+        lsm.rotate();
+        lsm.flush(0).unwrap();
+    }
+    assert_eq!(lsm.tables(), [1, 0, 0, 0, 0, 1, 1]);
+    assert_eq!(lsm.get(b"d\x07", u64::MAX).unwrap(), None);
+}
+
 fn pairs(tree: &Arc<Tree>) -> Vec<Pair> {
     tree.pin().range(Bound::Unbounded, Bound::Unbounded).map(Result::unwrap).collect()
 }

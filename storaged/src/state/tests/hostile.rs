@@ -55,7 +55,8 @@ fn a_snapshot_is_whole_and_untouched_or_it_is_refused() {
         twice.insert(at, entries[at].clone());
         refused(&twice, &format!("{name} twice"));
         let mut longer = entries.clone();
-        longer[at].1 = [&entries[at].1[..], b"x"].concat().into();
+        // One byte would be a valid signature expiry in an empty `e` pair.
+        longer[at].1 = [&entries[at].1[..], b"xx"].concat().into();
         refused(&longer, &format!("{name} with more"));
     }
     let mut turned = entries.clone();

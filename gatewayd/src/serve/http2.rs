@@ -9,7 +9,7 @@ use crate::tls::Socket;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
-use http::{Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::rt::Executor;
@@ -48,9 +48,9 @@ pub(super) async fn serve(stream: ClientStream<Socket>, gate: Gate, watchdog: &W
             () = closing.notified() => connection.graceful_shutdown(),
             accepted = connection.accept() => {
                 let Some((request, sender)) = accepted.transpose()? else { return Ok(()) };
-                let body_wanted = Arc::new(Notify::new());
+                let (body_wanted, is_head) = (Arc::new(Notify::new()), request.method() == Method::HEAD);
                 let response = gate.call(RequestBody::wrap(request, &body_wanted));
-                executor.execute(respond(response, sender, body_wanted));
+                executor.execute(respond(response, sender, body_wanted, is_head));
             }
             () = &mut hangs => return Err("the client does not respond to pings".into()),
         }
@@ -71,6 +71,7 @@ async fn respond(
     response: impl Future<Output = Result<Response<AnswerBody>, Infallible>>,
     mut sender: SendResponse<Bytes>,
     body_wanted: Arc<Notify>,
+    is_head: bool,
 ) -> Served {
     let mut response = pin!(response);
     let (mut head, body) = loop {
@@ -84,7 +85,7 @@ async fn respond(
         }
     };
     head.headers.insert(header::DATE, httpdate::fmt_http_date(SystemTime::now()).try_into()?);
-    let is_empty = body.is_end_stream();
+    let is_empty = is_head || body.is_end_stream();
     if let Some(bytes) = body.size_hint().exact().filter(|_| !is_empty) {
         head.headers.entry(header::CONTENT_LENGTH).or_insert(bytes.into());
     }

@@ -3,6 +3,7 @@
 use crate::support::{PATIENCE, bed, healthy};
 use bytes::Bytes;
 use http::{Request, StatusCode};
+use mareedb_testbed::tls::Protection;
 use std::future::poll_fn;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -46,4 +47,15 @@ async fn an_upload_gets_100_continue_unless_it_is_rejected_and_counts_only_when_
         read.extend(data);
     }
     assert!(read == value);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_head_request_that_is_rejected_before_its_route_gets_no_body() {
+    let bed = healthy(bed(1, "").protected_by(Protection::Tls)).await;
+    let addr = bed.cluster.nodes[0].rest();
+    let (mut client, connection) = h2::client::handshake(TcpStream::connect(addr).await.unwrap()).await.unwrap();
+    tokio::spawn(connection);
+    let without_tls = Request::head(format!("http://{addr}/v1/kv/k")).body(()).unwrap();
+    let response = client.send_request(without_tls, true).unwrap().0.await.unwrap();
+    assert!(response.status() == StatusCode::BAD_REQUEST && response.body().is_end_stream(), "{response:?}");
 }

@@ -398,6 +398,8 @@ pub async fn drain(
     }
     output::line(&if dry_run {
         format!("{name} can be drained: the others go on without it.")
+    } else if no_wait && crate::partition::is_spread(connection).await {
+        format!("{name} is being drained. Its replicas move in the background: see maree-db-cli partition list.")
     } else {
         format!("{name} is drained: it leads nothing and can be stopped. A restart ends that.")
     })
@@ -415,6 +417,10 @@ pub async fn undrain(connection: &Connection, name: String, format: Format) -> R
 
 /// `cluster finalize`
 pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, Failure> {
+    // In BFT mode, release 0.2.0 reports success and does nothing.
+    if crate::partition::is_unknown_to(connection).await && get_status(connection).await?.bft.is_some() {
+        return Err(Failure::Local("this node still runs the previous release: upgrade all nodes first".into()));
+    }
     let is_job = |job: &v1::Job| job.kind == JobKind::Finalize.as_str();
     // In BFT mode the job also ends when approvals are withdrawn. Only a request that starts none proves success.
     loop {

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// How often a move is looked at.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+/// The longest border that nodes accept.
+const BORDER_BYTES_MAX: usize = 256;
 /// Bytes of a border that the table shows.
 const SHOWN_BYTES: usize = 32;
 const NO_MERGE: &str = "partitions cannot be merged: each has a log and a TamperLock chain of its own, and two of those cannot become one.\n       \
@@ -61,7 +63,10 @@ impl Command {
         let mut said = String::new();
         let list = match self {
             Command::List => list(&connection).await?,
-            Command::Split { keys } => split(&connection, &keys, &mut said).await?,
+            Command::Split { keys } => {
+                // The splits before a failed one cannot be undone.
+                split(&connection, &keys, &mut said).await.inspect_err(|_| eprint!("{said}"))?
+            }
             Command::Move { id, from, to, leader, unpin } => {
                 let [from, to, leader] = [from, to, leader].map(Option::unwrap_or_default);
                 move_one(&connection, v1::MoveRequest { id, from, to, leader, unpin, timeout_ms: 0 }, &mut said).await?
@@ -86,7 +91,18 @@ pub async fn is_spread(connection: &Connection) -> bool {
     list(connection).await.is_ok_and(|list| list.replication_factor.is_some())
 }
 
+/// Whether the node runs a release from before partitions, which is 0.2.0 or older.
+pub async fn is_unknown_to(connection: &Connection) -> bool {
+    matches!(list(connection).await, Err(Failure::Api(error)) if error.code == mareedb_api::ErrorCode::Unsupported)
+}
+
 async fn split(connection: &Connection, keys: &[OsString], said: &mut String) -> Result<v1::PartitionList, Failure> {
+    if let Some(bytes) = keys.iter().map(|key| key.len()).find(|bytes| !(1..=BORDER_BYTES_MAX).contains(bytes)) {
+        let why = format!(
+            "a key has {bytes} bytes, but a partition begins at one of 1 to {BORDER_BYTES_MAX}; nothing was split"
+        );
+        return Err(Failure::Api(mareedb_api::ApiError::bad_request(why)));
+    }
     let (mut progress, mut list) = (Progress::new(), v1::PartitionList::default());
     for (done, key) in keys.iter().map(|key| key.as_bytes()).enumerate() {
         progress.show(&format!("splitting: {done} of {}", keys.len()));

@@ -125,6 +125,11 @@ impl<'a> Planner<'a> {
         self.keeps(node, u64::MAX) && self.is_well(node) && has_room && self.row(group).role(node) != Some(Role::Voter)
     }
 
+    /// Whether an operator wants this node to lead the partition. Its replica is then not moved for balance.
+    fn is_pinned_leader(&self, group: GroupId, node: NodeId) -> bool {
+        self.row(group).is_leader_pinned && self.row(group).leader == Some(node)
+    }
+
     fn may_copy(&self, group: GroupId) -> bool {
         self.copying.len() < COPIES_MAX && !self.copying.contains(&group)
     }
@@ -261,7 +266,7 @@ impl<'a> Planner<'a> {
             let worst = self.row(group).with_role(Role::Voter).max_by_key(|it| {
                 let is_down = report.votes(it.id) && !is_sound(report, self.known.seen, it.id);
                 let is_unwanted = !self.keeps(it.node, self.known.heal_after_ms);
-                (is_unwanted, is_down, self.load(it.node))
+                (is_unwanted, is_down, !self.is_pinned_leader(group, it.node), self.load(it.node))
             });
             let Some(node) = worst.map(|it| it.node) else {
                 return;
@@ -291,7 +296,10 @@ impl<'a> Planner<'a> {
                 // With a margin, so that a partition that grows a little does not move back.
                 let gains = |group: GroupId| self.weight(group) <= gap / 3 * 2;
                 let held = self.open.iter().filter(|(group, _)| {
-                    self.row(*group).role(from) == Some(Role::Voter) && gains(*group) && self.takes(to, *group)
+                    self.row(*group).role(from) == Some(Role::Voter)
+                        && !self.is_pinned_leader(*group, from)
+                        && gains(*group)
+                        && self.takes(to, *group)
                 });
                 // One of the usual size there: else a node is left with all the small ones, and has to lead them.
                 let count = self.rows.partitions.values().filter(|row| row.role(from) == Some(Role::Voter)).count();

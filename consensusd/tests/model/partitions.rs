@@ -268,6 +268,14 @@ fn nothing_is_moved_because_of_an_election_or_a_sweep() {
 }
 
 #[test]
+fn balancing_leaves_the_replica_of_a_pinned_leader_in_place() {
+    let mut world = World::new(1, 5, 10, 1_000_000_000);
+    world.rows.partitions.values_mut().for_each(|row| (row.leader, row.is_leader_pinned) = (Some(NodeId(3)), true));
+    assert!(world.rest().0 > 0, "the other replicas move");
+    assert!(world.groups.values().all(|(leader, _)| *leader == NodeId(3)));
+}
+
+#[test]
 fn whatever_happens_meanwhile_the_planner_loses_no_sound_voter_and_comes_to_rest() {
     for seed in 0..60 {
         let mut world = World::new(seed, 7, 40, seed % 3 * 50_000_000);

@@ -218,7 +218,7 @@ impl Watchers {
 
     /// WATCH-6: a copy that had to be replaced may have told what never was. Its watches end, so that their clients read anew.
     pub(super) fn distrust(&mut self) {
-        let why = "a replica that this node's watches have read from was found wrong, so earlier events may be wrong";
+        let why = "a replica that this node's watches have read from was quarantined or rebuilt, so earlier events may be wrong";
         self.end_all(&ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW));
     }
 

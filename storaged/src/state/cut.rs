@@ -187,24 +187,26 @@ impl Store {
     }
 
     /// Steps over so many bytes of keys and values from a key on, or fewer if that takes long. Returns how many they were, and the shortest key
-    /// between the last one and the next; `None`: there is no next one.
+    /// between the last one and the next. It stops before the partition's last key, however large that is. `None`: no border is left.
     ///
     /// # Errors
     /// No such replica, or the disk.
     pub fn measure(&self, group: GroupId, from: &[u8], bytes: u64) -> Result<Option<(u64, Bytes)>, StoreError> {
         let replica = self.replica(group)?;
         replica.standing.check()?;
-        let (pin, mut last, mut sum) = (replica.tree().pin(), None::<Vec<u8>>, 0);
+        let (pin, mut last, mut sum, mut border) = (replica.tree().pin(), None::<Vec<u8>>, 0, None);
         for pair in pin.range(Bound::Included(keys::current(from)), after_prefix(b"d")) {
             let (key, raw) = pair?;
             let version = VersionRef::decode(&raw)?;
-            if let Some(last) = last.filter(|last| sum >= bytes.min(MEASURE_BYTES) && !share_lock(last, &key, &version))
-            {
-                return Ok(Some((sum, between(&last[1..], &key[1..]))));
+            if let Some(last) = last.filter(|last| !share_lock(last, &key, &version)) {
+                border = Some((sum, between(&last[1..], &key[1..])));
+                if sum >= bytes.min(MEASURE_BYTES) {
+                    break;
+                }
             }
             sum += write::size(&key[1..], version.value);
             last = Some(key);
         }
-        Ok(None)
+        Ok(border)
     }
 }

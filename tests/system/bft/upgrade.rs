@@ -21,6 +21,7 @@ async fn seven_released_nodes_are_replaced_under_load_and_a_quorum_finishes_the_
     shown(&bed.cluster.nodes[0], "/v1/cluster", |it| it["notices"].to_string().contains("this one runs on node7"))
         .await;
     assert!(run(&bed.cluster.nodes[0], &finalize, 1).contains("node7 not online with this release"));
+    assert!(run(&bed.cluster.nodes[6], &finalize, 1).contains("still runs the previous release"));
     replace(&mut bed, 6, &new, &load).await;
 
     // Until a quorum has approved, a node can go back. That cancels the approvals.

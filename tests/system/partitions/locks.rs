@@ -48,6 +48,7 @@ async fn a_split_by_size_keeps_the_queue_of_a_lock_together() {
     bed.cluster.nodes[0].add_setting("cluster", "split_bytes = 100000").unwrap();
     let bed = healthy(bed).await;
     let node = &bed.cluster.nodes[0];
+    assert!(crate::support::run(node, &["partition", "split", "g", ""], 1).contains("nothing was split"));
     let (client, mut leases) = (client_at(node), Vec::new());
     // The middle of the data lies between the second and the third key of the queue.
     for _ in 0..3 {
@@ -58,5 +59,8 @@ async fn a_split_by_size_keeps_the_queue_of_a_lock_together() {
     }
     client.put("later", vec![7; 20_000]).await.unwrap();
     await_partitions(node, "a split", |all| all.len() == 2 && are_at_rest(all)).await;
+    // A last key with most of the bytes is split off, too.
+    client.put("z", vec![7; 90_000]).await.unwrap();
+    await_partitions(node, "another split", |all| all.len() == 3 && all[2].start == "z").await;
     client.lock("job", &leases[0]).await.unwrap();
 }

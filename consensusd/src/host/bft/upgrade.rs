@@ -26,7 +26,9 @@ impl Host {
     /// The change that `cluster finalize` approves. `None`: the upgrade is finished already.
     pub(super) fn finalizing_change(&mut self) -> Option<Result<Change, MembersError>> {
         let (rows, seen) = self.unfinished_upgrade()?;
-        Some(requests::finalize(&rows, &seen).map(|_| Change::Raise(LEVEL)))
+        let remedy = "Upgrade and start all nodes first. Replace one that is lost: maree-db-cli cluster add-node ADDRESS --replace NAME.";
+        let checked = requests::finalize(&rows, &seen).map_err(|why| MembersError::new(why.kind, why.message, remedy));
+        Some(checked.map(|_| Change::Raise(LEVEL)))
     }
 
     /// Approves the level of a new cluster without an operator, and withdraws the approval if a member is downgraded.

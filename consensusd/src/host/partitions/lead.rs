@@ -63,11 +63,12 @@ async fn find_middle(link: Arc<LogLink>, state: PartitionState) -> Option<Bytes>
     let (mut from, mut bytes) = (state.range.start.clone(), state.bytes / 2);
     while bytes > 0 {
         let StorageAnswer::Measured(step) =
-            link.request(StorageRequest::Measure { group: state.group, from, bytes }).await
+            link.request(StorageRequest::Measure { group: state.group, from: from.clone(), bytes }).await
         else {
             return None;
         };
-        let (passed, next) = step?;
+        // Only the last key is left.
+        let Some((passed, next)) = step else { break };
         (from, bytes) = (next, bytes.saturating_sub(passed));
     }
     from.truncate(BORDER_BYTES_MAX);

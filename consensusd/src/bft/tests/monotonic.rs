@@ -3,7 +3,7 @@
 use super::*;
 use crate::bft::monotonic::{CREDIT_MS, LimitReport, MonotonicClock};
 use mareedb_ipc::wire::lasting::command::LEVEL;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 #[test]
 fn the_level_only_rises_and_only_as_far_as_this_release_knows() {
@@ -35,7 +35,7 @@ fn a_block_has_a_monotonic_time_exactly_from_level_4_on() {
 /// Five honest validators with drifting clocks, beside two faulty ones that report `lie_ms` and propose as late a time
 /// as gets a quorum. One honest validator restarts every ten seconds. Returns the time that 1,000 s count as.
 fn counted_ms(lie_ms: u64) -> u64 {
-    let (Chain { config, mut tip, .. }, start) = (Chain::new(7).raised(), Instant::now());
+    let (Chain { config, mut tip, .. }, start) = (Chain::new(7).raised(), crate::rt::now());
     let first_ms = tip.clock_ms();
     let mut clocks: Vec<_> = (0..5).map(|_| MonotonicClock::new(&tip, start)).collect();
     for step in 1..=2_000 {
@@ -71,7 +71,7 @@ fn faulty_reports_drift_and_restarts_neither_hasten_nor_stop_time() {
 /// BFT-22: a lease that the late block grants must not be charged for the time before it.
 #[test]
 fn time_that_a_block_has_left_out_is_not_counted_later() {
-    let (Chain { config, mut tip, .. }, start) = (Chain::new(7).raised(), Instant::now());
+    let (Chain { config, mut tip, .. }, start) = (Chain::new(7).raised(), crate::rt::now());
     let (mut clock, later) = (MonotonicClock::new(&tip, start), start + Duration::from_secs(9));
     let before = clock.report(later);
     (2..=4).for_each(|node| clock.received(NodeId(node), before, &config, later));

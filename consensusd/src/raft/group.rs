@@ -112,6 +112,8 @@ fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openra
         // The host purges the log: it knows which members still need entries.
         max_in_snapshot_log_to_keep: u64::MAX,
         max_payload_entries: ENTRIES_PER_REQUEST_MAX,
+        // Each group allocates buffers of this size for statistics that are not collected.
+        log_stage_capacity: Some(1),
         ..openraft::Config::default()
     };
     raft.validate().map_err(|error| error.to_string())

@@ -149,7 +149,12 @@ impl Core {
             self.await_watch_level(deadline).await?;
         }
         let key = first_key(txn);
-        self.check_disk_space(&key, txn)?;
+        self.check_disk_space(&key, txn).map_err(|mut error| {
+            if write.idempotency.is_some() {
+                error.message.push_str("; if this was a retry, an earlier attempt may have been applied");
+            }
+            error
+        })?;
         let trace = Trace::begin(self, operation, &key);
         let (mut uncertain, mut is_repeat, mut rejected_by) = (false, false, None);
         let mut request: Option<(GroupId, Request, Bytes)> = None;

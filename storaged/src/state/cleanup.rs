@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 /// history.
 const DUE_BYTES_MIN: u64 = 2 << 20;
 const DUE_DIVISOR: u64 = 8;
+/// After a split, even a small tree is cleaned up if it has so many dead bytes.
+const SWEPT_BYTES_MIN: u64 = 32 << 10;
 /// Marks for the bytes that make a cleanup due.
 const MARKS: u64 = 4;
 /// The pause after a cleanup is so many times the duration of its merges, up to a limit.
@@ -103,9 +105,12 @@ impl Cleanup {
     }
 
     /// Whether a nearly full disk will get space back without further deletes.
-    pub(super) fn is_pending(&self) -> bool {
+    pub(super) fn is_pending(&self, disk_bytes: u64) -> bool {
         let expired = if self.lacks_space { 0 } else { self.expired };
-        self.unmarked + self.marked() + expired >= DUE_BYTES_MIN || !self.lacks_space && !self.unchecked.is_empty()
+        // Deletes wait while this holds, so it counts only what does lead to a cleanup.
+        let due_bytes = self.due_bytes(disk_bytes);
+        let unmarked = if self.unmarked >= due_bytes / MARKS { self.unmarked } else { 0 };
+        unmarked + self.marked() + expired >= due_bytes || !self.lacks_space && !self.unchecked.is_empty()
     }
 
     /// Whether few bytes were written for long enough. `written` only grows.
@@ -128,8 +133,11 @@ impl Cleanup {
 impl Replica {
     /// Whether time has to be logged so that disk space comes back: the history moves on only with entries.
     pub(super) fn awaits_history(&self) -> bool {
-        let disk_bytes = self.disk_bytes();
         let oldest_retained = self.with_state(|state| state.extension.retained.iter().map(|it| it.oldest).min());
+        if oldest_retained.is_none() && self.cleanup.lock().marks.is_empty() {
+            return false;
+        }
+        let disk_bytes = self.disk_bytes();
         self.cleanup.lock().awaits_history(disk_bytes, oldest_retained)
     }
 
@@ -138,7 +146,10 @@ impl Replica {
         let disk_bytes = self.disk_bytes() + self.unflushed();
         let excess = disk_bytes.saturating_sub(self.with_state(|state| state.data_bytes));
         let mut cleanup = self.cleanup.lock();
-        cleanup.is_requested |= excess >= cleanup.due_bytes(disk_bytes) || cfg!(test) || is_simulated();
+        // Hundreds of small partitions would each read their parent's dead keys into the block cache.
+        let is_mostly_dead = excess > SWEPT_BYTES_MIN.max(disk_bytes / 2);
+        cleanup.is_requested |=
+            is_mostly_dead || excess >= cleanup.due_bytes(disk_bytes) || cfg!(test) || is_simulated();
     }
 
     /// Takes the next step of a cleanup, if one is due. Returns whether there may be more to do. Blocks for the disk.
@@ -156,9 +167,17 @@ impl Replica {
             return self.start_cleanup();
         };
         let dead_divisor = if pressure >= Pressure::Scarce { 16 } else { 4 };
-        if self.tree().evacuate(table, dead_divisor, || self.flush().map(drop))? {
+        let evacuated = self.tree().evacuate(table, dead_divisor, || self.flush().map(drop));
+        let mut cleanup = self.cleanup.lock();
+        match evacuated {
             // Another pass follows, because tombstones in other tables may be dead now.
-            self.cleanup.lock().is_requested = true;
+            Ok(is_dropped) => cleanup.is_requested |= is_dropped,
+            // Other tables may need less space. The next pass tries this one again.
+            Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => {
+                (cleanup.is_requested, cleanup.lacks_space) = (true, true);
+                cleanup.paused_until = Some(now() + NO_SPACE_PAUSE);
+            }
+            Err(error) => return Err(error),
         }
         Ok(true)
     }
@@ -171,7 +190,8 @@ impl Replica {
         let was_requested = std::mem::take(&mut self.cleanup.lock().is_requested);
         let is_small = || tree.table_bytes() <= MERGE_ALL_BYTES_MAX;
         let merge_all = || if is_small() { tree.merge_all() } else { Ok(false) };
-        let is_done = merge_all()? || tree.merge_newest()? && merge_all()?;
+        let merge = || Ok::<_, StoreError>(merge_all()? || tree.merge_newest()? && merge_all()?);
+        let is_done = merge().inspect_err(|_| self.cleanup.lock().is_requested |= was_requested)?;
         let (lacks_space, unchecked) = if is_done { (false, Vec::new()) } else { (is_small(), tree.table_ids()) };
         let (ended, mut cleanup) = (now(), self.cleanup.lock());
         let mut pause = PAUSE_MAX.min(ended.saturating_duration_since(started) * PAUSE_FACTOR);
@@ -204,6 +224,17 @@ mod tests {
         assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB, None)), (6 * MIB, true));
         cleanup.advance(Revision(21), 80 * MIB);
         assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB, None)), (12 * MIB, false));
+    }
+
+    #[test]
+    fn a_cleanup_is_pending_only_if_it_will_become_due() {
+        for (is_urgent, expired, unmarked) in [(true, 1_700, 400), (true, 1_700, 600), (false, 3_000, 0)] {
+            let mut cleanup = Cleanup { is_urgent, expired: expired << 10, ..Cleanup::default() };
+            cleanup.add(unmarked << 10, 0, Revision(1));
+            let is_pending = cleanup.is_pending(80 * MIB);
+            cleanup.advance(Revision(2), 80 * MIB);
+            assert_eq!(is_pending, cleanup.expired >= cleanup.due_bytes(80 * MIB), "{cleanup:?}");
+        }
     }
 
     #[test]

@@ -32,7 +32,12 @@ impl Replica {
                 values.set_unused(file, pin.number())?;
             } else if is_due {
                 drop(pin);
-                self.write_anew(file, &users)?;
+                // Copies that cannot be flushed would block every later flush, including those that free space.
+                if self.tree().can_flush(self.unflushed() + users.iter().map(|(_, bytes)| bytes).sum::<u64>()) {
+                    self.write_anew(file, &users)?;
+                } else {
+                    has_more = false;
+                }
             }
         }
         let unused = values.unused_bytes(&self.tree().readers());

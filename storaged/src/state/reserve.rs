@@ -40,11 +40,11 @@ impl Store {
     pub(crate) fn reserve(&self) -> Reserve {
         let (mut tables, mut live_tables, mut is_pending) = (0, 0, false);
         for replica in self.all_replicas().iter().filter(|replica| !replica.standing.is_quarantined()) {
-            let bytes = replica.tree().table_bytes();
+            let (bytes, disk_bytes) = (replica.tree().table_bytes(), replica.disk_bytes());
             tables += bytes;
             live_tables = bytes.min(replica.with_state(|state| state.data_bytes)).max(live_tables);
             // Below this level an idle leader logs no time, so only further writes end the history.
-            is_pending |= replica.level() >= WATCH_LEVEL && replica.cleanup.lock().is_pending();
+            is_pending |= replica.level() >= WATCH_LEVEL && replica.cleanup.lock().is_pending(disk_bytes);
         }
         let unflushed = self.unflushed_bytes();
         let stored = self.data_bytes() + unflushed;

@@ -22,7 +22,7 @@ const CLOCK_MARGIN_MS: u64 = 60_000;
 pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext) -> Result<OpResult, Stop> {
     let state = &batch.state.extension;
     let is_abandoned = batch.state.partition.has_abandoned_restore;
-    // A late step of the abandoned restore does not start a new one.
+    // Only a first step starts a new restore, not a later one of the abandoned restore.
     let is_unused = !state.is_written && if is_abandoned { step.first == 0 } else { state.leases == 0 };
     let mut restore = match state.restore {
         Some(restore) if restore.backup == step.backup => restore,
@@ -30,6 +30,9 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
         None if is_unused => Restore { backup: step.backup, records: 0, is_whole: false },
         _ => return Err(Stop::Refused(Outcome::NotEmpty)),
     };
+    if !restore.is_whole && step.above_unix_ms > context.unix_ms + TTL_MS_MAX {
+        return Err(Stop::invalid("the backup's revisions are more than ten years ahead of this cluster's clock"));
+    }
     if is_abandoned {
         (batch.state.extension.restore, batch.state.extension.is_written) = (Some(restore), true);
         abandoned_restore::remove_some(batch)?;
@@ -37,9 +40,6 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
         return Ok(OpResult::End { more: true });
     }
     if !restore.is_whole {
-        if step.above_unix_ms > context.unix_ms + TTL_MS_MAX {
-            return Err(Stop::invalid("the backup's revisions are more than ten years ahead of this cluster's clock"));
-        }
         let Some(known) = restore.records.checked_sub(step.first) else {
             return Err(Stop::invalid(format!(
                 "record {} of the backup came, record {} is due",

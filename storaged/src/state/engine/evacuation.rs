@@ -62,7 +62,10 @@ impl Lsm {
             }
             Ok(())
         })?;
-        Ok((dead * dead_divisor >= live + dead && self.check_room(live + live / 4).is_ok()).then_some(plan))
+        if dead * dead_divisor < live + dead {
+            return Ok(None);
+        }
+        self.check_room(live + live / 4).map(|()| Some(plan))
     }
 
     /// Visits all pairs of the planned tables, including dead ones and tombstones.

@@ -2,6 +2,7 @@
 
 use super::{Tree, change_bytes};
 use crate::state::StoreError;
+use crate::state::engine::Engine;
 
 /// An evacuation copies so many bytes in one batch, during which other writes wait.
 const BATCH_BYTES: u64 = 64 << 10;
@@ -17,6 +18,11 @@ impl Tree {
     /// Merges the newest tables. Returns whether there were any, and the disk had space for that.
     pub(in crate::state) fn merge_newest(&self) -> Result<bool, StoreError> {
         self.finish_merge(self.engine().lsm().merge_newest(self.watermark()))
+    }
+
+    /// Whether the disk has space to flush so many bytes.
+    pub(in crate::state) fn can_flush(&self, bytes: u64) -> bool {
+        self.engine().lsm().check_flush(bytes).is_ok()
     }
 
     /// The ids of all tables, from the newest level to the oldest.

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The key with which licences can be tried until the vendor has one.
-const KEY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../licence/development.key");
+const KEY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../lib/licence/development.key");
 
 fn issue(more: &[&str]) -> String {
     let issued = Command::new(licence_tool())

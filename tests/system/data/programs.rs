@@ -1,4 +1,4 @@
-//! The programs of `examples/` and of docs/clients.md, while daemons, nodes and the programs themselves are killed.
+//! The programs of `lib/examples/` and of docs/clients.md, while daemons, nodes and the programs themselves are killed.
 
 use super::watch::next;
 use super::{Running, cluster, kill_all_of};

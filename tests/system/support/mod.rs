@@ -225,7 +225,7 @@ pub fn cli_path() -> PathBuf {
     executable("maree-db-cli")
 }
 
-/// Returns the path of a program in `examples/`.
+/// Returns the path of a program in `lib/examples/`.
 pub fn example(name: &str) -> PathBuf {
     executable(&format!("example-{name}"))
 }

@@ -23,7 +23,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Makes a secret key, and prints its public half for licence/public-keys.txt.
+    /// Makes a secret key, and prints its public half for lib/licence/public-keys.txt.
     Keygen {
         /// Where the secret key goes. An existing file is not touched.
         file: PathBuf,

@@ -36,7 +36,7 @@ def fixed(name: str, command: str) -> Step:
 
 def planted(_: int) -> list[Step]:
     """Searches for each planted fault anew. Those whose recorded seed is small are found soonest, and come first."""
-    recorded = [line.split() for line in Path("sim/planted-seeds.txt").read_text().splitlines()]
+    recorded = [line.split() for line in Path("tests/sim/planted-seeds.txt").read_text().splitlines()]
     faults = [fault for fault, _ in sorted(recorded, key=lambda line: int(line[1]))]
     return [fixed(fault, f"{BIN}/mareedb-sim --planted {fault}") for fault in faults]
 

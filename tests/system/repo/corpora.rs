@@ -2,14 +2,14 @@
 
 // Only the fuzzer uses some of it.
 #[allow(dead_code)]
-#[path = "../../../fuzz/src/lib.rs"]
+#[path = "../../fuzz/src/lib.rs"]
 mod targets;
 
 use std::path::Path;
 
 #[test]
 fn no_input_of_the_corpora_makes_a_target_panic() {
-    let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+    let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus");
     for target in targets::TARGETS {
         let dir = corpora.join(target.name);
         let mut inputs: Vec<_> = std::fs::read_dir(&dir)

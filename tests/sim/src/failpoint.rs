@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn the_table_in_the_docs_has_the_signs_of_each_failpoint() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/simulation.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/simulation.md");
         let page = std::fs::read_to_string(page).expect("the page");
         for fault in Failpoint::ALL {
             let name = format!("| `{fault:?}` |");

@@ -1,6 +1,6 @@
 //! Any bytes as the file of an import are keys, which an export in either format brings back, or an error with its line.
 
-#[path = "../../cli/src/transfer/file/mod.rs"]
+#[path = "../../../cli/src/transfer/file/mod.rs"]
 mod file;
 
 use bytes::Bytes;

@@ -29,7 +29,7 @@ use std::path::PathBuf;
 
 /// A fuzz target.
 pub struct Target {
-    /// Its name, which is also its directory in `fuzz/corpus`.
+    /// Its name, which is also its directory in `tests/fuzz/corpus`.
     pub name: &'static str,
     /// Runs it with any bytes; panics if a rule is broken.
     pub run: fn(&[u8]),

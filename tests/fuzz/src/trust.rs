@@ -6,7 +6,7 @@ use mareedb_trust::note::{Note, VerifierKey};
 use std::fmt::Display;
 use std::str::FromStr;
 
-const RECEIPT: &[u8] = include_bytes!("../../lib/trust/src/tests/receipt-v1.json");
+const RECEIPT: &[u8] = include_bytes!("../../../lib/trust/src/tests/receipt-v1.json");
 
 /// Only one text stands for a value, since signatures are checked over the text that is written again.
 fn has_one_text<T: FromStr<Err: Display> + Display>(text: &str) {

@@ -29,6 +29,6 @@ need_python_tools() {
 
 # Installs the console's npm packages, unless they are those of its lock file.
 need_web_packages() {
-    cmp -s web/package-lock.json web/node_modules/.installed && return
-    (cd web && npm ci --loglevel=error --no-progress && cp package-lock.json node_modules/.installed)
+    cmp -s gatewayd/web/package-lock.json gatewayd/web/node_modules/.installed && return
+    (cd gatewayd/web && npm ci --loglevel=error --no-progress && cp package-lock.json node_modules/.installed)
 }

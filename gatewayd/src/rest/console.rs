@@ -19,7 +19,7 @@ use std::io::Write;
 use std::sync::OnceLock;
 use tokio::time::Instant;
 
-/// The page with all that it needs. It is made from the folder web/, and loads nothing from other servers.
+/// The page with all that it needs. It is made from the folder gatewayd/web/, and loads nothing from other servers.
 const PAGE: &str = include_str!("../../assets/console.html");
 
 /// The page, compressed once.

@@ -12,10 +12,10 @@ fn check(command: &mut Command) {
     assert!(status.as_ref().is_ok_and(|status| status.success()), "{command:?}: {status:?}");
 }
 
-/// Runs one file of `web/test/`.
+/// Runs one file of `gatewayd/web/test/`.
 fn check_console(file: &str) {
     let mut command = Command::new("sh");
-    let mut script = format!("exec web/tools/run test/{file}.ts");
+    let mut script = format!("exec gatewayd/web/tools/run test/{file}.ts");
     // Chromium aborts its requests when a network interface appears, and other tests create some.
     if Network::is_available() {
         command = Command::new("unshare");

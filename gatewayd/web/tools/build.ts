@@ -7,7 +7,7 @@ import { types } from "./types";
 
 const PROTOS = ["reason", "console", "trust", "bft"].map((name) => `../api/proto/mareedb/v1/${name}.proto`);
 const TYPES = "src/api.ts";
-const PAGE = "../gatewayd/assets/console.html";
+const PAGE = "../assets/console.html";
 // What a browser loads at first, compressed.
 const MOST_BYTES = 45 * 1024;
 const isCheck = process.argv.includes("--check");
@@ -15,7 +15,7 @@ const isCheck = process.argv.includes("--check");
 function keep(path: string, text: string): void {
   if (!isCheck) writeFileSync(path, text);
   else if (readFileSync(path, "utf8") !== text)
-    throw new Error(`${path} is not what its sources make: run 'npm run build' in web/ and commit it`);
+    throw new Error(`${path} is not what its sources make: run 'npm run build' in gatewayd/web/ and commit it`);
 }
 
 async function bundle(entry: string): Promise<string> {

@@ -26,7 +26,7 @@ export interface FakeNode {
   close(): Promise<void>;
 }
 
-const PAGE = "../gatewayd/assets/console.html";
+const PAGE = "../assets/console.html";
 
 export async function serve(first: State): Promise<FakeNode> {
   let state = first;

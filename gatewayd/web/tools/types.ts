@@ -38,7 +38,7 @@ export function types(proto: string): string {
       inside = false;
       lines.push("}");
     } else if (field && inside) lines.push(`  ${field[3]}: ${typeOf(field[1], field[2] ?? "", field[3] ?? "")};`);
-    else throw new Error(`a proto has a line that web/tools/types.ts does not know: ${line}`);
+    else throw new Error(`a proto has a line that gatewayd/web/tools/types.ts does not know: ${line}`);
   }
   return lines
     .join("\n")

@@ -69,7 +69,7 @@ fn the_licence_is_only_shown() {
         "consensusd/src/host/bft/approve.rs",
         "consensusd/src/host/bft/mod.rs",
         "consensusd/src/members/rows.rs",
-        "consensusd/src/view.rs",
+        "consensusd/src/view/mod.rs",
         "gatewayd/src/access/routes.rs",
         "gatewayd/src/console/overview.rs",
         "gatewayd/src/grpc/cluster.rs",

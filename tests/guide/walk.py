@@ -126,5 +126,5 @@ class Walk:
         address = f"{'https' if self.is_locked else 'http'}://{machine.host}:8080/cluster"
         print(f"\n{address}", flush=True)
         login = {"CA": self.ca, "PASSWORD": PASSWORD} if self.is_locked else {}
-        command = [f"{ROOT}/web/tools/run", "test/guide.ts", address, "bft" if is_bft else "raft", *(member.name for member in members)]
+        command = [f"{ROOT}/gatewayd/web/tools/run", "test/guide.ts", address, "bft" if is_bft else "raft", *(member.name for member in members)]
         self.differences += subprocess.run(command, env={**os.environ, **login}).returncode != 0

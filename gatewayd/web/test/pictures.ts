@@ -1,4 +1,4 @@
-// Takes the pictures of docs/console.md anew: tools/run test/pictures.ts. After that, to make them small: pngquant --ext .png --force 128 ../docs/console/*.png
+// Takes the pictures of docs/console.md anew: tools/run test/pictures.ts. After that, to make them small: pngquant --ext .png --force 128 ../../docs/console/*.png
 import { launch } from "./browser";
 import { serve } from "./server";
 import { type Name, STATES } from "./states";
@@ -14,7 +14,7 @@ for (const [name, width, height, colorScheme] of PICTURES) {
   const page = await browser.newPage({ viewport: { width, height }, colorScheme });
   await page.goto(node.url);
   await page.locator(".chart svg").waitFor();
-  await page.screenshot({ path: `../docs/console/${name}.png`, caret: "initial" });
+  await page.screenshot({ path: `../../docs/console/${name}.png`, caret: "initial" });
   await node.close();
 }
 await browser.close();

@@ -5,7 +5,7 @@ import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
 import { types } from "./types";
 
-const PROTOS = ["reason", "console", "trust", "bft"].map((name) => `../api/proto/mareedb/v1/${name}.proto`);
+const PROTOS = ["reason", "console", "trust", "bft"].map((name) => `../../api/proto/mareedb/v1/${name}.proto`);
 const TYPES = "src/api.ts";
 const PAGE = "../assets/console.html";
 // What a browser loads at first, compressed.

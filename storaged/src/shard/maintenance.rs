@@ -145,7 +145,10 @@ pub(super) fn merge_once(shared: &Shared, full: &mut FullDisk) -> Result<bool, E
             Ok(false)
         }
         done => {
-            full.report(false, format_args!("maintenance"));
+            // A cleanup that pauses between its attempts has not recovered.
+            if !shared.store.is_cleanup_short_of_space() {
+                full.report(false, format_args!("maintenance"));
+            }
             Ok(done?)
         }
     }

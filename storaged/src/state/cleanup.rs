@@ -113,6 +113,11 @@ impl Cleanup {
         unmarked + self.marked() + expired >= due_bytes || !self.lacks_space && !self.unchecked.is_empty()
     }
 
+    /// Whether the last cleanup failed for lack of disk space.
+    pub(super) fn lacks_space(&self) -> bool {
+        self.lacks_space
+    }
+
     /// Whether few bytes were written for long enough. `written` only grows.
     fn is_quiet(&mut self, now: Instant, written: u64) -> bool {
         let (since, before) = *self.watched.get_or_insert((now, written));
@@ -167,7 +172,7 @@ impl Replica {
             return self.start_cleanup();
         };
         let dead_divisor = if pressure >= Pressure::Scarce { 16 } else { 4 };
-        let evacuated = self.tree().evacuate(table, dead_divisor, || self.flush().map(drop));
+        let evacuated = self.tree().evacuate(table, dead_divisor, || self.flush_for_cleanup());
         let mut cleanup = self.cleanup.lock();
         match evacuated {
             // Another pass follows, because tombstones in other tables may be dead now.
@@ -186,7 +191,7 @@ impl Replica {
     fn start_cleanup(&self) -> Result<bool, StoreError> {
         let (tree, started) = (self.tree(), now());
         // Merges see neither the deletions nor the horizon before a flush.
-        self.flush().inspect_err(|_| self.cleanup.lock().lacks_space = true)?;
+        self.flush_for_cleanup().inspect_err(|_| self.cleanup.lock().lacks_space = true)?;
         let was_requested = std::mem::take(&mut self.cleanup.lock().is_requested);
         let is_small = || tree.table_bytes() <= MERGE_ALL_BYTES_MAX;
         let merge_all = || if is_small() { tree.merge_all() } else { Ok(false) };

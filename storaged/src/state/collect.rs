@@ -74,7 +74,7 @@ impl Replica {
         }
         let horizon = self.collected.lock().horizon();
         if self.tree().more_expired(horizon) >= FLUSH_BYTES {
-            self.flush()?;
+            self.flush_for_cleanup()?;
         }
         Ok(())
     }

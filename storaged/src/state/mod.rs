@@ -11,6 +11,7 @@ mod abandoned_restore;
 mod apply;
 mod audit;
 mod backup;
+mod ballast;
 mod batch;
 mod chain;
 mod changes;
@@ -120,6 +121,13 @@ pub enum StoreError {
     /// The call is not possible, for this reason.
     #[error("{0}")]
     Refused(String),
+}
+
+impl StoreError {
+    /// Whether the operation failed because the disk or the quota is full.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, StoreError::Io(error) if crate::disk_error::is_full(error))
+    }
 }
 
 /// Damage that was found, or what a newer version wrote.
@@ -449,6 +457,7 @@ impl Store {
         let mut merged = Ok(false);
         let replicas = self.all_replicas();
         let pressure = self.pressure();
+        self.adjust_ballast(pressure);
         let is_written = |replica: &&Arc<Replica>| !replica.group.is_meta() && replica.has_recent_pairs();
         let share = self.0.options.cache_bytes / replicas.iter().filter(is_written).count().max(1) as u64;
         for replica in replicas {

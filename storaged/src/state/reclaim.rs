@@ -42,7 +42,7 @@ impl Replica {
         }
         let unused = values.unused_bytes(&self.tree().readers());
         if unused >= FLUSH_BYTES || unused > 0 && pressure == Pressure::Full {
-            self.flush()?;
+            self.flush_for_cleanup()?;
         }
         Ok(has_more)
     }

@@ -63,6 +63,11 @@ impl Store {
         self.0.reported_unflushed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update).is_ok()
     }
 
+    /// Whether the last cleanup of any replica failed for lack of disk space.
+    pub(crate) fn is_cleanup_short_of_space(&self) -> bool {
+        self.all_replicas().iter().any(|replica| replica.cleanup.lock().lacks_space())
+    }
+
     /// Compares the free space with the reserve for puts.
     pub(super) fn pressure(&self) -> Pressure {
         let reserve = self.reserve().puts;

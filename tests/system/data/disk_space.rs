@@ -1,7 +1,7 @@
 //! Disk use follows the live data.
 
 use super::{client_at, cluster, done};
-use crate::support::{bed, healthy, until};
+use crate::support::{Bed, bed, healthy, until};
 use mareedb_client::{Client, Error, ErrorCode, prefix};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::disk::Disk;
@@ -54,21 +54,45 @@ async fn idle_partitions_give_back_the_space_of_deleted_keys_and_of_retained_his
     assert_eq!(db.count(prefix("")).await, Ok(128));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_has_filled_its_disk_accepts_deletes_and_then_puts_again() {
-    let dir = tempfile::tempdir().unwrap();
-    if !Disk::is_available(dir.path()) {
-        return eprintln!("SKIPPED: mounting a file system needs root");
+/// Starts a node on a file system in `dir` with so many free bytes. The caller must drop the cluster before the disk.
+async fn node_on_small_disk(dir: &Path, free_bytes: u64) -> Option<(Disk, Bed)> {
+    if !Disk::is_available(dir) {
+        eprintln!("SKIPPED: mounting a file system needs root");
+        return None;
     }
-    // The disk is declared first, so that it is unmounted after the node has stopped.
-    let disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
+    let disk = Disk::new(&dir.join("image"), &dir.join("disk")).unwrap();
     let mut bed = bed(1, SHORT_HISTORY);
-    let (node, data) = (&mut bed.cluster.nodes[0], dir.path().join("disk/data"));
+    let (node, data) = (&mut bed.cluster.nodes[0], dir.join("disk/data"));
     let config = std::fs::read_to_string(&node.config).unwrap();
     std::fs::write(&node.config, config.replace(node.data.to_str().unwrap(), data.to_str().unwrap())).unwrap();
     node.data = data;
-    disk.fill(200 * MIB).unwrap();
+    disk.fill(free_bytes).unwrap();
     let bed = healthy(bed).await;
+    Some((disk, bed))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletes_free_space_after_another_program_has_filled_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some((disk, bed)) = node_on_small_disk(dir.path(), u64::MAX / 2).await else { return };
+    let (node, db) = (&bed.cluster.nodes[0], client_at(&bed, 0));
+    fill(&db, "live/", 1).await.unwrap();
+    fill(&db, "old/", 72).await.unwrap();
+    let ballast = node.data.join("state/ballast");
+    until(async || ballast.metadata().map_err(|error| format!("{}: {error}", ballast.display()))).await;
+    disk.fill(0).unwrap();
+
+    // Deletes pause while a cleanup is pending.
+    until(async || db.delete_range(prefix("old/")).await.map_err(|error| error.to_string())).await;
+    await_stored(node, 0..4 * MIB).await;
+    assert_eq!(db.count(prefix("")).await, Ok(128));
+    until(async || db.put("first", "").await.map_err(|error| error.to_string())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_filled_its_disk_accepts_deletes_and_then_puts_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some((_disk, bed)) = node_on_small_disk(dir.path(), 200 * MIB).await else { return };
     let (node, db) = (&bed.cluster.nodes[0], client_at(&bed, 0));
 
     let error = fill(&db, "old/", 600).await.unwrap_err();

@@ -20,7 +20,7 @@ impl Lsm {
     /// Merges all tables. Returns whether the disk had space for that.
     pub(in crate::state) fn merge_all(&self, watermark: u64) -> Result<bool, StoreError> {
         let merges = &mut self.merging.lock();
-        if self.check_room(self.disk_bytes()).is_err() && self.check_room(self.live_bytes()?).is_err() {
+        if self.check_room(self.disk_bytes()).is_err() && self.check_cleanup_space(self.live_bytes()?).is_err() {
             return Ok(false);
         }
         self.merge_with(merges, |tree| tree.major_compact(TABLE_BYTES, watermark)).map(|_| true)

@@ -6,6 +6,7 @@
 //! that was flushed and merged more often than written showed an old list, without what was applied since.
 //! `drop_range` brings deleted keys back when it drops their tombstones: so it gets only tables whose tombstones are not needed.
 
+mod cleanup_flush;
 mod evacuation;
 mod forced_merges;
 
@@ -18,7 +19,7 @@ use crate::io::free_bytes;
 use bytes::Bytes;
 use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::config::PinningPolicy;
-use lsm_tree::{AbstractTree, AnyTree, Cache, Guard, SequenceNumberCounter};
+use lsm_tree::{AbstractTree, AnyTree, Cache, Guard, Memtable, SequenceNumberCounter};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::io;
@@ -125,8 +126,8 @@ pub(super) struct Lsm {
     renewed: AtomicU64,
     /// Whether an older list holds a large memtable that is in a file by now.
     holds_flushed: AtomicBool,
-    /// Bytes of the sealed memtables. The engine's own sum counts a memtable once for each list that holds it.
-    sealed_bytes: AtomicU64,
+    /// The sealed memtables, which lsm-tree does not expose.
+    sealed: Mutex<Vec<Arc<Memtable>>>,
     /// Bytes of the open memtable at the last look.
     last_active: AtomicU64,
     /// Gives the free bytes of the directory's disk.
@@ -182,7 +183,7 @@ impl Lsm {
             horizon,
             renewed: AtomicU64::new(0),
             holds_flushed: AtomicBool::new(false),
-            sealed_bytes: AtomicU64::new(0),
+            sealed: Mutex::default(),
             last_active: AtomicU64::new(u64::MAX),
             free_bytes,
             damage: Arc::default(),
@@ -216,10 +217,36 @@ impl Lsm {
     /// # Errors
     /// There is no room, or the disk.
     fn check_room(&self, bytes: u64) -> Result<(), StoreError> {
-        if (self.free_bytes)(&self.dir)? < bytes.saturating_add(RESERVE_BYTES) {
+        self.check_free(bytes.saturating_add(RESERVE_BYTES))
+    }
+
+    /// Checks the free space for a step of a cleanup. A small step may use the log's reserve, because it frees space.
+    fn check_cleanup_space(&self, bytes: u64) -> Result<(), StoreError> {
+        let margin = RESERVE_BYTES.min((1 << 20) + bytes / 4);
+        self.check_free(bytes.saturating_add(margin))
+    }
+
+    fn check_free(&self, bytes: u64) -> Result<(), StoreError> {
+        if (self.free_bytes)(&self.dir)? < bytes {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
         Ok(())
+    }
+
+    /// Runs a flush of all sealed memtables, and removes its tables if it fails. The caller holds the flush lock.
+    fn flush_with(&self, flush: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>) -> Result<(), StoreError> {
+        let first = self.tree.next_table_id();
+        let merges = self.merging.try_lock().map(|merges| *merges);
+        let result = self.write(flush);
+        if result.is_ok() {
+            self.sealed.lock().clear();
+        } else if let Some(now) = self.merging.try_lock()
+            // The input tables of a merge that ran meanwhile are no longer listed, but may still be read.
+            && merges == Some(*now)
+        {
+            self.remove_partial_tables(first);
+        }
+        result
     }
 
     fn levels(&self) -> Vec<Level> {
@@ -422,13 +449,14 @@ impl Engine for Lsm {
 
     fn rotate(&self) {
         const LARGE_BYTES: u64 = 256 << 10;
-        let sealed = self.tree.rotate_memtable().map_or(0, |memtable| memtable.size());
-        self.sealed_bytes.fetch_add(sealed, Ordering::Relaxed);
-        self.holds_flushed.fetch_or(sealed > LARGE_BYTES, Ordering::Relaxed);
+        if let Some(memtable) = self.tree.rotate_memtable() {
+            self.holds_flushed.fetch_or(memtable.size() > LARGE_BYTES, Ordering::Relaxed);
+            self.sealed.lock().push(memtable);
+        }
     }
 
     fn check_flush(&self, more: u64) -> Result<(), StoreError> {
-        let bytes = self.sealed_bytes.load(Ordering::Relaxed) + more;
+        let bytes = self.sealed.lock().iter().map(|memtable| memtable.size()).sum::<u64>() + more;
         if self.check_room(bytes).is_err() {
             self.replaced.remove_unlisted(&self.tree);
             self.check_room(bytes)?;
@@ -455,20 +483,7 @@ impl Engine for Lsm {
         if self.tree.sealed_memtable_count() > 0 {
             self.check_flush(0)?;
         }
-        let first = self.tree.next_table_id();
-        let merges = self.merging.try_lock().map(|merges| *merges);
-        let done = self.write(|tree| tree.flush(&lock, watermark).map(|_| ()));
-        if done.is_ok() {
-            self.sealed_bytes.store(0, Ordering::Relaxed);
-        }
-        // Not if a merge has run meanwhile: its old tables are in no list any more, but may still be read.
-        if done.is_err()
-            && let Some(now) = self.merging.try_lock()
-            && merges == Some(*now)
-        {
-            self.remove_partial_tables(first);
-        }
-        done
+        self.flush_with(|tree| tree.flush(&lock, watermark).map(drop))
     }
 
     fn compact(&self, watermark: u64) -> Result<bool, StoreError> {

@@ -238,3 +238,31 @@ fn a_flush_that_waited_for_a_merge_does_not_merge_again() {
     assert_eq!(*lsm.merging.lock(), 1);
     assert_eq!(lsm.tree.l0_run_count(), 1);
 }
+
+/// SM-6
+#[test]
+fn a_cleanup_flush_omits_only_expired_history_and_shadowed_versions() {
+    use mareedb_ipc::wire::Revision;
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = open(dir.path());
+    write_table(&lsm, 6, 0..2, Some(b"old"));
+    let lsm = lsm.with_free_bytes(|_| Ok(2 * MIB));
+    let history = |at| crate::state::keys::superseded(b"key", Revision(at - 1), Revision(at));
+    let large = vec![7; 1 << 20];
+    lsm.insert(history(9), &large, lsm.take_number());
+    lsm.insert(history(10), b"kept", lsm.take_number());
+    lsm.insert(b"d\0".to_vec(), &large, lsm.take_number());
+    lsm.rotate();
+    let earlier_read = lsm.next_number();
+    lsm.remove(b"d\0".to_vec(), lsm.take_number());
+    lsm.rotate();
+    let horizon = |at| Horizon { revision: Revision(at), number: 0 };
+    assert!(lsm.flush(0).unwrap_err().is_disk_full());
+    assert!(lsm.check_cleanup_flush(horizon(9), 0).unwrap_err().is_disk_full());
+    lsm.check_cleanup_flush(horizon(10), 0).unwrap();
+    lsm.flush_for_cleanup(horizon(10), 0).unwrap();
+    assert_eq!(lsm.get(b"d\0", earlier_read).unwrap().unwrap(), large);
+    drop(lsm);
+    let stored: Vec<_> = open(dir.path()).range(Bound::Unbounded, Bound::Unbounded, u64::MAX).flatten().collect();
+    assert_eq!(stored, [(b"d\x01".to_vec(), "old".into()), (history(10), "kept".into())]);
+}

@@ -10,6 +10,7 @@ use super::chain::{ChainReader, Leaves};
 use super::cleanup::Cleanup;
 use super::collect::Collected;
 use super::engine::Pair;
+use super::horizon::Horizon;
 use super::keys::{self};
 use super::manifest::ListedReplica;
 use super::received;
@@ -19,7 +20,7 @@ use super::seal::{Sealed, Sealing};
 use super::sessions::Sessions;
 use super::split;
 use super::standing::SharedStanding;
-use super::tree::{Changes, Pin, Tree};
+use super::tree::{Changes, Flush, Pin, Tree};
 use super::{StoreError, StoreOptions, retained};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
@@ -372,6 +373,15 @@ impl Replica {
 
     /// Persists what is applied now. Blocks for the disk, not for readers or further batches.
     pub(super) fn flush(&self) -> Result<SnapshotMeta, StoreError> {
+        self.flush_with(|flush, _| flush.write())
+    }
+
+    /// Flushes so that files can be removed. This succeeds with less free space than [`Replica::flush`] needs.
+    pub(super) fn flush_for_cleanup(&self) -> Result<(), StoreError> {
+        self.flush_with(|flush, horizon| flush.write_for_cleanup(horizon)).map(drop)
+    }
+
+    fn flush_with(&self, write: fn(Flush<'_>, Horizon) -> Result<(), StoreError>) -> Result<SnapshotMeta, StoreError> {
         self.standing.check()?;
         let mut flush = self.tree.begin_flush();
         let (meta, bytes, horizon) = {
@@ -382,7 +392,7 @@ impl Replica {
             flush.seal();
             (self.applied(), self.written.load(Ordering::Acquire), horizon)
         };
-        flush.write()?;
+        write(flush, horizon)?;
         self.tree.set_horizon(horizon);
         self.flushed.fetch_max(bytes, Ordering::AcqRel);
         let mut persisted = self.persisted.lock();

@@ -375,8 +375,20 @@ impl Flush<'_> {
 
     /// Writes sealed memtables to files. Blocks for the disk.
     pub(super) fn write(self) -> Result<(), StoreError> {
+        self.finish(self.tree.values.flush(self.tree.watermark()))
+    }
+
+    /// Writes sealed memtables to files, without the history before `horizon` if the disk has no space for it.
+    pub(super) fn write_for_cleanup(self, horizon: Horizon) -> Result<(), StoreError> {
+        let (values, watermark) = (&self.tree.values, self.tree.watermark());
+        self.finish(match values.flush(watermark) {
+            Err(error) if error.is_disk_full() => values.flush_for_cleanup(horizon, watermark),
+            result => result,
+        })
+    }
+
+    fn finish(&self, done: Result<(), StoreError>) -> Result<(), StoreError> {
         let tree = self.tree;
-        let done = tree.values.flush(tree.watermark());
         tree.publish_files();
         tree.note_files();
         done?;

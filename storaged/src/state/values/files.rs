@@ -93,10 +93,11 @@ impl State {
         files.filter(|(number, _)| !self.unused.contains_key(number))
     }
 
-    /// The first file that should be written anew.
+    /// The next file to rewrite. The one with the fewest live bytes comes first, because it needs the least free space.
     fn due(&self) -> Option<u64> {
         let small = || self.kept().filter(|(_, file)| file.bytes < SMALL_BYTES);
-        let wasteful = self.kept().find(|(_, file)| file.is_wasteful(self.is_space_scarce));
+        let wasteful = self.kept().filter(|(_, file)| file.is_wasteful(self.is_space_scarce));
+        let wasteful = wasteful.min_by_key(|(_, file)| file.values.map(|it| it.all.saturating_sub(it.forgotten)));
         let due = wasteful.or_else(|| small().next().filter(|_| small().count() > SMALL_MAX));
         due.map(|(number, _)| number)
     }
@@ -285,12 +286,11 @@ impl Files {
         state.due() == Some(number)
     }
 
-    /// A file that should be written anew; else, if `also_unknown`, one of which nobody knows how much is used.
+    /// The next file to check. With `also_unknown`, a file of unknown usage comes first, since it may be entirely dead.
     pub(super) fn next_due(&self, also_unknown: bool) -> Option<u64> {
         let state = self.state.lock();
         let unknown = || state.kept().find(|(_, file)| file.values.is_none());
-        let due = state.due();
-        due.or_else(|| also_unknown.then(unknown)?.map(|(number, _)| number))
+        also_unknown.then(unknown).flatten().map(|(number, _)| number).or_else(|| state.due())
     }
 
     /// Notes that no read from `number` on needs a file.

@@ -12,6 +12,7 @@ pub(super) use place::Place;
 
 use super::StoreError;
 use super::engine::{Engine, Held, Pair, Pairs};
+use super::horizon::Horizon;
 use super::keys;
 use crate::io::sync_dir;
 use bytes::Bytes;
@@ -207,6 +208,13 @@ impl WithValues {
         }
         self.files.flush()?;
         self.engine.flush(watermark)
+    }
+
+    /// Flushes without the history before `horizon`, and with less free space than [`Self::flush`] requires.
+    pub(super) fn flush_for_cleanup(&self, horizon: Horizon, watermark: u64) -> Result<(), StoreError> {
+        self.engine.lsm().check_cleanup_flush(horizon, self.files.sealed_bytes())?;
+        self.files.flush()?;
+        self.engine.lsm().flush_for_cleanup(horizon, watermark)
     }
 
     /// Has the next read of a file open it anew.

@@ -220,3 +220,19 @@ fn places_and_files_have_the_bytes_that_they_always_had() {
     let file = format!("4d41524545 56414c 00000000 {version} {index} 1000000000000000 42a5d8be");
     assert_eq!(fs::read(dir.path().join("values/1")).unwrap(), hex(&file));
 }
+
+#[test]
+fn a_dead_file_is_reclaimed_before_one_that_needs_space_for_a_copy() {
+    let dir = TempDir::new().unwrap();
+    let values = open(dir.path());
+    for revision in 1..=2 {
+        put(&values, b"key", revision, 10_000);
+        flush(&values);
+    }
+    drop(values);
+    let files = open(dir.path()).files.clone();
+    files.set_used(1, 10_000, 4_000);
+    assert_eq!((files.next_due(false), files.next_due(true)), (Some(1), Some(2)));
+    files.set_used(2, 10_000, 0);
+    assert_eq!(files.next_due(false), Some(2));
+}

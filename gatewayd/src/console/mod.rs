@@ -11,7 +11,7 @@ mod since;
 mod slow;
 mod stream;
 
-use crate::core::Core;
+use crate::core::{Core, WriteKind};
 use crate::discovery::Discovery;
 use crate::elections;
 use crate::judge::{self, Judgement, Scene, disk_full};
@@ -153,7 +153,7 @@ impl Console {
             let dir = &self.core.config.server.data_dir;
             by_vitals.push(disk_full(&view.me.name, Some(dir)));
         }
-        let mut low = self.core.low_disks(Gauge::PutReserveBytes);
+        let mut low = self.core.low_disks(WriteKind::Put);
         low.retain(|name| !by_vitals.iter().any(|it| it.code == "DISK_FULL" && it.node.as_ref() == Some(name)));
         by_vitals.extend(low.iter().map(|name| judge::disk_low(name)));
         let mut judgement = judge::judge(scene, view, by_vitals);

@@ -5,12 +5,11 @@
 
 use super::Core;
 use crate::status::Boards;
-use mareedb_api::{ApiError, ErrorCode};
+use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::command::{Op, Txn};
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 const LOW_DISK: &str = "the disk is nearly full on ";
@@ -20,16 +19,58 @@ pub(crate) fn is_low_disk(error: &ApiError) -> bool {
     error.message.starts_with(LOW_DISK)
 }
 
-/// The free disk space of this node, and estimates for the other members.
-///
-/// Members report only every few seconds. In between, their files are assumed to grow as this node's do, and to need the same reserve.
+/// The disk space of one node, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Space {
+    /// This is 0 only while the free space is unknown.
+    free: u64,
+    used: u64,
+    pub(crate) put_reserve: u64,
+    pub(crate) delete_reserve: u64,
+}
+
+/// What a write does to the stored data, which selects the reserve that applies to it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum WriteKind {
+    Put,
+    Delete,
+}
+
+impl Space {
+    fn is_low(&self, kind: WriteKind) -> bool {
+        let reserve = match kind {
+            WriteKind::Put => self.put_reserve,
+            WriteKind::Delete => self.delete_reserve,
+        };
+        (1..reserve).contains(&self.free)
+    }
+}
+
+/// The space that another member has reported, and this node's space at that time.
+struct Report {
+    member: Space,
+    local: Space,
+}
+
+impl Report {
+    /// Members report only every few seconds. In between, their files and reserves are assumed to grow as the local ones do.
+    fn estimate(&self, local: Space) -> Space {
+        let growth = |of: fn(&Space) -> u64| of(&local).saturating_sub(of(&self.local));
+        Space {
+            free: self.member.free.saturating_sub(growth(|space| space.used)).max(1),
+            put_reserve: self.member.put_reserve.saturating_add(growth(|space| space.put_reserve)),
+            // This reserve jumps from 0 when a cleanup becomes pending, and the member may have made that jump already.
+            delete_reserve: self.member.delete_reserve.max(growth(|space| space.delete_reserve)),
+            ..self.member
+        }
+    }
+}
+
+/// The disk space of this node, and estimates for the other members.
 #[derive(Default)]
 pub(crate) struct DiskSpace {
     boards: OnceLock<Arc<Boards>>,
-    /// For each other member, the size of this node's files at which that member's disk would be full.
-    capacities: Mutex<BTreeMap<String, u64>>,
-    /// The least of those, so that most writes need no lock. It is 0 if there are none.
-    least_capacity: AtomicU64,
+    reports: RwLock<BTreeMap<String, Report>>,
 }
 
 impl DiskSpace {
@@ -38,48 +79,51 @@ impl DiskSpace {
         self.boards.get_or_init(|| boards);
     }
 
-    fn gauge(&self, gauge: Gauge) -> u64 {
-        self.boards.get().map_or(0, |boards| boards.storage.get(gauge))
+    /// Reads this node's space from storaged's gauges.
+    pub(crate) fn local(&self) -> Space {
+        let gauge = |gauge| self.boards.get().map_or(0, |boards| boards.storage.get(gauge));
+        Space {
+            free: gauge(Gauge::FreeBytes),
+            used: gauge(Gauge::DataBytes) + gauge(Gauge::LogFileBytes),
+            put_reserve: gauge(Gauge::PutReserveBytes),
+            delete_reserve: gauge(Gauge::DeleteReserveBytes),
+        }
     }
 
-    fn used(&self) -> u64 {
-        self.gauge(Gauge::DataBytes) + self.gauge(Gauge::LogFileBytes)
+    /// Records the space that another member has just reported, and forgets nodes that are no longer members.
+    pub(crate) fn report(&self, node: &str, stats: &v1::VitalsResponse, is_member: impl Fn(&str) -> bool) {
+        let disk = stats.status.as_ref().and_then(|status| status.disk.as_ref());
+        let Some(disk) = disk.filter(|disk| disk.free_bytes > 0) else { return };
+        let local = self.local();
+        let member = Space {
+            free: disk.free_bytes,
+            used: disk.data_bytes,
+            // Releases that report no reserve have no partitions either, so they store the same data as this node.
+            put_reserve: stats.put_reserve_bytes.unwrap_or(local.put_reserve),
+            delete_reserve: stats.delete_reserve_bytes.unwrap_or(local.delete_reserve),
+        };
+        let mut reports = self.reports.write();
+        reports.insert(node.to_owned(), Report { member, local });
+        reports.retain(|name, _| is_member(name));
     }
 
-    /// Records the free bytes that another member has just reported, and forgets nodes that are no longer members.
-    pub(crate) fn report(&self, node: &str, free_bytes: u64, is_member: impl Fn(&str) -> bool) {
-        let mut capacities = self.capacities.lock();
-        capacities.insert(node.to_owned(), free_bytes.saturating_add(self.used()));
-        capacities.retain(|name, _| is_member(name));
-        self.least_capacity.store(capacities.values().copied().min().unwrap_or(0), Ordering::Relaxed);
-    }
-
-    /// Whether this node has less than `reserve` free. The gauge is 0 before it is first set.
-    fn is_low_here(&self, reserve: u64) -> bool {
-        (1..reserve).contains(&self.gauge(Gauge::FreeBytes))
-    }
-
-    fn is_low_at(&self, capacity: u64, reserve: u64) -> bool {
-        capacity > 0 && capacity.saturating_sub(self.used()) < reserve
-    }
-
-    /// Whether any member has less than the reserve for puts free.
+    /// Whether any member has less free space than its reserve for puts.
     pub(crate) fn is_any_low(&self) -> bool {
-        let reserve = self.gauge(Gauge::PutReserveBytes);
-        self.is_low_here(reserve) || self.is_low_at(self.least_capacity.load(Ordering::Relaxed), reserve)
+        let (local, reports) = (self.local(), self.reports.read());
+        reports.values().map(|report| report.estimate(local)).chain([local]).any(|space| space.is_low(WriteKind::Put))
     }
 }
 
 impl Core {
-    /// The names of the online members that have less free space than the gauge `reserve`.
-    pub(crate) fn low_disks(&self, reserve: Gauge) -> Vec<String> {
-        let (space, Some(view)) = (&self.disk_space, self.view()) else {
+    /// The names of the online members that have too little free space for this kind of write.
+    pub(crate) fn low_disks(&self, kind: WriteKind) -> Vec<String> {
+        let Some(view) = self.view() else {
             return Vec::new();
         };
-        let (reserve, capacities) = (space.gauge(reserve), space.capacities.lock());
+        let (local, reports) = (self.disk_space.local(), self.disk_space.reports.read());
         let low = view.members.iter().filter(|member| match Some(member.id) == view.me.id {
-            true => space.is_low_here(reserve),
-            false => member.online && capacities.get(&member.name).is_some_and(|it| space.is_low_at(*it, reserve)),
+            true => local.is_low(kind),
+            false => member.online && reports.get(&member.name).is_some_and(|it| it.estimate(local).is_low(kind)),
         });
         low.map(|member| member.name.clone()).collect()
     }
@@ -93,17 +137,17 @@ impl Core {
             Op::Restore(step) => !step.records.is_empty(),
             op => matches!(op, Op::Put { .. } | Op::PutExpiring { .. }),
         });
-        let (reserve, code, remedy) = if adds_data {
+        let (kind, code, remedy) = if adds_data {
             let remedy =
                 "Delete keys, or grow the volume. The space of deleted keys comes back after storage.history_ms.";
-            (Gauge::PutReserveBytes, ErrorCode::QuotaExceeded, remedy)
+            (WriteKind::Put, ErrorCode::QuotaExceeded, remedy)
         } else if txn.ops().any(|op| matches!(op, Op::Delete { .. } | Op::DeleteRange { .. })) {
             let remedy = "Delete the rest after storage.history_ms, when the space of earlier deletes has come back.";
-            (Gauge::DeleteReserveBytes, ErrorCode::Overloaded, remedy)
+            (WriteKind::Delete, ErrorCode::Overloaded, remedy)
         } else {
             return Ok(());
         };
-        let (low, view) = (self.low_disks(reserve), self.view());
+        let (low, view) = (self.low_disks(kind), self.view());
         let Some((view, group)) = view.as_ref().and_then(|view| Some((view, view.partition_of(key)?))) else {
             return Ok(());
         };
@@ -115,9 +159,38 @@ impl Core {
         if others.len() >= quorum || others.len() + low.len() < quorum {
             return Ok(());
         }
-        let (low, mib) = (low.join(", "), self.disk_space.gauge(reserve) >> 20);
-        let why =
-            format!("{LOW_DISK}{low}: the last {mib} MiB are reserved for reclaiming space, so the write was rejected");
+        let why = format!(
+            "{LOW_DISK}{}: the remaining space is reserved for compaction, so the write was rejected",
+            low.join(", ")
+        );
         Err(ApiError::new(code, why).with_remedy(remedy))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_without_data_enforces_the_reserve_that_a_member_reports() {
+        let space = DiskSpace::default();
+        for (put_reserve_bytes, is_low) in [(None, false), (Some(101), true), (Some(100), false)] {
+            let mut stats = v1::VitalsResponse { put_reserve_bytes, ..Default::default() };
+            stats.status.get_or_insert_default().disk.get_or_insert_default().free_bytes = 100;
+            space.report("node2", &stats, |_| true);
+            assert_eq!(space.is_any_low(), is_low);
+        }
+    }
+
+    #[test]
+    fn local_growth_stops_puts_first_and_deletes_only_while_a_cleanup_is_pending() {
+        let local = Space { free: 9_000, used: 500, put_reserve: 300, delete_reserve: 0 };
+        let report = Report { member: Space { free: 120, put_reserve: 100, ..local }, local };
+        for (used, delete_reserve, expected) in
+            [(520, 50, [false, false]), (521, 50, [true, false]), (571, 50, [true, true]), (900, 0, [true, false])]
+        {
+            let estimate = report.estimate(Space { used, delete_reserve, ..local });
+            assert_eq!([WriteKind::Put, WriteKind::Delete].map(|kind| estimate.is_low(kind)), expected, "{estimate:?}");
+        }
     }
 }

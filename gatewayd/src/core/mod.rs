@@ -26,7 +26,7 @@ use crate::peer::frame::{Call, Reply};
 use crate::peer::{CallError, Peers};
 use crate::session::Sessions;
 use crate::shutdown::Shutdown;
-pub(crate) use disk_space::is_low_disk;
+pub(crate) use disk_space::{WriteKind, is_low_disk};
 pub(crate) use errors::{inquiry_error, lease_unknown, restoring};
 pub(crate) use inquiry::{Fresh, unexpected_answer};
 use mareedb_api::{ApiError, ErrorCode};

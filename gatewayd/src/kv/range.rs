@@ -209,9 +209,12 @@ impl Core {
                     retryable: true,
                     ..ApiError::new(
                         ErrorCode::OutcomeUnknown,
-                        format!("{all} keys were deleted, and more are left: {}", error.message),
+                        format!("the range was only partly deleted: {all} keys were deleted, and the next batch failed ({})", error.message),
                     )
-                    .with_remedy("Send the request again: it deletes the rest.")
+                    .with_remedy(match crate::core::is_low_disk(&error) {
+                        true => "Retry after storage.history_ms, when the space of the deleted keys has been reclaimed.",
+                        false => "Retry the request to delete the remaining keys.",
+                    })
                 },
             })?;
             let (revision, Some(OpResult::DeleteRange { deleted, next })) = done else {

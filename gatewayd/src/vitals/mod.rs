@@ -239,6 +239,8 @@ impl Vitals {
             full_in_s,
             lately: Some(lately),
             partitions: self.core.metrics.partition_writes.rates(),
+            put_reserve_bytes: Some(self.core.disk_space.local().put_reserve),
+            delete_reserve_bytes: Some(self.core.disk_space.local().delete_reserve),
             ..v1::VitalsResponse::default()
         }
     }
@@ -253,10 +255,7 @@ impl Vitals {
             let view = view.as_ref();
             view.is_some_and(|view| view.member_named(name).is_some())
         };
-        let disk = told.vitals.status.as_ref().and_then(|status| status.disk.as_ref());
-        if let Some(disk) = disk.filter(|disk| disk.free_bytes > 0) {
-            self.core.disk_space.report(node, disk.free_bytes, is_member);
-        }
+        self.core.disk_space.report(node, &told.vitals, is_member);
         let memories = memories.into_iter().filter(|memory| is_member(&memory.node));
         let mut others = self.others.lock();
         others.keep(node, samples);

@@ -1,7 +1,5 @@
 //! The thread that applies entries to the state machines, and installs received snapshots.
 
-use super::full_disk::is_full;
-
 use super::threads::{ApplyJob, Installed, Request, Shared};
 use crate::ended::Ended;
 use crate::state::StoreError;
@@ -159,7 +157,7 @@ fn apply_entries(
             // Backpressure: the flushing thread does not keep up. Applying does not wait for room on a full disk, which would not help:
             // what is not flushed is bounded by the log, which gets no room then either, and the data that it supersedes.
             if let Err(error) = shared.store.flush_all()
-                && !is_full(&error)
+                && !error.is_disk_full()
             {
                 return Err(error.into());
             }

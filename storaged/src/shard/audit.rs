@@ -1,6 +1,6 @@
 //! The thread that computes seals and compares files with their checksums. It takes processor time after writes, as merges do.
 
-use super::full_disk::{FullDisk, is_full};
+use super::full_disk::FullDisk;
 use super::maintenance::yield_to_writes;
 use super::threads::{Never, Shared};
 use crate::ended::Ended;
@@ -48,7 +48,7 @@ impl Auditor {
         let has_more = matches!(sealed, Ok(true));
         match sealed.and(scrubbed) {
             // The standings hold in memory, and the next scrub saves them.
-            Err(error) if is_full(&error) => {
+            Err(error) if error.is_disk_full() => {
                 self.full.report(true, format_args!("manifest: {error}"));
             }
             done => {

@@ -1,7 +1,5 @@
 //! Reports work that waits for room on a full disk.
 
-use crate::disk_error;
-use crate::state::StoreError;
 use std::fmt::Arguments;
 
 /// Whether there was no room for a piece of work when it was tried last. Only a change is reported, not each try: the journal may be on
@@ -21,9 +19,4 @@ impl FullDisk {
             tracing::info!("{what}: the disk has room again");
         }
     }
-}
-
-/// Whether the store failed for want of room.
-pub(super) fn is_full(error: &StoreError) -> bool {
-    matches!(error, StoreError::Io(error) if disk_error::is_full(error))
 }

@@ -1,7 +1,7 @@
 //! The threads that flush trees, collect old versions and merge files. On a full disk they try again: nothing is lost meanwhile, since
 //! the log has it.
 
-use super::full_disk::{FullDisk, is_full};
+use super::full_disk::FullDisk;
 use super::threads::{Installed, MaintenanceJob, Never, Request, Shared};
 use crate::ended::Ended;
 use flume::{Receiver, RecvTimeoutError};
@@ -62,7 +62,7 @@ impl Maintainer {
             MaintenanceJob::Finish => {
                 match shared.store.flush_all() {
                     // The next start applies it from the log.
-                    Err(error) if is_full(&error) => {
+                    Err(error) if error.is_disk_full() => {
                         self.flush_full.report(true, format_args!("the last flush: {error}"));
                     }
                     done => done?,
@@ -81,7 +81,7 @@ impl Maintainer {
             };
             match shared.store.flush(group) {
                 // The answer waits for room, since an error would end the group, again and again. Until then the log is kept.
-                Err(error) if is_full(&error) => {
+                Err(error) if error.is_disk_full() => {
                     self.requests_full.report(true, format_args!("a snapshot of {group}: {error}"));
                     self.requests.push(request);
                 }
@@ -98,7 +98,7 @@ impl Maintainer {
             self.last_flush = now();
             match shared.store.flush_all() {
                 // The board shows the free bytes, and the next call tries again.
-                Err(error) if is_full(&error) => {
+                Err(error) if error.is_disk_full() => {
                     self.flush_full.report(true, format_args!("flush: {error}"));
                 }
                 done => {
@@ -140,7 +140,7 @@ pub(super) fn merge(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), Ended
 /// Returns whether there was anything to merge.
 pub(super) fn merge_once(shared: &Shared, full: &mut FullDisk) -> Result<bool, Ended> {
     match shared.store.maintain() {
-        Err(error) if is_full(&error) => {
+        Err(error) if error.is_disk_full() => {
             full.report(true, format_args!("maintenance: {error}"));
             Ok(false)
         }

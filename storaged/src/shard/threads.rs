@@ -6,7 +6,7 @@
 //! took a sixth of a put's CPU.
 
 use super::answers::Answers;
-use super::full_disk::{FullDisk, is_full};
+use super::full_disk::FullDisk;
 use super::{apply, audit, files, maintenance};
 use crate::ended::Ended;
 use crate::io::Disk;
@@ -180,7 +180,7 @@ fn create(shared: &Shared, jobs: &Receiver<CreateReplica>) -> Result<(), Ended> 
 /// `Ok(false)`: the disk is full.
 pub(super) fn create_one(shared: &Shared, job: &CreateReplica, full: &mut FullDisk) -> Result<bool, Ended> {
     let created = shared.store.create_replica(job.group, job.replica, job.range.clone());
-    let has_no_room = created.as_ref().is_err_and(is_full);
+    let has_no_room = created.as_ref().is_err_and(StoreError::is_disk_full);
     full.report(has_no_room, format_args!("a new replica of {}", job.group));
     if has_no_room {
         return Ok(false);

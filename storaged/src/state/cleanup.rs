@@ -178,7 +178,7 @@ impl Replica {
             // Another pass follows, because tombstones in other tables may be dead now.
             Ok(is_dropped) => cleanup.is_requested |= is_dropped,
             // Other tables may need less space. The next pass tries this one again.
-            Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => {
+            Err(error) if error.is_disk_full() => {
                 (cleanup.is_requested, cleanup.lacks_space) = (true, true);
                 cleanup.paused_until = Some(now() + NO_SPACE_PAUSE);
             }

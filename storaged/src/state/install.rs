@@ -11,7 +11,6 @@ use super::sealed_snapshot::{self, Hashing, SealCheck};
 use super::totals::Totals;
 use super::tree::{Changes, Held, Tree};
 use super::{Store, StoreError, engine, keys, rebuild, tree_dir};
-use crate::disk_error;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotChunk, SnapshotMeta};
@@ -185,7 +184,7 @@ impl IncomingSnapshot {
         // Now, because no table overlaps another one, the engine only moves them to the last level. The first flush of the replica adds one
         // that overlaps, after which all of them would have to be merged.
         match self.tree.compact() {
-            Err(StoreError::Io(error)) if disk_error::is_full(&error) => Ok(()),
+            Err(error) if error.is_disk_full() => Ok(()),
             done => done.map(drop),
         }
     }

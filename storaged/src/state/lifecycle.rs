@@ -4,7 +4,6 @@ use super::manifest::ListedReplica;
 use super::replica::Replica;
 use super::tree::Tree;
 use super::{Store, StoreError, tree_dir};
-use crate::disk_error::is_full;
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::lasting::tamperlock::Standing;
 use mareedb_ipc::wire::{GroupId, ReplicaId};
@@ -67,7 +66,7 @@ impl Store {
         next.replicas.retain(|listed| listed.group != group);
         let is_saved = match self.0.replace_manifest(&mut manifest, next.clone()) {
             Ok(()) => true,
-            Err(StoreError::Io(error)) if is_full(&error) => false,
+            Err(error) if error.is_disk_full() => false,
             Err(error) => return Err(error),
         };
         *manifest = next;
@@ -87,7 +86,7 @@ impl Store {
         if self.0.dropped.lock().iter().any(|it| !it.is_saved) {
             let same = manifest.clone();
             match self.0.replace_manifest(&mut manifest, same) {
-                Err(StoreError::Io(error)) if is_full(&error) => return Ok(()),
+                Err(error) if error.is_disk_full() => return Ok(()),
                 done => done?,
             }
         }

@@ -420,9 +420,7 @@ impl Store {
                 continue;
             }
             match self.flush_replica(&replica) {
-                Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => {
-                    flushed = Err(StoreError::Io(error))
-                }
+                Err(error) if error.is_disk_full() => flushed = Err(error),
                 done => drop(done?),
             }
         }
@@ -473,16 +471,16 @@ impl Store {
             let done = match replica.merge() {
                 Ok(false) => replica.clean_up(pressure),
                 // A cleanup needs room only for what it keeps.
-                Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => replica
-                    .clean_up(pressure)
-                    .and_then(|is_done| if is_done { Ok(true) } else { Err(StoreError::Io(error)) }),
+                Err(error) if error.is_disk_full() => {
+                    replica.clean_up(pressure).and_then(|is_done| if is_done { Ok(true) } else { Err(error) })
+                }
                 merged => merged,
             };
             match self.contain(&replica, collected.and_then(|has_more| Ok(done? || has_more))) {
                 Err(StoreError::Quarantined(_)) => {}
                 // The next replica may free some room.
-                Err(StoreError::Io(error)) if crate::disk_error::is_full(&error) => {
-                    merged = Err(StoreError::Io(error));
+                Err(error) if error.is_disk_full() => {
+                    merged = Err(error);
                 }
                 done => {
                     let more = done?;

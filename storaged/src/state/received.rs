@@ -7,7 +7,6 @@
 
 use super::tree::{Pin, after_prefix};
 use super::{Store, StoreError, keys};
-use crate::disk_error;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use std::ops::Bound;
@@ -51,7 +50,7 @@ impl Store {
         }
         match self.keep_damage(self.contain(&replica, replica.rewrite_state_record())) {
             Err(StoreError::Quarantined(_)) => Ok(()),
-            Err(StoreError::Io(error)) if disk_error::is_full(&error) => Ok(()),
+            Err(error) if error.is_disk_full() => Ok(()),
             done => done,
         }
     }

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use mareedb_ipc::wire::RandomId;
 use mareedb_storaged::state::{Store, StoreError};
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
 use std::path::Path;
 
 /// How many images of each run are checked, beside the one for the next run.
@@ -52,10 +51,6 @@ pub struct Node {
     journal: Vec<String>,
     pub(crate) tally: Tally,
     skips: Option<Skips>,
-}
-
-fn is_full(error: &StoreError) -> bool {
-    matches!(error, StoreError::Io(io) if io.kind() == ErrorKind::StorageFull)
 }
 
 fn changes_so_far() -> usize {
@@ -180,7 +175,7 @@ impl Node {
         for _ in 0..self.dice.roll(16) {
             if let Err(error) = self.step(&store) {
                 self.note(format!("{error}"));
-                if !is_full(&error) && self.dice.roll(2) == 0 {
+                if !error.is_disk_full() && self.dice.roll(2) == 0 {
                     return;
                 }
                 // Nothing is lost: the log has it, and it is tried again. Other errors end the process by themselves.

@@ -291,9 +291,9 @@ impl Lsm {
         }
         match self.merge_leveled(merges, Leveled::default(), watermark) {
             // Level 0 must not pile up behind a merge that is too large for the disk: flushes would stop, and with them all cleanups.
-            Err(StoreError::Io(error)) if disk_error::is_full(&error) && self.tree.l0_run_count() >= L0_RUNS => {
+            Err(error) if error.is_disk_full() && self.tree.l0_run_count() >= L0_RUNS => {
                 self.check_room(self.levels()[0].bytes)?;
-                if self.merge_level_zero(merges, watermark)? { Ok(true) } else { Err(StoreError::Io(error)) }
+                if self.merge_level_zero(merges, watermark)? { Ok(true) } else { Err(error) }
             }
             merged => merged,
         }

@@ -115,7 +115,7 @@ fn a_merge_of_deeper_levels_needs_space_for_its_input() {
     let strategy = Leveled::default().with_table_target_size(10_000);
     let merge = |lsm: &Lsm| lsm.merge_leveled(&mut lsm.merging.lock(), strategy.clone(), 0);
     let lsm = lsm.with_free_bytes(|_| Ok(RESERVE_BYTES + 150_000));
-    assert!(matches!(merge(&lsm), Err(StoreError::Io(error)) if disk_error::is_full(&error)));
+    assert!(merge(&lsm).unwrap_err().is_disk_full());
     let lsm = lsm.with_free_bytes(|_| Ok(RESERVE_BYTES + 250_000));
     assert!(merge(&lsm).unwrap());
     assert_eq!(lsm.tables()[5], 0);

@@ -101,18 +101,14 @@ fn no_flush_or_merge_begins_that_the_disk_has_no_room_for() {
     let dir = TempDir::new().unwrap();
     let lsm = lsm(dir.path()).with_free_bytes(|_| Ok(FREE.load(Ordering::Relaxed)));
     let tree = Tree::over(Box::new(lsm), dir.path()).unwrap();
-    let full = |done: Result<(), StoreError>| match done {
-        Err(StoreError::Io(error)) => crate::disk_error::is_full(&error),
-        _ => false,
-    };
     fill(&tree, 1);
     let before = tables(dir.path());
     let value = Bytes::from(vec![7; 1 << 20]);
     tree.write([(b"k".to_vec(), Some(value.clone()))]).publish();
     // Enough for the reserve, and not for the bytes that are to be written.
     FREE.store((16 << 20) + 1000, Ordering::Relaxed);
-    assert!(full(tree.flush()) && full(tree.flush()));
-    assert!(full(tree.compact().map(drop)));
+    assert!(tree.flush().unwrap_err().is_disk_full() && tree.flush().unwrap_err().is_disk_full());
+    assert!(tree.compact().unwrap_err().is_disk_full());
     assert_eq!(tables(dir.path()), before);
     assert_eq!(tree.pin().get(b"k").unwrap().unwrap(), value);
     FREE.store(u64::MAX, Ordering::Relaxed);

@@ -2,7 +2,6 @@
 
 use super::hostile::{change_state, snapshot, source};
 use super::*;
-use crate::disk_error;
 use crate::io::injected::FreeBytes;
 
 const INSTALL: RandomId = RandomId(3);
@@ -13,10 +12,6 @@ fn halves(entries: &[(Bytes, Bytes)]) -> [SnapshotChunk; 2] {
     let next = Some(last[0].0.clone());
     let chunk = |entries: &[(Bytes, Bytes)], next| SnapshotChunk { entries: entries.to_vec(), next };
     [chunk(first, next), chunk(last, None)]
-}
-
-fn is_full<T>(done: Result<T, StoreError>) -> bool {
-    matches!(done, Err(StoreError::Io(error)) if disk_error::is_full(&error))
 }
 
 /// The number of tables of the received tree.
@@ -35,7 +30,7 @@ fn the_last_chunk_is_refused_until_the_disk_has_room_for_all_of_them() {
     target.install_chunk(INSTALL, 0, &first).unwrap();
     let full = FreeBytes::set(0);
     for _ in 0..2 {
-        assert!(is_full(target.install_chunk(INSTALL, 1, &last)));
+        assert!(target.install_chunk(INSTALL, 1, &last).unwrap_err().is_disk_full());
     }
     assert_eq!(tables(dir.path()), 0);
     drop(full);
@@ -97,7 +92,7 @@ fn a_repeated_installation_needs_no_room() {
     let next = meta.last_applied.unwrap().index + 1;
     outcome(&target, &entry(next, next, &Command::Tick));
     let _full = FreeBytes::set(0);
-    assert!(is_full(target.flush(GROUP)));
+    assert!(target.flush(GROUP).unwrap_err().is_disk_full());
     let again = target.finish_install(GROUP, INSTALL, &meta);
     assert_eq!(again.unwrap(), meta);
 }

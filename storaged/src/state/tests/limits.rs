@@ -123,10 +123,7 @@ fn numbers_that_contradict_themselves_are_refused() {
 #[test]
 fn an_expired_session_applies_nothing_but_still_repeats_outcomes() {
     let dir = TempDir::new().unwrap();
-    let mut options = options(dir.path());
-    options.first_rules.session_ttl_ms = 100;
-    let store = Store::open(options).unwrap();
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
+    let store = store_with_rules(dir.path(), |rules| rules.session_ttl_ms = 100);
     outcome(&store, &entry(0, 1, &open_session()));
     let first = outcome(&store, &entry(1, 2, &write(1, 1, None, txn(vec![put(b"k", b"1")]))));
     let late = write(2, 1, None, txn(vec![put(b"k", b"2")]));

@@ -51,7 +51,13 @@ fn options(dir: &Path) -> StoreOptions {
 }
 
 fn store(dir: &Path) -> Store {
-    let store = Store::open(options(dir)).unwrap();
+    store_with_rules(dir, |_| {})
+}
+
+fn store_with_rules(dir: &Path, change: impl FnOnce(&mut Rules)) -> Store {
+    let mut options = options(dir);
+    change(&mut options.first_rules);
+    let store = Store::open(options).unwrap();
     store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
     store
 }
@@ -159,10 +165,7 @@ fn a_repeat_gets_the_first_outcome_and_a_given_up_number_is_refused() {
 #[test]
 fn a_session_that_nobody_uses_expires_by_logged_time() {
     let dir = TempDir::new().unwrap();
-    let mut options = options(dir.path());
-    options.first_rules.session_ttl_ms = 100;
-    let store = Store::open(options).unwrap();
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
+    let store = store_with_rules(dir.path(), |rules| rules.session_ttl_ms = 100);
     outcome(&store, &entry(0, 1, &open_session()));
     outcome(&store, &entry(1, 2, &write(1, 1, None, Txn::default())));
     assert_eq!(outcome(&store, &later(2, 50, 48, &Command::Tick)), Outcome::Ticked);
@@ -198,10 +201,7 @@ fn a_listed_tree_that_is_gone_is_damage() {
 #[test]
 fn a_quota_refuses_growth_and_takes_deletes() {
     let dir = TempDir::new().unwrap();
-    let mut options = options(dir.path());
-    options.first_rules.quota_bytes = 20;
-    let store = Store::open(options).unwrap();
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
+    let store = store_with_rules(dir.path(), |rules| rules.quota_bytes = 20);
     outcome(&store, &entry(0, 1, &open_session()));
     let mut index = 0;
     let mut run = |op: Op| {

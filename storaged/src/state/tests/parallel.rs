@@ -244,10 +244,7 @@ fn a_full_disk_loses_nothing_and_is_not_called_persisted() {
 fn a_deletion_and_what_it_ended_are_collected_together() {
     // SM-6: or, between two rounds, a read at a later revision would find what was deleted.
     let dir = TempDir::new().unwrap();
-    let mut options = options(dir.path());
-    options.first_rules.history_ms = 10;
-    let store = Store::open(options).unwrap();
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
+    let store = store_with_rules(dir.path(), |rules| rules.history_ms = 10);
     outcome(&store, &entry(0, 1, &open_session()));
     let keys: Vec<[u8; 2]> = (0..3000u16).map(u16::to_be_bytes).collect();
     let puts = keys.iter().map(|key| put(key, b"v")).collect();
@@ -277,10 +274,7 @@ fn a_deletion_and_what_it_ended_are_collected_together() {
 #[test]
 fn collecting_alone_leaves_nothing_unflushed() {
     let dir = TempDir::new().unwrap();
-    let mut options = options(dir.path());
-    options.first_rules.history_ms = 10;
-    let store = Store::open(options).unwrap();
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
+    let store = store_with_rules(dir.path(), |rules| rules.history_ms = 10);
     outcome(&store, &entry(0, 1, &open_session()));
     for index in 1..20 {
         outcome(&store, &entry(index, index, &write(index, 1, None, pair_of(index))));
@@ -298,10 +292,7 @@ fn collecting_alone_leaves_nothing_unflushed() {
 #[test]
 fn idle_snapshots_are_closed_and_old_versions_removed() {
     let dir = TempDir::new().unwrap();
-    let mut options = options(dir.path());
-    options.first_rules.history_ms = 1;
-    let store = Store::open(options).unwrap();
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
+    let store = store_with_rules(dir.path(), |rules| rules.history_ms = 1);
     outcome(&store, &entry(0, 1, &open_session()));
     let mut index = 0;
     let mut churn = |store: &Store| {

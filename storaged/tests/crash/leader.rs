@@ -1,6 +1,6 @@
 //! A random log of entries, and the expected state after each of them.
 
-use crate::files::Dice;
+use crate::file_system::Dice;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{
     Command, IdempotencyKey, LEVEL, Op, Rules, SessionRef, Stamp, Txn, encode_command,

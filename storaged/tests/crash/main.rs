@@ -3,14 +3,14 @@
 //! The log's own crash tests are in `storaged/src/log/tests`. All together, with as many seeds as wanted:
 //! `CRASH_SEEDS=5000 cargo test --release -p mareedb-storaged crash`. `CRASH_SEED=n` runs a single one. See docs/crash-suite.md.
 
-mod calls;
-mod files;
+mod bit_rot;
+mod file_system;
 mod leader;
 mod node;
 mod recorder;
-mod rot;
 mod segments_in_a_crash;
 mod state_in_a_crash;
+mod syscalls;
 
 use std::ops::RangeInclusive;
 

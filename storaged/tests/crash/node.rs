@@ -1,9 +1,9 @@
 //! A state machine whose node crashes again and again, and checks of the images that this leaves.
 
-use crate::calls;
-use crate::files::{Dice, Files, Op};
+use crate::file_system::{Dice, Files, Op};
 use crate::leader::{GROUP, Leader, Verdict, open};
 use crate::recorder::{History, Recorder, Skips, Trouble};
+use crate::syscalls;
 use bytes::Bytes;
 use mareedb_ipc::wire::RandomId;
 use mareedb_storaged::state::{Store, StoreError};
@@ -54,7 +54,7 @@ pub struct Node {
 }
 
 fn changes_so_far() -> usize {
-    calls::with(|recorder| recorder.history.ops.len()).expect("a thread that is recorded")
+    syscalls::with(|recorder| recorder.history.ops.len()).expect("a thread that is recorded")
 }
 
 impl Node {
@@ -109,7 +109,7 @@ impl Node {
             recorder.trouble = Some(trouble);
         }
         let before = self.history.ops.len();
-        let (recorder, ()) = calls::record(recorder, || self.work(dir.path()));
+        let (recorder, ()) = syscalls::record(recorder, || self.work(dir.path()));
         self.tally.failed += recorder.failed;
         self.history = recorder.done();
         let calls = self.history.ops.len() - before;
@@ -292,7 +292,7 @@ impl Node {
 
     /// The text of a failure, with all steps.
     pub(crate) fn report(&self, what: &str) -> String {
-        let ops = self.history.ops.iter().map(crate::files::Op::brief);
+        let ops = self.history.ops.iter().map(crate::file_system::Op::brief);
         let from = self.history.ops.len().saturating_sub(60);
         let ops: Vec<String> = ops.skip(from).collect();
         format!(

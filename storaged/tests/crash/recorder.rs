@@ -1,6 +1,6 @@
 //! Records the changes that a thread makes to the files of one directory, and lets calls fail.
 
-use crate::files::{Files, Id, Op, ROOT};
+use crate::file_system::{Files, Id, Op, ROOT};
 use libc::{AT_FDCWD, O_CREAT, O_DSYNC, O_SYNC, O_TRUNC, c_int};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;

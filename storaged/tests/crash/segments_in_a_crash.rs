@@ -1,8 +1,8 @@
 //! Each call of [`StdDisk`] is durable when it returns, and a crash before leaves its whole effect or none.
 
-use crate::calls;
-use crate::files::{Dice, Files, Op};
+use crate::file_system::{Dice, Files, Op};
 use crate::recorder::{History, Recorder, Trouble};
+use crate::syscalls;
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, OperationId, RandomId, ReplicaId, Vote, encode};
 use mareedb_storaged::io::{Disk, StdDisk};
@@ -23,7 +23,7 @@ fn log_dir(root: &Path) -> std::path::PathBuf {
 fn images(before: &History, run: impl FnOnce(&mut StdDisk)) -> (History, Vec<(bool, Files)>) {
     let dir = crate::scratch();
     let recorder = Recorder::new(dir.path(), before.clone());
-    let (recorder, ()) = calls::record(recorder, || {
+    let (recorder, ()) = syscalls::record(recorder, || {
         let mut disk = StdDisk::unlocked(&log_dir(dir.path()));
         run(&mut disk);
     });
@@ -50,7 +50,7 @@ fn opened(image: &Files) -> (TempDir, StdDisk) {
 fn begun() -> History {
     let dir = crate::scratch();
     let recorder = Recorder::new(dir.path(), History::new());
-    let (recorder, ()) = calls::record(recorder, || {
+    let (recorder, ()) = syscalls::record(recorder, || {
         let mut disk = StdDisk::open(&log_dir(dir.path())).unwrap();
         disk.key().unwrap();
         for number in 1..=2 {
@@ -119,7 +119,7 @@ fn a_key_that_was_returned_is_durable() {
     let dir = crate::scratch();
     let recorder = Recorder::new(dir.path(), History::new());
     let (recorder, key) =
-        calls::record(recorder, || StdDisk::open(&log_dir(dir.path())).and_then(|mut disk| disk.key()));
+        syscalls::record(recorder, || StdDisk::open(&log_dir(dir.path())).and_then(|mut disk| disk.key()));
     let (key, history) = (key.unwrap(), recorder.done());
     let mut dice = Dice::new(6);
     for at in 0..=history.ops.len() {
@@ -190,14 +190,14 @@ fn a_log_in_real_files_keeps_what_was_acknowledged() {
         let dir = crate::scratch();
         let recorder = Recorder::new(dir.path(), history.clone());
         let before = history.ops.len();
-        let (recorder, acknowledged) = calls::record(recorder, || {
+        let (recorder, acknowledged) = syscalls::record(recorder, || {
             let mut acknowledged = vec![(0, least)];
             let mut disk = StdDisk::open(&log_dir(dir.path())).unwrap();
             let mut voter = Voter::open(&mut disk).unwrap();
             assert!(voter.position >= least, "DUR-2: {} of {least}", voter.position);
             for _ in 0..dice.roll(30) {
                 voter.vote(&mut disk).unwrap();
-                let at = calls::with(|recorder| recorder.history.ops.len()).unwrap();
+                let at = syscalls::with(|recorder| recorder.history.ops.len()).unwrap();
                 acknowledged.push((at, voter.position));
             }
             acknowledged
@@ -220,7 +220,7 @@ fn a_log_in_real_files_keeps_what_was_acknowledged() {
 fn a_write_that_a_kill_interrupted_is_durable_once_it_is_read() {
     let dir = crate::scratch();
     let recorder = Recorder::new(dir.path(), History::new());
-    let (recorder, ()) = calls::record(recorder, || {
+    let (recorder, ()) = syscalls::record(recorder, || {
         let mut disk = StdDisk::open(&log_dir(dir.path())).unwrap();
         let mut voter = Voter::open(&mut disk).unwrap();
         for _ in 0..5 {
@@ -236,7 +236,7 @@ fn a_write_that_a_kill_interrupted_is_durable_once_it_is_read() {
     assert!(matches!(history.ops.pop(), Some(Op::Sync(_))));
     let dir = crate::scratch();
     let recorder = Recorder::new(dir.path(), history);
-    let (recorder, ()) = calls::record(recorder, || {
+    let (recorder, ()) = syscalls::record(recorder, || {
         let mut disk = StdDisk::open(&log_dir(dir.path())).unwrap();
         let mut voter = Voter::open(&mut disk).unwrap();
         assert_eq!(voter.position, 6);
@@ -257,7 +257,7 @@ fn a_full_disk_refuses_what_would_need_a_segment_and_loses_nothing() {
     let dir = crate::scratch();
     let root = dir.path();
     let recorder = Recorder::new(root, History::new());
-    let (recorder, ()) = calls::record(recorder, || {
+    let (recorder, ()) = syscalls::record(recorder, || {
         let mut disk = StdDisk::open(&log_dir(root)).unwrap();
         let mut voter = Voter::open(&mut disk).unwrap();
         while voter.log.fits(200) {
@@ -266,12 +266,12 @@ fn a_full_disk_refuses_what_would_need_a_segment_and_loses_nothing() {
         let (position, segments) = (voter.position, numbers(&disk));
         // The disk is full at the first byte of the new file, or in the middle.
         for after in [0, 1, 2, 0, 1] {
-            calls::with(|recorder| {
+            syscalls::with(|recorder| {
                 recorder.trouble = Some(Trouble { after, calls: 1, errno: libc::ENOSPC });
             });
             let refused = voter.vote(&mut disk).unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::StorageFull);
-            calls::with(|recorder| recorder.trouble = None);
+            syscalls::with(|recorder| recorder.trouble = None);
             assert_eq!((voter.position, numbers(&disk)), (position, segments.clone()));
             let files = std::fs::read_dir(log_dir(root)).unwrap().flatten();
             let half = files.filter(|file| file.file_name().to_string_lossy().starts_with("new-"));
@@ -279,7 +279,7 @@ fn a_full_disk_refuses_what_would_need_a_segment_and_loses_nothing() {
         }
         // A restart does not help, and does no harm. With room the log goes on.
         drop(voter);
-        calls::with(|recorder| {
+        syscalls::with(|recorder| {
             recorder.trouble = Some(Trouble {
                 after: 0,
                 // The start tries three times: with a new file, with an old one if there is one, and with a small one.
@@ -289,7 +289,7 @@ fn a_full_disk_refuses_what_would_need_a_segment_and_loses_nothing() {
         });
         let refused = Voter::open(&mut disk).map(|voter| voter.position);
         assert!(matches!(&refused, Err(LogError::Io(error)) if error.kind() == ErrorKind::StorageFull), "{refused:?}");
-        calls::with(|recorder| recorder.trouble = None);
+        syscalls::with(|recorder| recorder.trouble = None);
         let mut voter = Voter::open(&mut disk).unwrap();
         assert_eq!(voter.position, position, "DUR-2");
         for _ in 0..20 {

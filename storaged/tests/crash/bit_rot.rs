@@ -1,6 +1,6 @@
 //! Flips a bit in a file of the state machine.
 
-use crate::files::Files;
+use crate::file_system::Files;
 use crate::leader::{GROUP, Leader, Verdict, open};
 use crate::node::Node;
 use mareedb_storaged::state::StoreError;

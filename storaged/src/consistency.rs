@@ -4,7 +4,7 @@
 //! Log and state machines are compared at each start: the log must have everything that was applied (LOG-10), and the state machines must
 //! have everything that the log has purged (SM-10). Nothing is written before that, so that what is missing can still be brought.
 
-use crate::ended::Ended;
+use crate::exit::Ended;
 use crate::log::Log;
 use crate::log::failpoint::{Failpoint, failpoint};
 use crate::log::index::Index;

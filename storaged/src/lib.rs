@@ -3,30 +3,29 @@
 //! A shard is a thread that owns a log ([`shard`]), with an executor over io_uring where the system has it, and threads beside it that
 //! apply, read and flush. Reader threads serve gatewayd ([`reader`]). The main thread watches them and beats only while they turn.
 
-mod board_status;
 mod consistency;
 mod disk_error;
-mod ended;
-mod fault_mark;
+mod exit;
+mod fault_marker;
 mod heartbeat;
 pub mod io;
 pub mod log;
-mod open;
+pub mod offline_recovery;
 pub mod reader;
 pub mod shard;
 pub mod state;
-pub mod survey;
+mod status_page;
 pub mod verify;
 
-use board_status::BoardStatus;
-use ended::Ended;
+use exit::Ended;
 use mareedb_config::Config;
 use mareedb_ipc::{BoardWriter, ExitCode, Gauge, Inheritance, Lane, RingError, Role, Waiter};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use open::{log_options, open_shard_log, store_options};
+use shard::open::{log_options, open_shard_log, store_options};
 use shard::{Acknowledged, Answers, Parts};
 use state::Store;
+use status_page::BoardStatus;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -65,7 +64,7 @@ fn report_end(board: &BoardWriter, data_dir: Option<&Path>, ended: Ended) -> Exi
             board.set(Gauge::Ready, 0);
             let exit = board.ended(ExitCode::DiskFault, &why);
             if let Some(data_dir) = data_dir {
-                fault_mark::leave(data_dir, &why);
+                fault_marker::leave(data_dir, &why);
             }
             exit
         }
@@ -104,7 +103,7 @@ fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Optio
     let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
         .map_err(|error| failed(ExitCode::Failed, &error))?;
     let data_dir = PathBuf::from(&config.server.data_dir);
-    fault_mark::check(&data_dir)?;
+    fault_marker::check(&data_dir)?;
     *checked_dir = Some(data_dir.clone());
     let store = heartbeat::beat_during(&board, || Store::open(store_options(config)))?;
     board.beat();
@@ -116,8 +115,8 @@ fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Optio
         let answers = Answers::new(inheritance.sender(Role::Consensus, Lane::Log(number)));
         let options = log_options(config, &answers, acknowledged.get(number));
         let mut log = open_shard_log(&log_dir, options, &store, &board, &signals)?;
-        let request = survey::request(&data_dir).map_err(|error| {
-            let what = format!("{}: {error}", data_dir.join(survey::REQUEST).display());
+        let request = offline_recovery::request(&data_dir).map_err(|error| {
+            let what = format!("{}: {error}", data_dir.join(offline_recovery::REQUEST).display());
             failed(ExitCode::Io, &what)
         })?;
         if let Some(record) = request {
@@ -166,7 +165,7 @@ fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Optio
         let threads = reader::spawn(parts, &format!("reader-{number}"));
         readers.extend(threads.map_err(|error| Ended::no_thread(&error))?);
     }
-    let status = board_status::start(board.clone(), store, data_dir);
+    let status = status_page::start(board.clone(), store, data_dir);
     inheritance.ring_all_bells();
     Ok(Running { board, status: status.map_err(|error| Ended::no_thread(&error))?, shards, readers, stop, signals })
 }

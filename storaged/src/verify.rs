@@ -1,11 +1,11 @@
 //! Verifies the data directory of a stopped node: the log, each file of the state, and that both fit each other. Nothing is written to it.
 
 use crate::consistency;
-use crate::ended::Ended;
+use crate::exit::Ended;
 use crate::io::StdDisk;
 use crate::log::recover::LogError;
 use crate::log::{LogOptions, Unsealed};
-use crate::open::store_options;
+use crate::shard::open::store_options;
 use crate::state::{Store, StoreError, verify_tables};
 use mareedb_config::Config;
 use mareedb_ipc::ExitCode;

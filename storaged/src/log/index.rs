@@ -2,7 +2,7 @@
 
 use super::batch::{Change, Checkpoint, GroupMark, Record};
 use super::failpoint::{Failpoint, failpoint};
-use super::live::LiveBytes;
+use super::live_bytes::LiveBytes;
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId, Vote};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -12,7 +12,7 @@
 pub mod batch;
 pub(crate) mod failpoint;
 pub mod index;
-mod live;
+mod live_bytes;
 mod open;
 mod read;
 pub mod recover;

@@ -1,7 +1,7 @@
 //! The thread that applies entries to the state machines, and installs received snapshots.
 
 use super::threads::{ApplyJob, Installed, Request, Shared};
-use crate::ended::Ended;
+use crate::exit::Ended;
 use crate::state::StoreError;
 use flume::Receiver;
 use mareedb_ipc::Gauge;
@@ -151,7 +151,7 @@ fn apply_entries(
         let unflushed = shared.store.unflushed_bytes();
         if shared.store.has_space_news(unflushed) && !is_simulated() {
             // Fast writes could use up the reserve between two periodic updates.
-            crate::board_status::update_space(&shared.board, &shared.store, shared.store.dir());
+            crate::status_page::update_space(&shared.board, &shared.store, shared.store.dir());
         }
         if unflushed > UNFLUSHED_FACTOR * shared.unflushed_bytes_max {
             // Backpressure: the flushing thread does not keep up. Applying does not wait for room on a full disk, which would not help:

@@ -3,7 +3,7 @@
 
 use super::full_disk::FullDisk;
 use super::threads::{Installed, MaintenanceJob, Never, Request, Shared};
-use crate::ended::Ended;
+use crate::exit::Ended;
 use flume::{Receiver, RecvTimeoutError};
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::world::now;

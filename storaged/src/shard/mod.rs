@@ -9,22 +9,22 @@
 //! only to look something up. So a disk that stalls is reported as such, and is not taken for a daemon that hangs.
 
 mod acknowledged;
-mod answers;
 mod apply;
-mod audit;
-mod files;
-pub(crate) mod full_disk;
+mod full_disk;
+mod integrity_checks;
 mod main_loop;
 mod maintenance;
-mod requests;
+pub(super) mod open;
+mod responses;
+mod segment_files;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulated;
 mod threads;
 mod writer;
 
-pub use crate::ended::Ended;
+pub use crate::exit::Ended;
 pub use acknowledged::Acknowledged;
-pub use answers::Answers;
+pub use responses::Answers;
 
 use crate::io::StdDisk;
 use crate::log::Log;

@@ -1,14 +1,14 @@
 //! Threads beside the main loop, for everything that may block: one applies entries ([`apply`]), one reads logs, one moves snapshots, one
-//! flushes trees and one merges their files ([`maintenance`]), one computes seals and checks files ([`audit`]), one creates replicas, one works on segment files ([`files`]). They answer
+//! flushes trees and one merges their files ([`maintenance`]), one computes seals and checks files ([`integrity_checks`]), one creates replicas, one works on segment files ([`segment_files`]). They answer
 //! consensusd themselves, and leave [`Reports`] for the main loop.
 //!
 //! Their queues are flume's, since a thread that waits there sleeps at once. Those of std and crossbeam look again and again before, which
 //! took a sixth of a put's CPU.
 
-use super::answers::Answers;
 use super::full_disk::FullDisk;
-use super::{apply, audit, files, maintenance};
-use crate::ended::Ended;
+use super::responses::Answers;
+use super::{apply, integrity_checks, maintenance, segment_files};
+use crate::exit::Ended;
 use crate::io::Disk;
 use crate::log::{FileWork, Log, Plan};
 use crate::state::{Store, StoreError};
@@ -160,9 +160,9 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
         read: spawn("read", shared, read)?,
         snapshots: spawn("snapshots", shared, snapshots)?,
         maintenance: spawn("maintenance", shared, maintenance::run)?,
-        periodic: vec![spawn("merge", shared, maintenance::merge)?, spawn("audit", shared, audit::run)?],
+        periodic: vec![spawn("merge", shared, maintenance::merge)?, spawn("audit", shared, integrity_checks::run)?],
         create: spawn("make", shared, create)?,
-        files: spawn("files", shared, files::serve)?,
+        files: spawn("files", shared, segment_files::serve)?,
     })
 }
 
@@ -171,7 +171,7 @@ fn create(shared: &Shared, jobs: &Receiver<CreateReplica>) -> Result<(), Ended> 
     for job in jobs {
         // Nothing after it is taken meanwhile, and the board shows a stalled disk.
         while !create_one(shared, &job, &mut full)? {
-            std::thread::sleep(files::FULL_DISK_RETRY);
+            std::thread::sleep(segment_files::FULL_DISK_RETRY);
         }
     }
     Ok(())

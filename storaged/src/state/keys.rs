@@ -6,8 +6,8 @@
 //! | `h` | escaped user key, inverted revision, revision at which it was superseded | an older version |
 //! | `h` | escaped user key, inverted revision | one that is large or from level 0, or the deletion after it |
 //! | `g` | revision at which it was superseded, its `h` key | garbage, by when it may be removed: nothing, or that it is large |
-//! | `c` | last revision, number | [changes](super::changes) of a batch |
-//! | `a` | as `h`, always with the revision at which it was superseded | an older version of a [retained](super::retained) prefix |
+//! | `c` | last revision, number | [changes](super::read::changes) of a batch |
+//! | `a` | as `h`, always with the revision at which it was superseded | an older version of a [retained](super::apply::retained_prefixes) prefix |
 //! | `b` | that prefix's id, revision, user key | a change there |
 //! | `l` | lease | its TTL and end |
 //! | `k` | lease, user key | nothing: the key has this lease |
@@ -25,7 +25,6 @@
 //!
 //! Escaping keeps the order of user keys and makes them prefix-free: 0x00 becomes 0x00 0xFF, the end is 0x00 0x01.
 
-use super::engine;
 use mareedb_config::bounds;
 use mareedb_ipc::wire::{RandomId, Revision};
 
@@ -34,9 +33,7 @@ pub(super) const KEY_BYTES_MAX: usize = bounds::KEY_BYTES_MAX;
 /// Bytes of the longest bound of a range: the first key after the longest one.
 pub(super) const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 /// Bytes that a key in the tree takes beside the escaped user key: two keyspaces, two revisions, the end of the key.
-const EXTRA_BYTES: usize = 2 + 2 * 8 + 2;
-// With a longer key, whether it is written, read or only a bound, the engine panics.
-const _: () = assert!(2 * BOUND_BYTES_MAX + EXTRA_BYTES <= engine::KEY_BYTES_MAX);
+pub(super) const EXTRA_BYTES: usize = 2 + 2 * 8 + 2;
 
 /// Key of the state record.
 pub(super) const STATE_RECORD: &[u8] = b"s-state";

@@ -3,7 +3,7 @@
 //! Format: magic `MAREEMAN`, version u32, length u32, CRC-32C u32 (all little-endian), then the postcard of [`Manifest`]. Version 2 has
 //! the standing of each replica behind that; it is written only where there is a chain.
 
-use super::StoreError;
+use super::error::StoreError;
 use crate::disk_error;
 use crate::io::sync_dir;
 use mareedb_ipc::wire::lasting::log::KeyRange;

@@ -1,7 +1,7 @@
 //! DUR-2: runs of a log, each ended by a crash, over a disk that loses, tears and reorders writes, fails, fills up and rots.
 
+use super::harness::{Tally, World};
 use super::seeds;
-use super::world::{Tally, World};
 
 pub(super) const SEEDS: u64 = 200;
 

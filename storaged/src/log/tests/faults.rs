@@ -1,8 +1,8 @@
 //! Tests the crash tests: with each failpoint of the log they fail within the seeds of a short run.
 
-use super::super::failpoint::{Failpoint, plant};
 use super::crash::{SEEDS, run};
-use super::world::Tally;
+use super::harness::Tally;
+use crate::log::failpoint::{Failpoint, plant};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The first seed with which the tests fail, and the message of that.

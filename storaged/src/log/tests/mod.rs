@@ -9,18 +9,18 @@ use crate::io::SimDisk;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP};
 use std::ops::RangeInclusive;
 
-mod copies;
+mod corruption;
 mod crash;
-mod damage;
+mod directory_copies;
+mod disk_space;
 mod faults;
 mod format;
+mod harness;
+mod invalid_positions;
 mod model;
-mod numbers;
 mod recovery;
 mod rules;
-mod space;
 mod steps;
-mod world;
 
 const SEGMENT: u64 = 128 << 10;
 const CACHE: usize = 8 << 10;

@@ -1,10 +1,10 @@
 //! Crashes a log, and checks what recovery finds.
 
-use super::super::recover::LogError;
-use super::super::{Log, LogOptions};
+use super::harness::{Held, World, done};
 use super::model::{Input, content_of, replay};
-use super::world::{Held, World, done};
 use super::{SEGMENT, options};
+use crate::log::recover::LogError;
+use crate::log::{Log, LogOptions};
 use std::io::ErrorKind;
 
 impl World {

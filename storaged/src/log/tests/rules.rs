@@ -1,12 +1,10 @@
 //! Tests of single rules of the log.
 
-use super::super::Log;
-use super::super::{LogOptions, OperationId};
+use super::harness::{World, done};
 use super::model::{content_of, replay};
-use super::open;
-use super::world::{World, done};
-use super::{GROUPS, SEGMENT, options};
+use super::{GROUPS, SEGMENT, open, options};
 use crate::log::batch::{Change, Record};
+use crate::log::{Log, LogOptions, OperationId};
 use mareedb_ipc::wire::{RandomId, ReplicaId};
 
 #[test]

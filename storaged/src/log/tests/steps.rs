@@ -1,9 +1,9 @@
 //! Random steps of a running log.
 
-use super::super::batch::Change;
+use super::harness::{Held, World, done};
 use super::model::Input;
-use super::world::{Held, World, done};
 use super::{GROUPS, SEGMENT};
+use crate::log::batch::Change;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, ReplicaId, Vote};

@@ -1,15 +1,15 @@
 //! The shard's main loop: takes messages off the ring, writes them to the log, acknowledges in order.
 
+mod batching;
 mod latencies;
+mod requests;
 pub(super) mod run;
-mod take;
 
 use super::acknowledged::Acknowledged;
-use super::answers::Answers;
-use super::requests::enqueue;
+use super::responses::Answers;
 use super::threads::{ApplyJob, Installed, MaintenanceJob, ReadJob, Reports, Shared, Threads};
 use super::writer::{BatchWriter, Written};
-use crate::ended::{Ended, exit_code_of};
+use crate::exit::{Ended, exit_code_of};
 use crate::log::batch::{RECORD_EXTRA_BYTES, Record};
 use crate::log::{Log, Write};
 use crate::state::Store;
@@ -21,6 +21,7 @@ use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint, now};
 use mareedb_ipc::{BoardWriter, ExitCode, Gauge, Receiver};
 use parking_lot::Mutex;
+use requests::enqueue;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -17,7 +17,7 @@ const TURNS_IN_A_ROW: u32 = 4;
 const SHOW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the main loop runs on.
-pub(in crate::shard) trait Runtime {
+pub(crate) trait Runtime {
     /// Waits until the doorbell rings, or a turn is due. Several rings wake it once.
     async fn wait(&mut self);
     /// Lets other tasks on the same thread run.
@@ -25,7 +25,7 @@ pub(in crate::shard) trait Runtime {
 }
 
 /// An executor over io_uring, where another task reads the doorbell.
-pub(in crate::shard) struct Executor(pub(in crate::shard) Receiver<()>);
+pub(crate) struct Executor(pub(crate) Receiver<()>);
 
 impl Runtime for Executor {
     async fn wait(&mut self) {
@@ -42,7 +42,7 @@ impl Runtime for Executor {
 }
 
 /// A thread of its own, which sleeps on the doorbell.
-pub(in crate::shard) struct Thread(pub(in crate::shard) Bell);
+pub(crate) struct Thread(pub(crate) Bell);
 
 impl Runtime for Thread {
     async fn wait(&mut self) {
@@ -53,7 +53,7 @@ impl Runtime for Thread {
 }
 
 impl<W: BatchWriter> ShardLoop<W> {
-    pub(in crate::shard) async fn run(mut self, mut runtime: impl Runtime) -> Ended {
+    pub(crate) async fn run(mut self, mut runtime: impl Runtime) -> Ended {
         let ended = self.run_turns(&mut runtime).await;
         if matches!(ended, Ended::Failed(ExitCode::Io | ExitCode::DiskFault, _)) {
             self.board.add(Gauge::IoErrors, 1);

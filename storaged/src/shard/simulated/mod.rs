@@ -2,18 +2,18 @@
 //! for it. Only executor, threads and device are replaced.
 
 use super::acknowledged::Acknowledged;
-use super::answers::Answers;
-use super::audit::Auditor;
 use super::full_disk::FullDisk;
+use super::integrity_checks::Auditor;
 use super::main_loop::{IdleTimer, Next, ShardLoop, ShardLoopParts};
 use super::maintenance::{self, Maintainer};
+use super::open::{log_options, open_log, store_options};
+use super::responses::Answers;
 use super::threads::{self, ApplyJob, CreateReplica, Disks, MaintenanceJob, ReadJob, Request, Shared, Threads};
 use super::writer::{BatchWriter, InFlight, Written};
-use super::{apply, files};
+use super::{apply, segment_files};
 use crate::consistency;
-use crate::ended::Ended;
+use crate::exit::Ended;
 use crate::log::{FileWork, Log, Write};
-use crate::open::{log_options, open_log, store_options};
 use crate::state::Store;
 use flume::{Receiver, unbounded};
 use futures::FutureExt;
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Pause before a full disk is tried again.
-pub const AGAIN: Duration = files::FULL_DISK_RETRY;
+pub const AGAIN: Duration = segment_files::FULL_DISK_RETRY;
 
 /// The number of the only shard.
 const SHARD: u16 = 0;
@@ -266,7 +266,7 @@ impl SimShard {
             },
             Thread::Files => match self.jobs.files.try_recv() {
                 Ok(work) => {
-                    if files::serve_one(shared, &mut *shared.disk(), work, &mut self.files_full)? {
+                    if segment_files::serve_one(shared, &mut *shared.disk(), work, &mut self.files_full)? {
                         return Ok(Did::Full);
                     }
                 }
@@ -290,7 +290,7 @@ impl SimShard {
 
     /// Lets the log try again to make the segment file that had no room.
     pub fn again(&self) {
-        files::retry(&self.shared);
+        segment_files::retry(&self.shared);
     }
 
     /// What the flushing thread does at intervals.

@@ -138,7 +138,7 @@ fn system_error(error: GlommioError<()>) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ended::exit_code_of;
+    use crate::exit::exit_code_of;
     use crate::io::Disk;
     use futures::channel::mpsc;
     use glommio::{LocalExecutorBuilder, Placement};

@@ -11,8 +11,9 @@ pub(super) use new_leaves::NewLeaves;
 pub(super) use proofs::ChainReader;
 pub(super) use tiles_check::TilesCheck;
 
+use super::error::StoreError;
+use super::keys;
 use super::tree::{Change, Changes, Pin, after_prefix};
-use super::{StoreError, keys};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::tamperlock::{Head, SealMark};

@@ -5,7 +5,7 @@ use mareedb_trust::Hash;
 use mareedb_trust::leaf::{Kind, Leaf, Write, in_key_order};
 use mareedb_trust::merkle::root_of;
 
-pub(in crate::state) struct NewLeaves {
+pub(crate) struct NewLeaves {
     leaves: Vec<Leaf>,
     /// The hashes of the current entry's writes.
     writes: Vec<Hash>,
@@ -13,17 +13,17 @@ pub(in crate::state) struct NewLeaves {
 
 impl NewLeaves {
     /// Reserves memory for the given number of entries.
-    pub(in crate::state) fn with_capacity(entries: usize) -> NewLeaves {
+    pub(crate) fn with_capacity(entries: usize) -> NewLeaves {
         NewLeaves { leaves: Vec::with_capacity(entries), writes: Vec::new() }
     }
 
     /// Adds writes to the current entry.
-    pub(in crate::state) fn add_writes<'a>(&mut self, writes: impl Iterator<Item = Write<'a>>) {
+    pub(crate) fn add_writes<'a>(&mut self, writes: impl Iterator<Item = Write<'a>>) {
         in_key_order(writes, |write| self.writes.push(write.hash()));
     }
 
     /// Completes the current entry's leaf. `outcome` is the encoded result of a command, or the list of members.
-    pub(in crate::state) fn end_entry(&mut self, kind: Kind, revision: Revision, outcome: &[u8]) {
+    pub(crate) fn end_entry(&mut self, kind: Kind, revision: Revision, outcome: &[u8]) {
         let writes = match self.writes[..] {
             [only] => only,
             _ => root_of(self.writes.iter().copied()),

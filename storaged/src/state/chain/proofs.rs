@@ -1,8 +1,9 @@
 //! Answers questions to a chain from its stored hashes: roots of earlier sizes, proofs, tiles.
 
 use super::{Chain, Leaves, TILE_BYTES, tile_damaged};
+use crate::state::error::StoreError;
+use crate::state::keys;
 use crate::state::tree::Pin;
-use crate::state::{StoreError, keys};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
@@ -15,10 +16,10 @@ use mareedb_trust::tiles::{HEIGHT, WIDTH, range_root};
 use std::ops::{Bound, Range};
 
 /// A chain at one moment.
-pub(in crate::state) struct ChainReader {
-    pub(in crate::state) chain: Chain,
-    pub(in crate::state) leaves: Leaves,
-    pub(in crate::state) pin: Pin,
+pub(crate) struct ChainReader {
+    pub(crate) chain: Chain,
+    pub(crate) leaves: Leaves,
+    pub(crate) pin: Pin,
 }
 
 /// Why there is no answer.
@@ -47,7 +48,7 @@ impl From<ProofError> for Failure {
 
 impl ChainReader {
     /// The inner error is the asker's.
-    pub(in crate::state) fn answer(&self, query: ChainQuery) -> Result<Result<ChainAnswer, ChainError>, StoreError> {
+    pub(crate) fn answer(&self, query: ChainQuery) -> Result<Result<ChainAnswer, ChainError>, StoreError> {
         match self.try_answer(query) {
             Ok(answer) => Ok(Ok(answer)),
             Err(Failure::Question(error)) => Ok(Err(error)),

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// Takes the pairs of a chain in key order: leaves, then the hashes of each level.
 #[derive(Clone, Default)]
-pub(in crate::state) struct TilesCheck {
+pub(crate) struct TilesCheck {
     /// `None`: no leaves have come; the first ones may be pruned.
     last_tile: Option<u64>,
     /// Hashes of the leaves of a tile that is not full.
@@ -24,7 +24,7 @@ pub(in crate::state) struct TilesCheck {
 impl TilesCheck {
     /// # Errors
     /// What is wrong with the pair.
-    pub(in crate::state) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+    pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         let (level, number) = keys::parse_tile(key).ok_or("a key of the chain is invalid")?;
         let is_right = match (level, Hash::try_from(value)) {
             (0, _) => self.add_leaves(number, value),
@@ -70,7 +70,7 @@ impl TilesCheck {
     }
 
     /// Whether the pairs that have come are all of this chain, but for pruned leaves.
-    pub(in crate::state) fn is_chain(&self, chain: Option<&Chain>) -> bool {
+    pub(crate) fn is_chain(&self, chain: Option<&Chain>) -> bool {
         let mut tree = self.tree.clone();
         self.open.iter().for_each(|leaf| tree.push(*leaf));
         let newest = tree.size().checked_sub(1).map(|leaf| leaf / WIDTH);

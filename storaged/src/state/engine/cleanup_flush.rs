@@ -3,10 +3,10 @@
 //! A delete copies a small value into the history, so a memtable of deletes is as large as the deleted data. This flush
 //! omits what the next merge would drop: expired history and shadowed versions. Little more than tombstones remains.
 
-use super::forced_merges::pair_bytes;
+use super::compaction_horizon::Horizon;
+use super::forced_compaction::pair_bytes;
 use super::{Lsm, RUNS_MAX};
-use crate::state::StoreError;
-use crate::state::horizon::Horizon;
+use crate::state::error::StoreError;
 use lsm_tree::merge::Merger;
 use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::{AbstractTree, InternalValue, Memtable};
@@ -25,7 +25,7 @@ fn needed_pairs(
 
 impl Lsm {
     /// Checks that the disk has space for [`Lsm::flush_for_cleanup`] and for `value_bytes` of value files.
-    pub(in crate::state) fn check_cleanup_flush(&self, horizon: Horizon, value_bytes: u64) -> Result<(), StoreError> {
+    pub(crate) fn check_cleanup_flush(&self, horizon: Horizon, value_bytes: u64) -> Result<(), StoreError> {
         if self.tree.l0_run_count() >= RUNS_MAX {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
@@ -37,7 +37,7 @@ impl Lsm {
     /// Flushes the sealed memtables without the history before `horizon`.
     ///
     /// SM-6: the state record in those memtables, or an earlier one, must already reject reads of that history.
-    pub(in crate::state) fn flush_for_cleanup(&self, horizon: Horizon, watermark: u64) -> Result<(), StoreError> {
+    pub(crate) fn flush_for_cleanup(&self, horizon: Horizon, watermark: u64) -> Result<(), StoreError> {
         let _no_other_flush = self.tree.get_flush_lock();
         let sealed = self.sealed.lock().clone();
         let ids: Vec<_> = sealed.iter().map(|memtable| memtable.id()).collect();

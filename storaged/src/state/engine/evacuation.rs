@@ -3,9 +3,9 @@
 //! lsm-tree cannot merge tables of the caller's choice, because the argument types of `CompactionStrategy::choose` are private. It can drop
 //! all tables that lie within a key range, so an evacuation covers one table and all others within its range.
 
-use super::forced_merges::pair_bytes;
+use super::forced_compaction::pair_bytes;
 use super::{Engine, Lsm};
-use crate::state::StoreError;
+use crate::state::error::StoreError;
 use lsm_tree::{AbstractTree, InternalValue, KeyRange, Table};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -17,7 +17,7 @@ const SAMPLES: u64 = 2_000;
 const FIXED_KEYS: (&[u8], &[u8]) = (b"s", b"w");
 
 /// The tables within one key range, which are about to be dropped.
-pub(in crate::state) struct Evacuation {
+pub(crate) struct Evacuation {
     range: KeyRange,
     tables: Vec<Table>,
     /// The tables that overlap the range and stay.
@@ -28,16 +28,12 @@ pub(in crate::state) struct Evacuation {
 
 impl Lsm {
     /// The ids of all tables, from the newest level to the oldest.
-    pub(in crate::state) fn table_ids(&self) -> Vec<u64> {
+    pub(crate) fn table_ids(&self) -> Vec<u64> {
         self.tree.current_version().iter_tables().map(Table::id).collect()
     }
 
     /// Plans the evacuation of a table, if it still exists, at least `1 / dead_divisor` of it is dead, and the disk has space for the rest.
-    pub(in crate::state) fn plan_evacuation(
-        &self,
-        table: u64,
-        dead_divisor: u64,
-    ) -> Result<Option<Evacuation>, StoreError> {
+    pub(crate) fn plan_evacuation(&self, table: u64, dead_divisor: u64) -> Result<Option<Evacuation>, StoreError> {
         let merges = *self.merging.lock();
         let version = self.tree.current_version();
         let range = version.iter_tables().find(|it| it.id() == table).map(|it| it.metadata.key_range.clone());
@@ -69,7 +65,7 @@ impl Lsm {
     }
 
     /// Visits all pairs of the planned tables, including dead ones and tombstones.
-    pub(in crate::state) fn scan_evacuated(
+    pub(crate) fn scan_evacuated(
         &self,
         plan: &Evacuation,
         mut visit: impl FnMut(InternalValue) -> Result<(), StoreError>,
@@ -95,7 +91,7 @@ impl Lsm {
     }
 
     /// Writes the live ones of `pairs` into the memtable, and returns their size. No other batch may be written meanwhile.
-    pub(in crate::state) fn copy_live(&self, plan: &Evacuation, pairs: &[InternalValue]) -> Result<u64, StoreError> {
+    pub(crate) fn copy_live(&self, plan: &Evacuation, pairs: &[InternalValue]) -> Result<u64, StoreError> {
         let (number, mut bytes) = (self.take_number(), 0);
         for pair in pairs {
             if self.is_live(plan, pair)? {
@@ -113,7 +109,7 @@ impl Lsm {
     }
 
     /// Drops the planned tables, after all copies were flushed. Returns `false` if a merge or a flush has invalidated the plan.
-    pub(in crate::state) fn drop_evacuated(&self, plan: Evacuation) -> Result<bool, StoreError> {
+    pub(crate) fn drop_evacuated(&self, plan: Evacuation) -> Result<bool, StoreError> {
         let mut merges = self.merging.lock();
         let _no_flush = self.tree.get_flush_lock();
         let version = self.tree.current_version();

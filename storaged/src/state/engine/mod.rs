@@ -1,5 +1,5 @@
 //! The adapter to the storage engine lsm-tree, of which it uses an ordered map with numbered versions (sequence numbers), and merges that
-//! leave out what nobody reads any more ([`super::horizon`]).
+//! leave out what nobody reads any more ([`compaction_horizon`]).
 //!
 //! lsm-tree numbers its file lists from the counter that it is configured with, and a read at number S sees the newest list
 //! numbered below S. Batches therefore take their numbers from that same counter (SM-4): with numbers of their own, a tree
@@ -7,19 +7,24 @@
 //! `drop_range` brings deleted keys back when it drops their tombstones: so it gets only tables whose tombstones are not needed.
 
 mod cleanup_flush;
+pub(super) mod compaction_horizon;
+mod compaction_policy;
+pub(super) mod corruption;
 mod evacuation;
-mod forced_merges;
+mod forced_compaction;
+mod obsolete_files;
 
-use super::horizon::{Horizon, SharedHorizon};
-use super::merges::{L0_RUNS, L1_BYTES, Level, postponed_bytes};
-use super::replaced::ReplacedFiles;
-use super::{StoreError, damage};
+use super::error::StoreError;
+use super::keys;
 use crate::disk_error;
 use crate::io::free_bytes;
 use bytes::Bytes;
+use compaction_horizon::{Horizon, SharedHorizon};
+use compaction_policy::{L0_RUNS, L1_BYTES, Level, postponed_bytes};
 use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Guard, Memtable, SequenceNumberCounter};
+use obsolete_files::ReplacedFiles;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::io;
@@ -43,6 +48,8 @@ pub(super) type Held = Box<dyn Fn(Bound<Vec<u8>>, Bound<Vec<u8>>) -> Pairs + Sen
 const RUNS_MAX: usize = 128;
 /// Bytes of the longest key that the engine takes.
 pub(super) const KEY_BYTES_MAX: usize = u16::MAX as usize;
+// With a longer key, whether it is written, read or only a bound, the engine panics.
+const _: () = assert!(2 * keys::BOUND_BYTES_MAX + keys::EXTRA_BYTES <= KEY_BYTES_MAX);
 
 /// Free bytes that flushes and merges leave to the log, since no write succeeds without it.
 pub(super) const RESERVE_BYTES: u64 = 16 << 20;
@@ -89,7 +96,7 @@ pub(super) trait Engine: Send + Sync {
     fn list(&self) -> (u64, Vec<(PathBuf, u128)>);
     /// Links the present tables into another tree's directory, with their list.
     fn link_into(&self, dir: &Path) -> Result<(), StoreError>;
-    /// The underlying tree, for the operations of [`super::cleanup`].
+    /// The underlying tree, for the operations of [`super::replica::compaction::cleanup`].
     fn lsm(&self) -> &Lsm;
 }
 
@@ -153,7 +160,7 @@ impl Lsm {
     /// # Errors
     /// The disk, or damage.
     pub(super) fn open(dir: &Path, cache: Arc<Cache>) -> Result<Lsm, StoreError> {
-        damage::check_section_counts(dir)?;
+        corruption::check_section_counts(dir)?;
         let numbers = SequenceNumberCounter::new(1);
         // lsm-tree's own visible number is not used (SM-1).
         let unused = SequenceNumberCounter::default();
@@ -168,7 +175,7 @@ impl Lsm {
             .index_block_pinning_policy(PinningPolicy::all(true))
             .with_compaction_filter_factory(Some(Arc::new(horizon.clone())))
             .open()
-            .map_err(|error| damage::open_error(damage::store_error(error, dir), dir))?;
+            .map_err(|error| corruption::open_error(corruption::store_error(error, dir), dir))?;
         if let Some(highest) = tree.get_highest_persisted_seqno() {
             numbers.fetch_max(highest + 1);
         }
@@ -200,7 +207,7 @@ impl Lsm {
             return Ok(());
         };
         let held = self.tree.current_version().id();
-        if damage::named(&self.dir).is_ok_and(|(named, _)| named == held) {
+        if corruption::named(&self.dir).is_ok_and(|(named, _)| named == held) {
             return Err(error);
         }
         self.unsettled.store(true, Ordering::Release);
@@ -381,7 +388,7 @@ impl Lsm {
     }
 
     fn map_error<T>(&self, done: lsm_tree::Result<T>) -> Result<T, StoreError> {
-        done.map_err(|error| damage::tree_error(error, &self.tree, &self.dir, &self.damage))
+        done.map_err(|error| corruption::tree_error(error, &self.tree, &self.dir, &self.damage))
     }
 }
 
@@ -415,7 +422,7 @@ impl Engine for Lsm {
     fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs {
         let (tree, dir, first) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
         Box::new(self.tree.range((from, to), number, None).map(move |item| {
-            let (key, value) = item.into_inner().map_err(|error| damage::tree_error(error, &tree, &dir, &first))?;
+            let (key, value) = item.into_inner().map_err(|error| corruption::tree_error(error, &tree, &dir, &first))?;
             Ok((key.to_vec(), Bytes::from_owner(value)))
         }))
     }
@@ -424,7 +431,7 @@ impl Engine for Lsm {
         let (tree, dir, first) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
         let pairs = self.tree.range((Bound::Included(from), to), number, None);
         Box::new(pairs.rev().map(move |item| {
-            let key = item.key().map_err(|error| damage::tree_error(error, &tree, &dir, &first))?;
+            let key = item.key().map_err(|error| corruption::tree_error(error, &tree, &dir, &first))?;
             Ok(key.to_vec())
         }))
     }
@@ -441,7 +448,7 @@ impl Engine for Lsm {
             let (tree, dir, first) = (tree.clone(), dir.clone(), first.clone());
             let pairs = lsm_tree::Tree::create_internal_range(version.clone(), &(from, to), number, None);
             Box::new(pairs.map(move |pair| {
-                let pair = pair.map_err(|error| damage::tree_error(error, &tree, &dir, &first))?;
+                let pair = pair.map_err(|error| corruption::tree_error(error, &tree, &dir, &first))?;
                 Ok((pair.key.user_key.to_vec(), Bytes::from_owner(pair.value)))
             }))
         })
@@ -533,7 +540,7 @@ impl Engine for Lsm {
     }
 
     fn list(&self) -> (u64, Vec<(PathBuf, u128)>) {
-        damage::tables_of(&self.tree)
+        corruption::tables_of(&self.tree)
     }
 
     fn link_into(&self, dir: &Path) -> Result<(), StoreError> {

@@ -1,7 +1,7 @@
 //! Tests of what the adapter adds to lsm-tree.
 
+use super::compaction_policy::L0_TABLES;
 use super::*;
-use crate::state::merges::L0_TABLES;
 use crate::state::tree::Tree;
 use std::os::unix::fs::FileExt;
 

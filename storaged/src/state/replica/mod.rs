@@ -1,28 +1,32 @@
 //! One replica's state machine: its tree, and how far entries are applied and persisted.
 
+pub(super) mod compaction;
+pub(super) mod integrity;
 mod read;
+mod received_snapshot;
+#[cfg(any(feature = "faults", feature = "simulation"))]
+pub(super) mod tampering;
 
 pub(super) use read::check_length;
 
-use super::apply;
-use super::batch::Batch;
+use super::apply::batch::Batch;
+use super::apply::sessions::Sessions;
+use super::apply::write_cache::Recent;
+use super::apply::{self, split};
 use super::chain::{ChainReader, Leaves};
-use super::cleanup::Cleanup;
-use super::collect::Collected;
-use super::engine::Pair;
-use super::horizon::Horizon;
-use super::keys::{self};
+use super::engine::compaction_horizon::Horizon;
+use super::error::StoreError;
+use super::keys;
 use super::manifest::ListedReplica;
-use super::received;
-use super::recent::Recent;
+use super::options::StoreOptions;
 use super::records::{self, StateRecord};
 use super::seal::{Sealed, Sealing};
-use super::sessions::Sessions;
-use super::split;
-use super::standing::SharedStanding;
 use super::tree::{Changes, Flush, Pin, Tree};
-use super::{StoreError, StoreOptions, retained};
 use bytes::Bytes;
+use compaction::cleanup::Cleanup;
+use compaction::old_versions::Collected;
+use compaction::retained_prefixes;
+use integrity::SharedStanding;
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::tamperlock::ChainState;
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId, Revision};
@@ -62,10 +66,10 @@ pub(super) struct Replica {
     pub(super) collecting: Mutex<()>,
     pub(super) collected: Mutex<Collected>,
     pub(super) cleanup: Mutex<Cleanup>,
-    pub(super) collected_retained: Mutex<retained::Collected>,
+    pub(super) collected_retained: Mutex<retained_prefixes::Collected>,
     /// How the next entry is to differ, in tests.
     #[cfg(any(feature = "faults", feature = "simulation"))]
-    pub(super) next_odd: Mutex<Option<super::tampering::OddOutcome>>,
+    pub(super) next_odd: Mutex<Option<tampering::OddOutcome>>,
 }
 
 /// The seal that is being computed.
@@ -206,7 +210,7 @@ impl Replica {
         }
     }
 
-    /// Applies entries, in one batch or a few; see [`super::Store::apply`]. `None`: nothing is applied, since a snapshot has replaced the
+    /// Applies entries, in one batch or a few; see [`super::store::Store::apply`]. `None`: nothing is applied, since a snapshot has replaced the
     /// tree.
     pub(super) fn apply(
         &self,
@@ -403,12 +407,12 @@ impl Replica {
         Ok(persisted.clone())
     }
 
-    /// Whether the tree is a received snapshot ([`received`]).
+    /// Whether the tree is a received snapshot ([`received_snapshot`]).
     pub(super) fn is_received_snapshot(&self) -> Result<bool, StoreError> {
-        received::is_received_snapshot(&self.tree.pin())
+        received_snapshot::is_received_snapshot(&self.tree.pin())
     }
 
-    /// Flushes the state record anew, by which the tree is no received snapshot any more ([`received`]).
+    /// Flushes the state record anew, by which the tree is no received snapshot any more ([`received_snapshot`]).
     pub(super) fn rewrite_state_record(&self) -> Result<(), StoreError> {
         self.writer.lock().needs_write_back = true;
         self.flush().map(drop)
@@ -473,22 +477,4 @@ impl Replica {
         let state = self.state.read();
         (self.tree.pin(), state.clone())
     }
-}
-
-/// The first of these raw pairs, as a snapshot has them, and the key of the next one. At least one pair, whatever `max_bytes` is.
-pub(super) fn chunk(
-    from: impl Iterator<Item = Result<Pair, StoreError>>,
-    max_bytes: usize,
-) -> Result<(Vec<Pair>, Option<Vec<u8>>), StoreError> {
-    let mut pairs = Vec::new();
-    let mut bytes = 0;
-    for pair in from {
-        let (key, value) = records::common(pair?);
-        bytes += key.len() + value.len();
-        if bytes > max_bytes && !pairs.is_empty() {
-            return Ok((pairs, Some(key)));
-        }
-        pairs.push((key, value));
-    }
-    Ok((pairs, None))
 }

@@ -1,10 +1,10 @@
 //! Reads of one replica: which state they see, and which ones are refused.
 
 use super::Replica;
-use crate::state::StoreError;
+use crate::state::apply::{elections, expiry};
+use crate::state::error::StoreError;
 use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
-use crate::state::query::{self, At, Limits, View};
-use crate::state::{elections, expiry};
+use crate::state::read::query::{self, At, Limits, View};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -14,7 +14,7 @@ const PAGE_BYTES_MAX: usize = 8 << 20;
 
 impl Replica {
     /// Pins the tree with what can be read of it, once this index is applied.
-    pub(in crate::state) fn view(&self, min_index: u64) -> Result<View, ReadError> {
+    pub(crate) fn view(&self, min_index: u64) -> Result<View, ReadError> {
         let state = self.state.read();
         let applied = state.meta.last_applied.map_or(0, |at| at.index);
         // The keys of a later group come with its first state.
@@ -29,7 +29,7 @@ impl Replica {
     }
 
     /// Reads; never waits. The inner error is the caller's.
-    pub(in crate::state) fn read(&self, request: &ReadRequest) -> Result<Result<ReadResponse, ReadError>, StoreError> {
+    pub(crate) fn read(&self, request: &ReadRequest) -> Result<Result<ReadResponse, ReadError>, StoreError> {
         self.standing.check()?;
         let checked = self.view(request.min_index).and_then(|view| Ok((self.check(request, &view)?, view)));
         let (at, View { pin, state }) = match checked {
@@ -110,7 +110,7 @@ fn check_lengths(query: &Query) -> Result<(), ReadError> {
     check_length(bytes, max)
 }
 
-pub(in crate::state) fn check_length(bytes: usize, max: usize) -> Result<(), ReadError> {
+pub(crate) fn check_length(bytes: usize, max: usize) -> Result<(), ReadError> {
     if bytes <= max {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! Tests that the last elections are kept.
 
 use super::*;
-use crate::state::elections::ELECTIONS_MAX;
+use crate::state::apply::elections::ELECTIONS_MAX;
 use mareedb_ipc::wire::lasting::command::Cause;
 
 fn lead(term: u64, index: u64) -> LogEntry {

@@ -1,11 +1,13 @@
 //! SM-6: superseded versions go when no read can ask for them, and none shows again, whatever merges drop first and whenever a crash comes.
 
 use super::*;
+use crate::state::engine::compaction_horizon::Horizon;
 use crate::state::engine::{Engine, Lsm};
-use crate::state::horizon::Horizon;
 use crate::state::keys;
-use crate::state::replica::chunk;
+use crate::state::records::chunk::chunk;
+use lsm_tree::Cache;
 use std::ops::Bound;
+use std::sync::Arc;
 
 const HISTORY_MS: u32 = 1_000;
 /// After so many flushes the engine merges.

@@ -1,8 +1,8 @@
 //! Any invalid snapshot is refused with an error, and leaves the state as it was.
 
 use super::*;
-use crate::state::records::{StateRecord, Version};
-use crate::state::{batch, keys};
+use crate::state::keys;
+use crate::state::records::{StateRecord, Version, digest};
 
 pub(super) fn source() -> (TempDir, Store) {
     let dir = TempDir::new().unwrap();
@@ -118,9 +118,9 @@ fn a_snapshot_after_which_no_number_is_left_is_refused() {
     let pair = worn.iter_mut().find(|(key, _)| key[0] == b'd').unwrap();
     let mut version = Version::decode(&pair.1).unwrap();
     version.version = u64::MAX;
-    let old = batch::pair_hash(&pair.0, &pair.1);
+    let old = digest::pair_hash(&pair.0, &pair.1);
     pair.1 = mareedb_ipc::wire::encode(&version).into();
-    let new = batch::pair_hash(&pair.0, &pair.1);
+    let new = digest::pair_hash(&pair.0, &pair.1);
     change_state(&mut worn, |state| {
         state.digest = state.digest.wrapping_sub(old).wrapping_add(new);
     });

@@ -1,33 +1,35 @@
 //! Tests the store against a model, and against itself: flushed, restarted, collected, copied.
 
 use super::*;
+use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{
-    Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Op, OpResult, Outcome, SessionRef, Stamp, Txn,
+    Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Op, OpResult, Outcome, Rules, SessionRef, Stamp, Txn,
     encode_command,
 };
-use mareedb_ipc::wire::lasting::forwarded::Query;
-use mareedb_ipc::wire::lasting::log::{EntryBody, SnapshotChunk};
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, Revision, decode};
+use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
+use std::path::Path;
 use tempfile::TempDir;
 
 mod bft;
 mod chain;
+mod concurrency;
 mod crash;
 mod data;
 mod elections;
-mod files;
 mod format;
+mod format_levels;
 mod history;
 mod hostile;
-mod install;
-mod levels;
 mod limits;
 mod model;
-mod parallel;
 mod quarantine;
+mod snapshot_install;
 mod split;
+mod tree_files;
 mod values;
 
 const GROUP: GroupId = FIRST_DATA_GROUP;

@@ -2,8 +2,11 @@
 
 use super::chain::{head, log, seal};
 use super::*;
+use crate::state::engine::corruption;
+use crate::state::store::tree_dir;
 use mareedb_ipc::wire::lasting::tamperlock::{Order, QuarantineCause};
 use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainStatus, StandingChange};
+use std::path::PathBuf;
 
 const ENTRIES: u64 = 300;
 
@@ -38,7 +41,7 @@ fn tree_files(dir: &Path) -> Vec<PathBuf> {
     let folders = [tree.clone(), tree.join("tables"), tree.join("values")];
     let entries = folders.iter().flat_map(|it| std::fs::read_dir(it).unwrap());
     let files = entries.map(|entry| entry.unwrap().path());
-    let (number, _) = damage::named(&tree).unwrap();
+    let (number, _) = corruption::named(&tree).unwrap();
     // Not the lists that a later one has replaced.
     let is_used = |path: &PathBuf| {
         let name = path.file_name().unwrap().to_str().unwrap();

@@ -3,6 +3,7 @@
 use super::*;
 use crate::io::injected::FreeBytes;
 use crate::state::engine::RESERVE_BYTES;
+use crate::state::store::tree_dir;
 use std::fs;
 
 const HISTORY_MS: u64 = 1_000;

@@ -1,8 +1,8 @@
-//! The operations with which [`crate::state::cleanup`] removes dead data from a tree. All of them block for the disk.
+//! The operations with which [`crate::state::replica::compaction::cleanup`] removes dead data from a tree. All of them block for the disk.
 
 use super::{Tree, change_bytes};
-use crate::state::StoreError;
 use crate::state::engine::Engine;
+use crate::state::error::StoreError;
 
 /// An evacuation copies so many bytes in one batch, during which other writes wait.
 const BATCH_BYTES: u64 = 64 << 10;
@@ -11,29 +11,29 @@ const FLUSH_BYTES: u64 = 16 << 20;
 
 impl Tree {
     /// Merges all tables. Returns whether the disk had space for that.
-    pub(in crate::state) fn merge_all(&self) -> Result<bool, StoreError> {
+    pub(crate) fn merge_all(&self) -> Result<bool, StoreError> {
         self.finish_merge(self.engine().lsm().merge_all(self.watermark()))
     }
 
     /// Merges the newest tables. Returns whether there were any, and the disk had space for that.
-    pub(in crate::state) fn merge_newest(&self) -> Result<bool, StoreError> {
+    pub(crate) fn merge_newest(&self) -> Result<bool, StoreError> {
         self.finish_merge(self.engine().lsm().merge_newest(self.watermark()))
     }
 
     /// Whether the disk has space to flush so many bytes.
-    pub(in crate::state) fn can_flush(&self, bytes: u64) -> bool {
+    pub(crate) fn can_flush(&self, bytes: u64) -> bool {
         self.engine().lsm().check_flush(bytes).is_ok()
     }
 
     /// The ids of all tables, from the newest level to the oldest.
-    pub(in crate::state) fn table_ids(&self) -> Vec<u64> {
+    pub(crate) fn table_ids(&self) -> Vec<u64> {
         self.engine().lsm().table_ids()
     }
 
     /// Copies the live pairs out of a table and drops it, if at least `1 / dead_divisor` of it is dead. Returns whether the table was dropped.
     ///
     /// `flush` has to make all batches of this tree durable.
-    pub(in crate::state) fn evacuate(
+    pub(crate) fn evacuate(
         &self,
         table: u64,
         dead_divisor: u64,

@@ -5,18 +5,20 @@
 //! only between batches (SM-1).
 
 mod cleanup;
-mod current;
+mod deleted_ranges;
+mod scan;
+pub(super) mod scrub;
 
-use super::engine::{self, Engine, Lsm, Pair};
-use super::gaps::Gaps;
-use super::horizon::Horizon;
-use super::scrub::{Content, Scrub};
+use super::engine::compaction_horizon::Horizon;
+use super::engine::{self, Engine, Lsm, Pair, corruption};
+use super::error::StoreError;
 use super::values::{Place, WithValues};
-use super::{StoreError, damage};
 use crate::io::sync_dir;
 use bytes::Bytes;
+use deleted_ranges::Gaps;
 use lsm_tree::Cache;
 use parking_lot::{Mutex, MutexGuard};
+use scrub::{Content, Scrub};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -100,7 +102,7 @@ impl Tree {
         if !dir.join("current").is_file() {
             return Err(StoreError::Damaged(format!("{} has no 'current' file", dir.display())));
         }
-        damage::check_list(dir)?;
+        corruption::check_list(dir)?;
         // A predecessor may have been killed between a change and its sync. What is read here is reported as persisted, and files that the
         // list does not name are removed: so a crash of the machine must not undo the change.
         for synced in [&dir.join("tables"), dir] {
@@ -164,15 +166,15 @@ impl Tree {
     /// Checks that the list of files on disk is the present one, unless a new one is written meanwhile.
     pub(super) fn check_list(&self) -> Result<(), StoreError> {
         let (before, _) = self.engine().list();
-        let checked = damage::check_list(&self.dir).and_then(|()| damage::named(&self.dir));
+        let checked = corruption::check_list(&self.dir).and_then(|()| corruption::named(&self.dir));
         match checked {
             _ if self.engine().list().0 != before => Ok(()),
-            Ok((named, _)) if named < before => Err(damage::damaged(&self.dir.join("current"), "is an older copy")),
+            Ok((named, _)) if named < before => Err(corruption::damaged(&self.dir.join("current"), "is an older copy")),
             checked => checked.map(drop),
         }
     }
 
-    pub(super) fn scrub_state(&self) -> MutexGuard<'_, Scrub> {
+    fn scrub_state(&self) -> MutexGuard<'_, Scrub> {
         self.scrub.lock()
     }
 

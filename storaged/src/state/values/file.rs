@@ -12,7 +12,7 @@
 //! Integers are little-endian. A value's own checksum stands in the tree, with its place.
 
 use crate::io::sync_dir;
-use crate::state::StoreError;
+use crate::state::error::StoreError;
 use bytes::Bytes;
 use mareedb_ipc::wire::{decode, encode};
 use serde::{Deserialize, Serialize};

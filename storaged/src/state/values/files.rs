@@ -1,9 +1,9 @@
 //! The files of values of one tree, and the values that are in none yet.
 
 use super::file::{self, HEAD_BYTES, Listed};
-use super::place::Place;
+use super::pointer::Place;
 use crate::io::sync_dir;
-use crate::state::StoreError;
+use crate::state::error::StoreError;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use parking_lot::Mutex;

@@ -1,18 +1,18 @@
 //! Large values rest in files of their own, so that merges do not write them again: the tree has their places.
 //!
 //! A value waits in memory until the memtable with its place is flushed, and is in a file before. When its version is superseded, the
-//! place goes to the history, and the value stays. Counters tell which files may have lost their use ([`super::reclaim`]); what the tree
+//! place goes to the history, and the value stays. Counters tell which files may have lost their use ([`super::replica::compaction::large_values`]); what the tree
 //! refers to decides. Invariant SM-13: a file goes only when neither the tree on disk nor a pinned one refers to it.
 
 mod file;
 mod files;
-mod place;
+mod pointer;
 
-pub(super) use place::Place;
+pub(super) use pointer::Place;
 
-use super::StoreError;
+use super::engine::compaction_horizon::Horizon;
 use super::engine::{Engine, Held, Pair, Pairs};
-use super::horizon::Horizon;
+use super::error::StoreError;
 use super::keys;
 use crate::io::sync_dir;
 use bytes::Bytes;

@@ -1,10 +1,10 @@
 //! Tests of a shard whose threads work only when the test calls them. The test acts as consensusd.
 
-use super::super::main_loop::{AfterDurable, InternalRecord, Pending, Step};
-use super::super::threads::Installed;
 use super::*;
 use crate::io::injected::{FailingSync, FreeBytes};
 use crate::io::{Disk, StdDisk};
+use crate::shard::main_loop::{AfterDurable, InternalRecord, Pending, Step};
+use crate::shard::threads::Installed;
 use crate::state::StoreError;
 use bytes::Bytes;
 use mareedb_ipc::testing::NodeInProcess;
@@ -14,7 +14,7 @@ use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, Stora
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use tempfile::TempDir;
 
-mod copies;
+mod incomplete_copies;
 
 const GROUP: mareedb_ipc::wire::GroupId = FIRST_DATA_GROUP;
 const LANE: Lane = Lane::Log(SHARD);

@@ -121,7 +121,7 @@ fn the_test_of_restores_finds_what_is_planted() {
 #[test]
 fn one_backup_too_many_ends_the_one_that_is_idle() {
     let rig = Rig::new();
-    let moments: Vec<_> = (0..=crate::state::backup::PINS_MAX).map(|_| begin(&rig)).collect();
+    let moments: Vec<_> = (0..=crate::state::store::backup::PINS_MAX).map(|_| begin(&rig)).collect();
     assert_eq!(pages(&rig, moments[0], Bytes::new()), Err(InquiryError::PinLost));
     assert!(moments[1..].iter().all(|moment| pages(&rig, *moment, Bytes::new()).is_ok()));
 }

@@ -3,19 +3,19 @@
 
 use super::*;
 use crate::state::failpoint::{Failpoint, PLANTED};
+use harness::Rig;
 use mareedb_ipc::wire::lasting::command::{Item, Move, Order, Take};
 use mareedb_ipc::wire::lasting::expiry::{Expiry, Life, OnExpiry};
 use mareedb_ipc::wire::lasting::inquiry::{Answer, Change, ChangeKind, Inquiry, InquiryError, Question};
 use reference::{GRACE_MS, Model, is_within};
-use rig::Rig;
 use steps::Dice;
 
 mod backup;
 mod changes;
 mod expiry;
+mod harness;
 mod reads;
 mod reference;
-mod rig;
 mod steps;
 
 /// Applies random entries, and compares all that can be read with the model every few of them.

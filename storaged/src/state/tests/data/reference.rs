@@ -1,7 +1,7 @@
 //! What the entries of level 3 mean, in maps.
 
 use super::*;
-use crate::state::txn_checks::WRITTEN_TWICE;
+use crate::state::apply::txn::validation::WRITTEN_TWICE;
 use mareedb_ipc::wire::lasting::command::TxnResult;
 use std::cmp::Reverse;
 

@@ -1,0 +1,110 @@
+//! Answers a Hello and dispatches requests, when the head reaches them.
+
+use super::{AfterDurable, InternalRecord, ShardLoop};
+use crate::exit::Ended;
+use crate::log::batch::{Change, Record};
+use crate::shard::threads::{ApplyJob, MaintenanceJob, ReadJob, Request};
+use crate::shard::writer::BatchWriter;
+use flume::Sender;
+use mareedb_ipc::wire::lasting::log::SnapshotMeta;
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest};
+use mareedb_ipc::wire::{GroupId, LogPosition};
+
+impl<W: BatchWriter> ShardLoop<W> {
+    /// The last commit position that consensusd sent: not logged yet, about to be, or `logged`.
+    fn committed(&self, group: GroupId, logged: Option<LogPosition>) -> Option<LogPosition> {
+        if let Some((_, committed)) = self.unlogged_commits.get(&group) {
+            return *committed;
+        }
+        let records = self.pending.iter().flat_map(|pending| &pending.records);
+        records
+            .filter_map(|record| match record {
+                Record::Operation { change: Change::Committed { group: of, committed }, .. } if *of == group => {
+                    Some(*committed)
+                }
+                _ => None,
+            })
+            .next_back()
+            .unwrap_or(logged)
+    }
+
+    /// Whether the state can be sent to a new consensusd. Requests of its predecessor to the applying thread may still change it: an entry
+    /// applied later would make the persisted state newer than the applied one that was sent, and a snapshot installed later removes
+    /// entries up to an end that the new consensusd does not know, so that its next entry would leave a hole (RAFT-2).
+    pub(crate) fn is_settled(&self, durable: u64) -> bool {
+        {
+            let mut reports = self.reports.lock();
+            if reports.applies_done != self.applies_sent || !reports.installed.is_empty() {
+                reports.ring_after_apply = true;
+                return false;
+            }
+        }
+        let installs = |what: &AfterDurable| matches!(what, AfterDurable::Installed(_));
+        let mut pending = self.pending.iter().flat_map(|pending| &pending.steps);
+        let mut internal = self.internal.iter();
+        let mut queued = self.queue.iter();
+        !internal.any(|record| matches!(record, InternalRecord::Installed(_)))
+            && !pending.any(|(_, what)| installs(what))
+            && !queued.any(|step| step.lsn > durable && installs(&step.what))
+    }
+
+    /// Sends the state to a new consensusd. Everything in the ring before its Hello is durable now.
+    pub(super) fn send_recovered(&self, attachment: u64, number: u64) {
+        let nothing = || SnapshotMeta { last_applied: None, membership: None };
+        let log = self.log.lock();
+        let replicas = log
+            .index
+            .groups
+            .iter()
+            .map(|(group, state)| ReplicaState {
+                group: *group,
+                replica: state.replica,
+                range: state.range.clone(),
+                vote: state.vote,
+                purged: state.purged,
+                last: state.last,
+                committed: self.committed(*group, state.committed),
+                applied: self.store.applied(*group).unwrap_or_else(nothing),
+                persisted: self.store.persisted(*group).unwrap_or_else(nothing),
+            })
+            .collect();
+        let message = FromStorage::Recovered {
+            attachment,
+            number,
+            generation: self.receiver.generation(),
+            replicas,
+            dropped: log.index.dropped.iter().map(|(_, replica)| *replica).collect(),
+            records: log.index.records.values().cloned().collect(),
+        };
+        drop(log);
+        self.answers.send(&message);
+    }
+
+    /// Sends a request to its thread; none waits for another's disk.
+    pub(super) fn dispatch(&mut self, number: u64, body: StorageRequest) -> Result<(), Ended> {
+        let request = Request { number, body };
+        match request.body {
+            StorageRequest::Apply { .. }
+            | StorageRequest::FinishInstall { .. }
+            | StorageRequest::FinishRebuild { .. }
+            | StorageRequest::Cut { .. } => {
+                self.applies_sent += 1;
+                enqueue(&self.threads.apply, ApplyJob::Request(request))
+            }
+            StorageRequest::ReadLog { .. }
+            | StorageRequest::Read(_)
+            | StorageRequest::Partitions
+            | StorageRequest::ChainStatus { .. }
+            | StorageRequest::Chain { .. } => enqueue(&self.threads.read, ReadJob::Request(request)),
+            StorageRequest::BuildSnapshot { .. } => {
+                enqueue(&self.threads.maintenance, MaintenanceJob::BuildSnapshot(request))
+            }
+            _ => enqueue(&self.threads.snapshots, request),
+        }
+    }
+}
+
+/// Never blocks: the queue is bounded by how many requests consensusd has open.
+pub(super) fn enqueue<T>(thread: &Sender<T>, job: T) -> Result<(), Ended> {
+    thread.send(job).map_err(|_| Ended::broken("a storage thread has ended"))
+}

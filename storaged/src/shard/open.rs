@@ -1,0 +1,116 @@
+//! Opens the log of a shard at a start.
+
+use super::Answers;
+use super::full_disk::FullDisk;
+use crate::consistency;
+use crate::exit::Ended;
+use crate::io::{Disk, StdDisk};
+use crate::log::recover::LogError;
+use crate::log::{Log, LogOptions, Unsealed};
+use crate::state::{Store, StoreOptions};
+use mareedb_config::Config;
+use mareedb_ipc::wire::lasting::command::Rules;
+use mareedb_ipc::{BoardWriter, ExitCode, Gauge};
+use nix::sys::signalfd::SignalFd;
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Pause before a full disk is tried again.
+const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
+
+pub(crate) fn store_options(config: &Config) -> StoreOptions {
+    StoreOptions {
+        dir: Path::new(&config.server.data_dir).join("state"),
+        cache_bytes: config.storage.cache_bytes,
+        unflushed_bytes_max: config.storage.unflushed_bytes_max,
+        proofs_bytes: config.storage.proofs_bytes,
+        first_rules: Rules::default(),
+    }
+}
+
+pub(crate) fn log_options(config: &Config, answers: &Answers, acknowledged: u64) -> LogOptions {
+    LogOptions {
+        segment_bytes: config.storage.segment_bytes,
+        cache_bytes_max: usize::try_from(config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX),
+        writer: answers.attachment(),
+        acknowledged,
+    }
+}
+
+/// Opens the log in a directory. While the disk has no room to begin a segment, it waits, and shows that on the board, until a signal
+/// comes.
+pub(crate) fn open_shard_log(
+    log_dir: &Path,
+    options: LogOptions,
+    store: &Store,
+    board: &BoardWriter,
+    signals: &SignalFd,
+) -> Result<Log, Ended> {
+    let mut disk = StdDisk::open(log_dir).map_err(|error| ended_by(log_dir, LogError::Io(error)))?;
+    let beat = || board.beat();
+    beat();
+    let (full, stopped) = (RefCell::new(FullDisk::default()), Cell::new(false));
+    let await_room = |error: &io::Error| {
+        let what = format_args!("{}: the log cannot go on: {error}", log_dir.display());
+        full.borrow_mut().report(true, what);
+        board.set(Gauge::LogFull, 1);
+        std::thread::sleep(FULL_DISK_RETRY);
+        beat();
+        stopped.set(matches!(signals.read_signal(), Ok(Some(_))));
+        !stopped.get()
+    };
+    let began = Instant::now();
+    let log = open_log(&mut disk, options, store, log_dir, &beat, &await_room);
+    let log = log.map_err(|ended| if stopped.get() { Ended::Stopped } else { ended })?;
+    full.borrow_mut().report(false, format_args!("{}", log_dir.display()));
+    tracing::info!(took_ms = began.elapsed().as_millis(), batches = log.durable(), "the log is read back");
+    Ok(log)
+}
+
+/// Names the directory of the log in the reason why storaged ends.
+fn ended_by(log_dir: &Path, error: LogError) -> Ended {
+    match Ended::from(error) {
+        Ended::Failed(ExitCode::LogDamaged, why) => consistency::incomplete(ExitCode::LogDamaged, log_dir, &why),
+        Ended::Failed(exit, why) => Ended::Failed(exit, format!("{}: {why}", log_dir.display())),
+        other => other,
+    }
+}
+
+/// Opens a log that fits the state machines, and creates replicas that only the log has.
+pub(crate) fn open_log(
+    disk: &mut dyn Disk,
+    options: LogOptions,
+    store: &Store,
+    log_dir: &Path,
+    beat: &dyn Fn(),
+    await_room: &dyn Fn(&io::Error) -> bool,
+) -> Result<Log, Ended> {
+    let ended = |error| ended_by(log_dir, error);
+    let unsealed = Unsealed::read(disk, options, beat).map_err(ended)?;
+    for (group, state) in &unsealed.index().groups {
+        store.resume(*group, state.purged)?;
+    }
+    consistency::check(store, unsealed.index(), log_dir)?;
+    let log = unsealed.seal(disk, beat, await_room).map_err(ended)?;
+    // A crash came when the log had just got the record.
+    for (group, replica) in &log.index.dropped {
+        store.drop_replica(*group, *replica)?;
+    }
+    for (group, state) in log.index.replicas() {
+        if !store.has(*group, state.replica) && state.last.is_some() {
+            tracing::warn!(%group, dir = %store.dir().display(), "its state is missing; the log has all of it, and brings it back");
+        }
+        store.create_replica(*group, state.replica, state.range.clone())?;
+        // A crash came when the log had just got the record of a snapshot.
+        if let Some(meta) = store.persisted(*group)
+            && let Some(applied) = meta.last_applied
+            && !log.index.lacks(*group, applied)
+            && store.is_received_snapshot(*group)?
+        {
+            store.snapshot_logged(*group, &meta)?;
+        }
+    }
+    Ok(log)
+}

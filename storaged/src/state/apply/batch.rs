@@ -1,0 +1,372 @@
+//! A batch of applied entries: reads through it see its own writes, and others see all of it or nothing.
+
+use super::sessions::{Changing, Sessions};
+use super::write::Written;
+use super::write_cache::Recent;
+use crate::state::chain::{Added, NewLeaves};
+use crate::state::engine::Pair;
+use crate::state::error::StoreError;
+use crate::state::records::change_list::ChangeList;
+use crate::state::records::digest::{is_in_digest, pair_hash};
+use crate::state::records::{self, Session, StateRecord};
+use crate::state::tree::{Change, Changes, Pin, after_prefix, change_bytes};
+use bytes::Bytes;
+use mareedb_ipc::wire::lasting::command::WATCH_LEVEL;
+use mareedb_ipc::wire::lasting::log::LogEntry;
+use mareedb_ipc::wire::{RandomId, encode};
+use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_trust::leaf::{Kind, Write};
+use serde::Serialize;
+use std::cell::RefCell;
+use std::ops::Bound;
+
+/// What to restore when a transaction is rolled back.
+struct Savepoint {
+    digest: u128,
+    data_bytes: u64,
+    due_pairs: u64,
+    due_ms: u64,
+    /// Keys with their changes before.
+    changes: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
+    /// How many pairs of the history there were.
+    history: usize,
+}
+
+/// An open batch. What it changes in memory is undone when it is dropped without [`Batch::finish`].
+pub(crate) struct Batch<'a> {
+    base: Pin,
+    sessions: Changing<'a>,
+    recent: &'a RefCell<Recent>,
+    changes: Changes,
+    /// Pairs of superseded versions, which no entry reads.
+    history: Vec<Change>,
+    /// Bytes of all that changed and was superseded, about: so many are in memory.
+    bytes: u64,
+    outcome_bytes: u64,
+    /// Bytes of the versions that were superseded, about.
+    pub(crate) superseded_bytes: u64,
+    /// The part of those bytes that was copied for retained prefixes.
+    pub(crate) retained_bytes: u64,
+    savepoint: Option<Savepoint>,
+    /// The chain in `state` lacks these entries until the batch ends.
+    new_leaves: NewLeaves,
+    /// What the entry at hand has written so far.
+    pub(super) written: Written,
+    /// The user of the entry at hand; empty: it has none.
+    pub(crate) by: String,
+    /// What the entries before have written.
+    listed: ChangeList,
+    pub(crate) state: StateRecord,
+}
+
+/// The changes of a batch.
+pub(crate) struct Finished {
+    /// Changes of the tree.
+    pub(crate) changes: Vec<Change>,
+    /// The new state record.
+    pub(crate) state: StateRecord,
+    /// Bytes of outcomes, which are written later.
+    pub(crate) outcome_bytes: u64,
+    /// Bytes of the versions that were superseded, about.
+    pub(crate) superseded_bytes: u64,
+    /// The part of those bytes that was copied for retained prefixes.
+    pub(crate) retained_bytes: u64,
+    /// What the chain gains.
+    pub(crate) added: Added,
+}
+
+impl<'a> Batch<'a> {
+    /// `entries`: those that it is for.
+    pub(crate) fn new(
+        base: Pin,
+        sessions: &'a mut Sessions,
+        recent: &'a RefCell<Recent>,
+        state: StateRecord,
+        entries: &[LogEntry],
+    ) -> Batch<'a> {
+        Batch {
+            base,
+            sessions: Changing::new(sessions),
+            recent,
+            changes: Changes::new(),
+            history: Vec::new(),
+            bytes: 0,
+            outcome_bytes: 0,
+            superseded_bytes: 0,
+            retained_bytes: 0,
+            savepoint: None,
+            new_leaves: NewLeaves::with_capacity(entries.len()),
+            written: Written::default(),
+            by: String::new(),
+            listed: ChangeList::default(),
+            state,
+        }
+    }
+
+    /// Bytes that are in memory until the batch ends, about.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// The value of a pair of the tree, which sessions and their outcomes are not.
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        if let Some(change) = self.changes.get(key) {
+            return Ok(change.clone());
+        }
+        if !Recent::keeps(key) {
+            return self.base.get(key);
+        }
+        if let Some(value) = self.recent.borrow_mut().get(key) {
+            return Ok(value);
+        }
+        // A copy, without the block that it was read from.
+        let found = self.base.get(key)?;
+        let found = found.map(|value| Bytes::copy_from_slice(&value));
+        self.recent.borrow_mut().put(key.to_vec(), found.clone());
+        Ok(found)
+    }
+
+    pub(super) fn session(&self, id: RandomId) -> Option<&Session> {
+        self.sessions.session(id)
+    }
+
+    pub(super) fn sessions(&self) -> impl Iterator<Item = (RandomId, &Session)> {
+        self.sessions.all()
+    }
+
+    /// The outcome that a session keeps of a request.
+    pub(super) fn outcome(&self, id: RandomId, number: u64) -> Result<Option<Bytes>, StoreError> {
+        self.sessions.outcome(id, number, &self.base)
+    }
+
+    pub(super) fn set_session(&mut self, id: RandomId, session: Option<Session>) {
+        self.gain(|sessions| sessions.set_session(id, session));
+    }
+
+    pub(super) fn keep_outcome(&mut self, id: RandomId, number: u64, outcome: &Bytes) {
+        let bytes = change_bytes(&[], Some(outcome));
+        self.bytes += bytes;
+        self.outcome_bytes += bytes;
+        self.gain(|sessions| sessions.keep_outcome(id, number, outcome));
+    }
+
+    /// Removes a session's outcomes from number `from` on, up to but without `to`.
+    pub(super) fn remove_outcomes(&mut self, id: RandomId, from: u64, to: Option<u64>) {
+        self.gain(|sessions| sessions.remove_outcomes(id, from, to));
+    }
+
+    /// Changes sessions, and the digest with them.
+    fn gain(&mut self, change: impl FnOnce(&mut Changing<'a>) -> u128) {
+        let gained = change(&mut self.sessions);
+        self.state.digest = self.state.digest.wrapping_add(gained);
+    }
+
+    pub(crate) fn read<T: serde::de::DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, StoreError> {
+        self.get(key)?.map(|bytes| records::read(&bytes)).transpose()
+    }
+
+    pub(crate) fn put<T: Serialize>(&mut self, key: Vec<u8>, value: &T) -> Result<(), StoreError> {
+        let before = self.before(&key)?;
+        self.replace(key, before.as_ref(), Some(encode(value).into()));
+        Ok(())
+    }
+
+    pub(crate) fn remove(&mut self, key: Vec<u8>) -> Result<(), StoreError> {
+        let before = self.before(&key)?;
+        self.replace(key, before.as_ref(), None);
+        Ok(())
+    }
+
+    /// The value that a change has to take out of the digest.
+    fn before(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        if is_in_digest(key) {
+            return self.get(key);
+        }
+        Ok(None)
+    }
+
+    /// Changes a pair, whose value is `before`.
+    pub(crate) fn replace(&mut self, key: Vec<u8>, before: Option<&Bytes>, value: Option<Bytes>) {
+        if is_in_digest(&key) {
+            // The digest is a sum, so that the order does not matter and an old value can be subtracted.
+            let old = before.map_or(0, |old| pair_hash(&key, old));
+            let new = value.as_ref().map_or(0, |new| pair_hash(&key, new));
+            self.state.digest = self.state.digest.wrapping_sub(old).wrapping_add(new);
+        }
+        if let Some(savepoint) = &mut self.savepoint {
+            let before = self.changes.get(&key).cloned();
+            savepoint.changes.push((key.clone(), before));
+        }
+        self.bytes += change_bytes(&key, value.as_deref());
+        self.changes.insert(key, value);
+    }
+
+    /// Adds a pair for a superseded version, which no entry reads.
+    pub(super) fn add_history(&mut self, key: Vec<u8>, value: Bytes) {
+        self.bytes += change_bytes(&key, Some(&value));
+        self.history.push((key, Some(value)));
+    }
+
+    /// Removes all superseded versions. Replicas may have different ones, so nothing of this may show in an outcome (DET-1).
+    pub(super) fn remove_history(&mut self) -> Result<(), StoreError> {
+        self.history.clear();
+        for space in [b"a", b"b", b"g", b"h"] {
+            for key in self.base.keys_backwards(space.to_vec(), after_prefix(space)) {
+                self.history.push((key?, None));
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes for the chain and for watches what the entry at hand has written for good.
+    pub(super) fn keep_written(&mut self) {
+        let writes = self.written.in_key_order();
+        if self.state.chain.is_some() {
+            self.new_leaves.add_writes(writes.iter().map(|it| Write { key: &it.key, value: it.value.as_deref() }));
+        }
+        if self.state.level >= WATCH_LEVEL && !writes.is_empty() {
+            // Keys of an abandoned restore that merely expire do not prevent the next restore.
+            self.state.extension.is_written |=
+                !self.state.partition.has_abandoned_restore || writes.iter().any(|write| !write.kind().is_expiry);
+            // Nobody watches a restore.
+            if self.state.clock > self.state.extension.changes_since {
+                for write in writes {
+                    self.bytes += (write.key.len() + self.by.len()) as u64;
+                    self.listed.add(self.state.clock, &write.key, write.kind(), &self.by);
+                }
+            }
+        }
+        self.written.clear();
+    }
+
+    /// Has the next leaf show a write that its entry does not make.
+    #[cfg(any(feature = "faults", feature = "simulation"))]
+    pub(crate) fn add_odd_write(&mut self, write: Write<'_>) {
+        self.new_leaves.add_writes(std::iter::once(write));
+    }
+
+    /// Ends an entry with its leaf, if there is a chain (TL-1). `outcome`: of a command, or the members.
+    pub(super) fn add_leaf(&mut self, kind: Kind, outcome: &[u8]) {
+        if self.state.chain.is_some() {
+            self.new_leaves.end_entry(kind, self.state.clock, outcome);
+        }
+    }
+
+    /// From here on changes can be rolled back: those of pairs, of the digest and of what the state record counts.
+    pub(super) fn set_savepoint(&mut self) {
+        self.savepoint = Some(Savepoint {
+            digest: self.state.digest,
+            data_bytes: self.state.data_bytes,
+            due_pairs: self.state.extension.due_pairs,
+            due_ms: self.state.extension.due_ms,
+            changes: Vec::new(),
+            history: self.history.len(),
+        });
+    }
+
+    /// Keeps the changes since the savepoint, if there is one.
+    pub(super) fn release_savepoint(&mut self) {
+        self.savepoint = None;
+    }
+
+    /// Undoes the changes since the savepoint.
+    ///
+    /// # Panics
+    /// There is no savepoint.
+    pub(super) fn roll_back(&mut self) {
+        let savepoint = self.savepoint.take().expect("TXN-1: a rollback needs a savepoint");
+        self.state.digest = savepoint.digest;
+        self.state.data_bytes = savepoint.data_bytes;
+        self.state.extension.due_pairs = savepoint.due_pairs;
+        self.state.extension.due_ms = savepoint.due_ms;
+        self.written.clear();
+        self.history.truncate(savepoint.history);
+        for (key, before) in savepoint.changes.into_iter().rev() {
+            match before {
+                Some(change) => self.changes.insert(key, change),
+                None => self.changes.remove(&key),
+            };
+        }
+    }
+
+    /// Pairs of `[from, to)` as the batch sees them, at most `limit`.
+    pub(crate) fn range(&self, from: Vec<u8>, to: Bound<Vec<u8>>, limit: usize) -> Result<Vec<Pair>, StoreError> {
+        let mut out = Vec::new();
+        self.scan(from, to, |key, value| {
+            if out.len() < limit {
+                out.push((key, value));
+            }
+            Ok(out.len() < limit)
+        })?;
+        Ok(out)
+    }
+
+    /// Visits the pairs of `[from, to)` as the batch sees them, until `visit` returns `false`.
+    pub(super) fn scan(
+        &self,
+        from: Vec<u8>,
+        to: Bound<Vec<u8>>,
+        mut visit: impl FnMut(Vec<u8>, Bytes) -> Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
+        if matches!(&to, Bound::Excluded(to) if *to <= from) {
+            return Ok(());
+        }
+        let mut own = self.changes.range((Bound::Included(from.clone()), to.clone())).peekable();
+        let below: Box<dyn Iterator<Item = Result<Pair, StoreError>> + '_> = if from.first() == Some(&b'd') {
+            Box::new(self.base.current_range(from, to))
+        } else {
+            Box::new(self.base.range(Bound::Included(from), to))
+        };
+        for pair in below {
+            let (key, value) = pair?;
+            while let Some((before, change)) = own.next_if(|(own, _)| **own < key) {
+                if let Some(value) = change
+                    && !visit(before.clone(), value.clone())?
+                {
+                    return Ok(());
+                }
+            }
+            let next = match own.next_if(|(own, _)| **own == key) {
+                Some((_, change)) => change.clone(),
+                None => Some(value),
+            };
+            if let Some(value) = next
+                && !visit(key, value)?
+            {
+                return Ok(());
+            }
+        }
+        for (key, change) in own {
+            if let Some(value) = change
+                && !visit(key.clone(), value.clone())?
+            {
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the batch: what is to be written, and what is kept in memory from here on (SM-11).
+    pub(crate) fn finish(mut self) -> Finished {
+        let chain = self.state.chain.as_mut();
+        let added = chain.map(|chain| chain.extend(&self.new_leaves));
+        let mut changes = self.history;
+        changes.extend(self.sessions.keep());
+        changes.extend(self.listed.finish());
+        let mut recent = self.recent.borrow_mut();
+        for (key, value) in &self.changes {
+            if Recent::keeps(key) && !failpoint(Failpoint::RecentOutdated) {
+                recent.put(key.clone(), value.clone());
+            }
+        }
+        changes.extend(self.changes);
+        Finished {
+            changes,
+            state: self.state,
+            outcome_bytes: self.outcome_bytes,
+            superseded_bytes: self.superseded_bytes,
+            retained_bytes: self.retained_bytes,
+            added: added.unwrap_or_default(),
+        }
+    }
+}

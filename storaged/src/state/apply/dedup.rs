@@ -1,0 +1,327 @@
+//! Sessions and idempotency keys: each command takes effect once, and a repeat gets the first outcome (ONCE-1).
+//!
+//! A session keeps the outcomes of its requests from its low-water mark on; those below were answered, and a repeat of one is refused.
+//! Expiry goes by logged time, which no wall clock moves. Nothing is removed before it expires, however many there are.
+
+use super::batch::Batch;
+use super::{ApplyContext, txn};
+use crate::state::error::StoreError;
+use crate::state::keys;
+use crate::state::records::{self, IdempotencyRecord, NEVER, Session, StateRecord};
+use crate::state::tree::after_prefix;
+use bytes::Bytes;
+use mareedb_config::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
+use mareedb_ipc::wire::lasting::command::{IdempotencyKey, MONOTONIC_LEVEL, Outcome, SessionRef, Txn};
+use mareedb_ipc::wire::{NodeId, RandomId, encode};
+use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_trust::hash::sha256;
+
+/// How many expired idempotency keys one entry removes. More than one, so that keys are removed faster than added: a command is refused
+/// for too many keys only when that many are live.
+const EXPIRE_AT_ONCE: usize = 64;
+/// While there is room for more keys, expired ones stay for so long, in logged time, so that one search finds many of them.
+const EXPIRY_SLACK_MS: u64 = 1_000;
+
+/// Sessions of one node in BFT mode. One more ends the one that was used least recently (BFT-14).
+const SESSIONS_PER_NODE_MAX: usize = 16;
+
+pub(super) fn open_session(batch: &mut Batch, id: RandomId, node: NodeId, context: &ApplyContext) {
+    if batch.session(id).is_none() {
+        let own = batch.sessions().filter(|(_, session)| session.node == node);
+        let own: Vec<_> = own.map(|(id, session)| (session.used, id)).collect();
+        if batch.state.is_bft
+            && own.len() >= SESSIONS_PER_NODE_MAX
+            && let Some((_, oldest)) = own.into_iter().min()
+        {
+            batch.remove_outcomes(oldest, 0, None);
+            batch.set_session(oldest, None);
+        }
+        let session = Session { node, low_water: 0, used: context.logged_ms };
+        batch.set_session(id, Some(session));
+    }
+}
+
+/// The outcome of a request that is applied already, as its session keeps it.
+pub(super) fn repeated_outcome(batch: &Batch, origin: SessionRef) -> Result<Bytes, StoreError> {
+    Ok(match batch.outcome(origin.session, origin.sequence)? {
+        Some(outcome) => outcome,
+        None if batch.session(origin.session).is_none() => encode(&Outcome::SessionUnknown).into(),
+        None => encode(&Outcome::BelowLowWater).into(),
+    })
+}
+
+/// Carries out a request, unless it repeats an earlier one, and keeps the outcome with its session.
+pub(super) fn write(
+    batch: &mut Batch,
+    origin: SessionRef,
+    epoch: u64,
+    idempotency: Option<IdempotencyKey>,
+    is_signed: bool,
+    txn: &Txn,
+    context: &ApplyContext,
+) -> Result<Bytes, StoreError> {
+    if let Some(known) = check_session(batch, origin, context)? {
+        return Ok(known);
+    }
+    let author = Author { node: origin.session.owner(), is_signed };
+    let outcome = write_by_key(batch, idempotency, author, epoch, txn, context)?;
+    batch.keep_outcome(origin.session, origin.sequence, &outcome);
+    Ok(outcome)
+}
+
+/// The outcome of a request that is a repeat or is refused. `None`: carry it out.
+fn check_session(batch: &mut Batch, origin: SessionRef, context: &ApplyContext) -> Result<Option<Bytes>, StoreError> {
+    let Some(mut session) = batch.session(origin.session).cloned() else {
+        return Ok(Some(encode(&Outcome::SessionUnknown).into()));
+    };
+    // Before anything else: a repeat gets the first outcome as long as that is kept.
+    if let Some(first) = batch.outcome(origin.session, origin.sequence)?
+        && !failpoint(Failpoint::RepeatsApplied)
+    {
+        return Ok(Some(first));
+    }
+    // The session has expired, though no entry has removed it yet.
+    if context.since(session.used) > context.rules.session_ttl_ms {
+        return Ok(Some(encode(&Outcome::SessionUnknown).into()));
+    }
+    // Numbers count from 1, and every request below a low-water mark was answered.
+    let low_water = session.low_water.max(origin.low_water);
+    if origin.sequence < low_water.max(1) {
+        return Ok(Some(encode(&Outcome::BelowLowWater).into()));
+    }
+    if low_water > session.low_water {
+        batch.remove_outcomes(origin.session, session.low_water, Some(low_water));
+        session.low_water = low_water;
+    }
+    session.used = context.logged_ms;
+    batch.set_session(origin.session, Some(session));
+    Ok(None)
+}
+
+pub(super) fn expire_sessions(batch: &mut Batch, context: &ApplyContext) {
+    let ttl = context.rules.session_ttl_ms;
+    let expired = batch.sessions().filter(|(_, session)| context.since(session.used) > ttl);
+    for id in expired.map(|(id, _)| id).collect::<Vec<_>>() {
+        batch.remove_outcomes(id, 0, None);
+        batch.set_session(id, None);
+    }
+}
+
+pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(), StoreError> {
+    let horizon = context.logged_ms.saturating_sub(context.rules.idempotency_ttl_ms);
+    // Expired keys that are still there only count towards the limit.
+    let full = batch.state.idempotency_keys >= context.rules.idempotency_keys_max;
+    let slack = if full { 0 } else { EXPIRY_SLACK_MS };
+    let due = horizon.saturating_sub(slack);
+    if horizon <= batch.state.expired || due <= batch.state.next_expiry {
+        return Ok(());
+    }
+    // From where the last search ended: stepping over removed keys takes time.
+    let from = keys::expiry(batch.state.expired, "");
+    let old = batch.range(from, after_prefix(b"e"), EXPIRE_AT_ONCE + 1)?;
+    let mut next = None;
+    let mut last = horizon;
+    let mut still_signed = Vec::new();
+    for (count, (key, _)) in old.into_iter().enumerate() {
+        let (at, name) =
+            keys::parse_expiry(&key).ok_or_else(|| StoreError::Damaged("an idempotency key's expiry".into()))?;
+        if at >= horizon || count == EXPIRE_AT_ONCE {
+            next = Some(at);
+            break;
+        }
+        last = at;
+        let record = keys::idempotency(name);
+        // A key that expired and was used again has a later expiry of its own.
+        if let Some(live) = batch.read::<IdempotencyRecord>(&record)?.filter(|live| live.at == at) {
+            batch.remove(record)?;
+            count_key(&mut batch.state, live.fingerprint, -1);
+            if let Some(until) = valid_signature(batch, name, at, context)? {
+                still_signed.push((name.to_owned(), IdempotencyRecord { at: context.logged_ms, ..live }, until));
+            }
+        }
+        batch.remove(key)?;
+    }
+    // More may be due than one entry removes.
+    batch.state.expired = match next {
+        Some(next) if next < horizon => last,
+        _ => horizon,
+    };
+    batch.state.next_expiry = next.unwrap_or(NEVER);
+    still_signed.iter().try_for_each(|(name, record, until)| keep_key(batch, name, record, Some(*until)))
+}
+
+/// BFT-19: the wall-clock time until which a signature of the request with this record may be valid, unless that has
+/// passed. The record is kept until then, because the TTL may be lowered, and logged time may run ahead of that clock.
+fn valid_signature(batch: &Batch, key: &str, at: u64, context: &ApplyContext) -> Result<Option<u64>, StoreError> {
+    if !batch.state.is_bft || batch.state.level < MONOTONIC_LEVEL {
+        return Ok(None);
+    }
+    let until = match batch.get(&keys::expiry(at, key))? {
+        Some(value) if !value.is_empty() => records::read(&value)?,
+        // A record under its hash may be that of a write that was signed before the level was raised.
+        _ if key.starts_with('h') => {
+            batch.state.partition.since.unix_ms().saturating_add(context.rules.idempotency_ttl_ms)
+        }
+        _ => return Ok(None),
+    };
+    Ok((until >= context.unix_ms).then_some(until))
+}
+
+/// Whether a retry still gets the outcome in this record.
+fn is_live(batch: &Batch, key: &str, record: &IdempotencyRecord, context: &ApplyContext) -> Result<bool, StoreError> {
+    Ok(context.since(record.at) <= context.rules.idempotency_ttl_ms
+        || valid_signature(batch, key, record.at, context)?.is_some())
+}
+
+/// Keeps an idempotency key of a backup as if it were used now, while there is room. Not in BFT mode, where a liar may have made it up (BFT-11).
+pub(super) fn restore_key(
+    batch: &mut Batch,
+    key: &str,
+    fingerprint: u128,
+    outcome: &Bytes,
+    context: &ApplyContext,
+) -> Result<(), StoreError> {
+    let is_full = batch.state.idempotency_keys >= context.rules.idempotency_keys_max;
+    if batch.state.is_bft || is_full || batch.get(&keys::idempotency(key))?.is_some() {
+        return Ok(());
+    }
+    let used = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome: outcome.clone() };
+    keep_key(batch, key, &used, None)
+}
+
+/// Removes the `i` pair of an idempotency key. Its `e` pair expires as usual.
+pub(super) fn erase_key(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
+    let used: IdempotencyRecord = records::read(raw)?;
+    count_key(&mut batch.state, used.fingerprint, -1);
+    batch.remove(key.to_vec())
+}
+
+fn keep_key(
+    batch: &mut Batch,
+    key: &str,
+    used: &IdempotencyRecord,
+    signed_until: Option<u64>,
+) -> Result<(), StoreError> {
+    batch.put(keys::idempotency(key), used)?;
+    match signed_until.filter(|_| batch.state.level >= MONOTONIC_LEVEL) {
+        Some(until) => batch.put(keys::expiry(used.at, key), &until)?,
+        None => batch.put(keys::expiry(used.at, key), &())?,
+    }
+    batch.state.next_expiry = batch.state.next_expiry.min(used.at);
+    count_key(&mut batch.state, used.fingerprint, 1);
+    Ok(())
+}
+
+/// Whose request it is, in BFT mode.
+#[derive(Clone, Copy)]
+struct Author {
+    node: NodeId,
+    is_signed: bool,
+}
+
+/// The node that has made a key's record in BFT mode.
+fn owner(fingerprint: u128) -> NodeId {
+    NodeId(u64::try_from(fingerprint & u128::from(u32::MAX)).expect("32 bits"))
+}
+
+/// Counts a record that is added or removed.
+fn count_key(state: &mut StateRecord, fingerprint: u128, by: i64) {
+    state.idempotency_keys = state.idempotency_keys.saturating_add_signed(by);
+    if state.is_bft {
+        let own = state.keys_by_node.entry(owner(fingerprint)).or_default();
+        *own = own.saturating_add_signed(by);
+        state.keys_by_node.retain(|_, own| *own > 0);
+    }
+}
+
+/// BFT-11: the name and fingerprint of a key's record in BFT mode, where a node may put another request first under a key that it has seen.
+///
+/// The fingerprint is 96 bits of SHA-256 over key and transaction, and then the node that took the request. A key is refused as reused only by
+/// that node. For any other node the request gets a record of its own, under its hash. So does one that is signed: any node could send it again.
+fn record_among_liars(
+    batch: &Batch,
+    key: &str,
+    Author { node, is_signed }: Author,
+    txn: &Txn,
+    context: &ApplyContext,
+) -> Result<(String, u128), StoreError> {
+    let hash = sha256(&[&encode(&(key, txn))]);
+    let request = u128::from_be_bytes(*hash.first_chunk().expect("32 bytes")) >> 32;
+    let own = request << 32 | u128::from(node.0);
+    let live = |name: &str| -> Result<Option<u128>, StoreError> {
+        let Some(known) = batch.read::<IdempotencyRecord>(&keys::idempotency(name))? else {
+            return Ok(None);
+        };
+        Ok(is_live(batch, name, &known, context)?.then_some(known.fingerprint))
+    };
+    let (by_key, by_hash) = (format!("k{key}"), format!("h{request:024x}"));
+    if let Some(known) = live(&by_hash)? {
+        return Ok((by_hash, known));
+    }
+    Ok(match live(&by_key)? {
+        Some(known) if known >> 32 == request => (by_key, known),
+        Some(known) if owner(known) != node => (by_hash, own),
+        _ if is_signed => (by_hash, own),
+        _ => (by_key, own),
+    })
+}
+
+/// Carries out a request once for a client's idempotency key, whatever session it comes by.
+fn write_by_key(
+    batch: &mut Batch,
+    idempotency: Option<IdempotencyKey>,
+    author: Author,
+    epoch: u64,
+    txn: &Txn,
+    context: &ApplyContext,
+) -> Result<Bytes, StoreError> {
+    let Some(IdempotencyKey { key, fingerprint }) = idempotency else {
+        return Ok(encode(&txn::transact(batch, epoch, txn, context)?).into());
+    };
+    if key.is_empty() || key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
+        let message =
+            format!("an idempotency key of {} bytes, 1 to {IDEMPOTENCY_KEY_BYTES_MAX} are allowed", key.len());
+        return Ok(encode(&Outcome::Invalid { message }).into());
+    }
+    let (key, fingerprint) = if batch.state.is_bft && !failpoint(Failpoint::FingerprintBelieved) {
+        record_among_liars(batch, &key, author, txn, context)?
+    } else {
+        (key, fingerprint)
+    };
+    let known = batch.read::<IdempotencyRecord>(&keys::idempotency(&key))?;
+    let replaced = known.as_ref().map(|known| known.fingerprint);
+    let mut signed_until = author.is_signed.then(|| context.unix_ms.saturating_add(context.rules.idempotency_ttl_ms));
+    let outcome = if let Some(known) = known
+        && is_live(batch, &key, &known, context)?
+    {
+        if known.fingerprint != fingerprint {
+            return Ok(encode(&Outcome::IdempotencyKeyReused).into());
+        }
+        // BFT-19: a repeat may have a later signature, and the record has to outlive that.
+        if !author.is_signed {
+            return Ok(known.outcome);
+        }
+        signed_until = signed_until.max(valid_signature(batch, &key, known.at, context)?);
+        known.outcome
+    } else {
+        // BFT-14: a node's own keys count twice, so that each one leaves as much room as it takes.
+        let own = batch.state.keys_by_node.get(&author.node).copied().unwrap_or(0);
+        let takes_room = replaced.is_none_or(|old| batch.state.is_bft && owner(old) != author.node);
+        if takes_room && batch.state.idempotency_keys + own >= context.rules.idempotency_keys_max {
+            return Ok(encode(&Outcome::IdempotencyKeysExhausted).into());
+        }
+        let outcome = txn::transact(batch, epoch, txn, context)?;
+        let encoded = Bytes::from(encode(&outcome));
+        // A request that was refused had no effect, and may be tried again with the same key.
+        if !matches!(outcome, Outcome::Done(_)) {
+            return Ok(encoded);
+        }
+        encoded
+    };
+    let used = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome };
+    if let Some(replaced) = replaced {
+        count_key(&mut batch.state, replaced, -1);
+    }
+    keep_key(batch, &key, &used, signed_until)?;
+    Ok(used.outcome)
+}

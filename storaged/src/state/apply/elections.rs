@@ -1,0 +1,44 @@
+//! Keeps the last [`ELECTIONS_MAX`] elections of a group: who was elected, when and why.
+
+use super::ApplyContext;
+use super::batch::Batch;
+use crate::state::error::StoreError;
+use crate::state::tree::{Pin, after_prefix};
+use crate::state::{keys, records};
+use mareedb_ipc::wire::lasting::command::{Cause, Election};
+use mareedb_ipc::wire::{NodeId, Revision};
+use std::ops::Bound;
+
+/// How many elections are kept; older ones are removed.
+pub(crate) const ELECTIONS_MAX: u64 = 1_000;
+
+/// Records an election by a leader's `Lead`. Only the first in a term counts: a restored leader logs another one.
+pub(super) fn record(batch: &mut Batch, node: NodeId, cause: Cause, context: &ApplyContext) -> Result<(), StoreError> {
+    if batch.state.elected_term >= context.term {
+        return Ok(());
+    }
+    batch.state.elected_term = context.term;
+    let election = Election { term: context.term, node, cause };
+    batch.put(keys::election(context.revision), &election)?;
+    batch.state.elections += 1;
+    if batch.state.elections > ELECTIONS_MAX {
+        let oldest = batch.range(b"v".to_vec(), after_prefix(b"v"), 1)?;
+        for (key, _) in oldest {
+            batch.remove(key)?;
+            batch.state.elections -= 1;
+        }
+    }
+    Ok(())
+}
+
+/// The elections that are kept, newest first, each with its revision.
+pub(crate) fn read_all(pin: &Pin) -> Result<Vec<(Revision, Election)>, StoreError> {
+    let mut elections = Vec::new();
+    for pair in pin.range(Bound::Included(b"v".to_vec()), after_prefix(b"v")) {
+        let (key, value) = pair?;
+        let at = keys::parse_election(&key).ok_or_else(|| StoreError::Damaged("an election's key".into()))?;
+        elections.push((at, records::read(&value)?));
+    }
+    elections.reverse();
+    Ok(elections)
+}

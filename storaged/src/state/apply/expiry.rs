@@ -1,0 +1,348 @@
+//! TTLs and leases. They are in the state and nowhere else: grants, renewals and ends are entries, judged by logged time (ADR 41).
+//!
+//! An `x` pair says when a key or a lease has to be looked at. A renewal leaves that of its lease where it is: who looks moves it.
+
+use super::ApplyContext;
+use super::batch::Batch;
+use super::txn::Stop;
+use super::write::{self, Cause};
+use crate::state::error::StoreError;
+use crate::state::failpoint::{Failpoint, failpoint};
+use crate::state::keys::{self, Due};
+use crate::state::records::{self, Lease, NEVER, StateRecord};
+use crate::state::tree::after_prefix;
+use bytes::Bytes;
+use mareedb_ipc::wire::lasting::command::{Item, OpResult, Outcome, PARTITION_LEVEL, WATCH_LEVEL};
+use mareedb_ipc::wire::lasting::expiry::{Expiry, Life, OnExpiry};
+use std::ops::Bound;
+
+/// Everything lives so much longer than its TTL, for clients that count from the answer and not from their request.
+const GRACE_MS: u64 = 500;
+/// The same in BFT mode, where the time of a block is only as right as the validators' clocks.
+const BFT_GRACE_MS: u64 = 2 * mareedb_config::bounds::BFT_CLOCK_OFFSET_MS_MAX;
+/// What a stamp counts beyond this is left out: the group stood still, and nobody could renew.
+const STEP_MS_MAX: u64 = 15_000;
+/// Leases of a group.
+const LEASES_MAX: u64 = 1_000_000;
+/// `x` pairs that one entry looks at.
+const LOOK_AT_ONCE: usize = 4096;
+/// The next `x` pair is looked for so far ahead. Keys that are written again leave deleted ones, and stepping over those takes time.
+const LOOK_AHEAD_MS: u64 = 5_000;
+/// Keys of a lease that are listed before they are ended.
+const END_AT_ONCE: usize = 64;
+
+/// Advances the expiry clock by what an entry's stamp counts. Between two leaders no time counts (ADR 20), and none during a restore or a split.
+pub(super) fn advance_clock(state: &mut StateRecord, elapsed_ms: u32) {
+    if state.level >= WATCH_LEVEL && !state.extension.is_restoring() && !state.partition.is_frozen() {
+        let clock_ms = &mut state.extension.clock_ms;
+        *clock_ms = clock_ms.saturating_add(u64::from(elapsed_ms).min(STEP_MS_MAX));
+    }
+}
+
+/// LEASE-2: a new leader changes nothing of leases.
+pub(super) fn on_new_leader(batch: &mut Batch) -> Result<(), StoreError> {
+    if failpoint(Failpoint::LeasesBeginAnew) {
+        for (key, lease) in batch.range(b"l".to_vec(), after_prefix(b"l"), usize::MAX)? {
+            let mut lease: Lease = records::read(&lease)?;
+            lease.due_ms = due_after(&batch.state, lease.ttl_ms);
+            batch.put(key, &lease)?;
+        }
+    }
+    Ok(())
+}
+
+fn grace_ms(state: &StateRecord) -> u64 {
+    if state.is_bft { BFT_GRACE_MS } else { GRACE_MS }
+}
+
+/// The end of a TTL that begins now, by the expiry clock.
+pub(super) fn due_after(state: &StateRecord, ttl_ms: u64) -> u64 {
+    state.extension.clock_ms.saturating_add(ttl_ms).saturating_add(grace_ms(state))
+}
+
+/// What is left of a TTL with this end when the expiry clock shows `clock_ms`.
+pub(crate) fn left_ms(state: &StateRecord, due_ms: u64, clock_ms: u64) -> u64 {
+    due_ms.saturating_sub(clock_ms).saturating_sub(grace_ms(state))
+}
+
+/// `None`: it has ended, though some of its keys may be there still (LEASE-3).
+pub(super) fn living_lease(batch: &Batch, id: u64) -> Result<Option<Lease>, StoreError> {
+    let lease = batch.read::<Lease>(&keys::lease(id))?;
+    Ok(lease.filter(|lease| lease.has_expired.is_none() || failpoint(Failpoint::EndingRenewed)))
+}
+
+/// The expiry of a key that is written now.
+pub(super) fn begin(
+    batch: &Batch,
+    life: Life,
+    on_expiry: Option<OnExpiry>,
+    context: &ApplyContext,
+) -> Result<Box<Expiry>, Stop> {
+    Ok(Box::new(match life {
+        Life::Ttl(ttl_ms) => {
+            Expiry { lease: 0, due_ms: due_after(&batch.state, ttl_ms), unix_ms: context.unix_ms + ttl_ms, on_expiry }
+        }
+        Life::Lease(lease) if living_lease(batch, lease)?.is_some() => Expiry { lease, on_expiry, ..Expiry::default() },
+        Life::Lease(lease) => return Err(Stop::Refused(Outcome::LeaseUnknown { lease })),
+    }))
+}
+
+/// Gives items that have a lease the time of its end. `get` reads a pair.
+pub(crate) fn show_leases<'a>(
+    items: impl IntoIterator<Item = &'a mut Item>,
+    get: impl Fn(&[u8]) -> Result<Option<Bytes>, StoreError>,
+) -> Result<(), StoreError> {
+    let expiries = items.into_iter().filter_map(|item| item.expiry.as_mut());
+    for expiry in expiries.filter(|expiry| expiry.lease != 0) {
+        if let Some(lease) = get(&keys::lease(expiry.lease))? {
+            expiry.unix_ms = records::read::<Lease>(&lease)?.unix_ms;
+        }
+    }
+    Ok(())
+}
+
+fn add_due(batch: &mut Batch, at_ms: u64, what: Due<'_>) {
+    batch.replace(keys::due(at_ms, what), None, Some(Bytes::new()));
+    let state = &mut batch.state.extension;
+    state.due_ms = if state.due_pairs == 0 { at_ms } else { state.due_ms.min(at_ms) };
+    state.due_pairs = state.due_pairs.saturating_add(1);
+}
+
+fn remove_due(batch: &mut Batch, at_ms: u64, what: Due<'_>) {
+    batch.replace(keys::due(at_ms, what), Some(&Bytes::new()), None);
+    let pairs = &mut batch.state.extension.due_pairs;
+    *pairs = pairs.saturating_sub(1);
+}
+
+/// To be called when a key gets a version with this expiry.
+pub(super) fn attach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
+    let writes_another = expiry.on_expiry.as_ref().is_some_and(|put| put.key != key);
+    batch.state.partition.has_on_expiry |= writes_another && batch.state.level >= PARTITION_LEVEL;
+    match expiry.lease {
+        0 => add_due(batch, expiry.due_ms, Due::Key(key)),
+        lease => batch.replace(keys::leased(lease, key), None, Some(Bytes::new())),
+    }
+}
+
+/// To be called when a version with this expiry is superseded.
+pub(super) fn detach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
+    match expiry.lease {
+        0 => remove_due(batch, expiry.due_ms, Due::Key(key)),
+        lease => batch.replace(keys::leased(lease, key), Some(&Bytes::new()), None),
+    }
+}
+
+fn check_room(batch: &Batch) -> Result<(), Stop> {
+    if batch.state.extension.leases >= LEASES_MAX {
+        return Err(Stop::invalid(format!("there are {LEASES_MAX} leases, and no more can be: revoke some")));
+    }
+    Ok(())
+}
+
+/// Adds a lease of the first partition. LEASE-6: it has no end of its own here.
+pub(super) fn adopt(batch: &mut Batch, id: u64) -> Result<OpResult, Stop> {
+    match batch.read::<Lease>(&keys::lease(id))? {
+        Some(Lease { has_expired: Some(_), .. }) => return Err(Stop::Refused(Outcome::LeaseUnknown { lease: id })),
+        Some(_) => return Ok(OpResult::Done),
+        None => check_room(batch)?,
+    }
+    let lease = Lease { ttl_ms: 0, due_ms: NEVER, unix_ms: 0, look_ms: NEVER, has_expired: None, by: String::new() };
+    batch.put(keys::lease(id), &lease)?;
+    batch.state.extension.leases += 1;
+    Ok(OpResult::Done)
+}
+
+/// Ends adopted leases. Their keys are due at once.
+pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResult, StoreError> {
+    for id in leases {
+        if let Some(mut lease) = living_lease(batch, *id)? {
+            forget_look(batch, *id, &lease);
+            (lease.has_expired, lease.look_ms) = (Some(true), batch.state.extension.clock_ms);
+            add_due(batch, lease.look_ms, Due::Lease(*id));
+            batch.put(keys::lease(*id), &lease)?;
+        }
+    }
+    Ok(OpResult::Done)
+}
+
+/// Removes the `x` pair of a lease, if it has one.
+fn forget_look(batch: &mut Batch, id: u64, lease: &Lease) {
+    if lease.look_ms != NEVER {
+        remove_due(batch, lease.look_ms, Due::Lease(id));
+    }
+}
+
+/// Removes the `l` pair of a lease that has no keys.
+pub(super) fn erase_lease(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
+    let id = keys::parse_lease(key).ok_or_else(|| StoreError::Damaged("a lease's key".into()))?;
+    forget_look(batch, id, &records::read(raw)?);
+    batch.state.extension.leases = batch.state.extension.leases.saturating_sub(1);
+    batch.remove(key.to_vec())
+}
+
+pub(super) fn grant(batch: &mut Batch, ttl_ms: u64, context: &ApplyContext) -> Result<OpResult, Stop> {
+    check_room(batch)?;
+    // The next restore must not remove a client's lease.
+    batch.state.extension.is_written |= batch.state.partition.has_abandoned_restore;
+    let by = batch.by.clone();
+    add_lease(batch, context.revision.0, ttl_ms, ttl_ms, by, context)?;
+    Ok(OpResult::Done)
+}
+
+/// Adds a lease that is not there, with so much left of its TTL.
+pub(super) fn add_lease(
+    batch: &mut Batch,
+    id: u64,
+    ttl_ms: u64,
+    left_ms: u64,
+    by: String,
+    context: &ApplyContext,
+) -> Result<(), StoreError> {
+    let due_ms = due_after(&batch.state, left_ms);
+    let lease = Lease { ttl_ms, due_ms, unix_ms: context.unix_ms + left_ms, look_ms: due_ms, has_expired: None, by };
+    batch.put(keys::lease(id), &lease)?;
+    add_due(batch, due_ms, Due::Lease(id));
+    batch.state.extension.leases = batch.state.extension.leases.saturating_add(1);
+    Ok(())
+}
+
+/// LEASE-1: the order of the log decides. A lease whose end is not logged is renewed, however late that is.
+pub(super) fn renew(batch: &mut Batch, leases: &[u64], context: &ApplyContext) -> Result<OpResult, StoreError> {
+    let mut ttls_ms = Vec::with_capacity(leases.len());
+    for id in leases {
+        let lease = living_lease(batch, *id)?;
+        ttls_ms.push(lease.as_ref().map_or(0, |lease| lease.ttl_ms));
+        if let Some(mut lease) = lease {
+            lease.due_ms = due_after(&batch.state, lease.ttl_ms);
+            lease.unix_ms = context.unix_ms.saturating_add(lease.ttl_ms);
+            batch.put(keys::lease(*id), &lease)?;
+        }
+    }
+    Ok(OpResult::Renew { ttls_ms })
+}
+
+pub(super) fn revoke(batch: &mut Batch, id: u64) -> Result<OpResult, Stop> {
+    let Some(lease) = living_lease(batch, id)? else {
+        return Err(Stop::Refused(Outcome::LeaseUnknown { lease: id }));
+    };
+    let is_gone = end_lease(batch, id, Lease { has_expired: Some(false), ..lease })?;
+    Ok(OpResult::End { more: !is_gone })
+}
+
+/// Ends a key, and makes the put that follows. `false`: that has to wait for the next entry.
+fn end_key(
+    batch: &mut Batch,
+    key: &[u8],
+    cause: Cause,
+    is_meant: impl Fn(&Expiry) -> bool,
+) -> Result<bool, StoreError> {
+    if !batch.state.partition.holds(key) {
+        // It ends in the partition that has it now.
+        if let Some(raw) = batch.get(&keys::current(key))? {
+            write::forget(batch, key, &raw)?;
+        }
+        return Ok(true);
+    }
+    let version = write::current(batch, key)?;
+    let parts = version.and_then(|version| version.value.zip(version.expiry));
+    let Some((value, expiry)) = parts.filter(|(_, expiry)| is_meant(expiry)) else {
+        // The end of another key has written this one a moment ago.
+        return Ok(true);
+    };
+    // As if this key had ended first, and its put were overwritten: else thousands that name one key would take an entry each.
+    let then = expiry.on_expiry.filter(|put| !batch.written.put_by_ends.contains(&put.key));
+    if batch.written.is_full() || then.as_ref().is_some_and(|put| batch.written.has(&put.key)) {
+        return Ok(false);
+    }
+    if then.as_ref().is_none_or(|put| put.key != key) {
+        write::delete(batch, &Bytes::copy_from_slice(key), cause)?;
+    }
+    if let Some(put) = then {
+        write::put(batch, &put.key, &put.value.unwrap_or(value), None, cause)?;
+        if put.key != key {
+            batch.written.put_by_ends.insert(put.key);
+        }
+    }
+    Ok(true)
+}
+
+/// Ends the keys of a lease that has ended, and removes it. `false`: some are left for the next entry.
+fn end_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
+    let cause = if lease.has_expired == Some(true) { Cause::Expiry } else { Cause::Request };
+    forget_look(batch, id, &lease);
+    let mut from = keys::leased(id, b"");
+    let to = after_prefix(&from);
+    loop {
+        let mut attached = batch.range(from, to.clone(), END_AT_ONCE)?;
+        for (pair, _) in &attached {
+            let key = keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("a key of a lease".into()))?;
+            if !end_key(batch, key, cause, |expiry| expiry.lease == id)? {
+                lease.look_ms = lease.look_ms.min(batch.state.extension.clock_ms);
+                add_due(batch, lease.look_ms, Due::Lease(id));
+                batch.put(keys::lease(id), &lease)?;
+                return Ok(false);
+            }
+        }
+        let Some((last, _)) = attached.pop() else {
+            break;
+        };
+        from = [&last[..], &[0]].concat();
+    }
+    batch.remove(keys::lease(id))?;
+    batch.state.extension.leases = batch.state.extension.leases.saturating_sub(1);
+    Ok(true)
+}
+
+/// Looks at a lease whose `x` pair is due. `false`: it has to be looked at again in the next entry.
+fn look_at_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
+    let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))? else {
+        return Ok(true);
+    };
+    if lease.has_expired.is_none() && !batch.state.partition.has_leases() {
+        // LEASE-6: a split has brought it here, and its renewals go elsewhere.
+        forget_look(batch, id, &lease);
+        lease.look_ms = NEVER;
+        batch.put(keys::lease(id), &lease)?;
+        return Ok(true);
+    }
+    // LEASE-1
+    let is_renewed = lease.due_ms > batch.state.extension.clock_ms && !failpoint(Failpoint::RenewalsIgnored);
+    if lease.has_expired.is_none() && is_renewed {
+        remove_due(batch, lease.look_ms, Due::Lease(id));
+        lease.look_ms = lease.due_ms;
+        add_due(batch, lease.look_ms, Due::Lease(id));
+        batch.put(keys::lease(id), &lease)?;
+        return Ok(true);
+    }
+    lease.has_expired.get_or_insert(true);
+    end_lease(batch, id, lease)
+}
+
+/// Ends what is due, as much as one entry may.
+pub(super) fn end_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
+    let state = &batch.state.extension;
+    let now_ms = state.clock_ms;
+    if state.due_pairs == 0 || state.due_ms > now_ms {
+        return Ok(OpResult::End { more: false });
+    }
+    let mut next_ms = now_ms.saturating_add(LOOK_AHEAD_MS);
+    let to = Bound::Excluded(keys::due_from(next_ms));
+    let pairs = batch.range(keys::due_from(state.due_ms), to, LOOK_AT_ONCE + 1)?;
+    // Pairs that are added from here on lower it.
+    batch.state.extension.due_ms = next_ms;
+    for (number, (pair, _)) in pairs.iter().enumerate() {
+        let (at_ms, what) = keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("a key of what is due".into()))?;
+        let is_done = match what {
+            _ if at_ms > now_ms || number == LOOK_AT_ONCE || batch.written.is_full() => false,
+            Due::Key(key) => end_key(batch, key, Cause::Expiry, |it| (it.lease, it.due_ms) == (0, at_ms))?,
+            Due::Lease(id) => look_at_lease(batch, id)?,
+        };
+        if !is_done {
+            next_ms = at_ms;
+            break;
+        }
+    }
+    let state = &mut batch.state.extension;
+    state.due_ms = state.due_ms.min(next_ms);
+    Ok(OpResult::End { more: state.due_ms <= now_ms })
+}

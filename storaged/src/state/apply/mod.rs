@@ -1,0 +1,284 @@
+//! Applies one log entry. Deterministic: no clock, no randomness (DET-1). Time comes from the log, where leaders put it: the revision
+//! clock follows their wall clocks, and the logged time is the sum of the durations that they measured.
+
+mod abandoned_restore;
+pub(super) mod batch;
+mod dedup;
+pub(super) mod elections;
+pub(super) mod expiry;
+mod restore;
+mod retained_prefixes;
+pub(super) mod sessions;
+pub(super) mod split;
+pub(super) mod txn;
+pub(super) mod write;
+pub(super) mod write_cache;
+
+use super::chain::Chain;
+use super::error::StoreError;
+use super::records::{StateRecord, retention};
+use batch::Batch;
+use bytes::Bytes;
+use mareedb_config::bounds::TTL_MS_MAX;
+use mareedb_ipc::wire::lasting::command::{
+    Command, IdempotencyKey, LEVEL, Outcome, PARTITION_LEVEL, Rules, Stamp, WATCH_LEVEL, is_newer, unstamp,
+};
+use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
+use mareedb_ipc::wire::{Revision, encode};
+use mareedb_ipc::world::{Failpoint, failpoint, wall_ms};
+use mareedb_trust::leaf::Kind;
+
+/// What an entry is applied with.
+pub(super) struct ApplyContext<'a> {
+    /// The entry's revision.
+    pub(super) revision: Revision,
+    /// Logged time in ms.
+    pub(super) logged_ms: u64,
+    /// The leader's wall clock, in milliseconds since 1970. The revision may be ahead of it.
+    pub(super) unix_ms: u64,
+    /// The entry's index.
+    pub(super) index: u64,
+    /// The entry's term.
+    pub(super) term: u64,
+    pub(super) range: &'a KeyRange,
+    pub(super) rules: Rules,
+}
+
+impl ApplyContext<'_> {
+    /// Milliseconds since a logged time.
+    pub(super) fn since(&self, then: u64) -> u64 {
+        self.logged_ms.saturating_sub(then)
+    }
+}
+
+/// A committed entry that cannot be decoded is no bad input, since a quorum has accepted it: it is newer than this version, or damaged.
+fn read(entry: &LogEntry, payload: &Bytes) -> Result<(Stamp, Command), StoreError> {
+    let at = entry.position;
+    match unstamp(payload) {
+        Ok((_, Command::Raise { level })) if level > LEVEL => {
+            let what = format!("entry {at} needs level {level}, this version knows {LEVEL}");
+            Err(StoreError::Newer(what))
+        }
+        Ok(read) => Ok(read),
+        Err(_) if is_newer(payload) => Err(StoreError::Newer(format!("the command of entry {at}"))),
+        Err(error) => Err(StoreError::Damaged(format!("entry {at}: {error}"))),
+    }
+}
+
+/// PART-6: the revision that a command asks for at least. One that no cluster can have given out is cut, so that revisions never run out.
+fn least_revision(state: &StateRecord, command: &Command, stamp: Stamp) -> Revision {
+    let wanted = match command {
+        _ if state.level < PARTITION_LEVEL => 0,
+        Command::Advance { to: Revision(0) } => {
+            return Revision(state.clock.0.saturating_add(Revision::from_unix_ms(1_000).0));
+        }
+        Command::Advance { to } => to.0,
+        Command::WriteAfter { after, .. } => after.0.saturating_add(1),
+        _ => 0,
+    };
+    Revision(wanted.min(stamp.revision.0.saturating_add(Revision::from_unix_ms(2 * TTL_MS_MAX).0)))
+}
+
+/// Applies an entry. Returns the outcome if it is a command.
+pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Result<Option<Bytes>, StoreError> {
+    let outcome = match &entry.body {
+        EntryBody::Blank => {
+            batch.add_leaf(Kind::Blank, &[]);
+            None
+        }
+        EntryBody::Block(_) => {
+            batch.state.is_bft |= batch.state.chain.is_some();
+            batch.add_leaf(Kind::Blank, &[]);
+            None
+        }
+        EntryBody::Membership(bytes) => {
+            batch.state.meta.membership = Some((entry.position, bytes.clone()));
+            batch.add_leaf(Kind::Membership, bytes);
+            None
+        }
+        EntryBody::Normal(payload) => {
+            let (stamp, command) = read(entry, payload)?;
+            let next = batch
+                .state
+                .clock
+                .0
+                .checked_add(1)
+                .ok_or_else(|| StoreError::Damaged(format!("entry {}: no revision is left", entry.position)))?;
+            let least = least_revision(&batch.state, &command, stamp);
+            let mut revision = least.max(match command {
+                // No further than asked: clocks that follow each other would never meet.
+                Command::Advance { .. } if batch.state.level >= PARTITION_LEVEL => batch.state.clock,
+                // LIN-3: above all revisions before it, whatever clock the leader has.
+                _ => Revision(stamp.revision.0.max(next)),
+            });
+            let narrowed = batch.state.partition.range.clone();
+            let range = narrowed.as_ref().unwrap_or(range);
+            if failpoint(Failpoint::ClockInApply) {
+                revision = revision.max(Revision::from_unix_ms(wall_ms()));
+            }
+            let before = (batch.state.logged_ms, batch.state.clock);
+            batch.state.clock = revision;
+            batch.state.logged_ms = batch.state.logged_ms.saturating_add(stamp.elapsed_ms.into());
+            if failpoint(Failpoint::ExpiryByWallClock) {
+                let leap = revision.unix_ms() - before.1.unix_ms();
+                batch.state.logged_ms += if before.1.0 > 0 { leap } else { 0 };
+            }
+            let context = ApplyContext {
+                revision,
+                logged_ms: batch.state.logged_ms,
+                unix_ms: stamp.revision.unix_ms(),
+                index: entry.position.index,
+                term: entry.position.term,
+                range,
+                rules: batch.state.rules.clone(),
+            };
+            expiry::advance_clock(&mut batch.state, stamp.elapsed_ms);
+            if let Command::Raise { level } = command
+                && level >= WATCH_LEVEL
+                && batch.state.level < WATCH_LEVEL
+            {
+                // Each write has a session, and a session goes only when time was logged.
+                batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
+                batch.state.extension.changes_since = revision;
+            }
+            if !batch.state.partition.is_frozen() {
+                dedup::expire_keys(batch, &context)?;
+            }
+            let kind = match command {
+                Command::Write { .. }
+                | Command::Signed { .. }
+                | Command::WriteBy { .. }
+                | Command::WriteAfter { .. } => Kind::Write,
+                _ => Kind::Other,
+            };
+            let outcome = run(batch, command, &context)?;
+            if !batch.state.partition.is_frozen() {
+                retention::advance(&mut batch.state, before);
+            }
+            batch.add_leaf(kind, &outcome);
+            Some(outcome)
+        }
+    };
+    batch.state.meta.last_applied = Some(entry.position);
+    Ok(outcome)
+}
+
+/// The outcome of an entry that is applied already, as its session keeps it (ONCE-1).
+pub(super) fn repeated_outcome(batch: &Batch, entry: &LogEntry) -> Result<Option<Bytes>, StoreError> {
+    let EntryBody::Normal(payload) = &entry.body else {
+        return Ok(None);
+    };
+    let (_, command) = read(entry, payload)?;
+    let outcome = match command {
+        Command::OpenSession { .. } => encode(&Outcome::SessionOpen).into(),
+        Command::Tick
+        | Command::BeginSplit(_)
+        | Command::EndSplit { .. }
+        | Command::Sweep
+        | Command::Advance { .. } => encode(&Outcome::Ticked).into(),
+        Command::Split { .. } => encode(&Outcome::Unsupported).into(),
+        Command::Lead { .. } => encode(&Outcome::Led).into(),
+        Command::Raise { .. } => raised(batch),
+        Command::Seal => sealed(batch),
+        Command::Write { origin, .. }
+        | Command::Signed { origin, .. }
+        | Command::WriteBy { origin, .. }
+        | Command::WriteAfter { origin, .. } => dedup::repeated_outcome(batch, origin)?,
+    };
+    Ok(Some(outcome))
+}
+
+fn raised(batch: &Batch) -> Bytes {
+    let level = batch.state.level;
+    encode(&Outcome::Raised { level }).into()
+}
+
+fn sealed(batch: &Batch) -> Bytes {
+    let outcome = match batch.state.chain.as_ref().and_then(|chain| chain.seal) {
+        Some(SealMark { size, .. }) => Outcome::Sealed { size },
+        None => Outcome::Unsupported,
+    };
+    encode(&outcome).into()
+}
+
+fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<Bytes, StoreError> {
+    Ok(match command {
+        Command::BeginSplit(_)
+        | Command::EndSplit { .. }
+        | Command::Sweep
+        | Command::Advance { .. }
+        | Command::WriteAfter { .. }
+            if batch.state.level < PARTITION_LEVEL =>
+        {
+            encode(&Outcome::Unsupported).into()
+        }
+        Command::BeginSplit(begun) => {
+            split::begin(batch, *begun, context.range)?;
+            encode(&Outcome::Ticked).into()
+        }
+        Command::EndSplit { child } => {
+            split::end(&mut batch.state, child);
+            encode(&Outcome::Ticked).into()
+        }
+        Command::Sweep => {
+            split::sweep(batch, context.range)?;
+            encode(&Outcome::Ticked).into()
+        }
+        Command::Advance { .. } => encode(&Outcome::Ticked).into(),
+        Command::OpenSession { session, node } => {
+            dedup::expire_sessions(batch, context);
+            dedup::open_session(batch, session, node, context);
+            encode(&Outcome::SessionOpen).into()
+        }
+        Command::Tick => {
+            dedup::expire_sessions(batch, context);
+            encode(&Outcome::Ticked).into()
+        }
+        Command::Split { .. } => encode(&Outcome::Unsupported).into(),
+        Command::Lead { node, cause, rules } => {
+            elections::record(batch, node, cause, context)?;
+            batch.state.rules = rules;
+            expiry::on_new_leader(batch)?;
+            encode(&Outcome::Led).into()
+        }
+        Command::Raise { level } => {
+            if level >= PARTITION_LEVEL && batch.state.level < PARTITION_LEVEL {
+                batch.state.partition.has_on_expiry = batch.state.extension.due_pairs > 0;
+                batch.state.partition.since = context.revision;
+            }
+            // From here on the state record is written anew. A level never falls.
+            batch.state.level = batch.state.level.max(level);
+            if level >= CHAIN_LEVEL && batch.state.chain.is_none() {
+                batch.state.chain = Some(Chain::begin(context.index, context.revision));
+            }
+            raised(batch)
+        }
+        Command::Seal => {
+            if let Some(chain) = &mut batch.state.chain {
+                chain.seal = Some(SealMark {
+                    size: context.index - chain.first_index + 1,
+                    revision: context.revision,
+                    previous: chain.seal.map_or(0, |seal| seal.size),
+                });
+            }
+            sealed(batch)
+        }
+        Command::Write { origin, epoch, idempotency, txn } => {
+            dedup::write(batch, origin, epoch, idempotency, false, &txn, context)?
+        }
+        Command::WriteBy { origin, epoch, idempotency, txn, by }
+        | Command::WriteAfter { origin, epoch, idempotency, txn, by, .. } => {
+            batch.by = by;
+            let outcome = dedup::write(batch, origin, epoch, idempotency, false, &txn, context);
+            batch.by.clear();
+            outcome?
+        }
+        Command::Signed { origin, epoch, idempotency_key: key, txn, .. } => {
+            // In BFT mode the fingerprint is computed here.
+            let fingerprint = 0;
+            let idempotency = Some(IdempotencyKey { key, fingerprint });
+            dedup::write(batch, origin, epoch, idempotency, true, &txn, context)?
+        }
+    })
+}

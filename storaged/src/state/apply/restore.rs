@@ -1,0 +1,191 @@
+//! Brings a backup back, part by part, into a group that was never written to. Until the last part it serves nothing else.
+//!
+//! A group that had keys is not taken even when they are deleted: their older versions would show through the restored ones.
+//! The exception is a group that has only what an abandoned restore has left ([`abandoned_restore`]).
+
+use super::batch::Batch;
+use super::txn::{Stop, validation};
+use super::{ApplyContext, abandoned_restore, dedup, expiry, retained_prefixes, write};
+use crate::state::error::StoreError;
+use crate::state::failpoint::{Failpoint, failpoint};
+use crate::state::keys;
+use crate::state::records::{self, Restore, Version};
+use mareedb_config::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::command::{Item, OpResult, Outcome, PARTITION_LEVEL};
+use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
+use std::collections::BTreeSet;
+
+/// Revisions go on so much later than the old cluster's and this one's clocks say, which may be wrong.
+const CLOCK_MARGIN_MS: u64 = 60_000;
+
+pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext) -> Result<OpResult, Stop> {
+    let state = &batch.state.extension;
+    let is_abandoned = batch.state.partition.has_abandoned_restore;
+    // Only a first step starts a new restore, not a later one of the abandoned restore.
+    let is_unused = !state.is_written && if is_abandoned { step.first == 0 } else { state.leases == 0 };
+    let mut restore = match state.restore {
+        Some(restore) if restore.backup == step.backup => restore,
+        Some(restore) if !restore.is_whole => return Err(Stop::Refused(Outcome::Restoring)),
+        None if is_unused => Restore { backup: step.backup, records: 0, is_whole: false },
+        _ => return Err(Stop::Refused(Outcome::NotEmpty)),
+    };
+    if !restore.is_whole && step.above_unix_ms > context.unix_ms + TTL_MS_MAX {
+        return Err(Stop::invalid("the backup's revisions are more than ten years ahead of this cluster's clock"));
+    }
+    if is_abandoned {
+        (batch.state.extension.restore, batch.state.extension.is_written) = (Some(restore), true);
+        abandoned_restore::remove_some(batch)?;
+        // The gateway sends this step again.
+        return Ok(OpResult::End { more: true });
+    }
+    if !restore.is_whole {
+        let Some(known) = restore.records.checked_sub(step.first) else {
+            return Err(Stop::invalid(format!(
+                "record {} of the backup came, record {} is due",
+                step.first, restore.records
+            )));
+        };
+        let new = step.records.get(usize::try_from(known).unwrap_or(usize::MAX)..);
+        // WATCH-5: above all that the old cluster has given out.
+        let above = Revision::from_unix_ms(step.above_unix_ms.max(context.unix_ms) + CLOCK_MARGIN_MS);
+        check(batch, new.unwrap_or_default(), above, context)?;
+        let moves_clock = !failpoint(Failpoint::RestoreKeepsClock);
+        if moves_clock {
+            batch.state.clock = batch.state.clock.max(above);
+        }
+        for record in new.unwrap_or_default() {
+            add(batch, record, context)?;
+            restore.records += 1;
+        }
+        restore.is_whole = step.is_last && new.is_some();
+        let state = &mut batch.state;
+        (state.extension.restore, state.extension.is_written) = (Some(restore), true);
+        if moves_clock {
+            // Who comes with an older revision is told to read anew.
+            (state.oldest, state.extension.changes_since) = (state.clock, state.clock);
+            for retained in &mut state.extension.retained {
+                retained.oldest = state.clock;
+            }
+        }
+    }
+    Ok(OpResult::Restore { records: restore.records, is_whole: restore.is_whole })
+}
+
+pub(super) fn abandon(batch: &mut Batch) -> OpResult {
+    let restore = &mut batch.state.extension.restore;
+    match restore.take_if(|restore| !restore.is_whole) {
+        Some(Restore { records, is_whole, .. }) => {
+            if batch.state.level >= PARTITION_LEVEL {
+                (batch.state.partition.has_abandoned_restore, batch.state.extension.is_written) = (true, false);
+            }
+            OpResult::Restore { records, is_whole }
+        }
+        None => OpResult::Done,
+    }
+}
+
+/// Why an item is none that a backup has. `has_lease`: whether its lease, if it has one, has come.
+fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String> {
+    let (created, modified) = (item.create_revision, item.mod_revision);
+    if created.0 == 0 || created > modified || modified >= above || !(1..1 << 63).contains(&item.version) {
+        return Some("a key with impossible revisions".into());
+    }
+    let expiry = item.expiry.as_deref();
+    if !has_lease || expiry.is_some_and(|expiry| expiry.due_ms > TTL_MS_MAX) {
+        return Some("a key with an impossible expiry".into());
+    }
+    validation::invalid_sizes(item.key.len(), item.value.len())
+        .or_else(|| validation::invalid_user(&item.by))
+        .or_else(|| validation::invalid_on_expiry(expiry?.on_expiry.as_ref()?))
+}
+
+/// Checks all records of a step before any is added.
+fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyContext) -> Result<(), Stop> {
+    let (mut keys, mut leases, mut bytes) = (BTreeSet::new(), BTreeSet::new(), batch.state.data_bytes);
+    let mut prefixes: Vec<&[u8]> = batch.state.extension.retained.iter().map(|it| &it.prefix[..]).collect();
+    for record in records {
+        let reason = match record {
+            Record::Item(item) => {
+                let lease = item.expiry.as_ref().map_or(0, |expiry| expiry.lease);
+                let has_lease = lease == 0
+                    || batch.state.level >= PARTITION_LEVEL
+                    || leases.contains(&lease)
+                    || expiry::living_lease(batch, lease)?.is_some();
+                bytes += write::size(&item.key, Some(&item.value));
+                match invalid_item(item, above, has_lease) {
+                    None if !context.range.contains(&item.key) => Some("a key of another partition".into()),
+                    None if !keys.insert(&item.key) || batch.get(&keys::current(&item.key))?.is_some() => {
+                        Some("a key that is there twice".into())
+                    }
+                    reason => reason,
+                }
+            }
+            Record::Lease { id, ttl_ms, left_ms, by } => {
+                let is_new = leases.insert(*id) && batch.get(&keys::lease(*id))?.is_none();
+                let is_possible = is_new && (1..above.0).contains(id) && left_ms <= ttl_ms;
+                validation::invalid_ttl(*ttl_ms)
+                    .or_else(|| validation::invalid_user(by))
+                    .or_else(|| (!is_possible).then(|| "an impossible lease".into()))
+            }
+            Record::IdempotencyKey { key, outcome, .. } => {
+                let is_possible = (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len())
+                    && outcome.len() <= 2 * mareedb_config::bounds::OUTCOME_BYTES_MAX
+                    && matches!(records::read(outcome), Ok(Outcome::Done(_)));
+                (!is_possible).then(|| "an impossible idempotency key".into())
+            }
+            Record::Retention { prefix, history_ms } => {
+                // What the operator has set for the new cluster gives way.
+                prefixes.retain(|other| other != prefix);
+                let reason = retained_prefixes::invalid_reason(&prefixes, prefix, *history_ms);
+                prefixes.push(prefix);
+                reason
+            }
+        };
+        if let Some(reason) = reason {
+            return Err(Stop::invalid(format!("the backup has {reason}")));
+        }
+    }
+    if context.rules.quota_bytes > 0 && bytes > context.rules.quota_bytes {
+        return Err(Stop::Refused(Outcome::QuotaExceeded));
+    }
+    Ok(())
+}
+
+fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(), StoreError> {
+    match record {
+        Record::Item(item) => {
+            let mut expiry = item.expiry.clone();
+            if let Some(expiry) = &mut expiry {
+                // In another partition than its lease a key ends a moment later.
+                if expiry.lease != 0 && expiry::living_lease(batch, expiry.lease)?.is_none() {
+                    (expiry.lease, expiry.due_ms) = (0, 0);
+                }
+                (expiry.due_ms, expiry.unix_ms) = match expiry.lease {
+                    0 => (expiry::due_after(&batch.state, expiry.due_ms), context.unix_ms + expiry.due_ms),
+                    _ => (0, 0),
+                };
+            }
+            let version = Version {
+                create: item.create_revision,
+                modified: item.mod_revision,
+                version: item.version,
+                value: Some(item.value.clone()),
+                expiry,
+                by: item.by.clone(),
+            };
+            write::restore(batch, &item.key, &version);
+        }
+        Record::Lease { id, ttl_ms, left_ms, by } => {
+            expiry::add_lease(batch, *id, *ttl_ms, *left_ms, by.clone(), context)?
+        }
+        Record::IdempotencyKey { key, fingerprint, outcome } => {
+            dedup::restore_key(batch, key, *fingerprint, outcome, context)?
+        }
+        Record::Retention { prefix, history_ms } => {
+            let is_set = retained_prefixes::set(&mut batch.state, prefix, *history_ms).is_ok();
+            assert!(is_set, "the records are checked");
+        }
+    }
+    Ok(())
+}

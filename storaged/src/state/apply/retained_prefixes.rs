@@ -1,0 +1,82 @@
+//! Prefixes whose history is kept longer than that of other keys.
+//!
+//! Each change under such a prefix has a `b` pair, and the version that it supersedes a copy in `a`. With the current versions these say all
+//! that happened since the prefix's oldest revision. Both go together, when that has passed them (WATCH-2).
+
+use super::batch::Batch;
+use super::txn::Stop;
+use super::write::KeyWrite;
+use crate::state::keys::{self, KEY_BYTES_MAX, Past};
+use crate::state::records::change_list::RetainedChange;
+use crate::state::records::{Retained, StateRecord, VersionRef};
+use bytes::Bytes;
+use mareedb_config::bounds::TTL_MS_MAX;
+use mareedb_ipc::wire::encode;
+use mareedb_ipc::wire::lasting::command::OpResult;
+
+/// Retained prefixes of a group.
+const PREFIXES_MAX: usize = 16;
+/// Bytes of one of them: each is in the state record.
+const PREFIX_BYTES_MAX: usize = 256;
+const _: () = assert!(PREFIX_BYTES_MAX <= KEY_BYTES_MAX);
+/// The shortest history of one.
+const HISTORY_MS_MIN: u64 = 1_000;
+
+/// Why a prefix cannot be retained beside these others.
+pub(super) fn invalid_reason(others: &[&[u8]], prefix: &[u8], history_ms: u64) -> Option<String> {
+    if !(HISTORY_MS_MIN..=TTL_MS_MAX).contains(&history_ms) {
+        return Some(format!("a history of {history_ms} ms, {HISTORY_MS_MIN} to {TTL_MS_MAX}"));
+    }
+    if prefix.len() > PREFIX_BYTES_MAX || others.len() >= PREFIXES_MAX {
+        return Some(format!(
+            "the history of {PREFIXES_MAX} prefixes can be kept longer, each of {PREFIX_BYTES_MAX} bytes at most"
+        ));
+    }
+    let other = others.iter().find(|other| other.starts_with(prefix) || prefix.starts_with(other))?;
+    Some(format!(
+        "the history of '{}' is kept longer already, and one such prefix cannot begin with another",
+        other.escape_ascii()
+    ))
+}
+
+/// Keeps the history of a prefix for so long from here on; 0: no longer than others.
+pub(super) fn set(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -> Result<OpResult, Stop> {
+    let all = &mut state.extension.retained;
+    if history_ms == 0 {
+        all.retain(|retained| retained.prefix != prefix);
+        return Ok(OpResult::Done);
+    }
+    let others: Vec<&[u8]> = all.iter().map(|it| &it.prefix[..]).filter(|other| other != prefix).collect();
+    if let Some(reason) = invalid_reason(&others, prefix, history_ms) {
+        return Err(Stop::invalid(reason));
+    }
+    match all.iter_mut().find(|retained| retained.prefix == prefix) {
+        Some(retained) => retained.history_ms = history_ms,
+        None => {
+            // A restore brings several in one entry.
+            let id = all.last().map_or(state.clock, |last| last.id.next().max(state.clock));
+            state.clock = id;
+            // A copy, without the entry that it came in.
+            let prefix = Bytes::copy_from_slice(prefix);
+            all.push(Retained { prefix, history_ms, id, oldest: id, marks: Vec::new() });
+        }
+    }
+    Ok(OpResult::Done)
+}
+
+/// Keeps a change, and the version before it with its encoding, if its key has a retained prefix.
+pub(super) fn keep(batch: &mut Batch, write: &KeyWrite, old: Option<(&VersionRef<'_>, &Bytes)>) {
+    let mut all = batch.state.extension.retained.iter();
+    let Some(id) = all.find(|it| write.key.starts_with(&it.prefix)).map(|it| it.id) else {
+        return;
+    };
+    let revision = batch.state.clock;
+    let change: RetainedChange<'_> = (write.kind(), old.map(|(old, _)| old.modified), &batch.by);
+    let change = encode(&change).into();
+    batch.add_history(keys::retained_change(id, revision, &write.key), change);
+    if let Some((old, raw)) = old {
+        let key = keys::superseded(&write.key, old.modified, revision);
+        batch.retained_bytes += (key.len() + raw.len()) as u64;
+        batch.add_history(Past::Retained.key(key), raw.clone());
+    }
+}

@@ -1,0 +1,294 @@
+//! All sessions and their outcomes, in memory.
+//!
+//! They change with nearly every entry and are soon removed, and would cost the tree more than the data itself: for each request a read
+//! that finds nothing, a version and a removal. They are written to the tree only when that has to be complete: when a memtable ends and
+//! when a snapshot is opened (SM-8). Until then the raft log has them, as everything that is not flushed.
+
+use crate::state::error::StoreError;
+use crate::state::keys;
+use crate::state::records::digest::pair_hash;
+use crate::state::records::{self, Session};
+use crate::state::tree::{Changes, Pin, after_prefix};
+use bytes::Bytes;
+use mareedb_ipc::wire::{RandomId, encode};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+/// Larger outcomes are written to the tree with their batch, and read there. Tests have both kinds.
+const OUTCOME_BYTES_MAX: usize = if cfg!(test) { 24 } else { 1 << 10 };
+
+/// Changes for which memory is kept from batch to batch.
+const UNDO_KEPT_MAX: usize = 1 << 10;
+
+/// The sessions of a replica.
+#[derive(Default)]
+pub(crate) struct Sessions {
+    sessions: BTreeMap<RandomId, Entry>,
+    /// Keys that were removed here and not yet in the tree.
+    removed: BTreeSet<Vec<u8>>,
+    /// Empty: the memory of the last batch's changes, for the next one.
+    undo: Vec<Undo>,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// `None`: only outcomes are there.
+    record: Option<Record<Session>>,
+    /// By request number. `None`: the outcome is large.
+    outcomes: BTreeMap<u64, Record<Option<Bytes>>>,
+}
+
+/// A value, and what is known of its pair in the tree.
+struct Record<T> {
+    value: T,
+    /// What the pair adds to the digest.
+    hash: u128,
+    tree: InTree,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum InTree {
+    Nothing,
+    Older,
+    This,
+}
+
+impl Sessions {
+    /// All sessions of a tree.
+    pub(crate) fn read(pin: &Pin) -> Result<Sessions, StoreError> {
+        let mut sessions = Sessions::default();
+        let damaged = || StoreError::Damaged("a session's key".into());
+        for pair in pin.range(Bound::Included(b"o".to_vec()), after_prefix(b"o")) {
+            let (key, value) = pair?;
+            let id = keys::parse_session(&key).ok_or_else(damaged)?;
+            sessions.sessions.entry(id).or_default().record =
+                Some(Record { value: records::read(&value)?, hash: pair_hash(&key, &value), tree: InTree::This });
+        }
+        for pair in pin.range(Bound::Included(b"r".to_vec()), after_prefix(b"r")) {
+            let (key, value) = pair?;
+            let (id, number) = keys::parse_result(&key).ok_or_else(damaged)?;
+            let outcome = Record {
+                // A copy, without the block that it was read from.
+                value: (!is_large(&value)).then(|| Bytes::copy_from_slice(&value)),
+                hash: pair_hash(&key, &value),
+                tree: InTree::This,
+            };
+            let entry = sessions.sessions.entry(id).or_default();
+            entry.outcomes.insert(number, outcome);
+        }
+        Ok(sessions)
+    }
+
+    /// What the tree lacks, to be written to it.
+    pub(crate) fn write_back(&mut self) -> Changes {
+        let mut changes = Changes::new();
+        for key in std::mem::take(&mut self.removed) {
+            changes.insert(key, None);
+        }
+        for (id, entry) in &mut self.sessions {
+            if let Some(record) = entry.record.as_mut().filter(|it| it.tree != InTree::This) {
+                record.tree = InTree::This;
+                changes.insert(keys::session(*id), Some(encode(&record.value).into()));
+            }
+            for (number, outcome) in &mut entry.outcomes {
+                if outcome.tree != InTree::This
+                    && let Some(bytes) = &outcome.value
+                {
+                    changes.insert(keys::result(*id, *number), Some(bytes.clone()));
+                    outcome.tree = InTree::This;
+                }
+            }
+        }
+        changes
+    }
+
+    /// Notes that a pair is not there any more, or not yet: `before` is what the tree had of it.
+    fn forget(&mut self, key: &[u8], before: InTree) {
+        if before != InTree::Nothing {
+            self.removed.insert(key.to_vec());
+        }
+    }
+
+    /// What the tree has of a pair that is about to be there: `before` as far as it was.
+    fn recall(&mut self, key: &[u8], before: Option<InTree>) -> InTree {
+        let in_tree = before.is_some_and(|tree| tree != InTree::Nothing)
+            || (!self.removed.is_empty() && self.removed.remove(key));
+        if in_tree { InTree::Older } else { InTree::Nothing }
+    }
+}
+
+fn is_large(outcome: &[u8]) -> bool {
+    outcome.len() > OUTCOME_BYTES_MAX
+}
+
+/// Changes of a batch, which are undone when this is dropped without [`Changing::keep`].
+pub(super) struct Changing<'a> {
+    sessions: &'a mut Sessions,
+    undo: Vec<Undo>,
+    /// Large outcomes of the batch. Only those that are still there at its end are written.
+    large: BTreeMap<(RandomId, u64), Bytes>,
+}
+
+/// What was there before a change.
+enum Undo {
+    Session(RandomId, Option<Record<Session>>),
+    Outcome(RandomId, u64, Option<Record<Option<Bytes>>>),
+}
+
+impl<'a> Changing<'a> {
+    pub(super) fn new(sessions: &'a mut Sessions) -> Changing<'a> {
+        Changing { undo: std::mem::take(&mut sessions.undo), sessions, large: BTreeMap::new() }
+    }
+
+    pub(super) fn session(&self, id: RandomId) -> Option<&Session> {
+        let record = self.sessions.sessions.get(&id)?.record.as_ref()?;
+        Some(&record.value)
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = (RandomId, &Session)> {
+        let sessions = self.sessions.sessions.iter();
+        sessions.filter_map(|(id, entry)| Some((*id, &entry.record.as_ref()?.value)))
+    }
+
+    /// The outcome of a request; large ones are read from the tree.
+    pub(super) fn outcome(&self, id: RandomId, number: u64, tree: &Pin) -> Result<Option<Bytes>, StoreError> {
+        let entry = self.sessions.sessions.get(&id);
+        let Some(outcome) = entry.and_then(|entry| entry.outcomes.get(&number)) else {
+            return Ok(None);
+        };
+        if let Some(bytes) = outcome.value.as_ref().or(self.large.get(&(id, number))) {
+            return Ok(Some(bytes.clone()));
+        }
+        let found = tree.get(&keys::result(id, number))?;
+        found.map(Some).ok_or_else(|| StoreError::Damaged("SM-8: a large outcome is not there".into()))
+    }
+
+    /// Changes or removes a session, not its outcomes. Returns what the digest gains.
+    pub(super) fn set_session(&mut self, id: RandomId, session: Option<Session>) -> u128 {
+        let key = keys::session(id);
+        let entry = self.sessions.sessions.entry(id).or_default();
+        let before = entry.record.take();
+        let (tree, old) = (before.as_ref().map(|it| it.tree), before.as_ref().map_or(0, |it| it.hash));
+        let mut new = 0;
+        match session {
+            Some(value) => {
+                new = pair_hash(&key, &encode(&value));
+                let tree = self.sessions.recall(&key, tree);
+                let record = Record { value, hash: new, tree };
+                self.sessions.sessions.entry(id).or_default().record = Some(record);
+            }
+            None => {
+                self.sessions.forget(&key, tree.unwrap_or(InTree::Nothing));
+                self.drop_empty(id);
+            }
+        }
+        self.undo.push(Undo::Session(id, before));
+        new.wrapping_sub(old)
+    }
+
+    /// Keeps the outcome of a request. Returns what the digest gains.
+    pub(super) fn keep_outcome(&mut self, id: RandomId, number: u64, outcome: &Bytes) -> u128 {
+        let key = keys::result(id, number);
+        let hash = pair_hash(&key, outcome);
+        let entry = self.sessions.sessions.entry(id).or_default();
+        let before = entry.outcomes.remove(&number);
+        let (tree, old) = (before.as_ref().map(|it| it.tree), before.as_ref().map_or(0, |it| it.hash));
+        let record = Record {
+            value: (!is_large(outcome)).then(|| outcome.clone()),
+            hash,
+            tree: self.sessions.recall(&key, tree),
+        };
+        if record.value.is_none() {
+            self.large.insert((id, number), outcome.clone());
+        }
+        let entry = self.sessions.sessions.entry(id).or_default();
+        entry.outcomes.insert(number, record);
+        self.undo.push(Undo::Outcome(id, number, before));
+        hash.wrapping_sub(old)
+    }
+
+    /// Removes a session's outcomes from number `from` on, up to but without `to`. Returns what the digest gains.
+    pub(super) fn remove_outcomes(&mut self, id: RandomId, from: u64, to: Option<u64>) -> u128 {
+        let mut gained = 0u128;
+        let range = (Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded));
+        while let Some(entry) = self.sessions.sessions.get_mut(&id)
+            && let Some(number) = entry.outcomes.range(range).next().map(|(number, _)| *number)
+            && let Some(outcome) = entry.outcomes.remove(&number)
+        {
+            gained = gained.wrapping_sub(outcome.hash);
+            if outcome.tree != InTree::Nothing {
+                let key = keys::result(id, number);
+                self.sessions.removed.insert(key);
+            }
+            self.undo.push(Undo::Outcome(id, number, Some(outcome)));
+        }
+        self.drop_empty(id);
+        gained
+    }
+
+    fn drop_empty(&mut self, id: RandomId) {
+        let entry = self.sessions.sessions.get(&id);
+        if entry.is_some_and(|entry| entry.record.is_none() && entry.outcomes.is_empty()) {
+            self.sessions.sessions.remove(&id);
+        }
+    }
+
+    /// Ends the batch. Returns the large outcomes, which must be written to the tree with it.
+    pub(super) fn keep(mut self) -> Vec<(Vec<u8>, Option<Bytes>)> {
+        self.undo.clear();
+        self.undo.shrink_to(UNDO_KEPT_MAX);
+        self.sessions.undo = std::mem::take(&mut self.undo);
+        let mut written = Vec::new();
+        for ((id, number), bytes) in std::mem::take(&mut self.large) {
+            let entry = self.sessions.sessions.get_mut(&id);
+            let outcome = entry.and_then(|entry| entry.outcomes.get_mut(&number));
+            if let Some(outcome) = outcome.filter(|outcome| outcome.value.is_none()) {
+                outcome.tree = InTree::This;
+                written.push((keys::result(id, number), Some(bytes)));
+            }
+        }
+        written
+    }
+}
+
+impl Drop for Changing<'_> {
+    fn drop(&mut self) {
+        while let Some(undo) = self.undo.pop() {
+            match undo {
+                Undo::Session(id, before) => {
+                    let key = keys::session(id);
+                    let entry = self.sessions.sessions.entry(id).or_default();
+                    let is_there = before.is_some();
+                    let after = std::mem::replace(&mut entry.record, before);
+                    self.restore(&key, is_there, after.map(|it| it.tree));
+                    self.drop_empty(id);
+                }
+                Undo::Outcome(id, number, before) => {
+                    let key = keys::result(id, number);
+                    let entry = self.sessions.sessions.entry(id).or_default();
+                    let is_there = before.is_some();
+                    let after = match before {
+                        Some(before) => entry.outcomes.insert(number, before),
+                        None => entry.outcomes.remove(&number),
+                    };
+                    self.restore(&key, is_there, after.map(|it| it.tree));
+                    self.drop_empty(id);
+                }
+            }
+        }
+    }
+}
+
+impl Changing<'_> {
+    /// Undoes what a change noted of a pair in the tree. `after`: what was known of the pair that the change left.
+    fn restore(&mut self, key: &[u8], is_there: bool, after: Option<InTree>) {
+        if is_there {
+            self.sessions.removed.remove(key);
+        } else {
+            self.sessions.forget(key, after.unwrap_or(InTree::Nothing));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

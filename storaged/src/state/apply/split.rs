@@ -1,0 +1,146 @@
+//! The entries that split a group (ADR 46). Both halves begin with all pairs and a narrower range, so that nothing has to be counted or copied; each
+//! then sweeps out the other's keys, by entries of its own. [`crate::state::store::split`] makes the child's tree.
+
+use super::batch::Batch;
+use super::write;
+use crate::state::error::StoreError;
+use crate::state::keys::{self, Due};
+use crate::state::records::{Partitioning, Splitting, StateRecord};
+use crate::state::tree::after_prefix;
+use bytes::Bytes;
+use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotMeta};
+use mareedb_ipc::wire::lasting::partition::{BORDER_BYTES_MAX, Split, SplitRefusal};
+use mareedb_ipc::wire::{GroupId, LogPosition};
+use std::ops::Bound;
+
+/// Keys that one entry sweeps: all other writes wait meanwhile.
+const SWEEP_KEYS: usize = 1_024;
+/// Bytes of those keys with their values.
+const SWEEP_BYTES: usize = 4 << 20;
+
+/// Narrows the range, or notes why not. A child that was decided on changes nothing, nor does one that comes before the last split has ended.
+pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result<(), StoreError> {
+    let partition = &batch.state.partition;
+    if partition.splitting.is_some() || partition.last_split.is_some_and(|(last, _)| split.child <= last) {
+        return Ok(());
+    }
+    // REC-3: a child that exists cannot be refused.
+    let refusal =
+        refusal(batch, &split.at, range)?.filter(|why| !split.members.is_empty() || *why == SplitRefusal::Outside);
+    let partition = &mut batch.state.partition;
+    partition.last_split = Some((split.child, refusal));
+    if refusal.is_none() {
+        partition.range =
+            Some(KeyRange { start: range.start.clone(), end: split.at.clone(), epoch: split.child.0.into() });
+        partition.splitting = Some(Splitting {
+            child: split.child,
+            range: KeyRange { start: split.at, ..range.clone() },
+            members: split.members,
+            first: Bytes::new(),
+        });
+        partition.sweep_from = Some(Bytes::new());
+        // A restore needs all keys in one group.
+        batch.state.extension.is_written = true;
+    }
+    Ok(())
+}
+
+fn refusal(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<Option<SplitRefusal>, StoreError> {
+    Ok(if *at == range.start || !range.contains(at) || at.len() > BORDER_BYTES_MAX {
+        Some(SplitRefusal::Outside)
+    } else if batch.state.extension.is_restoring() {
+        Some(SplitRefusal::Restoring)
+    } else if batch.state.partition.has_on_expiry && writes_across(batch, at, range)? {
+        Some(SplitRefusal::OnExpiry)
+    } else {
+        None
+    })
+}
+
+/// Whether the end of a key would write one on the other side of `at`.
+fn writes_across(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<bool, StoreError> {
+    let mut is_found = false;
+    for space in [b"k", b"x"] {
+        batch.scan(space.to_vec(), after_prefix(space), |pair, _| {
+            let key = match keys::parse_due(&pair) {
+                Some((_, Due::Key(key))) => Some(key),
+                _ => keys::parse_leased(&pair),
+            };
+            if let Some(key) = key.filter(|key| range.contains(key)) {
+                let put = write::current(batch, key)?.and_then(|version| version.expiry?.on_expiry);
+                is_found |= put.is_some_and(|put| (put.key[..] < *at) != (key < at));
+            }
+            Ok(!is_found)
+        })?;
+    }
+    Ok(is_found)
+}
+
+/// To be called at the end of each batch. If a split was its last entry, the child's first record is kept: the chain has that entry's leaf by now.
+///
+/// The child's log goes on from that index, so that it inherits the chain. Its terms begin anew.
+pub(crate) fn keep_first_record(state: &mut StateRecord) {
+    let (Some(splitting), Some(last)) = (&state.partition.splitting, state.meta.last_applied) else {
+        return;
+    };
+    if !splitting.first.is_empty() {
+        return;
+    }
+    let at = LogPosition { term: 0, ..last };
+    let mut first = StateRecord {
+        meta: SnapshotMeta { last_applied: Some(at), membership: Some((at, splitting.members.clone())) },
+        digest: 0,
+        elected_term: 0,
+        elections: 0,
+        partition: Partitioning {
+            range: Some(splitting.range.clone()),
+            sweep_from: Some(Bytes::new()),
+            has_on_expiry: state.partition.has_on_expiry,
+            since: state.partition.since,
+            ..Partitioning::default()
+        },
+        ..state.clone()
+    };
+    if let Some(chain) = &mut first.chain {
+        chain.seal = None;
+    }
+    if let Some(splitting) = &mut state.partition.splitting {
+        splitting.first = first.encode().into();
+    }
+}
+
+pub(super) fn end(state: &mut StateRecord, child: GroupId) {
+    state.partition.splitting.take_if(|splitting| splitting.child == child);
+}
+
+/// Removes the next keys outside of the range. PART-3: none before the split has ended.
+pub(super) fn sweep(batch: &mut Batch, range: &KeyRange) -> Result<(), StoreError> {
+    let partition = &batch.state.partition;
+    let Some(from) = partition.sweep_from.clone().filter(|_| partition.splitting.is_none()) else {
+        return Ok(());
+    };
+    let is_below = from < range.start;
+    let (from, to) = if is_below {
+        (from, Bound::Excluded(keys::current(&range.start)))
+    } else {
+        (from.max(range.end.clone()), after_prefix(b"d"))
+    };
+    let (mut found, mut bytes, mut next) = (Vec::new(), 0, None);
+    if is_below || !range.end.is_empty() {
+        batch.scan(keys::current(&from), to, |key, raw| {
+            if found.len() == SWEEP_KEYS || bytes >= SWEEP_BYTES {
+                next = Some(Bytes::copy_from_slice(&key[1..]));
+                return Ok(false);
+            }
+            bytes += key.len() + raw.len();
+            found.push((key, raw));
+            Ok(true)
+        })?;
+    }
+    for (key, raw) in found {
+        write::forget(batch, &key[1..], &raw)?;
+    }
+    let above = (is_below && !range.end.is_empty()).then(|| range.end.clone());
+    batch.state.partition.sweep_from = next.or(above);
+    Ok(())
+}

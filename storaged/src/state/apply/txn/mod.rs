@@ -1,0 +1,230 @@
+//! Carries out transactions: comparisons, then operations in order, each of which sees those before, all at one revision.
+
+mod ranges;
+pub(crate) mod validation;
+
+use super::batch::Batch;
+use super::write::{self, Cause};
+use super::{ApplyContext, expiry, restore, retained_prefixes};
+use crate::state::error::StoreError;
+use crate::state::keys;
+use crate::state::records::{Version, VersionRef};
+use mareedb_config::bounds;
+use mareedb_ipc::wire::lasting::command::{
+    Compare, CompareOp, CompareTarget, Item, Op, OpResult, Outcome, Txn, TxnResult, WATCH_LEVEL,
+};
+use mareedb_ipc::world::{Failpoint, failpoint};
+use validation::OPERATIONS_MAX;
+
+/// Bytes of a transaction's outcome: one largest value of the default settings, and its keys. An outcome is kept, sent over the rings, and
+/// is a pair of a snapshot.
+const RESULT_BYTES_MAX: usize = bounds::OUTCOME_BYTES_MAX;
+/// Bytes of the result of a put or delete.
+const WRITE_RESULT_BYTES: usize = 2;
+// Hence the outcome of a branch that only puts and deletes is never too large, and the branch is never rolled back.
+const _: () = assert!(OPERATIONS_MAX * WRITE_RESULT_BYTES <= RESULT_BYTES_MAX);
+/// The most bytes that an item takes besides its key and value: three revisions and versions, two lengths.
+const ITEM_EXTRA_BYTES: usize = 48;
+
+/// Why an operation is not carried out.
+pub(super) enum Stop {
+    /// The transaction has this outcome, and no effect. An operation that is alone in its transaction has changed nothing by then.
+    Refused(Outcome),
+    Failed(StoreError),
+}
+
+impl From<StoreError> for Stop {
+    fn from(error: StoreError) -> Stop {
+        Stop::Failed(error)
+    }
+}
+
+impl Stop {
+    pub(super) fn invalid(message: impl Into<String>) -> Stop {
+        Stop::Refused(Outcome::Invalid { message: message.into() })
+    }
+}
+
+pub(super) fn transact(
+    batch: &mut Batch,
+    epoch: u64,
+    txn: &Txn,
+    context: &ApplyContext,
+) -> Result<Outcome, StoreError> {
+    // PART-1. After a split the keys show whether a transaction belongs here; an operation about the whole group has only the epoch.
+    let partition = &batch.state.partition;
+    let needs_epoch = partition.range.is_none() || txn.ops().any(|op| op.keys().is_none());
+    if (needs_epoch && epoch != context.range.epoch && !failpoint(Failpoint::EpochIgnored))
+        || (!txn.is_within(context.range) && !failpoint(Failpoint::ForeignKeysWritten))
+        || (partition.is_frozen() && !failpoint(Failpoint::SplitUnfrozen))
+    {
+        return Ok(Outcome::WrongEpoch { epoch: context.range.epoch });
+    }
+    if batch.state.level < WATCH_LEVEL && (txn.needs_watch_level() || !batch.by.is_empty()) {
+        return Ok(Outcome::Unsupported);
+    }
+    let is_adopting = |op: &Op| matches!(op, Op::AdoptLease { .. } | Op::ExpireLeases { .. });
+    if partition.has_leases() && txn.ops().any(is_adopting) {
+        return Ok(Outcome::Unsupported);
+    }
+    if let Some(message) = validation::invalid_user(&batch.by).or_else(|| validation::invalid_reason(txn)) {
+        return Ok(Outcome::Invalid { message });
+    }
+    if batch.state.extension.is_restoring() && !matches!(txn.success[..], [Op::Restore(_) | Op::AbandonRestore]) {
+        return Ok(Outcome::Restoring);
+    }
+    let mut succeeded = true;
+    for compare in &txn.compare {
+        succeeded &= is_true(batch, compare)?;
+    }
+    let ops = if succeeded { &txn.success } else { &txn.failure };
+    if !within_quota(batch, ops, context.rules.quota_bytes)? {
+        return Ok(Outcome::QuotaExceeded);
+    }
+    // TXN-1: from here on all operations take effect, at one revision, or none. Plain puts and deletions cannot be refused, and an operation
+    // about the group is alone: then there is nothing to roll back.
+    let may_stop = |op: &Op| !matches!(op, Op::Put { .. } | Op::Delete { .. }) && op.keys().is_some();
+    let has_savepoint = ops.iter().any(may_stop);
+    if has_savepoint {
+        batch.set_savepoint();
+    }
+    match run_all(batch, ops, context) {
+        Ok(results) => {
+            batch.release_savepoint();
+            batch.keep_written();
+            // A restore moves it.
+            let revision = batch.state.clock;
+            Ok(Outcome::Done(TxnResult { succeeded, revision, results }))
+        }
+        Err(Stop::Refused(outcome)) => {
+            if has_savepoint {
+                batch.roll_back();
+            }
+            Ok(outcome)
+        }
+        Err(Stop::Failed(error)) => Err(error),
+    }
+}
+
+fn run_all(batch: &mut Batch, ops: &[Op], context: &ApplyContext) -> Result<Vec<OpResult>, Stop> {
+    let may_collide = ops.iter().any(Op::writes_unnamed_keys);
+    let mut results = Vec::with_capacity(ops.len());
+    let mut bytes = 0;
+    for (at, op) in ops.iter().enumerate() {
+        if may_collide && op.written_key().is_some_and(|key| batch.written.has(key)) {
+            return Err(Stop::invalid(validation::WRITTEN_TWICE));
+        }
+        let result = run_op(batch, op, &ops[at + 1..], context)?;
+        bytes += result_bytes(&result);
+        if bytes > RESULT_BYTES_MAX {
+            return Err(Stop::invalid(format!(
+                "the transaction reads more than {RESULT_BYTES_MAX} bytes: nothing of it was done"
+            )));
+        }
+        results.push(result);
+    }
+    Ok(results)
+}
+
+/// Whether the operations leave the data within the quota, or do not make it larger. Counts bytes of keys and values, which are the same
+/// on all replicas, not bytes on disk.
+fn within_quota(batch: &Batch, ops: &[Op], quota: u64) -> Result<bool, StoreError> {
+    if quota == 0 {
+        return Ok(true);
+    }
+    let (mut more, mut less) = (0, 0);
+    for op in ops {
+        if let Op::Put { key, value } | Op::PutExpiring { key, value, .. } = op {
+            more += write::size(key, Some(value));
+        }
+    }
+    if batch.state.data_bytes + more <= quota {
+        return Ok(true);
+    }
+    for key in ops.iter().filter_map(Op::written_key) {
+        if let Some(old) = batch.get(&keys::current(key))? {
+            less += write::size(key, VersionRef::decode(&old)?.value);
+        }
+    }
+    Ok(more <= less || batch.state.data_bytes + (more - less) <= quota)
+}
+
+fn is_true(batch: &Batch, compare: &Compare) -> Result<bool, StoreError> {
+    let version = write::current(batch, &compare.key)?;
+    if version.is_none() && compare.op.admits_absent() {
+        return Ok(true);
+    }
+    let number = |of: fn(&Version) -> u64| version.as_ref().map_or(0, of);
+    let ordering = match &compare.target {
+        CompareTarget::Value(wanted) => match version.as_ref().and_then(|version| version.value.as_ref()) {
+            None => return Ok(false),
+            Some(value) => value.cmp(wanted),
+        },
+        CompareTarget::Version(wanted) => number(|version| version.version).cmp(wanted),
+        CompareTarget::CreateRevision(wanted) => number(|version| version.create.0).cmp(wanted),
+        CompareTarget::ModRevision(wanted) => number(|version| version.modified.0).cmp(wanted),
+    };
+    Ok(match compare.op {
+        CompareOp::Equal | CompareOp::EqualOrAbsent => ordering.is_eq(),
+        CompareOp::NotEqual | CompareOp::NotEqualOrAbsent => ordering.is_ne(),
+        CompareOp::Less | CompareOp::LessOrAbsent => ordering.is_lt(),
+        CompareOp::Greater | CompareOp::GreaterOrAbsent => ordering.is_gt(),
+    })
+}
+
+/// `later`: the operations that follow it.
+fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> Result<OpResult, Stop> {
+    Ok(match op {
+        Op::Put { key, value } => {
+            write::put(batch, key, value, None, Cause::Request)?;
+            OpResult::Put
+        }
+        Op::PutExpiring { key, value, life, on_expiry } => {
+            let expiry = expiry::begin(batch, *life, on_expiry.as_deref().cloned(), context)?;
+            write::put(batch, key, value, Some(expiry), Cause::Request)?;
+            OpResult::Put
+        }
+        Op::Delete { key } => OpResult::Delete { deleted: write::delete(batch, key, Cause::Request)? },
+        Op::Get { key } => OpResult::Get { item: ranges::get(batch, key)? },
+        Op::Range { start, end, limit } => ranges::range(batch, start, end, *limit)?,
+        Op::Sorted { start, end, limit, order } => ranges::sorted(batch, start, end, *limit, *order)?,
+        Op::Count { start, end } => ranges::count(batch, start, end)?,
+        Op::DeleteRange { start, end, in_parts } => {
+            match context.range.clip(start, end).filter(|(_, own)| own != end) {
+                // It goes on in the next partition.
+                Some((_, border)) => match ranges::delete(batch, start, &border, *in_parts, later)? {
+                    OpResult::DeleteRange { deleted, next } => {
+                        OpResult::DeleteRange { deleted, next: next.or(Some(border)) }
+                    }
+                    other => other,
+                },
+                None => ranges::delete(batch, start, end, *in_parts, later)?,
+            }
+        }
+        Op::Take(take) => ranges::take(batch, take, context)?,
+        Op::Grant { ttl_ms } => expiry::grant(batch, *ttl_ms, context)?,
+        Op::Renew { leases } => expiry::renew(batch, leases, context)?,
+        Op::Revoke { lease } => expiry::revoke(batch, *lease)?,
+        Op::EndDue => expiry::end_due(batch)?,
+        Op::Retain { prefix, history_ms } => retained_prefixes::set(&mut batch.state, prefix, *history_ms)?,
+        Op::Restore(step) => restore::step(batch, step, context)?,
+        Op::AbandonRestore => restore::abandon(batch),
+        Op::AdoptLease { lease } => expiry::adopt(batch, *lease)?,
+        Op::ExpireLeases { leases } => expiry::expire_adopted(batch, leases)?,
+    })
+}
+
+fn result_bytes(result: &OpResult) -> usize {
+    let item = |item: &Item| item.bytes() + ITEM_EXTRA_BYTES;
+    let key = |key: &Option<bytes::Bytes>| 16 + key.as_ref().map_or(0, bytes::Bytes::len);
+    match result {
+        OpResult::Put | OpResult::Delete { .. } => WRITE_RESULT_BYTES,
+        OpResult::Get { item: found } => 2 + found.as_ref().map_or(0, item),
+        OpResult::Range { items, .. } => 8 + items.iter().map(item).sum::<usize>(),
+        OpResult::Count { .. } => 16,
+        OpResult::DeleteRange { next, .. } => key(next),
+        OpResult::Take { item: taken, moved_to } => key(moved_to) + taken.as_ref().map_or(0, item),
+        // Each is alone, and far below the limit.
+        OpResult::Done | OpResult::Renew { .. } | OpResult::End { .. } | OpResult::Restore { .. } => 0,
+    }
+}

@@ -1,0 +1,194 @@
+//! The reads of a transaction, and its operations on ranges.
+
+use super::Stop;
+use super::validation::{self, WRITTEN_TWICE};
+use crate::state::apply::batch::Batch;
+use crate::state::apply::write::{self, Cause};
+use crate::state::apply::{ApplyContext, expiry};
+use crate::state::error::StoreError;
+use crate::state::keys;
+use crate::state::read::sorted::FirstKeys;
+use crate::state::records::{Version, VersionRef};
+use crate::state::tree::after_prefix;
+use bytes::Bytes;
+use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult, Order, Take};
+use mareedb_ipc::wire::lasting::expiry::OnExpiry;
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+/// Bytes after which the result of a range is cut.
+const RANGE_BYTES_MAX: usize = 1 << 20;
+/// Keys that the operations of one entry count or sort: all other writes wait meanwhile.
+const SCAN_KEYS_MAX: usize = 100_000;
+/// Bytes of those keys with their values.
+const SCAN_BYTES_MAX: usize = 64 << 20;
+/// Keys of a range that are listed before they are deleted.
+const DELETE_AT_ONCE: usize = 64;
+
+/// Visits user keys with their encoded versions, until `visit` returns `false`.
+fn scan(
+    batch: &Batch,
+    start: &[u8],
+    end: &[u8],
+    mut visit: impl FnMut(&[u8], Bytes) -> Result<bool, StoreError>,
+) -> Result<(), StoreError> {
+    let to = if end.is_empty() { after_prefix(b"d") } else { Bound::Excluded(keys::current(end)) };
+    batch.scan(keys::current(start), to, |key, raw| visit(&key[1..], raw))
+}
+
+/// Visits all keys of a range, unless they are too many.
+fn scan_whole(
+    batch: &mut Batch,
+    start: &[u8],
+    end: &[u8],
+    mut visit: impl FnMut(&[u8], &VersionRef<'_>),
+) -> Result<(), Stop> {
+    let (mut count, mut bytes) = batch.written.scanned;
+    let fits = |count, bytes| count <= SCAN_KEYS_MAX && bytes <= SCAN_BYTES_MAX;
+    scan(batch, start, end, |key, raw| {
+        (count, bytes) = (count + 1, bytes + key.len() + raw.len());
+        visit(key, &VersionRef::decode(&raw)?);
+        Ok(fits(count, bytes))
+    })?;
+    batch.written.scanned = (count, bytes);
+    if fits(count, bytes) {
+        return Ok(());
+    }
+    Err(Stop::invalid(format!(
+        "the transaction counts or sorts more than {SCAN_KEYS_MAX} keys or {SCAN_BYTES_MAX} bytes: nothing of it was done"
+    )))
+}
+
+fn item(batch: &Batch, key: &[u8], version: Version) -> Result<Option<Item>, StoreError> {
+    let mut item = version.into_item(key);
+    if batch.state.partition.has_leases() {
+        expiry::show_leases(&mut item, |key| batch.get(key))?;
+    }
+    Ok(item)
+}
+
+pub(super) fn get(batch: &Batch, key: &[u8]) -> Result<Option<Item>, StoreError> {
+    write::current(batch, key)?.map_or(Ok(None), |version| item(batch, key, version))
+}
+
+pub(super) fn range(batch: &Batch, start: &[u8], end: &[u8], limit: u32) -> Result<OpResult, StoreError> {
+    let (mut items, mut bytes, mut more) = (Vec::new(), 0, false);
+    scan(batch, start, end, |key, raw| {
+        more = items.len() == limit as usize || bytes > RANGE_BYTES_MAX;
+        if !more {
+            // As in the tree, with the keyspace.
+            bytes += 1 + key.len() + raw.len();
+            items.extend(item(batch, key, Version::decode(&raw)?)?);
+        }
+        Ok(!more)
+    })?;
+    Ok(OpResult::Range { items, more })
+}
+
+pub(super) fn sorted(batch: &mut Batch, start: &[u8], end: &[u8], limit: u32, order: Order) -> Result<OpResult, Stop> {
+    if order == Order::Key {
+        return Ok(range(batch, start, end, limit)?);
+    }
+    let mut first = FirstKeys::new(order, limit as usize, None);
+    scan_whole(batch, start, end, |key, version| first.add(key, version.create, version.modified))?;
+    let (keys, mut more) = first.finish();
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    for key in keys {
+        if bytes > RANGE_BYTES_MAX {
+            more = true;
+            break;
+        }
+        let found = get(batch, &key)?;
+        bytes += found.as_ref().map_or(0, Item::bytes);
+        items.extend(found);
+    }
+    Ok(OpResult::Range { items, more })
+}
+
+pub(super) fn count(batch: &mut Batch, start: &[u8], end: &[u8]) -> Result<OpResult, Stop> {
+    let mut count = 0;
+    scan_whole(batch, start, end, |_, _| count += 1)?;
+    Ok(OpResult::Count { count })
+}
+
+/// Deletes a range. A key that one of the `later` operations writes is left to that one: so a transaction can replace all keys of a prefix.
+pub(super) fn delete(
+    batch: &mut Batch,
+    start: &Bytes,
+    end: &[u8],
+    in_parts: bool,
+    later: &[Op],
+) -> Result<OpResult, Stop> {
+    let left: BTreeSet<&[u8]> = later.iter().filter_map(|op| Some(&op.written_key()?[..])).collect();
+    let (mut from, mut deleted) = (start.to_vec(), 0);
+    loop {
+        let mut found = Vec::new();
+        scan(batch, &from, end, |key, _| {
+            if !left.contains(key) {
+                found.push(Bytes::copy_from_slice(key));
+            }
+            Ok(found.len() < DELETE_AT_ONCE)
+        })?;
+        for key in &found {
+            if batch.written.is_full() && in_parts {
+                return Ok(OpResult::DeleteRange { deleted, next: Some(key.clone()) });
+            }
+            if batch.written.is_full() {
+                return Err(Stop::invalid(
+                    "the range has more than one transaction deletes (4096 keys, 16 MiB): nothing of it was done",
+                ));
+            }
+            if batch.written.has(key) {
+                return Err(Stop::invalid(WRITTEN_TWICE));
+            }
+            deleted += u64::from(write::delete(batch, key, Cause::Request)?);
+        }
+        match found.last() {
+            Some(last) if found.len() == DELETE_AT_ONCE => from = [&last[..], &[0]].concat(),
+            _ => {
+                return Ok(OpResult::DeleteRange { deleted, next: None });
+            }
+        }
+    }
+}
+
+pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Result<OpResult, Stop> {
+    // A lease that has ended is told also when there is nothing to take.
+    let life = take.to.as_ref().and_then(|to| to.life);
+    let expiry = life.map(|life| expiry::begin(batch, life, None, context));
+    let mut expiry = expiry.transpose()?;
+    let first = match sorted(batch, &take.start, &take.end, 1, take.order)? {
+        OpResult::Range { mut items, .. } => items.pop(),
+        _ => None,
+    };
+    let Some(item) = first else {
+        return Ok(OpResult::Take { item: None, moved_to: None });
+    };
+    if batch.written.has(&item.key) {
+        return Err(Stop::invalid(WRITTEN_TWICE));
+    }
+    write::delete(batch, &item.key, Cause::Request)?;
+    let Some(to) = &take.to else {
+        return Ok(OpResult::Take { item: Some(item), moved_to: None });
+    };
+    let rest = item.key.get(take.start.len()..).unwrap_or_default();
+    let target = Bytes::from([&to.prefix[..], rest].concat());
+    if let Some(reason) = validation::invalid_sizes(target.len(), 0) {
+        return Err(Stop::invalid(reason));
+    }
+    if !context.range.contains(&target) {
+        return Err(Stop::invalid("a key is moved out of its partition"));
+    }
+    if batch.written.has(&target) {
+        return Err(Stop::invalid(WRITTEN_TWICE));
+    }
+    if let Some(expiry) = expiry.as_mut().filter(|_| to.puts_back) {
+        let put = OnExpiry { key: item.key.clone(), value: None };
+        if let Some(reason) = validation::invalid_on_expiry(&put) {
+            return Err(Stop::invalid(reason));
+        }
+        expiry.on_expiry = Some(put);
+    }
+    write::put(batch, &target, &item.value, expiry, Cause::Request)?;
+    Ok(OpResult::Take { item: Some(item), moved_to: Some(target) })
+}

@@ -1,0 +1,105 @@
+//! What makes a transaction invalid, whatever the state.
+//!
+//! These are limits that no setting can pass. Gateways enforce the configured ones: if they were checked here, nodes that are restarted one by one
+//! with a raised limit would disagree about an entry in the meantime (DET-1).
+
+use crate::state::keys::KEY_BYTES_MAX;
+use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX};
+use mareedb_ipc::wire::lasting::command::{CompareTarget, Op, Txn};
+use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
+use std::collections::BTreeSet;
+
+/// Bytes of all keys and values of a transaction.
+const TXN_BYTES_MAX: usize = 16 << 20;
+/// Comparisons, operations of a branch, and leases of a renewal.
+pub(super) const OPERATIONS_MAX: usize = 4096;
+pub(crate) const WRITTEN_TWICE: &str = "a key is written twice";
+
+pub(crate) fn invalid_ttl(ttl_ms: u64) -> Option<String> {
+    let is_valid = (TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms);
+    (!is_valid).then(|| format!("a TTL of {ttl_ms} ms, {TTL_MS_MIN} to {TTL_MS_MAX}"))
+}
+
+pub(crate) fn invalid_user(by: &str) -> Option<String> {
+    let is_valid = by.len() <= USER_BYTES_MAX && by.bytes().all(|byte| byte.is_ascii_graphic());
+    (!is_valid).then(|| "an impossible name of a user".into())
+}
+
+fn invalid_life(life: Life) -> Option<String> {
+    match life {
+        Life::Ttl(ttl_ms) => invalid_ttl(ttl_ms),
+        Life::Lease(_) => None,
+    }
+}
+
+pub(crate) fn invalid_on_expiry(put: &OnExpiry) -> Option<String> {
+    let bytes = put.bytes();
+    if bytes > ON_EXPIRY_BYTES_MAX {
+        return Some(format!("{bytes} bytes that are written at an expiry, at most {ON_EXPIRY_BYTES_MAX}"));
+    }
+    invalid_sizes(put.key.len(), 0)
+}
+
+pub(crate) fn invalid_sizes(key: usize, value: usize) -> Option<String> {
+    if key == 0 || key > KEY_BYTES_MAX {
+        return Some(format!("a key of {key} bytes, 1 to {KEY_BYTES_MAX}"));
+    }
+    (value > VALUE_BYTES_MAX).then(|| format!("a value of {value} bytes, at most {VALUE_BYTES_MAX}"))
+}
+
+fn invalid_op(op: &Op) -> Option<String> {
+    match op {
+        Op::PutExpiring { life, on_expiry, .. } => {
+            invalid_life(*life).or_else(|| invalid_on_expiry(on_expiry.as_deref()?))
+        }
+        Op::Take(take) => invalid_life(take.to.as_ref()?.life?),
+        Op::Grant { ttl_ms } => invalid_ttl(*ttl_ms),
+        Op::Renew { leases } | Op::ExpireLeases { leases } if leases.len() > OPERATIONS_MAX => {
+            Some(format!("{} leases, at most {OPERATIONS_MAX}", leases.len()))
+        }
+        _ => None,
+    }
+}
+
+/// Why a transaction is invalid.
+pub(super) fn invalid_reason(txn: &Txn) -> Option<String> {
+    let counts = [txn.compare.len(), txn.success.len(), txn.failure.len()];
+    if let Some(count) = counts.iter().find(|count| **count > OPERATIONS_MAX) {
+        return Some(format!("{count} operations, at most {OPERATIONS_MAX}"));
+    }
+    let mut sizes = Vec::new();
+    for compare in &txn.compare {
+        let value = match &compare.target {
+            CompareTarget::Value(value) => value.len(),
+            _ => 0,
+        };
+        sizes.push((compare.key.len(), value));
+    }
+    for ops in [&txn.success, &txn.failure] {
+        let mut written = BTreeSet::new();
+        for op in ops {
+            match (op, op.keys()) {
+                (Op::Put { key, value } | Op::PutExpiring { key, value, .. }, _) => {
+                    sizes.push((key.len(), value.len()))
+                }
+                (_, Some((key, None))) => sizes.push((key.len(), 0)),
+                // The bounds of a range may be empty.
+                (_, Some((start, Some(end)))) => sizes.push((start.len().max(end.len()).max(1), 0)),
+                (_, None) if counts == [0, 1, 0] => {}
+                (_, None) => {
+                    return Some("an operation about leases, history or a restore is not alone".into());
+                }
+            }
+            if op.written_key().is_some_and(|key| !written.insert(key)) {
+                return Some(WRITTEN_TWICE.into());
+            }
+            if let Some(reason) = invalid_op(op) {
+                return Some(reason);
+            }
+        }
+    }
+    let sum: usize = sizes.iter().map(|(key, value)| key + value).sum();
+    let invalid = sizes.iter().find_map(|(key, value)| invalid_sizes(*key, *value));
+    invalid
+        .or_else(|| (sum > TXN_BYTES_MAX).then(|| format!("{sum} bytes of keys and values, at most {TXN_BYTES_MAX}")))
+}

@@ -1,0 +1,78 @@
+//! Merges that a cleanup requests although no level has reached its target size. They need free space only for what they keep.
+
+use super::compaction_policy::L1_BYTES;
+use super::{Engine, Lsm, Merges};
+use crate::state::error::StoreError;
+use lsm_tree::AbstractTree;
+use lsm_tree::compaction::PullDown;
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// The size of each table, as in the engine's own merges.
+const TABLE_BYTES: u64 = 64 << 20;
+
+/// An upper estimate of the bytes that a pair takes in a table.
+pub(super) fn pair_bytes(key: &[u8], value: &[u8]) -> u64 {
+    (key.len() + value.len() + 24) as u64
+}
+
+impl Lsm {
+    /// Merges all tables. Returns whether the disk had space for that.
+    pub(crate) fn merge_all(&self, watermark: u64) -> Result<bool, StoreError> {
+        let merges = &mut self.merging.lock();
+        if self.check_room(self.disk_bytes()).is_err() && self.check_cleanup_space(self.live_bytes()?).is_err() {
+            return Ok(false);
+        }
+        self.merge_with(merges, |tree| tree.major_compact(TABLE_BYTES, watermark)).map(|_| true)
+    }
+
+    /// Merges level 0 into a small level below it, which drops the expired history of recent deletes. Returns whether it merged.
+    pub(crate) fn merge_newest(&self, watermark: u64) -> Result<bool, StoreError> {
+        self.merge_level_zero(&mut self.merging.lock(), watermark)
+    }
+
+    /// Merges level 0 into the first level that has tables if that is small, and otherwise into a new level above it.
+    pub(super) fn merge_level_zero(&self, merges: &mut Merges<'_>, watermark: u64) -> Result<bool, StoreError> {
+        let levels = self.levels();
+        let mut below = (0u8..).zip(&levels).skip(1);
+        let Some((first, level)) = below.find(|(_, level)| level.tables > 0).filter(|_| levels[0].tables > 0) else {
+            return Ok(false);
+        };
+        let newest = self.unexpired_bytes(0)?;
+        let target = if level.bytes <= 2 * L1_BYTES && self.check_room(newest + self.unexpired_bytes(first)?).is_ok() {
+            first
+        } else if first > 1 && self.check_room(newest).is_ok() {
+            first - 1
+        } else {
+            return Ok(false);
+        };
+        self.merge_by(merges, Arc::new(PullDown(0, target)), watermark)
+    }
+
+    /// Estimates the output of a merge of all tables by reading all pairs.
+    fn live_bytes(&self) -> Result<u64, StoreError> {
+        let (horizon, mut bytes) = (self.horizon.get(), 0);
+        for pair in self.range(Bound::Unbounded, Bound::Unbounded, u64::MAX) {
+            let (key, value) = pair?;
+            if !horizon.is_behind(&key) {
+                bytes += pair_bytes(&key, &value);
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Estimates the size of a level without its expired history by reading all its pairs.
+    fn unexpired_bytes(&self, level: u8) -> Result<u64, StoreError> {
+        let (horizon, version, mut bytes) = (self.horizon.get(), self.tree.current_version(), 0);
+        let runs = version.level(level.into()).into_iter().flat_map(|level| level.iter());
+        for table in runs.flat_map(|run| run.iter()) {
+            for pair in self.map_error(table.scan())? {
+                let pair = self.map_error(pair)?;
+                if !horizon.is_behind(&pair.key.user_key) {
+                    bytes += pair_bytes(&pair.key.user_key, &pair.value);
+                }
+            }
+        }
+        Ok(bytes)
+    }
+}

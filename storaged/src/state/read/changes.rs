@@ -1,0 +1,228 @@
+//! What has changed after a revision, for watches (ADR 40).
+//!
+//! A batch lists revision, key, kind and user of its changes in a `c` pair, or in a few. Values are not in it: they are read from the versions, as of the
+//! change's revision and the one before. Replicas cut their batches differently, so these pairs are in no digest. Merges drop them with the
+//! versions of their time ([`crate::state::engine::compaction_horizon`]).
+
+use super::query::{self, View};
+use crate::state::error::StoreError;
+use crate::state::failpoint::{Failpoint, failpoint};
+use crate::state::keys::{self, Past};
+use crate::state::records;
+use crate::state::records::change_list::{Listed, RetainedChange, listed};
+use crate::state::tree::after_prefix;
+use bytes::Bytes;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::command::Item;
+use mareedb_ipc::wire::lasting::forwarded::ReadError;
+use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, ChangesPage, ChangesQuestion, Detail, Position};
+use std::ops::{Bound, ControlFlow};
+
+/// After so many changes, wanted or not, a page ends with the revision at hand: other reads wait meanwhile.
+const LOOK_AT_ONCE: usize = if cfg!(test) { 7 } else { 2_000 };
+
+/// A page while it is read.
+struct Reading<'a> {
+    view: &'a View,
+    past: Past,
+    question: &'a ChangesQuestion,
+    bytes_max: usize,
+    page: ChangesPage,
+    bytes: usize,
+    looked_at: usize,
+    /// The revision of the last change that was looked at.
+    revision: Revision,
+}
+
+impl Reading<'_> {
+    fn item(&self, key: &[u8], at: Revision, with_value: bool) -> Result<Option<Item>, StoreError> {
+        let mut item = query::get(&self.view.pin, key, Some((at, self.past)))?;
+        if let Some(item) = item.as_mut().filter(|_| !with_value) {
+            item.value.clear();
+        }
+        Ok(item)
+    }
+
+    fn change(&self, (revision, kind, by, key): Listed<'_>) -> Result<Change, StoreError> {
+        let mut change =
+            Change { revision, key: Bytes::copy_from_slice(key), kind, by: by.to_owned(), item: None, previous: None };
+        if let Detail::Items { values, previous } = self.question.detail {
+            if !kind.is_deletion {
+                change.item = self.item(key, revision, values)?;
+            }
+            if previous {
+                change.previous = self.item(key, Revision(revision.0 - 1), values)?;
+            }
+        }
+        Ok(change)
+    }
+
+    /// Takes the next change, or ends the page before it.
+    fn take(&mut self, listed: Listed<'_>) -> Result<ControlFlow<()>, StoreError> {
+        let (revision, kind, _, key) = listed;
+        // WATCH-4: the one place that compares with the cursor.
+        if !self.question.after.is_before(revision, key) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        if revision > self.question.until {
+            return Ok(ControlFlow::Break(()));
+        }
+        let is_enough = self.looked_at >= LOOK_AT_ONCE || self.bytes >= self.question.enough_bytes.max(1) as usize;
+        let before = Position::after(Revision(revision.0 - 1));
+        if revision != std::mem::replace(&mut self.revision, revision) && is_enough {
+            return Ok(self.end_at(before));
+        }
+        self.looked_at += 1;
+        if !self.question.filter.matches(key, kind) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let mut change = self.change(listed)?;
+        self.bytes += change.bytes();
+        if self.bytes > self.bytes_max {
+            let changes = &mut self.page.changes;
+            match (changes.first(), changes.last()) {
+                // Only a revision that is larger than a page is split.
+                (Some(first), Some(last)) if first.revision == revision => {
+                    let key = Some(last.key.clone());
+                    return Ok(self.end_at(Position { revision, key }));
+                }
+                (Some(_), _) => {
+                    changes.retain(|change| change.revision < revision);
+                    return Ok(self.end_at(before));
+                }
+                // One item fits any message, and two may not.
+                _ => self.page.lacks_previous = change.item.is_some() && change.previous.take().is_some(),
+            }
+        }
+        self.page.changes.push(change);
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// WATCH-3: the page says how far it has looked, not how far the replica is.
+    fn end_at(&mut self, upto: Position) -> ControlFlow<()> {
+        if !failpoint(Failpoint::ProgressByClock) {
+            self.page.upto = upto;
+        }
+        ControlFlow::Break(())
+    }
+
+    fn read_recent(&mut self, from: Revision) -> Result<(), StoreError> {
+        for pair in self.view.pin.range(Bound::Included(keys::changes(from, 0)), after_prefix(b"c")) {
+            for change in listed(&pair?.1) {
+                if self.take(change?)?.is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn read_retained(&mut self, id: Revision, from: Revision) -> Result<(), StoreError> {
+        let to = Bound::Excluded(keys::retained_change(id, Revision(u64::MAX), b""));
+        for pair in self.view.pin.range(Bound::Included(keys::retained_change(id, from, b"")), to) {
+            let (pair, value) = pair?;
+            let (revision, key) =
+                keys::parse_retained_change(&pair).ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
+            let (kind, _, by) = records::read::<RetainedChange<'_>>(&value)?;
+            if self.take((revision, kind, by, key))?.is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads the next changes, of `bytes_max` at most unless there is only one. The inner error is the caller's.
+pub(crate) fn page(
+    view: &View,
+    question: &ChangesQuestion,
+    bytes_max: usize,
+    rebuild: Option<u64>,
+) -> Result<Result<ChangesPage, ReadError>, StoreError> {
+    if let Err(elsewhere) =
+        view.check_range(|range| question.filter.ranges().iter().all(|(start, end)| range.covers(start, end)))
+    {
+        return Ok(Err(elsewhere));
+    }
+    let (after, newest) = (&question.after, view.state.clock.min(question.until));
+    let mut page = ChangesPage {
+        changes: Vec::new(),
+        upto: Position::after(newest),
+        lacks_previous: false,
+        applied_index: view.state.applied_index,
+        newest: view.state.clock,
+        rebuild,
+    };
+    if after.whole() >= newest {
+        // WATCH-4: a replica that is behind sets no cursor back.
+        if !failpoint(Failpoint::CursorGoesBack) {
+            page.upto = after.clone();
+        }
+        return Ok(Ok(page));
+    }
+    // WATCH-1: `view` has the oldest revision of the very tree that it has pinned.
+    let retained = match view.retained_for(question.filter.ranges(), after.whole(), view.state.changes_since) {
+        Err(_) if failpoint(Failpoint::ChangesUnchecked) => None,
+        Err(compacted) => return Ok(Err(compacted)),
+        Ok(retained) => retained,
+    };
+    let past = retained.map_or(Past::Recent, |_| Past::Retained);
+    let mut reading = Reading { view, past, question, bytes_max, page, bytes: 0, looked_at: 0, revision: Revision(0) };
+    match retained {
+        None => reading.read_recent(after.whole().next())?,
+        Some(id) => reading.read_retained(id, after.whole().next())?,
+    }
+    Ok(Ok(reading.page))
+}
+
+/// The user who has deleted a key at a revision; empty: none is known. No version says it.
+fn deleted_by(view: &View, key: &[u8], revision: Revision) -> Result<String, StoreError> {
+    if let Ok(Some(id)) =
+        view.retained_for(&[(key, &[key, &[0]].concat()[..])], Revision(revision.0 - 1), view.state.changes_since)
+    {
+        let Some(change) = view.pin.get(&keys::retained_change(id, revision, key))? else {
+            return Ok(String::new());
+        };
+        return Ok(records::read::<RetainedChange<'_>>(&change)?.2.to_owned());
+    }
+    let from = Bound::Included(keys::changes(revision, 0));
+    let Some(pair) = view.pin.range(from, after_prefix(b"c")).next() else {
+        return Ok(String::new());
+    };
+    for change in listed(&pair?.1) {
+        // All changes of a revision have one user.
+        let (at, _, by, _) = change?;
+        if at == revision {
+            return Ok(by.to_owned());
+        }
+    }
+    Ok(String::new())
+}
+
+/// The changes of one key before a revision that are kept, newest first, and whether there are more. Whether an expiry made one is not known.
+pub(crate) fn of_key(
+    view: &View,
+    key: &Bytes,
+    before: Revision,
+    limit: usize,
+    bytes_max: usize,
+) -> Result<(Vec<Change>, bool), StoreError> {
+    let (oldest, past) = view.oldest_of(key);
+    let (mut changes, mut bytes) = (Vec::new(), 0);
+    for version in query::versions(&view.pin, key, before, oldest, past)? {
+        let version = version?;
+        let (revision, item) = (version.modified, version.into_item(key));
+        let kind = ChangeKind { is_deletion: item.is_none(), is_expiry: false };
+        let by = match &item {
+            Some(item) => item.by.clone(),
+            None => deleted_by(view, key, revision)?,
+        };
+        let change = Change { revision, key: key.clone(), kind, by, item, previous: None };
+        bytes += change.bytes();
+        if changes.len() >= limit || (bytes > bytes_max && !changes.is_empty()) {
+            return Ok((changes, true));
+        }
+        changes.push(change);
+    }
+    Ok((changes, false))
+}

@@ -1,0 +1,414 @@
+//! Reads keys and ranges from a pinned tree, at any readable revision.
+
+use super::sorted::FirstKeys;
+use crate::state::engine;
+use crate::state::error::StoreError;
+use crate::state::keys::{self, Past};
+use crate::state::records::{StateRecord, Version};
+use crate::state::tree::{Held, Pin, after_prefix};
+use bytes::Bytes;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::command::{Item, Order};
+use mareedb_ipc::wire::lasting::forwarded::{ReadError, Sorted};
+use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::world::{Failpoint, failpoint};
+use std::iter::Peekable;
+use std::ops::Bound;
+
+/// Keys of a range that is sorted by revisions: each page reads all of them.
+const SORT_KEYS_MAX: u64 = 1_000_000;
+/// Bytes of those keys with their values.
+const SORT_BYTES_MAX: u64 = 256 << 20;
+
+/// A revision of the past, and where its versions are.
+pub(crate) type At = (Revision, Past);
+
+/// What a read needs of the state record.
+pub(crate) struct ViewState {
+    pub(crate) applied_index: u64,
+    pub(crate) clock: Revision,
+    pub(crate) oldest: Revision,
+    pub(crate) changes_since: Revision,
+    pub(crate) is_restoring: bool,
+    /// `None`: the group has taken part in no split.
+    pub(crate) range: Option<KeyRange>,
+    /// Prefix, id and oldest revision of each retained prefix.
+    retained: Vec<(Bytes, Revision, Revision)>,
+}
+
+/// A pinned tree with what can be read of it.
+pub(crate) struct View {
+    pub(crate) pin: Pin,
+    pub(crate) state: ViewState,
+}
+
+impl View {
+    /// `floor`: nothing before it can be read on this replica.
+    pub(crate) fn new(pin: Pin, state: &StateRecord, floor: Revision) -> View {
+        let retained = state.extension.retained.iter();
+        let state = ViewState {
+            applied_index: state.meta.last_applied.map_or(0, |at| at.index),
+            clock: state.clock,
+            oldest: state.oldest.max(floor),
+            changes_since: state.extension.changes_since,
+            is_restoring: state.extension.is_restoring(),
+            range: state.partition.range.clone(),
+            retained: retained.map(|it| (it.prefix.clone(), it.id, it.oldest.max(floor))).collect(),
+        };
+        View { pin, state }
+    }
+
+    /// PART-1: refuses what is not about this partition's keys. The tree may still have those of another one, as they were at the split.
+    pub(crate) fn check_range(&self, fits: impl FnOnce(&KeyRange) -> bool) -> Result<(), ReadError> {
+        match &self.state.range {
+            Some(range) if !fits(range) && !failpoint(Failpoint::ForeignKeysRead) => {
+                Err(ReadError::WrongEpoch { epoch: range.epoch })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The id of the retained prefix whose history has these ranges as of `at`. `None`: the history of all keys has them, which begins no earlier than
+    /// `since`.
+    ///
+    /// # Errors
+    /// No history has them.
+    pub(super) fn retained_for<K: AsRef<[u8]>>(
+        &self,
+        ranges: &[(K, K)],
+        at: Revision,
+        since: Revision,
+    ) -> Result<Option<Revision>, ReadError> {
+        let oldest = self.state.oldest.max(since);
+        if at >= oldest {
+            return Ok(None);
+        }
+        let covers = |prefix: &[u8]| {
+            ranges.iter().all(|(start, end)| {
+                let end = end.as_ref();
+                let ends_within = match after_prefix(prefix) {
+                    Bound::Excluded(beyond) => !end.is_empty() && *end <= *beyond,
+                    _ => true,
+                };
+                start.as_ref().starts_with(prefix) && ends_within
+            })
+        };
+        match self.state.retained.iter().find(|(prefix, ..)| covers(prefix)) {
+            Some((_, id, own)) if at >= *own => Ok(Some(*id)),
+            Some((.., own)) => Err(ReadError::Compacted { oldest: oldest.min(*own) }),
+            None => Err(ReadError::Compacted { oldest }),
+        }
+    }
+
+    /// Where to read `[start, end)` as of a revision.
+    ///
+    /// # Errors
+    /// It is not reached, or not kept.
+    pub(crate) fn at(&self, start: &[u8], end: &[u8], at: Revision) -> Result<At, ReadError> {
+        // LIN-3: the value of a key at a future revision may still change.
+        if at > self.state.clock {
+            return Err(ReadError::FutureRevision { newest: self.state.clock });
+        }
+        let retained = self.retained_for(&[(start, end)], at, Revision(0))?;
+        Ok((at, retained.map_or(Past::Recent, |_| Past::Retained)))
+    }
+
+    /// The oldest revision at which a key can be read.
+    pub(crate) fn oldest_of(&self, key: &[u8]) -> At {
+        match self.state.retained.iter().find(|(prefix, ..)| key.starts_with(prefix)) {
+            Some((.., own)) if *own < self.state.oldest => (*own, Past::Retained),
+            _ => (self.state.oldest, Past::Recent),
+        }
+    }
+}
+
+fn current(pin: &Pin, key: &[u8]) -> Result<Option<Version>, StoreError> {
+    pin.get(&keys::current(key))?.map(|bytes| Version::decode(&bytes)).transpose()
+}
+
+/// The older versions of a key from revision `at` down, as pairs.
+fn older<'a>(
+    pin: &'a Pin,
+    key: &[u8],
+    (at, past): At,
+) -> impl Iterator<Item = Result<engine::Pair, StoreError>> + use<'a> {
+    let from = Bound::Included(past.key(keys::history(key, at)));
+    pin.range(from, after_prefix(&past.key(keys::history_of(key))))
+}
+
+/// Reads a key as of `at`; `None`: the newest version.
+pub(crate) fn get(pin: &Pin, key: &[u8], at: Option<At>) -> Result<Option<Item>, StoreError> {
+    let version = match (current(pin, key)?, at) {
+        (current, None) => current,
+        (Some(current), Some((at, _))) if current.modified <= at => Some(current),
+        (_, Some(at)) => match older(pin, key, at).next() {
+            None => None,
+            Some(pair) => Some(as_of(at, &pair?)?.1),
+        },
+    };
+    Ok(version.and_then(|version| version.into_item(key)))
+}
+
+/// The versions and deletions of a key before a revision, newest first, back to what it held at `oldest`.
+pub(super) fn versions<'a>(
+    pin: &'a Pin,
+    key: &'a [u8],
+    before: Revision,
+    oldest: Revision,
+    past: Past,
+) -> Result<impl Iterator<Item = Result<Version, StoreError>> + 'a, StoreError> {
+    let current = current(pin, key)?;
+    // The revision of the version after the one at hand.
+    let mut next = current.as_ref().map(|current| current.modified);
+    let mut pairs = older(pin, key, (Revision(u64::MAX), past));
+    let mut found = Vec::from_iter(current);
+    let mut read_on = move |found: &mut Vec<Version>| -> Result<(), StoreError> {
+        let Some(pair) = pairs.next().filter(|_| next.is_none_or(|next| next > oldest)) else {
+            return Ok(());
+        };
+        let (key, value) = pair?;
+        let older = past.parse(&key).ok_or_else(|| StoreError::Damaged("a history key".into()))?;
+        let version = Version::decode(&value)?;
+        let deleted = older.superseded.filter(|at| Some(*at) != next);
+        next = Some(version.modified);
+        let end = deleted.or(version.value.is_none().then_some(version.modified));
+        if end.is_some_and(|end| end <= oldest) {
+            next = Some(oldest);
+            return Ok(());
+        }
+        let deletion =
+            deleted.map(|modified| Version { modified, value: None, expiry: None, by: String::new(), ..version });
+        found.push(version);
+        found.extend(deletion);
+        Ok(())
+    };
+    let all = std::iter::from_fn(move || {
+        if found.is_empty()
+            && let Err(error) = read_on(&mut found)
+        {
+            return Some(Err(error));
+        }
+        found.pop().map(Ok)
+    });
+    Ok(all.filter(move |version| version.as_ref().map_or(true, |version| version.modified < before)))
+}
+
+/// The user key and version of a history pair, for a read at revision `at`. A version that was superseded by then counts as a deletion: the
+/// next one may be collected already, or was a deletion (SM-6).
+fn as_of((at, past): At, (key, value): &engine::Pair) -> Result<(Vec<u8>, Version), StoreError> {
+    let older = past.parse(key);
+    let older = older.ok_or_else(|| StoreError::Damaged("a history key".into()))?;
+    let mut version = Version::decode(value)?;
+    if older.superseded.is_some_and(|superseded| superseded <= at) {
+        version.value = None;
+    }
+    Ok((older.key, version))
+}
+
+/// Whether a read at revision `at` takes the version of a history key, when it is asked for each in order: the newest one up to then. A key
+/// that is written all the time has many others, which may be large.
+fn is_newest_up_to((at, past): At) -> impl FnMut(&[u8]) -> bool {
+    let mut found = None;
+    move |key| {
+        let Some(older) = past.parse(key) else {
+            // Damage, which is reported when the pair is read.
+            return true;
+        };
+        let is_newest = older.revision <= at && found.as_ref() != Some(&older.key);
+        if is_newest {
+            found = Some(older.key);
+        }
+        is_newest
+    }
+}
+
+/// The limits of a range read.
+pub(crate) struct Limits {
+    pub(crate) items: usize,
+    pub(crate) bytes: usize,
+    pub(crate) keys_only: bool,
+}
+
+type Items<'a> = Box<dyn Iterator<Item = Result<Item, StoreError>> + 'a>;
+
+/// The bounds of `[start, end)` among the current versions.
+fn current_bounds(start: &[u8], end: &[u8]) -> (Vec<u8>, Bound<Vec<u8>>) {
+    let to = if end.is_empty() { after_prefix(b"d") } else { Bound::Excluded(keys::current(end)) };
+    (keys::current(start), to)
+}
+
+/// The same among the older ones.
+fn older_bounds(start: &[u8], end: &[u8], past: Past) -> (Vec<u8>, Bound<Vec<u8>>) {
+    let bound = |key| past.key(keys::history_from(key));
+    let to = if end.is_empty() { after_prefix(&[past as u8]) } else { Bound::Excluded(bound(end)) };
+    (bound(start), to)
+}
+
+/// The items of `[start, end)` in key order.
+pub(crate) fn items<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) -> Items<'a> {
+    if !end.is_empty() && end <= start {
+        return Box::new(std::iter::empty());
+    }
+    let (from, to) = current_bounds(start, end);
+    let current = pin.current_range(from, to).map(|pair| {
+        let (key, value) = pair?;
+        Ok((key[1..].to_vec(), Version::decode(&value)?))
+    });
+    let Some(at) = at else {
+        return Box::new(current.filter_map(|pair| pair.map(|(key, version)| version.into_item(&key)).transpose()));
+    };
+    let (from, to) = older_bounds(start, end, at.1);
+    let history = pin.range_of(Bound::Included(from), to, is_newest_up_to(at)).map(move |pair| as_of(at, &pair?));
+    Box::new(AsOf { current: current.peekable(), history: history.peekable(), at: at.0 })
+}
+
+/// [`items`] as of a revision, from a state that is held for long, whose clock shows `newest`.
+pub(crate) fn held_items<'a>(
+    held: &'a Held,
+    start: &[u8],
+    end: &[u8],
+    (at, newest): (Revision, Revision),
+) -> Items<'a> {
+    let (from, to) = current_bounds(start, end);
+    let current = held.range(Bound::Included(from), to).map(|pair| {
+        let (key, value) = pair?;
+        Ok((key[1..].to_vec(), Version::decode(&value)?))
+    });
+    let (from, to) = older_bounds(start, end, Past::Recent);
+    let history = (at < newest)
+        .then(|| held.range(Bound::Included(from), to))
+        .into_iter()
+        .flatten()
+        .map(move |pair| as_of((at, Past::Recent), &pair?));
+    Box::new(AsOf { current: current.peekable(), history: history.peekable(), at })
+}
+
+/// The items of `[start, end)`, the last key first.
+fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) -> Items<'a> {
+    if !end.is_empty() && end <= start {
+        return Box::new(std::iter::empty());
+    }
+    let (from, to) = current_bounds(start, end);
+    let mut current = pin.keys_backwards(from, to).map(|key| Ok(key?[1..].to_vec())).peekable();
+    let older = at.map(|(_, past)| {
+        let (from, to) = older_bounds(start, end, past);
+        pin.keys_backwards(from, to).map(move |key| {
+            let older = past.parse(&key?).map(|older| older.key);
+            older.ok_or_else(|| StoreError::Damaged("a history key".into()))
+        })
+    });
+    let mut older = older.into_iter().flatten().peekable();
+    // Each key that has any version, once.
+    let keys = std::iter::from_fn(move || {
+        let is_current = match (current.peek(), older.peek()) {
+            (Some(Ok(current)), Some(Ok(older))) => current >= older,
+            (current, older) => older.is_none() || matches!(current, Some(Err(_))),
+        };
+        let key: Result<Vec<u8>, StoreError> = if is_current { current.next() } else { older.next() }?;
+        while older.next_if(|other| other.as_ref().ok().is_some_and(|other| Some(other) == key.as_ref().ok())).is_some()
+        {
+        }
+        Some(key)
+    });
+    Box::new(keys.filter_map(move |key| key.and_then(|key| get(pin, &key, at)).transpose()))
+}
+
+/// The first items within the limits, and whether there are more.
+pub(crate) fn page(
+    all: impl Iterator<Item = Result<Item, StoreError>>,
+    limits: &Limits,
+) -> Result<(Vec<Item>, bool), StoreError> {
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    for item in all {
+        let mut item = item?;
+        if limits.keys_only {
+            item.value.clear();
+        }
+        bytes += item.bytes();
+        if items.len() >= limits.items || (bytes > limits.bytes && !items.is_empty()) {
+            return Ok((items, true));
+        }
+        items.push(item);
+    }
+    Ok((items, false))
+}
+
+/// A page of a range in any order. The inner error is the caller's.
+pub(crate) fn sorted(
+    pin: &Pin,
+    sorted: &Sorted,
+    at: Option<At>,
+    limits: &Limits,
+) -> Result<Result<(Vec<Item>, bool), ReadError>, StoreError> {
+    if sorted.order == Order::KeyDescending {
+        // ACCESS-5: a cursor only narrows the range. An empty end means that there is none, but no key sorts before an empty cursor.
+        let end = match &sorted.after {
+            Some((_, cursor)) if cursor.is_empty() => return Ok(Ok((Vec::new(), false))),
+            Some((_, cursor)) if sorted.end.is_empty() || *cursor < sorted.end => cursor,
+            _ => &sorted.end,
+        };
+        return page(items_backwards(pin, &sorted.start, end, at), limits).map(Ok);
+    }
+    let mut first = FirstKeys::new(sorted.order, limits.items, sorted.after.clone());
+    let mut bytes = 0;
+    for (number, item) in (1..).zip(items(pin, &sorted.start, &sorted.end, at)) {
+        let item = item?;
+        bytes += item.bytes() as u64;
+        if number > SORT_KEYS_MAX || bytes > SORT_BYTES_MAX {
+            return Ok(Err(ReadError::TooLargeToSort { keys: SORT_KEYS_MAX, bytes: SORT_BYTES_MAX }));
+        }
+        first.add(&item.key, item.create_revision, item.mod_revision);
+    }
+    let (keys, more) = first.finish();
+    let (items, is_cut) = page(keys.filter_map(|key| get(pin, &key, at).transpose()), limits)?;
+    Ok(Ok((items, more || is_cut)))
+}
+
+type Pair = Result<(Vec<u8>, Version), StoreError>;
+
+/// Merges current versions and history, key by key, into the items as of revision `at`.
+struct AsOf<A: Iterator<Item = Pair>, B: Iterator<Item = Pair>> {
+    current: Peekable<A>,
+    history: Peekable<B>,
+    at: Revision,
+}
+
+impl<A: Iterator<Item = Pair>, B: Iterator<Item = Pair>> Iterator for AsOf<A, B> {
+    type Item = Result<Item, StoreError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            for failed in [self.current.next_if(Result::is_err), self.history.next_if(Result::is_err)] {
+                if let Some(Err(error)) = failed {
+                    return Some(Err(error));
+                }
+            }
+            let key_of = |pair: Option<&Pair>| pair.and_then(|pair| pair.as_ref().ok()).map(|(key, _)| key.clone());
+            let (current, history) = (key_of(self.current.peek()), key_of(self.history.peek()));
+            let key = match (current, history) {
+                (None, None) => return None,
+                (Some(a), Some(b)) => a.min(b),
+                (Some(key), None) | (None, Some(key)) => key,
+            };
+            let mut best: Option<Version> = None;
+            let mut consider = |version: Version| {
+                if version.modified <= self.at && best.as_ref().is_none_or(|best| best.modified < version.modified) {
+                    best = Some(version);
+                }
+            };
+            while let Some(Ok((_, version))) = self.current.next_if(|pair| is_of(pair, &key)) {
+                consider(version);
+            }
+            while let Some(Ok((_, version))) = self.history.next_if(|pair| is_of(pair, &key)) {
+                consider(version);
+            }
+            if let Some(found) = best.and_then(|version| version.into_item(&key)) {
+                return Some(Ok(found));
+            }
+        }
+    }
+}
+
+fn is_of(pair: &Pair, key: &[u8]) -> bool {
+    pair.as_ref().is_ok_and(|(found, _)| found == key)
+}

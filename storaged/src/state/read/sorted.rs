@@ -1,0 +1,58 @@
+//! Finds the first keys of a range in another order than that of the tree.
+
+use bytes::Bytes;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::command::Order;
+use std::collections::BinaryHeap;
+
+/// The first so many of the keys that it is given, which come in key order.
+pub(crate) struct FirstKeys {
+    order: Order,
+    limit: usize,
+    /// Only those that come after this rank and key.
+    after: Option<(u64, Bytes)>,
+    /// Each with its rank; the last one is on top.
+    first: BinaryHeap<(u64, Bytes)>,
+    given: u64,
+    more: bool,
+}
+
+impl FirstKeys {
+    /// `after`: the last key of the page before, with the revision that it is sorted by.
+    pub(crate) fn new(order: Order, limit: usize, after: Option<(Revision, Bytes)>) -> FirstKeys {
+        let mut keys = FirstKeys { order, limit, after: None, first: BinaryHeap::new(), given: 0, more: false };
+        keys.after = after.map(|(revision, key)| (keys.rank(revision, revision), key));
+        keys
+    }
+
+    fn rank(&self, created: Revision, modified: Revision) -> u64 {
+        match self.order {
+            Order::Key => 0,
+            Order::KeyDescending => !self.given,
+            Order::Newest => !modified.0,
+            Order::Oldest => created.0,
+        }
+    }
+
+    pub(crate) fn add(&mut self, key: &[u8], created: Revision, modified: Revision) {
+        self.given += 1;
+        let rank = self.rank(created, modified);
+        let is_after = |(other, its): &(u64, Bytes)| (rank, key) > (*other, &its[..]);
+        if !self.after.as_ref().is_none_or(is_after) {
+            return;
+        }
+        if self.first.len() >= self.limit {
+            self.more = true;
+            if self.first.peek().is_none_or(is_after) {
+                return;
+            }
+            self.first.pop();
+        }
+        self.first.push((rank, Bytes::copy_from_slice(key)));
+    }
+
+    /// The keys in their order, and whether there are more.
+    pub(crate) fn finish(self) -> (impl Iterator<Item = Bytes>, bool) {
+        (self.first.into_sorted_vec().into_iter().map(|(_, key)| key), self.more)
+    }
+}

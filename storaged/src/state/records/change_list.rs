@@ -1,0 +1,64 @@
+//! Encodes and decodes the lists of changes that watches read.
+
+use crate::state::error::StoreError;
+use crate::state::{keys, tree};
+use mareedb_ipc::wire::lasting::inquiry::ChangeKind;
+use mareedb_ipc::wire::{Revision, decode_first, encode_into};
+
+/// With so many bytes a `c` pair ends. Tests make several.
+const PAIR_BYTES: usize = if cfg!(test) { 40 } else { 4 << 10 };
+
+/// The value of a `b` pair: the kind of the change, the revision of the version that it has superseded, and its user.
+pub(crate) type RetainedChange<'a> = (ChangeKind, Option<Revision>, &'a str);
+
+/// A change in a `c` pair: its revision, kind, user and key.
+pub(crate) type Listed<'a> = (Revision, ChangeKind, &'a str, &'a [u8]);
+
+/// The changes of a batch, as they are written.
+#[derive(Default)]
+pub(crate) struct ChangeList {
+    pairs: Vec<tree::Change>,
+    open: Vec<u8>,
+    last: Revision,
+}
+
+impl ChangeList {
+    /// Adds a change. They come in the order of their revisions, then of their keys.
+    pub(crate) fn add(&mut self, revision: Revision, key: &[u8], kind: ChangeKind, by: &str) {
+        encode_into(&(revision, kind, by, key.len()), &mut self.open);
+        self.open.extend_from_slice(key);
+        self.last = revision;
+        if self.open.len() >= PAIR_BYTES {
+            self.end_pair();
+        }
+    }
+
+    fn end_pair(&mut self) {
+        let number = u32::try_from(self.pairs.len()).expect("a batch has some megabytes");
+        let value = std::mem::take(&mut self.open);
+        self.pairs.push((keys::changes(self.last, number), Some(value.into())));
+    }
+
+    pub(crate) fn finish(mut self) -> Vec<tree::Change> {
+        if !self.open.is_empty() {
+            self.end_pair();
+        }
+        self.pairs
+    }
+}
+
+/// The changes in the value of a `c` pair.
+pub(crate) fn listed(mut rest: &[u8]) -> impl Iterator<Item = Result<Listed<'_>, StoreError>> {
+    std::iter::from_fn(move || {
+        if rest.is_empty() {
+            return None;
+        }
+        Some(match decode_first::<Listed<'_>>(std::mem::take(&mut rest)) {
+            Ok((change, after)) if keys::is_user_key(change.3) => {
+                rest = after;
+                Ok(change)
+            }
+            _ => Err(StoreError::Damaged("a list of changes".into())),
+        })
+    })
+}

@@ -1,0 +1,23 @@
+//! Divides the key-value pairs of a tree into chunks for snapshots and seals.
+
+use super::common;
+use crate::state::engine::Pair;
+use crate::state::error::StoreError;
+
+/// The first of these raw pairs, as a snapshot has them, and the key of the next one. At least one pair, whatever `max_bytes` is.
+pub(crate) fn chunk(
+    from: impl Iterator<Item = Result<Pair, StoreError>>,
+    max_bytes: usize,
+) -> Result<(Vec<Pair>, Option<Vec<u8>>), StoreError> {
+    let mut pairs = Vec::new();
+    let mut bytes = 0;
+    for pair in from {
+        let (key, value) = common(pair?);
+        bytes += key.len() + value.len();
+        if bytes > max_bytes && !pairs.is_empty() {
+            return Ok((pairs, Some(key)));
+        }
+        pairs.push((key, value));
+    }
+    Ok((pairs, None))
+}

@@ -1,0 +1,252 @@
+//! Releases the disk space of deleted and overwritten versions that ordinary merges, which follow the writes, do not reach.
+//!
+//! A replica counts the bytes that it supersedes. A cleanup starts when those that have left the history are a substantial part of its files.
+//! A small tree is merged as a whole. A large one is evacuated table by table, so that each step needs little time and free space.
+
+use super::Pressure;
+use crate::state::error::StoreError;
+use crate::state::replica::Replica;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::world::{is_simulated, now};
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// A cleanup is due when this many bytes are superseded, and this part of the files. Each may be there twice: as it was written, and in the
+/// history.
+const DUE_BYTES_MIN: u64 = 2 << 20;
+const DUE_DIVISOR: u64 = 8;
+/// After a split, even a small tree is cleaned up if it has so many dead bytes.
+const SWEPT_BYTES_MIN: u64 = 32 << 10;
+/// Marks for the bytes that make a cleanup due.
+const MARKS: u64 = 4;
+/// The pause after a cleanup is so many times the duration of its merges, up to a limit.
+const PAUSE_FACTOR: u32 = 10;
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The additional pause after a cleanup that found no space on the disk.
+const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
+/// The most table bytes that are merged as a whole. No other merge runs meanwhile, and writes wait when too many flushes do.
+const MERGE_ALL_BYTES_MAX: u64 = 1 << 30;
+/// A cleanup starts only after writes have stayed below this rate for this time. Under more load, ordinary merges do the work.
+const QUIET_BYTES_PER_SECOND: u64 = 8 << 20;
+const QUIET_TIME: Duration = Duration::from_secs(2);
+
+/// What a replica has superseded since its last cleanup.
+#[derive(Debug, Default)]
+pub(crate) struct Cleanup {
+    /// Bytes since the last mark, and the revision by which they were superseded.
+    unmarked: u64,
+    unmarked_at: Revision,
+    /// Bytes that were superseded up to a revision, and after the mark before.
+    marks: VecDeque<(Revision, u64)>,
+    /// Bytes in the history of retained prefixes, and the revision by which they were superseded.
+    retained: u64,
+    retained_at: Revision,
+    /// Bytes that have left the history.
+    expired: u64,
+    /// Whether a cleanup is to start regardless of these counts.
+    is_requested: bool,
+    /// Whether the disk is so full that puts are rejected.
+    is_urgent: bool,
+    /// Whether the last cleanup found no space on the disk.
+    lacks_space: bool,
+    /// The tables that the running cleanup has yet to check, with the next one last.
+    unchecked: Vec<u64>,
+    /// Since when writes are watched, with the bytes that were written until then.
+    watched: Option<(Instant, u64)>,
+    paused_until: Option<Instant>,
+}
+
+impl Cleanup {
+    /// The counts are lost with the process, so they start with what the files have beyond the data and its usual overhead.
+    pub(crate) fn new(disk_bytes: u64, data_bytes: u64, newest: Revision) -> Cleanup {
+        let (mut cleanup, excess) = (Cleanup::default(), disk_bytes.saturating_sub(data_bytes + data_bytes / 2));
+        cleanup.add(excess, excess, newest);
+        cleanup
+    }
+
+    /// Counts the bytes that were superseded by the revision `at`, and the part of them that retained prefixes keep longer.
+    pub(crate) fn add(&mut self, superseded_bytes: u64, retained_bytes: u64, at: Revision) {
+        (self.unmarked, self.unmarked_at) = (self.unmarked + superseded_bytes, at);
+        if retained_bytes > 0 {
+            (self.retained, self.retained_at) = (self.retained + retained_bytes, at);
+        }
+    }
+
+    /// Counts bytes that have left the history of a retained prefix.
+    pub(super) fn release_retained(&mut self, bytes: u64) {
+        self.retained = self.retained.saturating_sub(bytes);
+        self.expired += bytes;
+    }
+
+    fn due_bytes(&self, disk_bytes: u64) -> u64 {
+        if self.is_urgent { DUE_BYTES_MIN } else { DUE_BYTES_MIN.max(disk_bytes / DUE_DIVISOR) }
+    }
+
+    /// Versions that were superseded before `horizon` have left the history.
+    fn advance(&mut self, horizon: Revision, disk_bytes: u64) {
+        if self.unmarked >= self.due_bytes(disk_bytes) / MARKS {
+            self.marks.push_back((self.unmarked_at, std::mem::take(&mut self.unmarked)));
+        }
+        while let Some((_, bytes)) = self.marks.front().filter(|(at, _)| *at < horizon) {
+            self.expired += bytes;
+            self.marks.pop_front();
+        }
+    }
+
+    fn marked(&self) -> u64 {
+        self.marks.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Whether a cleanup will be due when the history has moved on. `oldest_retained` is the oldest revision of any retained prefix.
+    fn awaits_history(&self, disk_bytes: u64, oldest_retained: Option<Revision>) -> bool {
+        let is_retained = oldest_retained.is_some_and(|oldest| oldest <= self.retained_at);
+        let waiting = self.marked() + if is_retained { self.retained } else { 0 };
+        waiting > 0 && self.expired + waiting >= self.due_bytes(disk_bytes)
+    }
+
+    /// Whether a nearly full disk will get space back without further deletes.
+    pub(crate) fn is_pending(&self, disk_bytes: u64) -> bool {
+        let expired = if self.lacks_space { 0 } else { self.expired };
+        // Deletes wait while this holds, so it counts only what does lead to a cleanup.
+        let due_bytes = self.due_bytes(disk_bytes);
+        let unmarked = if self.unmarked >= due_bytes / MARKS { self.unmarked } else { 0 };
+        unmarked + self.marked() + expired >= due_bytes || !self.lacks_space && !self.unchecked.is_empty()
+    }
+
+    /// Whether the last cleanup failed for lack of disk space.
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.lacks_space
+    }
+
+    /// Whether few bytes were written for long enough. `written` only grows.
+    fn is_quiet(&mut self, now: Instant, written: u64) -> bool {
+        let (since, before) = *self.watched.get_or_insert((now, written));
+        let passed = now.saturating_duration_since(since);
+        if passed < QUIET_TIME {
+            return false;
+        }
+        self.watched = None;
+        written - before <= QUIET_BYTES_PER_SECOND * passed.as_secs()
+    }
+
+    fn should_start(&mut self, now: Instant, disk_bytes: u64, written: u64) -> bool {
+        self.paused_until.is_none_or(|until| now >= until)
+            && (self.is_requested || self.expired >= self.due_bytes(disk_bytes) && self.is_quiet(now, written))
+    }
+}
+
+impl Replica {
+    /// Whether time has to be logged so that disk space comes back: the history moves on only with entries.
+    pub(crate) fn awaits_history(&self) -> bool {
+        let oldest_retained = self.with_state(|state| state.extension.retained.iter().map(|it| it.oldest).min());
+        if oldest_retained.is_none() && self.cleanup.lock().marks.is_empty() {
+            return false;
+        }
+        let disk_bytes = self.disk_bytes();
+        self.cleanup.lock().awaits_history(disk_bytes, oldest_retained)
+    }
+
+    /// Schedules a cleanup after keys were removed without history, as after a split, unless there is little to gain.
+    pub(crate) fn request_cleanup(&self) {
+        let disk_bytes = self.disk_bytes() + self.unflushed();
+        let excess = disk_bytes.saturating_sub(self.with_state(|state| state.data_bytes));
+        let mut cleanup = self.cleanup.lock();
+        // Hundreds of small partitions would each read their parent's dead keys into the block cache.
+        let is_mostly_dead = excess > SWEPT_BYTES_MIN.max(disk_bytes / 2);
+        cleanup.is_requested |=
+            is_mostly_dead || excess >= cleanup.due_bytes(disk_bytes) || cfg!(test) || is_simulated();
+    }
+
+    /// Takes the next step of a cleanup, if one is due. Returns whether there may be more to do. Blocks for the disk.
+    pub(crate) fn clean_up(&self, pressure: Pressure) -> Result<bool, StoreError> {
+        let (horizon, disk_bytes) = (self.collected.lock().horizon().revision, self.disk_bytes());
+        let mut cleanup = self.cleanup.lock();
+        cleanup.is_urgent = pressure == Pressure::Full;
+        cleanup.advance(horizon, disk_bytes);
+        let table = cleanup.unchecked.pop();
+        if table.is_none() && !cleanup.should_start(now(), disk_bytes, self.written()) {
+            return Ok(false);
+        }
+        drop(cleanup);
+        let Some(table) = table else {
+            return self.start_cleanup();
+        };
+        let dead_divisor = if pressure >= Pressure::Scarce { 16 } else { 4 };
+        let evacuated = self.tree().evacuate(table, dead_divisor, || self.flush_for_cleanup());
+        let mut cleanup = self.cleanup.lock();
+        match evacuated {
+            // Another pass follows, because tombstones in other tables may be dead now.
+            Ok(is_dropped) => cleanup.is_requested |= is_dropped,
+            // Other tables may need less space. The next pass tries this one again.
+            Err(error) if error.is_disk_full() => {
+                (cleanup.is_requested, cleanup.lacks_space) = (true, true);
+                cleanup.paused_until = Some(now() + NO_SPACE_PAUSE);
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(true)
+    }
+
+    /// Merges the whole tree if it is small and the disk has space. Otherwise it starts a pass over the tables.
+    fn start_cleanup(&self) -> Result<bool, StoreError> {
+        let (tree, started) = (self.tree(), now());
+        // Merges see neither the deletions nor the horizon before a flush.
+        self.flush_for_cleanup().inspect_err(|_| self.cleanup.lock().lacks_space = true)?;
+        let was_requested = std::mem::take(&mut self.cleanup.lock().is_requested);
+        let is_small = || tree.table_bytes() <= MERGE_ALL_BYTES_MAX;
+        let merge_all = || if is_small() { tree.merge_all() } else { Ok(false) };
+        let merge = || Ok::<_, StoreError>(merge_all()? || tree.merge_newest()? && merge_all()?);
+        let is_done = merge().inspect_err(|_| self.cleanup.lock().is_requested |= was_requested)?;
+        let (lacks_space, unchecked) = if is_done { (false, Vec::new()) } else { (is_small(), tree.table_ids()) };
+        let (ended, mut cleanup) = (now(), self.cleanup.lock());
+        let mut pause = PAUSE_MAX.min(ended.saturating_duration_since(started) * PAUSE_FACTOR);
+        if lacks_space {
+            cleanup.is_requested |= was_requested;
+            pause += NO_SPACE_PAUSE;
+        } else {
+            cleanup.expired = 0;
+        }
+        (cleanup.lacks_space, cleanup.unchecked, cleanup.paused_until) = (lacks_space, unchecked, Some(ended + pause));
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn superseded_bytes_count_when_they_have_left_the_history() {
+        let mut cleanup = Cleanup::new(80 * MIB, 70 * MIB, Revision(1));
+        for (revision, awaits_history) in [(10, false), (20, true)] {
+            cleanup.add(6 * MIB, 0, Revision(revision));
+            cleanup.advance(Revision(0), 80 * MIB);
+            assert_eq!(cleanup.awaits_history(80 * MIB, None), awaits_history);
+        }
+        cleanup.advance(Revision(20), 80 * MIB);
+        assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB, None)), (6 * MIB, true));
+        cleanup.advance(Revision(21), 80 * MIB);
+        assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB, None)), (12 * MIB, false));
+    }
+
+    #[test]
+    fn a_cleanup_is_pending_only_if_it_will_become_due() {
+        for (is_urgent, expired, unmarked) in [(true, 1_700, 400), (true, 1_700, 600), (false, 3_000, 0)] {
+            let mut cleanup = Cleanup { is_urgent, expired: expired << 10, ..Cleanup::default() };
+            cleanup.add(unmarked << 10, 0, Revision(1));
+            let is_pending = cleanup.is_pending(80 * MIB);
+            cleanup.advance(Revision(2), 80 * MIB);
+            assert_eq!(is_pending, cleanup.expired >= cleanup.due_bytes(80 * MIB), "{cleanup:?}");
+        }
+    }
+
+    #[test]
+    fn a_cleanup_waits_until_little_is_written() {
+        let (mut cleanup, start) = (Cleanup::default(), Instant::now());
+        let looks = [(0, 0), (2, 100), (3, 100), (4, 101), (5, 102)];
+        let quiet = looks.map(|(seconds, mib)| cleanup.is_quiet(start + Duration::from_secs(seconds), mib * MIB));
+        assert_eq!(quiet, [false, false, false, false, true]);
+    }
+}

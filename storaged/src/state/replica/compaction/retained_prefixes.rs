@@ -1,0 +1,84 @@
+//! Garbage-collects the expired history of retained prefixes.
+
+use crate::state::error::StoreError;
+use crate::state::keys::{self, Past};
+use crate::state::records;
+use crate::state::records::change_list::RetainedChange;
+use crate::state::replica::Replica;
+use crate::state::tree::Changes;
+use mareedb_ipc::wire::Revision;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// Changes that are removed in one batch.
+const COLLECT_AT_ONCE: usize = 4096;
+
+/// How far the changes of retained prefixes are removed: stepping over removed pairs takes time.
+#[derive(Default)]
+pub(crate) struct Collected {
+    /// By id, the revision before which they are.
+    upto: BTreeMap<Revision, Revision>,
+    /// Whether those of prefixes that are retained no more are, while `upto` has the others.
+    is_swept: bool,
+}
+
+impl Replica {
+    /// Removes the changes and versions of retained prefixes that can be read no more.
+    pub(crate) fn collect_retained(&self) -> Result<(), StoreError> {
+        let mut collected = self.collected_retained.lock();
+        let (newest, all) = self.with_state(|state| (state.clock, state.extension.retained.clone()));
+        let first_of = |id: Revision| keys::retained_change(id, Revision(0), b"");
+        collected.is_swept &= collected.upto.keys().eq(all.iter().map(|it| &it.id));
+        if !collected.is_swept {
+            // A prefix that is added meanwhile has a later id than `newest`.
+            let begins = [Revision(0)].into_iter().chain(all.iter().map(|it| it.id.next()));
+            let ends = all.iter().map(|it| it.id).chain([Revision(newest.0.saturating_add(1))]);
+            for (begin, end) in begins.zip(ends) {
+                self.remove_changes(first_of(begin), &first_of(end))?;
+            }
+            // One that has come and gone since is found after the next change, or start.
+            collected.is_swept = true;
+            collected.upto.retain(|id, _| all.iter().any(|it| it.id == *id));
+        }
+        for retained in &all {
+            let upto = collected.upto.entry(retained.id).or_default();
+            let at = |revision| keys::retained_change(retained.id, revision, b"");
+            self.remove_changes(at(*upto), &at(retained.oldest))?;
+            *upto = retained.oldest;
+        }
+        Ok(())
+    }
+
+    /// Removes the `b` pairs of `[from, to)`, each with the version that it has superseded.
+    fn remove_changes(&self, mut from: Vec<u8>, to: &[u8]) -> Result<(), StoreError> {
+        while from[..] < *to {
+            let pin = self.tree().pin();
+            let (mut removals, mut bytes) = (Changes::new(), 0);
+            let pairs =
+                pin.range(Bound::Included(std::mem::replace(&mut from, to.to_vec())), Bound::Excluded(to.to_vec()));
+            for (number, pair) in pairs.enumerate() {
+                let (pair, change) = pair?;
+                if number == COLLECT_AT_ONCE {
+                    from = pair;
+                    break;
+                }
+                let (revision, key) = keys::parse_retained_change(&pair)
+                    .ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
+                if let (_, Some(before), _) = records::read::<RetainedChange<'_>>(&change)? {
+                    let version = Past::Retained.key(keys::superseded(key, before, revision));
+                    bytes += pin.get(&version)?.map_or(0, |value| version.len() + value.len());
+                    removals.insert(version, None);
+                }
+                bytes += pair.len();
+                removals.insert(pair, None);
+            }
+            let writer = self.lock_writer();
+            if writer.replaced {
+                break;
+            }
+            self.write(removals);
+            self.cleanup.lock().release_retained(bytes as u64);
+        }
+        Ok(())
+    }
+}

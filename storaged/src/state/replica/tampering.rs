@@ -1,0 +1,49 @@
+//! Makes a replica diverge from the others by writing one extra key. Only tests and the simulation use this.
+
+use super::Replica;
+use crate::state::apply::batch::Batch;
+use crate::state::error::StoreError;
+use crate::state::keys;
+use crate::state::records::Version;
+use mareedb_ipc::wire::encode;
+use mareedb_trust::leaf::Write;
+
+/// The key that only a replica which differs has. Its value is the index of the entry that wrote it.
+pub(crate) const ODD_KEY: &[u8] = b"~odd-outcome";
+
+/// How a state machine differs. In both cases its digest and its checksums are right.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OddOutcome {
+    /// An entry writes one key more, and gets another leaf.
+    Leaf,
+    /// An entry writes one key more, and its leaf does not show that. Only a seal finds it.
+    Pair,
+}
+
+impl Replica {
+    /// To be called before each entry is applied.
+    pub(super) fn deviate(&self, batch: &mut Batch, index: u64) -> Result<(), StoreError> {
+        let Some(odd) = self.next_odd.lock().take() else {
+            return Ok(());
+        };
+        let key = keys::current(ODD_KEY);
+        if batch.state.chain.is_none() || batch.get(&key)?.is_some() {
+            return Ok(());
+        }
+        let value = encode(&index);
+        batch.state.data_bytes += (ODD_KEY.len() + value.len()) as u64;
+        if odd == OddOutcome::Leaf {
+            let (key, value) = (ODD_KEY, Some(&value[..]));
+            batch.add_odd_write(Write { key, value });
+        }
+        let version = Version {
+            create: batch.state.clock,
+            modified: batch.state.clock,
+            version: 1,
+            value: Some(value.into()),
+            expiry: None,
+            by: String::new(),
+        };
+        batch.put(key, &version)
+    }
+}

@@ -1,0 +1,257 @@
+//! Reads a backup: all that clients see of one moment, from a pinned state (ADR 42).
+//!
+//! First come the retained prefixes, the leases and the idempotency keys, which have no history. The keys come last. They have one: so a
+//! backup that has got there goes on without its pin, at any replica, while its revision can be read. A cursor is the next pair's key.
+//!
+//! Each of several partitions has a pin of its own, and is read as of one revision that all have passed.
+
+use super::Store;
+use super::snapshot::OpenSnapshot;
+use crate::state::apply::expiry;
+use crate::state::error::StoreError;
+use crate::state::keys::{self, BOUND_BYTES_MAX};
+use crate::state::read::query::{self, View};
+use crate::state::records::{self, IdempotencyRecord, Lease, StateRecord};
+use crate::state::replica::{Replica, check_length};
+use crate::state::tree::after_prefix;
+use bytes::Bytes;
+use mareedb_ipc::wire::lasting::command::{Item, Outcome};
+use mareedb_ipc::wire::lasting::forwarded::ReadError;
+use mareedb_ipc::wire::lasting::inquiry::{Answer, BackupMoment, Inquiry, InquiryError};
+use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::lasting::restore::Record;
+use mareedb_ipc::wire::{GroupId, RandomId, Revision};
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// The keyspaces of a backup before its keys.
+const SPACES: [u8; 2] = *b"li";
+/// The most bytes that a record takes besides its keys and values.
+const RECORD_EXTRA_BYTES: usize = 64;
+
+/// Backups that are read from one node at once. Each keeps files and memory.
+pub(crate) const PINS_MAX: usize = 4;
+
+/// The record of a key. Of a TTL it has what was left at the backup's moment.
+fn item_record(mut item: Item, state: &StateRecord, moment: &BackupMoment) -> Record {
+    if let Some(expiry) = &mut item.expiry {
+        expiry.due_ms = expiry::left_ms(state, expiry.due_ms, moment.clock_ms);
+    }
+    Record::Item(item)
+}
+
+/// `None`: the pair is not backed up.
+fn record(key: &[u8], value: &Bytes, state: &StateRecord, moment: &BackupMoment) -> Result<Option<Record>, StoreError> {
+    let damaged = || StoreError::Damaged("a key of a backup".into());
+    Ok(match key[0] {
+        b'l' if !state.partition.has_leases() => None,
+        b'l' => {
+            // One that has ended comes back for a moment, since it has keys.
+            let lease: Lease = records::read(value)?;
+            let left_ms = lease.has_expired.map_or(expiry::left_ms(state, lease.due_ms, moment.clock_ms), |_| 0);
+            Some(Record::Lease {
+                id: keys::parse_lease(key).ok_or_else(damaged)?,
+                ttl_ms: lease.ttl_ms,
+                left_ms,
+                by: lease.by,
+            })
+        }
+        b'i' => {
+            let IdempotencyRecord { fingerprint, at, outcome } = records::read(value)?;
+            let key = String::from_utf8(key[1..].to_vec()).map_err(|_| damaged())?;
+            // In BFT mode their names and fingerprints hold for its validators only.
+            let is_kept = !state.is_bft && state.logged_ms.saturating_sub(at) <= state.rules.idempotency_ttl_ms;
+            // What it has written may be later than the backup.
+            let is_in_time = state.clock == moment.revision
+                || matches!(records::read(&outcome), Ok(Outcome::Done(done)) if done.revision <= moment.revision);
+            (is_kept && is_in_time).then_some(Record::IdempotencyKey { key, fingerprint, outcome })
+        }
+        _ => return Err(damaged()),
+    })
+}
+
+/// Records, each with the cursor that leads to it.
+type Records<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Record), StoreError>> + 'a>;
+
+/// The records of a pinned state from a cursor on.
+fn pinned<'a>(snapshot: &'a OpenSnapshot, moment: &'a BackupMoment, cursor: &'a [u8]) -> Records<'a> {
+    let spaces = SPACES.into_iter().skip_while(|space| cursor.first().is_some_and(|first| first != space));
+    let pairs = spaces.flat_map(move |space| {
+        let from = if cursor.first() == Some(&space) { cursor.to_vec() } else { vec![space] };
+        snapshot.state.range(Bound::Included(from), after_prefix(&[space]))
+    });
+    let others = pairs.filter_map(move |pair| {
+        let with_cursor = |(key, value): (Vec<u8>, Bytes)| {
+            Ok(record(&key, &value, &snapshot.record, moment)?.map(|record| (key, record)))
+        };
+        pair.and_then(with_cursor).transpose()
+    });
+    let range = snapshot.record.partition.range.clone().unwrap_or_else(KeyRange::whole);
+    let start = cursor.strip_prefix(b"d").unwrap_or_default().max(&range.start[..]);
+    let items = query::held_items(&snapshot.state, start, &range.end, (moment.revision, snapshot.record.clock));
+    Box::new(others.chain(item_records(items, &snapshot.record, moment)))
+}
+
+fn item_records<'a>(
+    items: impl Iterator<Item = Result<Item, StoreError>> + 'a,
+    state: &'a StateRecord,
+    moment: &'a BackupMoment,
+) -> Records<'a> {
+    Box::new(items.map(move |item| item.map(|item| (keys::current(&item.key), item_record(item, state, moment)))))
+}
+
+/// What the pins of one backup have in common.
+fn backup_of(pin: RandomId) -> u128 {
+    pin.0 >> u32::BITS
+}
+
+/// Adds the first records to `found`, at least one. Returns them with the cursor of the next one.
+fn page(
+    mut found: Vec<Record>,
+    records: Records<'_>,
+    bytes_max: usize,
+) -> Result<(Vec<Record>, Option<Bytes>), StoreError> {
+    let mut bytes = 0;
+    for record in records {
+        let (cursor, record) = record?;
+        bytes += record.bytes() + RECORD_EXTRA_BYTES;
+        if bytes > bytes_max && !found.is_empty() {
+            return Ok((found, Some(cursor.into())));
+        }
+        found.push(record);
+    }
+    Ok((found, None))
+}
+
+impl Store {
+    /// Pins the present state. The pin ends with the last page, or when it is not used for ten minutes.
+    pub(super) fn begin_backup(&self, group: GroupId) -> Result<BackupMoment, StoreError> {
+        let (pin, _) = self.open_snapshot(group)?;
+        self.limit_pins(pin);
+        let state = &self.use_snapshot(pin)?.record;
+        if state.partition.range.is_some() {
+            // It was split since the inquiry was checked, and does not have all keys.
+            self.close_snapshot(pin);
+            return Err(StoreError::Refused("it has been split".into()));
+        }
+        Ok(BackupMoment {
+            pin,
+            revision: state.clock,
+            clock_ms: state.extension.clock_ms,
+            data_bytes: state.data_bytes,
+        })
+    }
+
+    /// Pins one of several partitions, for a backup as of a revision. The inner error is the caller's.
+    pub(super) fn pin_backup(
+        &self,
+        inquiry: &Inquiry,
+        backup: RandomId,
+        revision: Revision,
+    ) -> Result<Result<BackupMoment, ReadError>, StoreError> {
+        let (opened, _) = self.open_snapshot(inquiry.group)?;
+        let snapshot = self.use_snapshot(opened)?;
+        self.close_snapshot(opened);
+        let state = &snapshot.record;
+        // It may have been split since the inquiry was checked.
+        let epoch = state.partition.range.as_ref().map_or(inquiry.epoch, |range| range.epoch);
+        if epoch != inquiry.epoch {
+            return Ok(Err(ReadError::WrongEpoch { epoch }));
+        }
+        if revision > state.clock {
+            return Ok(Err(ReadError::NotApplied));
+        }
+        if revision < state.oldest {
+            return Ok(Err(ReadError::Compacted { oldest: state.oldest }));
+        }
+        let pin = RandomId(backup_of(backup) << u32::BITS | u128::from(inquiry.group.0));
+        let moment = BackupMoment { pin, revision, clock_ms: state.extension.clock_ms, data_bytes: state.data_bytes };
+        self.0.open_snapshots.lock().insert(pin, snapshot);
+        self.limit_pins(pin);
+        Ok(Ok(moment))
+    }
+
+    pub(super) fn keep_backup(&self, backup: RandomId) {
+        let pins = self.0.backup_pins.lock().clone();
+        for pin in pins.into_iter().filter(|pin| backup_of(*pin) == backup_of(backup)) {
+            // It may be closed.
+            let _ = self.use_snapshot(pin);
+        }
+    }
+
+    /// Counts a new pin. If there are too many backups, it closes the one that was not read for longest.
+    fn limit_pins(&self, new: RandomId) {
+        let mut pins = self.0.backup_pins.lock();
+        let mut open = self.0.open_snapshots.lock();
+        pins.retain(|pin| open.contains_key(pin));
+        let mut last_used = BTreeMap::new();
+        for pin in pins.iter().filter(|pin| backup_of(**pin) != backup_of(new)) {
+            let used = *open[pin].last_used.lock();
+            let last = last_used.entry(backup_of(*pin)).or_insert(used);
+            *last = used.max(*last);
+        }
+        if last_used.len() >= PINS_MAX
+            && let Some((idle, _)) = last_used.into_iter().min_by_key(|(_, used)| *used)
+        {
+            open.retain(|pin, _| backup_of(*pin) != idle);
+        }
+        pins.push(new);
+    }
+
+    /// The next page of a backup, of a partition that had this epoch then. The inner error is the caller's.
+    pub(super) fn read_backup(
+        &self,
+        replica: &Replica,
+        (view, epoch): (&View, u64),
+        moment: &BackupMoment,
+        cursor: &[u8],
+        bytes_max: usize,
+    ) -> Result<Result<Answer, InquiryError>, StoreError> {
+        if let Err(refused) = check_length(cursor.len(), BOUND_BYTES_MAX) {
+            return Ok(Err(refused.into()));
+        }
+        let snapshot = self.use_snapshot(moment.pin).ok();
+        let snapshot = snapshot.filter(|it| {
+            // A pin from before a split has the child's keys, too.
+            let pinned_epoch = it.record.partition.range.as_ref().map_or(1, |range| range.epoch);
+            it.replica.group == replica.group
+                && (epoch == 0 || pinned_epoch == epoch)
+                && (it.record.oldest..=it.record.clock).contains(&moment.revision)
+        });
+        let range = view.state.range.clone().unwrap_or_else(KeyRange::whole);
+        let (records, next) = match (snapshot, cursor) {
+            (Some(snapshot), [] | [b'l' | b'i' | b'd', ..]) => {
+                let state = &snapshot.record;
+                let retained =
+                    state.extension.retained.iter().filter(|_| cursor.is_empty() && state.partition.has_leases());
+                let first =
+                    retained.map(|it| Record::Retention { prefix: it.prefix.clone(), history_ms: it.history_ms });
+                let records = pinned(&snapshot, moment, cursor);
+                if state.partition.range.is_some() && !cursor.starts_with(b"d") {
+                    // The keys of all partitions come after all else.
+                    let others = records.take_while(|record| !matches!(record, Ok((_, Record::Item(_)))));
+                    let (records, next) = page(first.collect(), Box::new(others), bytes_max)?;
+                    (records, next.or(Some(Bytes::from_static(b"d"))))
+                } else {
+                    let page = page(first.collect(), records, bytes_max)?;
+                    if page.1.is_none() {
+                        self.close_snapshot(moment.pin);
+                    }
+                    page
+                }
+            }
+            (None, [b'd', start @ ..]) if range.epoch == epoch.max(1) => {
+                let start = start.max(&range.start[..]);
+                let at = match view.at(start, &range.end, moment.revision) {
+                    Ok(at) => at,
+                    Err(refused) => return Ok(Err(refused.into())),
+                };
+                let state = replica.with_state(StateRecord::clone);
+                let items = query::items(&view.pin, start, &range.end, Some(at));
+                page(Vec::new(), item_records(items, &state, moment), bytes_max)?
+            }
+            _ => return Ok(Err(InquiryError::PinLost)),
+        };
+        Ok(Ok(Answer::Backup(records, next)))
+    }
+}

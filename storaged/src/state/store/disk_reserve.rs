@@ -1,0 +1,71 @@
+//! Computes the free disk space that deletes and their cleanup need. gatewayd rejects writes that would use it up.
+//!
+//! A delete takes space before it frees any: it is logged, a small value is copied into the history, and the cleanup writes new tables.
+
+use super::Store;
+use crate::io::free_bytes;
+use crate::state::replica::compaction::Pressure;
+use mareedb_ipc::wire::lasting::command::WATCH_LEVEL;
+use std::sync::atomic::Ordering;
+
+/// Space for a log segment, a flush, and the bytes that flushes leave free.
+const WORKING_BYTES: u64 = 48 << 20;
+/// The most space that is reserved for merges. Larger trees are cleaned up in steps that need less.
+const MERGE_BYTES_MAX: u64 = 3 << 29;
+/// With less data than this nothing is reserved, because deleting it would not help.
+const STORED_BYTES_MIN: u64 = 4 << 20;
+/// The reserve is at most this multiple of the data, so that a very small disk remains usable.
+const STORED_FACTOR: u64 = 4;
+
+/// The free bytes below which writes are rejected.
+#[derive(Debug, Default)]
+pub(crate) struct Reserve {
+    /// The limit for writes that add data.
+    pub(crate) puts: u64,
+    /// The limit for deletes. It is 0 unless the space of earlier deletes is about to come back.
+    pub(crate) deletes: u64,
+}
+
+impl Store {
+    /// Computes the reserve for the data that is stored now.
+    pub(crate) fn reserve(&self) -> Reserve {
+        let (mut tables, mut live_tables, mut is_pending) = (0, 0, false);
+        for replica in self.all_replicas().iter().filter(|replica| !replica.standing.is_quarantined()) {
+            let (bytes, disk_bytes) = (replica.tree().table_bytes(), replica.disk_bytes());
+            tables += bytes;
+            live_tables = bytes.min(replica.with_state(|state| state.data_bytes)).max(live_tables);
+            // Below this level an idle leader logs no time, so only further writes end the history.
+            is_pending |= replica.level() >= WATCH_LEVEL && replica.cleanup.lock().is_pending(disk_bytes);
+        }
+        let unflushed = self.unflushed_bytes();
+        let stored = self.data_bytes() + unflushed;
+        if stored < STORED_BYTES_MIN {
+            return Reserve::default();
+        }
+        let puts = (2 * WORKING_BYTES + tables.min(MERGE_BYTES_MAX)).min(STORED_FACTOR * stored);
+        let deletes = (WORKING_BYTES + live_tables.min(MERGE_BYTES_MAX) / 2).min(puts / 2);
+        Reserve { puts: puts + unflushed, deletes: if is_pending { deletes + unflushed } else { 0 } }
+    }
+
+    /// Whether the unflushed bytes have changed by a few MiB since this last returned `true`.
+    pub(crate) fn has_space_news(&self, unflushed: u64) -> bool {
+        const STEP_BYTES: u64 = 2 << 20;
+        let update = |last: u64| (last.abs_diff(unflushed) >= STEP_BYTES).then_some(unflushed);
+        self.0.reported_unflushed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update).is_ok()
+    }
+
+    /// Whether the last cleanup of any replica failed for lack of disk space.
+    pub(crate) fn is_cleanup_short_of_space(&self) -> bool {
+        self.all_replicas().iter().any(|replica| replica.cleanup.lock().lacks_space())
+    }
+
+    /// Compares the free space with the reserve for puts.
+    pub(super) fn pressure(&self) -> Pressure {
+        let reserve = self.reserve().puts;
+        match free_bytes(self.dir()) {
+            Ok(free) if free < reserve => Pressure::Full,
+            Ok(free) if free < 2 * reserve => Pressure::Scarce,
+            _ => Pressure::None,
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Replicas come and go: the manifest lists them, and each has the directory of a tree.
+
+use super::{Store, tree_dir};
+use crate::state::error::StoreError;
+use crate::state::manifest::ListedReplica;
+use crate::state::replica::Replica;
+use crate::state::tree::Tree;
+use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use mareedb_ipc::wire::{GroupId, ReplicaId};
+use std::sync::Arc;
+
+/// A replica whose files are still there.
+pub(super) struct Dropped {
+    replica: Arc<Replica>,
+    /// Whether the manifest on the disk is without it.
+    is_saved: bool,
+}
+
+impl Store {
+    /// Creates an empty replica, durably. Does nothing if it is there.
+    ///
+    /// # Errors
+    /// The group has another replica here (RAFT-5), or the disk.
+    pub fn create_replica(&self, group: GroupId, id: ReplicaId, range: KeyRange) -> Result<(), StoreError> {
+        let mut manifest = self.0.manifest.lock();
+        if let Some(listed) = manifest.replicas.iter().find(|listed| listed.group == group) {
+            return if listed.replica == id {
+                Ok(())
+            } else {
+                Err(StoreError::Refused(format!("RAFT-5: {group} is replica {} here, not {id}", listed.replica)))
+            };
+        }
+        let mut next = manifest.clone();
+        let number = next.take_number()?;
+        let listed = ListedReplica { group, replica: id, range, tree: number, standing: Standing::default() };
+        next.replicas.push(listed.clone());
+        let dir = tree_dir(self.dir(), number);
+        let made = Tree::create(&dir, self.0.cache.clone()).and_then(|tree| {
+            self.0.replace_manifest(&mut manifest, next)?;
+            Ok(tree)
+        });
+        if let Err(StoreError::Io(_)) = &made {
+            // Its number is given out again.
+            let _ = std::fs::remove_dir_all(&dir);
+        }
+        let tree = made?;
+        let replica = Replica::new(&listed, tree, &self.0.options)?;
+        self.0.replicas.write().insert(group, Arc::new(replica));
+        Ok(())
+    }
+
+    /// Removes a replica, of which the log knows nothing or has the drop. Does nothing if it is not there. Its files go with the next
+    /// [`Store::maintain`]: that may take seconds.
+    ///
+    /// # Errors
+    /// The disk, unless it is full: the manifest is then written later, and a start before that drops the replica again.
+    pub fn drop_replica(&self, group: GroupId, id: ReplicaId) -> Result<(), StoreError> {
+        let Some(replica) = self.replica(group).ok().filter(|replica| replica.id == id) else {
+            return Ok(());
+        };
+        self.drop_incoming_of(group);
+        let mut manifest = self.0.manifest.lock();
+        // From here on nothing is applied to it.
+        let mut writer = replica.lock_writer();
+        let mut next = manifest.clone();
+        next.replicas.retain(|listed| listed.group != group);
+        let is_saved = match self.0.replace_manifest(&mut manifest, next.clone()) {
+            Ok(()) => true,
+            Err(error) if error.is_disk_full() => false,
+            Err(error) => return Err(error),
+        };
+        *manifest = next;
+        self.0.replicas.write().remove(&group);
+        writer.replaced = true;
+        drop(writer);
+        self.0.dropped.lock().push(Dropped { replica, is_saved });
+        Ok(())
+    }
+
+    /// Removes the files of the replicas that were dropped, once no manifest lists them.
+    pub(super) fn remove_dropped(&self) -> Result<(), StoreError> {
+        if self.0.dropped.lock().is_empty() {
+            return Ok(());
+        }
+        let mut manifest = self.0.manifest.lock();
+        if self.0.dropped.lock().iter().any(|it| !it.is_saved) {
+            let same = manifest.clone();
+            match self.0.replace_manifest(&mut manifest, same) {
+                Err(error) if error.is_disk_full() => return Ok(()),
+                done => done?,
+            }
+        }
+        let dropped = std::mem::take(&mut *self.0.dropped.lock());
+        drop(manifest);
+        for Dropped { replica, .. } in dropped {
+            replica.abandon();
+            let listed = tree_dir(self.dir(), replica.tree_number);
+            if replica.tree().dir() != listed {
+                // It could not be opened, and an empty one stood in. What stays, the next start removes.
+                let _ = std::fs::remove_dir_all(listed);
+            }
+        }
+        Ok(())
+    }
+}

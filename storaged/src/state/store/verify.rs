@@ -1,0 +1,219 @@
+//! Verifies the state of a stopped node, and changes nothing of it: trees are opened through a folder of links, since opening one removes
+//! what a crash has left.
+
+use super::{Store, tree_dir};
+use crate::state::engine::corruption;
+use crate::state::error::StoreError;
+use crate::state::manifest::Manifest;
+use crate::state::options::StoreOptions;
+use crate::state::replica::Replica;
+use crate::state::seal::Sealing;
+use crate::state::tree::scrub::Content;
+use mareedb_ipc::wire::lasting::command::{Command, Op, unstamp};
+use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
+use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainQuery};
+use mareedb_ipc::wire::{GroupId, RandomId};
+use mareedb_trust::hash::EMPTY;
+use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf, Write, writes_root};
+use mareedb_trust::tiles::WIDTH;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// With more deletions in a branch its writes are not compared: each may or may not have found its key.
+const DELETIONS_MAX: usize = 8;
+
+/// A folder of links to the files of a state, which is removed when this is dropped.
+pub struct Links {
+    dir: PathBuf,
+    of: PathBuf,
+}
+
+impl Links {
+    fn to(state: &Path) -> io::Result<Links> {
+        let name = format!("maree-db-verify-{}", RandomId::draw());
+        let links = Links { dir: std::env::temp_dir().join(name), of: std::path::absolute(state)? };
+        link(&links.of, &links.dir)?;
+        Ok(links)
+    }
+
+    /// A text with the paths of the files themselves.
+    pub fn resolved(&self, text: &str) -> String {
+        text.replace(&*self.dir.to_string_lossy(), &self.of.to_string_lossy())
+    }
+}
+
+impl Drop for Links {
+    fn drop(&mut self) {
+        // It holds links only, in the folder for temporary files.
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+fn link(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_dir() {
+            link(&from, &to)?;
+        } else {
+            std::os::unix::fs::symlink(from, to)?;
+        }
+    }
+    Ok(())
+}
+
+/// Compares each table that a tree lists with its checksum. `reading` gets each file first. Returns all that is wrong.
+///
+/// # Errors
+/// The manifest cannot be read.
+pub fn verify_tables(dir: &Path, reading: &dyn Fn(&Path)) -> Result<Vec<StoreError>, StoreError> {
+    let manifest = dir.join("manifest");
+    if !manifest.try_exists()? {
+        return Err(corruption::damaged(&manifest, "is missing"));
+    }
+    let mut found = Vec::new();
+    for listed in Manifest::load(dir)?.replicas {
+        match corruption::listed_tables(&tree_dir(dir, listed.tree)) {
+            Ok(tables) => found.extend(tables.iter().filter_map(|(path, checksum)| {
+                reading(path);
+                corruption::check_table(path, *checksum).err()
+            })),
+            Err(error) => found.push(error),
+        }
+    }
+    Ok(found)
+}
+
+impl Store {
+    /// Opens a store that is only read. The links have to live as long as it does.
+    ///
+    /// # Errors
+    /// As [`Store::open`].
+    pub fn open_linked(options: StoreOptions) -> Result<(Store, Links), StoreError> {
+        let links = Links::to(&options.dir)?;
+        let dir = links.dir.clone();
+        match Store::open(StoreOptions { dir, ..options }) {
+            Ok(store) => Ok((store, links)),
+            Err(StoreError::Damaged(what)) => Err(StoreError::Damaged(links.resolved(&what))),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads a replica's files of large values. Returns all that are damaged or missing.
+    ///
+    /// # Errors
+    /// A table is damaged, or the disk.
+    pub fn verify_values(&self, group: GroupId) -> Result<Vec<StoreError>, StoreError> {
+        let replica = self.replica(group)?;
+        let (tree, pin) = (replica.tree(), replica.tree().pin());
+        let files = tree.files().into_iter();
+        let files = files.filter(|(_, content)| matches!(content, Content::Values(_)));
+        let damaged = files.filter_map(|(path, content)| tree.check_file(&path, content).err());
+        let (missing, _) = tree.values().find_missing(Vec::new(), u64::MAX, pin.number())?;
+        Ok(damaged.chain(missing.into_values()).collect())
+    }
+
+    /// Reads all pairs of a replica, and compares them with its state record: digest, counts and the root of the chain.
+    ///
+    /// # Errors
+    /// They differ, a file is damaged, or the disk.
+    pub fn verify_pairs(&self, group: GroupId) -> Result<(), StoreError> {
+        let replica = self.replica(group)?;
+        let tree = replica.tree();
+        let (pin, state) = replica.pin();
+        let mut sealing = Sealing::new(std::sync::Arc::new(pin.hold()), state);
+        loop {
+            if let Some(sealed) = sealing.step(&replica.range)? {
+                let flaw = sealed.flaw.map(|flaw| corruption::damaged(tree.dir(), &flaw));
+                return flaw.map_or(Ok(()), Err);
+            }
+        }
+    }
+
+    /// Compares entries of the log with their leaves. Returns how many of them the chain has a leaf for.
+    ///
+    /// # Errors
+    /// A leaf cannot be that of its entry.
+    pub fn verify_leaves(&self, group: GroupId, entries: &[LogEntry]) -> Result<u64, StoreError> {
+        let replica = self.replica(group)?;
+        let mut compared = 0;
+        for entry in entries {
+            let Some((number, leaf)) = leaf_of(&replica, entry.position.index)? else {
+                continue;
+            };
+            if !may_be_leaf_of(&leaf, entry) {
+                let (index, revision) = (entry.position.index, leaf.revision);
+                let what = format!(
+                    "leaf {number} of the chain (revision {revision}) is not what entry {index} of the log did"
+                );
+                return Err(corruption::damaged(replica.tree().dir(), &what));
+            }
+            compared += 1;
+        }
+        Ok(compared)
+    }
+}
+
+/// The leaf of an entry with its number; `None`: the chain does not have it.
+fn leaf_of(replica: &Replica, index: u64) -> Result<Option<(u64, Leaf)>, StoreError> {
+    let Some(reader) = replica.chain_reader() else {
+        return Ok(None);
+    };
+    let Some(number) = index.checked_sub(reader.chain.first_index) else {
+        return Ok(None);
+    };
+    let (tile, width) = (number / WIDTH, number % WIDTH + 1);
+    let Ok(ChainAnswer::Tile(leaves)) = reader.answer(ChainQuery::Leaves { tile, width })? else {
+        return Ok(None);
+    };
+    let leaf = leaves.last_chunk::<LEAF_BYTES>();
+    Ok(leaf.and_then(|leaf| Some((number, Leaf::decode(leaf)?))))
+}
+
+/// Whether applying the entry can have given this leaf, in whatever state.
+fn may_be_leaf_of(leaf: &Leaf, entry: &LogEntry) -> bool {
+    let payload = match &entry.body {
+        EntryBody::Blank | EntryBody::Block(_) => {
+            return (leaf.kind, leaf.writes) == (Kind::Blank, EMPTY);
+        }
+        EntryBody::Membership(_) => return (leaf.kind, leaf.writes) == (Kind::Membership, EMPTY),
+        EntryBody::Normal(payload) => payload,
+    };
+    match unstamp(payload) {
+        // It takes the revision that it names, whatever the leader's clock shows.
+        Ok((_, Command::Advance { .. })) => (leaf.kind, leaf.writes) == (Kind::Other, EMPTY),
+        Ok((stamp, _)) if leaf.revision < stamp.revision.0 => false,
+        Ok((
+            _,
+            Command::Write { txn, .. }
+            | Command::Signed { txn, .. }
+            | Command::WriteBy { txn, .. }
+            | Command::WriteAfter { txn, .. },
+        )) => {
+            let mut branches = [&txn.success, &txn.failure].into_iter();
+            // A write that is repeated or refused writes nothing.
+            leaf.kind == Kind::Write && (leaf.writes == EMPTY || branches.any(|ops| may_write(ops, leaf)))
+        }
+        Ok(_) => (leaf.kind, leaf.writes) == (Kind::Other, EMPTY),
+        Err(_) => false,
+    }
+}
+
+fn may_write(ops: &[Op], leaf: &Leaf) -> bool {
+    let (mut puts, mut deletions) = (Vec::new(), Vec::new());
+    for op in ops {
+        match op {
+            Op::Put { key, value } | Op::PutExpiring { key, value, .. } => puts.push(Write { key, value: Some(value) }),
+            Op::Delete { key } => deletions.push(Write { key, value: None }),
+            op if op.writes_unnamed_keys() => return true,
+            _ => {}
+        }
+    }
+    deletions.len() > DELETIONS_MAX
+        || (0..1_u32 << deletions.len()).any(|found| {
+            let done = (0..).zip(&deletions).filter(|(at, _)| found >> at & 1 == 1);
+            writes_root(puts.iter().chain(done.map(|(_, write)| write)).copied()) == leaf.writes
+        })
+}

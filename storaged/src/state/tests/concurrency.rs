@@ -1,0 +1,332 @@
+//! Tests of concurrent calls, of a full disk, and of what must be removed.
+
+use super::*;
+use crate::state::engine::compaction_horizon::Horizon;
+use crate::state::engine::{Engine, Held, Keys, Lsm, Pairs};
+use crate::state::manifest::ListedReplica;
+use crate::state::records::chunk::chunk;
+use crate::state::replica::Replica;
+use crate::state::tree::Tree;
+use lsm_tree::Cache;
+use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use std::io;
+use std::ops::Bound;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+fn pair_of(number: u64) -> Txn {
+    let value = number.to_be_bytes();
+    Txn { success: vec![put(b"a", &value), put(b"z", &value)], ..Txn::default() }
+}
+
+fn both(store: &Store) -> (u64, Vec<Bytes>) {
+    let response = read_all(store, None).unwrap();
+    let values = response.items.into_iter().map(|item| item.value).collect();
+    (response.applied_index, values)
+}
+
+#[test]
+fn readers_see_whole_batches_while_it_is_flushed_merged_and_copied() {
+    // SM-1
+    const ENTRIES: u64 = 600;
+    const READS: u64 = 100;
+    let dir = TempDir::new().unwrap();
+    let store = store(dir.path());
+    outcome(&store, &entry(0, 1, &open_session()));
+    let done = AtomicBool::new(false);
+    let reads = AtomicU64::new(0);
+    std::thread::scope(|scope| {
+        for _ in 0..2 {
+            scope.spawn(|| {
+                let mut last = 0;
+                while !done.load(Ordering::Acquire) {
+                    let (index, values) = both(&store);
+                    assert!(index >= last, "SM-3");
+                    last = index;
+                    if index > 0 {
+                        let wanted = Bytes::copy_from_slice(&index.to_be_bytes());
+                        assert_eq!(values, vec![wanted.clone(), wanted], "SM-1 at {index}");
+                    }
+                    reads.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+        }
+        for _ in 0..2 {
+            scope.spawn(|| {
+                while !done.load(Ordering::Acquire) {
+                    let persisted = store.flush(GROUP).unwrap();
+                    assert!(store.persisted(GROUP).unwrap().last_applied >= persisted.last_applied);
+                    assert!(store.unflushed_bytes() < 1 << 40, "it went below nothing");
+                    store.maintain().unwrap();
+                }
+            });
+        }
+        scope.spawn(|| {
+            while !done.load(Ordering::Acquire) {
+                let dir = TempDir::new().unwrap();
+                let other = super::store(dir.path());
+                copy(&store, &other);
+                let (index, values) = both(&other);
+                assert!(index == 0 || values.len() == 2 && values[0] == values[1]);
+            }
+        });
+        let mut index = 1;
+        while index < ENTRIES || reads.load(Ordering::Relaxed) < READS {
+            let outcome = outcome(&store, &entry(index, index, &write(index, index, None, pair_of(index))));
+            assert!(matches!(outcome, Outcome::Done(_)));
+            index += 1;
+        }
+        done.store(true, Ordering::Release);
+    });
+    store.flush(GROUP).unwrap();
+    assert_eq!(store.unflushed_bytes(), 0);
+    let digest = store.digest(GROUP);
+    drop(store);
+    assert_eq!(Store::open(options(dir.path())).unwrap().digest(GROUP), digest);
+}
+
+#[test]
+fn listeners_are_called_after_each_batch_and_each_installed_snapshot() {
+    let (from_dir, dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (from, store) = (store(from_dir.path()), store(dir.path()));
+    let seen = Arc::new(AtomicU64::new(0));
+    let (last, applying) = (seen.clone(), store.clone());
+    store.on_applied(Arc::new(move || {
+        // The entries are applied by then.
+        let applied = applying.applied(GROUP).and_then(|meta| meta.last_applied);
+        last.store(applied.unwrap().index, Ordering::Release);
+    }));
+    for (index, ms) in [(0, 1), (1, 2), (2, 3)] {
+        outcome(&from, &entry(index, ms, &open_session()));
+    }
+    for (index, ms) in [(0, 1), (1, 2)] {
+        outcome(&store, &entry(index, ms, &open_session()));
+        assert_eq!(seen.load(Ordering::Acquire), index);
+    }
+    copy(&from, &store);
+    assert_eq!(seen.load(Ordering::Acquire), 2);
+}
+
+/// lsm-tree on a disk that is full while `full` is set. Its next number is reported too high by `ahead`.
+struct Failing {
+    lsm: Lsm,
+    full: Arc<AtomicBool>,
+    ahead: u64,
+}
+
+impl Failing {
+    fn check(&self) -> Result<(), StoreError> {
+        if self.full.load(Ordering::Acquire) {
+            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+        }
+        Ok(())
+    }
+}
+
+impl Engine for Failing {
+    fn link_into(&self, dir: &std::path::Path) -> Result<(), StoreError> {
+        self.lsm.link_into(dir)
+    }
+    fn lsm(&self) -> &Lsm {
+        &self.lsm
+    }
+    fn list(&self) -> (u64, Vec<(PathBuf, u128)>) {
+        self.lsm.list()
+    }
+
+    fn take_number(&self) -> u64 {
+        self.lsm.take_number()
+    }
+    fn next_number(&self) -> u64 {
+        self.lsm.next_number() + self.ahead
+    }
+    fn insert(&self, key: Vec<u8>, value: &[u8], number: u64) {
+        self.lsm.insert(key, value, number);
+    }
+    fn remove(&self, key: Vec<u8>, number: u64) {
+        self.lsm.remove(key, number);
+    }
+    fn get(&self, key: &[u8], number: u64) -> Result<Option<Bytes>, StoreError> {
+        self.lsm.get(key, number)
+    }
+    fn written_at(&self, key: &[u8], number: u64) -> Result<Option<u64>, StoreError> {
+        self.lsm.written_at(key, number)
+    }
+    fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs {
+        self.lsm.range(from, to, number)
+    }
+    fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, number: u64) -> Keys {
+        self.lsm.keys_backwards(from, to, number)
+    }
+    fn hold(&self, number: u64) -> Held {
+        self.lsm.hold(number)
+    }
+    fn rotate(&self) {
+        self.lsm.rotate();
+    }
+    fn check_flush(&self, more: u64) -> Result<(), StoreError> {
+        self.lsm.check_flush(more)
+    }
+    fn flush(&self, watermark: u64) -> Result<(), StoreError> {
+        self.check()?;
+        self.lsm.flush(watermark)
+    }
+    fn compact(&self, watermark: u64) -> Result<bool, StoreError> {
+        self.check()?;
+        self.lsm.compact(watermark)
+    }
+    fn renew_list(&self, watermark: u64) -> Result<(), StoreError> {
+        self.check()?;
+        self.lsm.renew_list(watermark)
+    }
+    fn has_replaced(&self) -> bool {
+        self.lsm.has_replaced()
+    }
+    fn set_horizon(&self, horizon: Horizon) {
+        self.lsm.set_horizon(horizon);
+    }
+    fn more_expired(&self, horizon: Horizon) -> u64 {
+        self.lsm.more_expired(horizon)
+    }
+    fn disk_bytes(&self) -> u64 {
+        self.lsm.disk_bytes()
+    }
+}
+
+#[test]
+#[should_panic(expected = "SM-4")]
+fn a_batch_below_the_visible_number_is_refused() {
+    let dir = TempDir::new().unwrap();
+    let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
+    let engine = Failing { lsm: Lsm::open(dir.path(), cache).unwrap(), full: Arc::default(), ahead: 1 };
+    let tree = Tree::over(Box::new(engine), dir.path()).unwrap();
+    drop(tree.write([(b"k".to_vec(), None)]));
+}
+
+#[test]
+fn a_full_disk_loses_nothing_and_is_not_called_persisted() {
+    let dir = TempDir::new().unwrap();
+    let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
+    let full = Arc::new(AtomicBool::new(false));
+    let engine = Failing { lsm: Lsm::open(dir.path(), cache.clone()).unwrap(), full: full.clone(), ahead: 0 };
+    let tree = Tree::over(Box::new(engine), dir.path()).unwrap();
+    let options = options(dir.path());
+    let replica = |tree| {
+        let listed = ListedReplica {
+            group: GROUP,
+            replica: ReplicaId(1),
+            range: KeyRange::whole(),
+            tree: 0,
+            standing: Standing::default(),
+        };
+        Replica::new(&listed, tree, &options).unwrap()
+    };
+    let first = replica(tree);
+    first.apply(&[entry(0, 1, &open_session())], 0).unwrap();
+    let persisted = first.flush().unwrap();
+    assert_eq!(first.unflushed(), 0);
+    full.store(true, Ordering::Release);
+    for index in 1..10 {
+        let command = write(index, 1, None, pair_of(index));
+        first.apply(&[entry(index, index, &command)], 0).unwrap();
+        assert!(matches!(first.flush(), Err(StoreError::Io(_))));
+        assert!(first.merge().is_err());
+        assert_eq!(first.persisted(), persisted);
+    }
+    assert!(first.unflushed() > 0);
+    let digest = first.digest();
+    full.store(false, Ordering::Release);
+    assert_eq!(first.flush().unwrap(), first.applied());
+    assert_eq!(first.unflushed(), 0);
+    assert_eq!(first.digest(), digest);
+    drop(first);
+    assert_eq!(replica(Tree::open(dir.path(), cache).unwrap()).digest(), digest);
+}
+
+#[test]
+fn a_deletion_and_what_it_ended_are_collected_together() {
+    // SM-6: or, between two rounds, a read at a later revision would find what was deleted.
+    let dir = TempDir::new().unwrap();
+    let store = store_with_rules(dir.path(), |rules| rules.history_ms = 10);
+    outcome(&store, &entry(0, 1, &open_session()));
+    let keys: Vec<[u8; 2]> = (0..3000u16).map(u16::to_be_bytes).collect();
+    let puts = keys.iter().map(|key| put(key, b"v")).collect();
+    let deletes = keys.iter().map(|key| Op::Delete { key: Bytes::copy_from_slice(key) }).collect();
+    for (index, success) in [(1, puts), (2, deletes)] {
+        let txn = Txn { success, ..Txn::default() };
+        let outcome = outcome(&store, &entry(index, index, &write(index, 1, None, txn)));
+        assert!(matches!(outcome, Outcome::Done(_)));
+    }
+    outcome(&store, &later(3, 50, 50, &Command::Tick));
+    outcome(&store, &later(4, 100, 50, &Command::Tick));
+    let replica = store.replica(GROUP).unwrap();
+    let (pin, _) = replica.pin();
+    let horizon = Revision::from_unix_ms(50);
+    let (found, upto) = crate::state::replica::compaction::old_versions::garbage(&pin, Revision(0), horizon).unwrap();
+    assert_eq!(found.len(), 6000, "all of one revision, whatever the limit");
+    assert_eq!(upto, horizon);
+    drop(pin);
+    store.maintain().unwrap();
+    store.maintain().unwrap();
+    let (pin, _) = replica.pin();
+    let left = pin.range(Bound::Included(b"g".to_vec()), Bound::Unbounded);
+    let (left, _) = chunk(left, usize::MAX).unwrap();
+    assert!(left.iter().all(|(key, _)| !matches!(key[0], b'g' | b'h')), "everything behind the horizon is gone");
+}
+
+#[test]
+fn collecting_alone_leaves_nothing_unflushed() {
+    let dir = TempDir::new().unwrap();
+    let store = store_with_rules(dir.path(), |rules| rules.history_ms = 10);
+    outcome(&store, &entry(0, 1, &open_session()));
+    for index in 1..20 {
+        outcome(&store, &entry(index, index, &write(index, 1, None, pair_of(index))));
+    }
+    outcome(&store, &later(20, 500, 500, &Command::Tick));
+    outcome(&store, &later(21, 1000, 500, &Command::Tick));
+    store.flush(GROUP).unwrap();
+    assert_eq!(store.unflushed_bytes(), 0);
+    store.maintain().unwrap();
+    assert!(store.unflushed_bytes() > 0, "old versions were removed");
+    store.flush(GROUP).unwrap();
+    assert_eq!(store.unflushed_bytes(), 0);
+}
+
+#[test]
+fn idle_snapshots_are_closed_and_old_versions_removed() {
+    let dir = TempDir::new().unwrap();
+    let store = store_with_rules(dir.path(), |rules| rules.history_ms = 1);
+    outcome(&store, &entry(0, 1, &open_session()));
+    let mut index = 0;
+    let mut churn = |store: &Store| {
+        for _ in 0..40 {
+            for _ in 0..5 {
+                index += 1;
+                let value = vec![u8::try_from(index % 251).unwrap(); 20_000];
+                let txn = Txn { success: vec![put(b"k", &value)], ..Txn::default() };
+                let command = write(index, index, None, txn);
+                outcome(store, &later(index, index * 10, 10, &command));
+            }
+            store.flush(GROUP).unwrap();
+            store.maintain().unwrap();
+        }
+        store.data_bytes()
+    };
+    let (snapshot, _) = store.open_snapshot(GROUP).unwrap();
+    let meanwhile = churn(&store);
+    assert!(store.read_snapshot(snapshot, &[], 1).is_ok());
+    store.drop_idle(Duration::from_secs(600));
+    assert!(store.read_snapshot(snapshot, &[], 1).is_ok(), "in use");
+    let install = RandomId(3);
+    store.begin_install(GROUP, install).unwrap();
+    store.drop_idle(Duration::ZERO);
+    assert!(store.read_snapshot(snapshot, &[], 1).is_err());
+    let chunk = SnapshotChunk::default();
+    assert!(store.install_chunk(install, 0, &chunk).is_err());
+    let free = churn(&store);
+    for left in [meanwhile, free] {
+        assert!(left < 1_500_000, "200 versions of 20 kB were written: {left} bytes are left");
+    }
+}

@@ -1,0 +1,82 @@
+//! The level of a group: raised by an entry, kept over restarts and in snapshots, and the same on all replicas.
+
+use super::*;
+use crate::exit::Ended;
+use mareedb_ipc::ExitCode;
+use mareedb_ipc::wire::encode;
+use mareedb_ipc::wire::lasting::command::LEVEL;
+
+fn raise(index: u64, level: u32) -> LogEntry {
+    entry(index, index + 1, &Command::Raise { level })
+}
+
+#[test]
+fn a_level_stays_and_never_falls() {
+    let entries = [entry(0, 1, &open_session()), raise(1, LEVEL), raise(2, 0), entry(3, 4, &Command::Tick)];
+    let (one, other, third) = (TempDir::new(), TempDir::new(), TempDir::new());
+    let dirs = [one.unwrap(), other.unwrap(), third.unwrap()];
+    let [applies, restarts, copied] = dirs.each_ref().map(|dir| store(dir.path()));
+    assert_eq!(outcome(&applies, &entries[0]), Outcome::SessionOpen);
+    for entry in &entries[1..3] {
+        assert_eq!(outcome(&applies, entry), Outcome::Raised { level: LEVEL });
+    }
+    // Applied already: who asks again gets the same.
+    assert_eq!(outcome(&applies, &entries[2]), Outcome::Raised { level: LEVEL });
+    outcome(&applies, &entries[3]);
+    // DET-1: whether a replica was restarted behind the entry, or has got a snapshot.
+    restarts.apply(GROUP, &entries[..2], 0).unwrap();
+    restarts.flush(GROUP).unwrap();
+    drop(restarts);
+    let restarts = Store::open(options(dirs[1].path())).unwrap();
+    restarts.apply(GROUP, &entries[2..], 0).unwrap();
+    copy(&restarts, &copied);
+    let (id, _) = restarts.open_snapshot(GROUP).unwrap();
+    let chunk = restarts.read_snapshot(id, &[], u32::MAX).unwrap();
+    let level = Bytes::copy_from_slice(&encode(&LEVEL));
+    assert_eq!(chunk.entries[0], (Bytes::from_static(b"L"), level));
+    assert_eq!(restarts.digest(GROUP), applies.digest(GROUP));
+    assert_eq!(copied.digest(GROUP), applies.digest(GROUP));
+}
+
+#[test]
+fn a_replica_that_knows_no_such_level_ends_and_says_why() {
+    let dir = TempDir::new().unwrap();
+    let store = store(dir.path());
+    outcome(&store, &entry(0, 1, &open_session()));
+    let before = store.digest(GROUP);
+    let mut newer = raise(1, LEVEL + 1);
+    let unknown = LogEntry { body: EntryBody::Normal(Stamp::at(Revision(9)).on(&[99, 1, 2])), ..newer.clone() };
+    for entry in [&newer, &unknown] {
+        let error = store.apply(GROUP, std::slice::from_ref(entry), 0);
+        let Ended::Failed(exit, why) = Ended::from(error.unwrap_err()) else {
+            panic!("it goes on");
+        };
+        assert_eq!(exit, ExitCode::NewerData, "{why}");
+        assert!(why.contains("written by a newer version"), "{why}");
+    }
+    assert_eq!(store.digest(GROUP), before);
+    // Damage is something else.
+    newer.body = EntryBody::Normal(Stamp::at(Revision(9)).on(&[1, 2]));
+    let error = store.apply(GROUP, &[newer], 0).unwrap_err();
+    assert!(matches!(error, StoreError::Damaged(_)), "{error}");
+}
+
+/// Its other pairs may be of kinds that this version takes for damage, and the leader would send it again and again.
+#[test]
+fn a_snapshot_of_a_newer_level_ends_the_process_and_says_why() {
+    let dir = TempDir::new().unwrap();
+    let store = store(dir.path());
+    let install = RandomId(3);
+    store.begin_install(GROUP, install).unwrap();
+    let newer = Bytes::from(encode(&(LEVEL + 1)));
+    let chunk = SnapshotChunk {
+        entries: vec![(Bytes::from_static(b"L"), newer), (Bytes::from_static(b"a new kind"), Bytes::new())],
+        next: None,
+    };
+    let error = store.install_chunk(install, 0, &chunk).unwrap_err();
+    assert!(matches!(error, StoreError::Newer(_)), "{error}");
+    let Some(Ended::Failed(exit, why)) = store.damage().map(Ended::from) else {
+        panic!("it goes on");
+    };
+    assert_eq!(exit, ExitCode::NewerData, "{why}");
+}

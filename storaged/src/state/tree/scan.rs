@@ -1,0 +1,191 @@
+//! Reads current versions in key order, and notes where many in a row were deleted, so that the next read steps over them ([`deleted_ranges`]).
+
+use super::{Pin, deleted_ranges};
+use crate::state::engine::{Pair, Pairs};
+use crate::state::error::StoreError;
+use mareedb_ipc::world::now;
+use nix::time::{ClockId, clock_gettime};
+use std::ops::Bound;
+use std::time::{Duration, Instant};
+
+impl Pin {
+    /// The current versions from `from` to `to`, in key order. Steps over deleted ones once only.
+    pub(crate) fn current_range(&self, from: Vec<u8>, to: Bound<Vec<u8>>) -> CurrentRange<'_> {
+        let scan = self.tree.gaps.lock().begin(self.number);
+        let mut range = CurrentRange {
+            pin: self,
+            end: match to {
+                Bound::Excluded(end) => Some(end),
+                Bound::Included(last) => Some([&last[..], &[0]].concat()),
+                Bound::Unbounded => None,
+            },
+            pairs: None,
+            behind: None,
+            passed: Vec::new(),
+            stopwatch: scan.is_some().then(Stopwatch::start),
+            scan,
+        };
+        range.go_on(from);
+        range
+    }
+}
+
+/// See [`Pin::current_range`].
+pub(crate) struct CurrentRange<'a> {
+    pin: &'a Pin,
+    /// `None`: there is none.
+    end: Option<Vec<u8>>,
+    /// The pairs up to the next gap, or to the end.
+    pairs: Option<Pairs>,
+    /// The first key behind that gap.
+    behind: Option<Vec<u8>>,
+    /// There is no key from here to the next pair.
+    passed: Vec<u8>,
+    /// `None`: it may find no gap.
+    scan: Option<deleted_ranges::Scan>,
+    stopwatch: Option<Stopwatch>,
+}
+
+impl CurrentRange<'_> {
+    /// Reads on from this key.
+    fn go_on(&mut self, from: Vec<u8>) {
+        let number = self.pin.number;
+        let (from, gap) = {
+            let gaps = self.pin.tree.gaps.lock();
+            let from = gaps.skip(&from, number).unwrap_or(from);
+            let gap = gaps.next(&from, number);
+            (from, gap)
+        };
+        // A gap may reach beyond the range, which the engine does not take.
+        if self.end.as_ref().is_some_and(|end| *end <= from) {
+            return;
+        }
+        let (to, behind) = match (gap, &self.end) {
+            (Some((begin, behind)), end) if end.as_ref().is_none_or(|end| begin < *end) => {
+                (Bound::Excluded(begin), Some(behind))
+            }
+            (_, Some(end)) => (Bound::Excluded(end.clone()), None),
+            (_, None) => (Bound::Unbounded, None),
+        };
+        self.behind = behind;
+        self.passed.clone_from(&from);
+        let values = &self.pin.tree.values;
+        self.pairs = Some(values.range(Bound::Included(from), to, number));
+    }
+
+    /// Keeps the range up to `to` as a gap if many marks were passed in it.
+    fn pass(&mut self, to: &[u8]) {
+        let (Some(scan), Some(stopwatch)) = (&self.scan, &mut self.stopwatch) else {
+            return;
+        };
+        let cost = stopwatch.lap();
+        if cost >= deleted_ranges::SLOW {
+            let mut gaps = self.pin.tree.gaps.lock();
+            gaps.add(scan, self.pin.number, (&self.passed, to), cost);
+        }
+    }
+}
+
+impl Iterator for CurrentRange<'_> {
+    type Item = Result<Pair, StoreError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let pair = self.pairs.as_mut()?.next();
+            if let Some(pair) = pair {
+                match &pair {
+                    Ok((key, _)) => {
+                        self.pass(key);
+                        self.passed.clone_from(key);
+                        self.passed.push(0);
+                    }
+                    // SM-12: nobody knows which keys cannot be read.
+                    Err(_) => self.stopwatch = None,
+                }
+                return Some(pair);
+            }
+            self.pairs = None;
+            let behind = self.behind.take();
+            if let Some(to) = behind.clone().or_else(|| self.end.clone()) {
+                self.pass(&to);
+            }
+            self.go_on(behind?);
+        }
+    }
+}
+
+impl Drop for CurrentRange<'_> {
+    fn drop(&mut self) {
+        if self.scan.is_some() {
+            self.pin.tree.gaps.lock().end();
+        }
+    }
+}
+
+/// Measures the processor time of this thread, where it passes: while others keep a thread from its processor no marks are passed.
+/// That costs a system call, so it is asked for after long laps only, and may then count the short ones before, too.
+struct Stopwatch {
+    lap: Instant,
+    used: Duration,
+}
+
+impl Stopwatch {
+    fn start() -> Stopwatch {
+        Stopwatch { lap: now(), used: thread_time() }
+    }
+
+    /// At most the time since the last lap, or the start.
+    fn lap(&mut self) -> Duration {
+        let now = now();
+        let passed = now.saturating_duration_since(std::mem::replace(&mut self.lap, now));
+        if passed < deleted_ranges::SLOW {
+            return passed;
+        }
+        let used = thread_time();
+        let passed = passed.min(used.saturating_sub(self.used));
+        self.used = used;
+        passed
+    }
+}
+
+/// The processor time of this thread.
+fn thread_time() -> Duration {
+    let time = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID);
+    time.map_or(Duration::MAX, Duration::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Tree, after_prefix};
+    use bytes::Bytes;
+    use lsm_tree::Cache;
+    use std::sync::Arc;
+
+    /// A job that takes long stands before those that are done.
+    #[test]
+    fn deletions_behind_a_key_are_stepped_over_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
+        let tree = Tree::create(&dir.path().join("tree"), cache).unwrap();
+        let write = |keys: &[&[u8]], value: Option<&'static [u8]>| {
+            let value = value.map(Bytes::from_static);
+            let changes = keys.iter().map(|key| (key.to_vec(), value.clone()));
+            tree.write(changes).publish();
+        };
+        write(&[b"da", b"db", b"dc", b"dd", b"de"], Some(b"job"));
+        write(&[b"db", b"dc", b"dd"], None);
+        let read = || -> Vec<Vec<u8>> {
+            let pin = tree.pin();
+            let range = pin.current_range(b"d".to_vec(), after_prefix(b"d"));
+            range.map(|pair| pair.unwrap().0).collect()
+        };
+        let skipped = || tree.gaps.lock().skip(b"db", u64::MAX);
+        assert_eq!(skipped(), None);
+        assert_eq!(read(), [b"da", b"de"]);
+        assert_eq!(skipped(), Some(b"de".to_vec()));
+        assert_eq!(read(), [b"da", b"de"]);
+        // Done again, it lies in the middle of the others.
+        write(&[b"dc"], Some(b"job"));
+        assert_eq!(read(), [b"da", b"dc", b"de"]);
+    }
+}

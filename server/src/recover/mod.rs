@@ -9,7 +9,7 @@ use mareedb_consensusd::bootstrap::recovery::Request;
 use mareedb_consensusd::bootstrap::{IDENTITY, MEMBERS, PARTITIONS, REMOVED, decode_identity};
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, RandomId, decode, encode};
-use mareedb_storaged::survey;
+use mareedb_storaged::offline_recovery;
 use mareedb_tls::PemFile;
 use others::{Others, Quorum};
 use serde::{Deserialize, Serialize};
@@ -102,7 +102,7 @@ fn tls_client(config: &Config) -> Option<Arc<mareedb_tls::rustls::ClientConfig>>
 
 /// What this node's log has, and where the other members may be.
 fn read_log(config: &Config) -> Result<(Survivor, Others), String> {
-    let survey = survey::survey(config)?;
+    let survey = offline_recovery::survey(config)?;
     if survey.groups.iter().any(|end| end.group.is_journal()) {
         return Err("the node belongs to a cluster in BFT mode, where no single node is believed: see docs/runbooks/validator.md".into());
     }
@@ -291,7 +291,7 @@ fn apply(config: &Config, arguments: &Apply) -> Result<String, String> {
     let before = RandomId::parse(cluster).ok_or("a cluster's id has 32 hexadecimal digits")?;
     let request = Request { before, cluster: RandomId::draw() };
     let dir = Path::new(&config.server.data_dir);
-    survey::leave_request(dir, &encode(&request)).map_err(|error| format!("{}: {error}", dir.display()))?;
+    offline_recovery::leave_request(dir, &encode(&request)).map_err(|error| format!("{}: {error}", dir.display()))?;
     Ok(format!(
         "{} begins cluster {} with what it has when it is started next.\n\
          Keep the other nodes of the old cluster off: they would serve clients. Keep copies of their data directories, empty them, start them, and add\n\
@@ -303,7 +303,7 @@ fn apply(config: &Config, arguments: &Apply) -> Result<String, String> {
 /// Withdraws a recovery that was asked for and has not begun, if the others serve by now: most members were only down.
 pub fn withdraw_needless(config: &Config) {
     let dir = Path::new(&config.server.data_dir);
-    let Some(request) = survey::read_request(dir).and_then(|value| decode::<Request>(&value).ok()) else {
+    let Some(request) = offline_recovery::read_request(dir).and_then(|value| decode::<Request>(&value).ok()) else {
         return;
     };
     let Ok((mine, others)) = read_log(config) else {
@@ -322,7 +322,7 @@ pub fn withdraw_needless(config: &Config) {
             );
         }
     };
-    match survey::withdraw_request(dir) {
+    match offline_recovery::withdraw_request(dir) {
         Ok(()) => tracing::warn!(
             "a recovery was asked for, but {name} and others serve this cluster: it is withdrawn, and this node gets what it lacks"
         ),

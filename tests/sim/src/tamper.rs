@@ -10,7 +10,7 @@ use mareedb_history::Random;
 use mareedb_ipc::Role;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition};
 use mareedb_ipc::world::Timer;
-use mareedb_storaged::state::tampering::OddOutcome;
+use mareedb_storaged::state::OddOutcome;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-/// The file by which a node is asked for an odd outcome, and the key that it writes then (storaged/src/state/tampering.rs).
+/// The file by which a node is asked for an odd outcome, and the key that it writes then (storaged/src/state/store/tampering.rs).
 const ODD_REQUEST: &str = "odd-outcome";
 const ODD_KEY: &str = "~odd-outcome";
 /// storaged looks for that file once a second.

@@ -1,7 +1,7 @@
 //! What the main loop needs of a group, whichever engine orders its log: Raft ([`crate::replica`]) or Tendermint ([`crate::bft`]).
 
 use crate::gateway_replies::Call;
-use crate::proposals::Proposal;
+use crate::replica::proposals::Proposal;
 use mareedb_ipc::wire::NodeId;
 
 /// A log with more entries is purged: storaged's index takes some 150 bytes an entry.

@@ -2,41 +2,25 @@
 //!
 //! Deliberately absent: sockets and files. All input and output passes the rings, so that a simulation can replace their other ends.
 
-pub mod addresses;
 pub mod bft;
+pub mod bft_types;
 pub mod bootstrap;
 pub mod clock;
-pub mod command_limit;
-pub mod election_cause;
-pub mod fast_election;
 pub mod gateway_replies;
-pub mod gone_nodes;
 pub mod group;
 pub mod host;
-pub mod incoming;
-pub mod leader_hint;
-pub mod log_link;
 pub mod members;
 pub mod messages;
-pub mod offsets;
-mod outcomes;
 pub mod partitions;
-pub mod peer_rpc;
-pub mod peers;
-pub mod proposals;
 pub mod raft;
-pub mod reads;
 pub mod replica;
-pub mod round_trips;
+pub mod rpc;
 pub mod rt;
-pub mod start;
-pub mod storage_session;
+pub mod storage;
 pub mod tamperlock;
 mod tasks;
 #[cfg(test)]
 mod testing;
-pub mod view;
-pub mod write_steps;
 
 use host::{Host, Lanes};
 use mareedb_config::Config;

@@ -2,21 +2,20 @@
 
 use crate::bootstrap::InitialCluster;
 use crate::clock::HybridClock;
-use crate::command_limit::CommandLimit;
 use crate::gateway_replies::GatewayReplies;
-use crate::log_link::LogLink;
 pub(crate) use crate::members::testing::formed;
 use crate::messages::raft::{Membership, Place};
 use crate::messages::{Frame, Request, Route};
-use crate::peer_rpc::PeerRpc;
 use crate::replica::Replica;
+use crate::replica::start::{Start, start_replica};
+use crate::rpc::PeerRpc;
+use crate::rpc::command_limit::CommandLimit;
 use crate::rt;
-use crate::start::{Start, start_replica};
+use crate::storage::log_link::LogLink;
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::command::Rules;
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
-use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
+use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::peer::PeerOut;
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};

@@ -1,10 +1,10 @@
 //! Approvals of changes. BFT-20: members, guards and settings change only when a quorum of validators has signed that very change, each because
 //! its own operator or its own file has asked for it.
 
-use super::block::Approved;
-use super::config::{Change, ClusterConfig};
-use super::keys::{Keys, Purpose, Signature};
-use super::vote::Signatures;
+use crate::bft_types::block::Approved;
+use crate::bft_types::config::{Change, ClusterConfig};
+use crate::bft_types::keys::{Keys, Purpose, Signature};
+use crate::bft_types::vote::Signatures;
 use mareedb_ipc::wire::NodeId;
 use std::collections::BTreeMap;
 

@@ -3,8 +3,8 @@
 //! BFT-21: each of them has read it by a read index of its own, after it got the nonce. A key that is written meanwhile gives them different items.
 //! Then they are asked again, for one revision, which none accepts unless it is as new as its own first read.
 
-use super::keys::{Keys, Purpose, Signature};
 use super::{GROUP, Io};
+use crate::bft_types::keys::{Keys, Purpose, Signature};
 use crate::messages::{Request, Response};
 use crate::rt;
 use bytes::Bytes;

@@ -4,8 +4,8 @@
 //! it sends them, so that it signs one genesis in its life, and it votes only when it has the signatures of all. Signatures are passed on, or a
 //! liar could start some of the members only.
 
-use super::config::{ClusterConfig, PublicKey, Settings, median, strong_key};
-use super::keys::{Keys, Purpose, Signature};
+use crate::bft_types::config::{ClusterConfig, PublicKey, Settings, median, strong_key};
+use crate::bft_types::keys::{Keys, Purpose, Signature};
 use crate::bootstrap::{InitialCluster, incarnation_of};
 use crate::members::Rows;
 use bytes::Bytes;

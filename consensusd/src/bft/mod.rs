@@ -7,49 +7,34 @@
 
 mod approvals;
 pub mod attest;
-mod author;
-pub mod block;
-pub mod config;
-pub mod core;
-mod doubt;
-mod early;
-mod extended;
-mod fetch;
-pub mod genesis;
-mod guards;
-pub mod journal;
-pub mod keys;
 #[cfg(any(feature = "faults", feature = "simulation"))]
-pub mod liar;
-pub mod links;
-pub mod messages;
-pub mod monotonic;
-mod offers;
+pub mod byzantine;
+pub mod core;
+mod future_messages;
+pub mod genesis;
+pub mod join;
+mod last_vote_check;
+mod mempool;
+pub mod monotonic_time;
 mod peers;
-mod pool;
-mod reads;
-pub mod record;
-mod signed_write;
-mod storage;
-mod tally;
+mod read_index;
+mod stats;
+pub mod storage;
+mod sync;
 #[cfg(test)]
 mod tests;
-pub mod tip;
-mod transfer;
-pub mod validate;
+pub mod validation;
 mod validator;
-pub mod vote;
-pub mod welcomes;
-mod witness;
+mod vote_history;
 
 pub use validator::{Surroundings, Validator};
 
 use crate::bootstrap::InitialCluster;
 use crate::clock::Clock;
 use crate::gateway_replies::GatewayReplies;
-use crate::log_link::LogLink;
 use crate::messages::Route;
-use crate::peer_rpc::PeerRpc;
+use crate::rpc::PeerRpc;
+use crate::storage::log_link::LogLink;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId, RandomId};
 use std::sync::Arc;
 use tokio::sync::Notify;

@@ -1,8 +1,8 @@
 //! What this node has heard from each other member. All of it is their own word, or this node's own observation.
 
-use super::config::ClusterConfig;
-use super::messages::Status;
-use super::vote::SignedVote;
+use crate::bft_types::config::ClusterConfig;
+use crate::bft_types::messages::Status;
+use crate::bft_types::vote::SignedVote;
 use mareedb_ipc::wire::NodeId;
 use std::collections::BTreeMap;
 

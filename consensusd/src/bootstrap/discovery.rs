@@ -2,7 +2,7 @@
 //! cluster is proposed only when no new one has for a while.
 
 use super::{Action, Bootstrap, Facts};
-use crate::peers::PEERS_MAX;
+use crate::rpc::peers::PEERS_MAX;
 use mareedb_config::Cluster;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::view::Forming;

@@ -8,8 +8,8 @@
 
 mod accept;
 mod discovery;
+mod hello;
 mod key;
-mod meet;
 mod mode;
 mod records;
 pub mod recovery;
@@ -22,7 +22,7 @@ pub use records::{
 };
 
 use crate::members::Rows;
-use crate::peers::PEERS_MAX;
+use crate::rpc::peers::PEERS_MAX;
 use discovery::Discovery;
 use mareedb_config::Config;
 use mareedb_ipc::wire::lasting::command::LEVEL;

@@ -2,10 +2,10 @@
 
 use super::Host;
 use super::timer::Timer;
+use super::view::{Sources, lags, view};
 use crate::bootstrap::{Bootstrap, recovered_without};
 use crate::messages::{Frame, LeaderReport};
 use crate::raft::State;
-use crate::view::{Sources, lags, view};
 use mareedb_ipc::Counted;
 use mareedb_ipc::wire::bft::{ValidatorVotes, Votes};
 use mareedb_ipc::wire::gateway::{FromConsensus, Target};

@@ -8,7 +8,7 @@ use crate::bootstrap::{
 };
 use crate::members::Rows;
 use crate::messages::Frame;
-use crate::peers::Peers;
+use crate::rpc::peers::Peers;
 use mareedb_config::Config;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};

@@ -1,7 +1,7 @@
 //! The events by which tasks of the main loop report back.
 
 use super::tamperlock::ChainEvent;
-use crate::bft::record::Restored;
+use crate::bft::storage::recovery::Restored;
 use crate::gateway_replies::Call;
 use crate::members::Rows;
 use crate::replica::Replica;

@@ -2,7 +2,7 @@
 
 use super::{BATCH, Host};
 use crate::bootstrap::Message;
-use crate::messages::report::NodeReport;
+use crate::messages::node_report::NodeReport;
 use crate::messages::{Frame, Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::RingError;

@@ -1,13 +1,12 @@
 //! Recovery: asks storaged what it holds, at the start and each time that a replica has ended, and starts replicas from that.
 
 use super::{BATCH, Host};
-use crate::log_link::OnDurable;
 use crate::rt;
+use crate::storage::log_link::OnDurable;
 use mareedb_ipc::RingError;
-use mareedb_ipc::wire::ReplicaId;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, ToStorage};
-use mareedb_ipc::wire::{GroupId, RandomId};
+use mareedb_ipc::wire::{GroupId, RandomId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]

@@ -5,15 +5,15 @@
 //! rows and memberships, and goes on. Everything here is a function of what is known; [`crate::host`] carries the steps out.
 
 pub mod plan;
+pub mod records;
 pub mod requests;
-pub mod rows;
 pub mod steps;
 pub mod testing;
 pub mod voters;
 
-pub use rows::{ClusterRow, NodeRow, NodeState, Rows};
+pub use records::{ClusterRow, NodeRow, NodeState, Rows};
 
-use crate::messages::report::NodeReport;
+use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use std::collections::BTreeMap;

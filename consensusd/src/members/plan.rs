@@ -126,7 +126,7 @@ pub fn who_lacks_level(rows: &Rows, seen: &AllSeen, level: u32) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::members::testing::{heard, rows_of, seen_of};
-    use crate::messages::report::NodeReport;
+    use crate::messages::node_report::NodeReport;
 
     fn next(rows: &Rows, seen: &AllSeen) -> Option<Rows> {
         super::next(rows, seen, NodeId(1))

@@ -2,7 +2,7 @@
 
 use super::{AllSeen, NodeRow, NodeState, Rows, Seen};
 use crate::bootstrap::{Facts, InitialCluster, Member};
-use crate::messages::report::NodeReport;
+use crate::messages::node_report::NodeReport;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareTarget, LEVEL, Op, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId};

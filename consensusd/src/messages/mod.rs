@@ -2,17 +2,17 @@
 //!
 //! Format: postcard, docs/formats/peer-frames.md; variants are only added at the end. Hostile bytes give an error.
 
-#[cfg(test)]
-mod format;
-pub mod leads;
+pub mod node_report;
+pub mod partition_report;
 pub mod raft;
-pub mod report;
 pub mod tamperlock;
+#[cfg(test)]
+mod tests;
 
 use crate::bft::attest;
 use crate::bft::genesis::SignedFounding;
-use crate::bft::messages::Message;
-use crate::offsets::ClockEcho;
+use crate::bft_types::messages::Message;
+use crate::rpc::clock_offsets::ClockEcho;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote};
@@ -68,7 +68,7 @@ pub enum Frame {
         /// Bytes of the largest command that its rings carry.
         command_bytes: u64,
     },
-    /// Sent with each ping: an encoded [`report::NodeReport`]. Since release 0.2.
+    /// Sent with each ping: an encoded [`node_report::NodeReport`]. Since release 0.2.
     Report(Bytes),
     /// Sent once a second for each group: an encoded [`tamperlock::ChainReport`]. Since level 2.
     Chain(Bytes),
@@ -86,7 +86,7 @@ pub enum Frame {
     },
     /// A message of a validator.
     Bft(Message),
-    /// An encoded [`leads::Leads`]. Since level 4.
+    /// An encoded [`partition_report::Leads`]. Since level 4.
     Leads(Bytes),
 }
 

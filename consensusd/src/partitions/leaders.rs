@@ -1,8 +1,8 @@
 //! What the nodes have reported of the partitions that they lead.
 
 use super::Reports;
-use crate::messages::leads::{Leads, Report};
-use crate::peers::OFFLINE_MS;
+use crate::messages::partition_report::{Leads, Report};
+use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::BTreeMap;

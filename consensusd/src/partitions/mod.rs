@@ -11,7 +11,7 @@ pub mod steps;
 
 use crate::bootstrap::InitialCluster;
 use crate::members::Rows;
-use crate::messages::leads::Report;
+use crate::messages::partition_report::Report;
 use bytes::Bytes;
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};

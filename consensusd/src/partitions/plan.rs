@@ -7,7 +7,7 @@ use super::steps::is_sound;
 use super::{PartitionRow, Reports, Role};
 use crate::members::voters::voter_count;
 use crate::members::{AllSeen, NodeRow, NodeState, Rows, Seen};
-use crate::messages::leads::Report;
+use crate::messages::partition_report::Report;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,7 @@
 
 use super::{PartitionRow, Role};
 use crate::members::{AllSeen, Rows};
-use crate::messages::leads::Report;
+use crate::messages::partition_report::Report;
 use crate::messages::raft::{Membership, Place};
 use mareedb_ipc::wire::{NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};

@@ -1,17 +1,17 @@
-//! The sending end of a stream of appends; the receiving one is [`crate::incoming`].
+//! The sending end of a stream of appends; the receiving one is [`crate::replica::append_stream`].
 //!
 //! Requests go out as they come, as long as those without a response are within [`UNANSWERED_MAX`] and [`UNANSWERED_BYTES_MAX`]. Each is sent
 //! once: a stream lasts as long as its connection (ADR 22).
 
 use super::C;
-use super::catching_up::CatchingUp;
-use super::contact::Contact;
+use super::catch_up::CatchingUp;
 use super::convert::{from_append, to_appended};
+use super::last_contact::Contact;
 use super::log_store::request_bytes;
 use super::network::{from_rpc_error, invalid, unexpected};
 use super::timeline::Timeline;
 use crate::messages::{Request, Response, UNANSWERED_MAX};
-use crate::peer_rpc::{RpcError, StreamCall};
+use crate::rpc::{RpcError, StreamCall};
 use crate::rt;
 use futures::{Stream, StreamExt};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -264,8 +264,8 @@ mod tests {
     use super::*;
     use crate::messages::Route;
     use crate::messages::raft::Appended;
-    use crate::peer_rpc::PeerRpc;
     use crate::raft::convert::log_id;
+    use crate::rpc::PeerRpc;
     use crate::testing;
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::{LogPosition, ReplicaId};

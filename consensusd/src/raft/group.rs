@@ -45,7 +45,7 @@ pub struct Raft {
     pub(super) inner: openraft::Raft<C, StateMachine>,
     pub(super) sleep: Arc<super::sleep::Sleep>,
     pub(super) has_timers: Arc<AtomicBool>,
-    pub(super) contact: super::contact::Contact,
+    pub(super) contact: super::last_contact::Contact,
     restored: Option<Restored>,
     own: ReplicaId,
     timeline: Timeline,
@@ -120,7 +120,7 @@ fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openra
 }
 
 /// How openraft confirms this replica's leadership before it gives a read index. That a majority has responded lately is enough:
-/// [`crate::reads`] checks afterwards whether it still leads.
+/// [`crate::replica::read_index`] checks afterwards whether it still leads.
 fn linearizer_option() -> LinearizerOption {
     if failpoint(Failpoint::LeaseReads) {
         return ReadPolicy::LeaseRead.into();

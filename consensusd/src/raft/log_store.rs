@@ -7,10 +7,10 @@
 
 use super::C;
 use super::convert::{encode_membership, from_entry, from_vote, log_id, position, to_entry, to_vote};
-use super::marks::Marks;
+use super::log_size::Marks;
 use super::timeline::Timeline;
-use crate::log_link::{LogLink, OnDurable};
-use crate::peer_rpc::PeerRpc;
+use crate::rpc::PeerRpc;
+use crate::storage::log_link::{LogLink, OnDurable};
 use mareedb_ipc::wire::lasting::log::LogEntry;
 use mareedb_ipc::wire::storage::{ReplicaState, StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition};

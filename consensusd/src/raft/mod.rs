@@ -6,21 +6,21 @@
 //! RAFT-2.
 
 mod append_stream;
-pub mod catching_up;
-pub mod contact;
+pub mod catch_up;
 mod convert;
 mod group;
+pub mod last_contact;
+mod log_size;
 pub mod log_store;
-mod marks;
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "its time is the machine's")]
+mod log_store_suite;
 pub mod network;
 mod overlap;
 mod runtime;
 mod sleep;
 pub mod state_machine;
 mod status;
-#[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "its time is the machine's")]
-mod suite;
 pub mod timeline;
 mod timers;
 

@@ -2,20 +2,20 @@
 
 use super::C;
 use super::append_stream::{AppendStream, SILENT};
-use super::catching_up::CatchingUp;
-use super::contact::Contact;
+use super::catch_up::CatchingUp;
 use super::convert::{
     from_append, from_vote, from_vote_request, position, to_append_response, to_snapshot_meta, to_transfer_response,
     to_vote, to_vote_response,
 };
+use super::last_contact::Contact;
 use super::overlap::without_known_entries;
 use super::state_machine::SnapshotHandle;
 use super::timeline::Timeline;
-use crate::log_link::LogLink;
 use crate::messages::raft::{self, AppendResponse, Place};
 use crate::messages::{Request, Response, Route};
-use crate::peer_rpc::{PeerRpc, RpcError};
+use crate::rpc::{PeerRpc, RpcError};
 use crate::rt;
+use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
@@ -484,7 +484,7 @@ impl RaftNetworkV2<C> for Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command_limit::CommandLimit;
+    use crate::rpc::command_limit::CommandLimit;
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
     use mareedb_ipc::wire::lasting::log::SnapshotMeta;

@@ -1,7 +1,8 @@
 //! Whether a replica is used. The main loop does not look at one that sleeps (ADR 48), which still handles all that reaches it.
 
 use super::Raft;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 #[derive(Default)]

@@ -3,8 +3,8 @@
 use super::convert::{from_snapshot_meta, position, to_snapshot_meta};
 use super::timeline::Timeline;
 use super::{C, Reply};
-use crate::outcomes::apply_upto;
-use crate::storage_session::StorageSession;
+use crate::storage::apply::apply_upto;
+use crate::storage::session::StorageSession;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;

@@ -1,25 +1,30 @@
 //! This node's replica of a group, with its proposals and read indexes; `requests` handles peers' requests.
 
+pub mod append_stream;
+pub mod election_cause;
+pub mod fast_election;
+pub mod leader_hint;
+pub mod proposals;
+pub mod read_index;
 mod requests;
+pub mod start;
+pub mod write_trace;
 
 use crate::clock::Clock;
-use crate::election_cause::ElectionCause;
-use crate::fast_election::FastElection;
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::group::{Group, GroupMember};
-use crate::incoming::IncomingStream;
-use crate::leader_hint::LeaderHint;
-use crate::log_link::LogLink;
 use crate::messages::Route;
-use crate::peer_rpc::PeerRpc;
-use crate::proposals::{FirstEntry, Proposal, Proposals};
-use crate::raft::catching_up::CatchingUp;
+use crate::raft::catch_up::CatchingUp;
 use crate::raft::log_store::LogStore;
 use crate::raft::{Leadership, Raft, Status};
-use crate::reads::Reads;
+use crate::rpc::PeerRpc;
 use crate::rt;
-use crate::start::Started;
-use crate::storage_session::StorageSession;
+use crate::storage::log_link::LogLink;
+use crate::storage::session::StorageSession;
+use append_stream::IncomingStream;
+use election_cause::ElectionCause;
+use fast_election::FastElection;
+use leader_hint::LeaderHint;
 use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::log::KeyRange;
@@ -27,6 +32,9 @@ use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
+use proposals::{FirstEntry, Proposal, Proposals};
+use read_index::Reads;
+use start::Started;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -295,7 +303,7 @@ impl Replica {
     pub fn campaign_first(&self) {
         let me = self.clone();
         rt::spawn(async move {
-            let is_first = crate::reads::are_voters_new(me.raft().clone(), me.route(), me.rpc().clone()).await;
+            let is_first = read_index::are_voters_new(me.raft().clone(), me.route(), me.rpc().clone()).await;
             if is_first
                 && me.raft().leadership().term == 0
                 && let Err(error) = me.raft().campaign().await

@@ -1,9 +1,8 @@
 //! Peers' requests to a replica: checks them, and passes them on to raft or refuses them.
 
+use super::append_stream::IncomingStream;
 use super::{Candidacy, Intake, Replica, Snapshots};
-use crate::incoming::IncomingStream;
-use crate::messages::raft::AppendRequest;
-use crate::messages::raft::Membership;
+use crate::messages::raft::{AppendRequest, Membership};
 use crate::messages::{Frame, Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::wire::lasting::command::Cause;

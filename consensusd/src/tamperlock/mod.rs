@@ -10,19 +10,19 @@
 pub mod compare;
 pub mod cosign;
 pub mod healing;
-pub mod pull;
 pub mod seals;
 pub mod serve;
+pub mod snapshot_fetch;
 #[cfg(test)]
 mod testing;
 pub mod vote;
 
 use crate::bootstrap::InitialCluster;
-use crate::log_link::LogLink;
 use crate::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
 use crate::messages::{Request, Response, Route};
-use crate::peer_rpc::PeerRpc;
+use crate::rpc::PeerRpc;
 use crate::rt;
+use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};

@@ -5,9 +5,9 @@
 
 mod bootstrap;
 mod cluster;
-mod hazards;
 mod members;
 mod network;
 mod partitions;
+mod safety_rules;
 mod scenarios;
 mod storage;

@@ -3,8 +3,7 @@
 use crate::cluster::{PATIENCE, lock};
 use mareedb_consensusd::messages::Frame;
 use mareedb_ipc::wire::gateway::{FromConsensus, Target, ToConsensus};
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
-use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
+use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, Way};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{RandomId, decode};

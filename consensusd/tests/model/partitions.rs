@@ -2,7 +2,7 @@
 
 use mareedb_consensusd::members::testing::{heard, rows_of};
 use mareedb_consensusd::members::{AllSeen, NodeState, Rows, Seen};
-use mareedb_consensusd::messages::leads::{Report, ReportedReplica};
+use mareedb_consensusd::messages::partition_report::{Report, ReportedReplica};
 use mareedb_consensusd::partitions::plan::{self, BASE_BYTES, COPIES_MAX, Known};
 use mareedb_consensusd::partitions::requests::{self, Answer};
 use mareedb_consensusd::partitions::steps::{self, Step};

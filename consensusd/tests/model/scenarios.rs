@@ -1,5 +1,5 @@
 //! Scenarios that a cluster must survive: lost nodes, slow disks, failed transfers, strangers. Those that only a safety rule prevents from harm are in
-//! `hazards`.
+//! `safety_rules`.
 
 use crate::cluster::{Cluster, DEFAULT, PATIENCE, Timing, data};
 use mareedb_consensusd::bootstrap::ACCEPTED;
@@ -236,8 +236,7 @@ fn proposals_wait_while_the_disk_stalls() {
 fn frames_of_strangers_do_not_reach_raft() {
     use mareedb_consensusd::messages::Route;
     use mareedb_consensusd::messages::raft::{AppendRequest, VoteRequest};
-    use mareedb_ipc::wire::Vote;
-    use mareedb_ipc::wire::{RandomId, ReplicaId};
+    use mareedb_ipc::wire::{RandomId, ReplicaId, Vote};
 
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader();

@@ -1,7 +1,7 @@
 //! Our votes and validators as Malachite's types. Its value is a block's id: the engine never sees a block.
 
-use crate::bft::keys::Signature;
-use crate::bft::vote::{SignedVote, Slot, Step, Vote};
+use crate::bft_types::keys::Signature;
+use crate::bft_types::vote::{SignedVote, Slot, Step, Vote};
 use malachite_types::{self as types, NilOrVal, Round, SignedExtension, SignedMessage, VoteType};
 use mareedb_ipc::wire::NodeId;
 use mareedb_trust::hash::Hash;

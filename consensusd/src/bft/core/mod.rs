@@ -5,7 +5,7 @@
 
 mod context;
 
-use super::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
+use crate::bft_types::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
 use context::{Address, BlockId, Context, Height, Validators, from_engine, number, to_engine};
 use malachite::{
     ConsensusMsg, Effect, LivenessMsg, LocallyProposedValue, Params, ProposedValue, Resumable, Resume,

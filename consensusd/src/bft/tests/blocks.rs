@@ -1,8 +1,8 @@
 //! What makes a block valid, and how it is logged.
 
 use super::*;
-use crate::bft::signed_write;
-use crate::bft::tip::blocks_of;
+use crate::bft::validation::signed_write;
+use crate::bft_types::tip::blocks_of;
 use mareedb_ipc::wire::lasting::command::ClientSignature;
 
 /// BFT-5

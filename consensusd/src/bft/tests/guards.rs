@@ -1,8 +1,7 @@
 //! BFT-19: what guards make of the operations of level 3.
 
 use super::*;
-use crate::bft::validate::Refusal;
-use crate::bft::{guards, signed_write};
+use crate::bft::validation::{Refusal, guards, signed_write};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Item, Move, Order, Take};
 use mareedb_ipc::wire::lasting::expiry::{Expiry, Life, OnExpiry};

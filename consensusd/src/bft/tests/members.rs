@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::bft::approvals::Approvals;
-use crate::bft::config::Change;
 use crate::bft::genesis::{Founder, Founding, SignedFounding, Terms};
+use crate::bft_types::config::Change;
 use crate::bootstrap::{InitialCluster, Member};
 use mareedb_ipc::wire::{decode, encode};
 
@@ -140,7 +140,7 @@ fn a_welcome_is_of_the_node_that_has_signed_it() {
 fn a_node_that_joins_believes_the_newest_welcomes_of_more_than_can_lie() {
     let (me, config) = (facts(8).incarnation, Chain::new(8).config);
     let welcome = |number| (CLUSTER, ClusterConfig { number, ..config.clone() });
-    let mut welcomes = crate::bft::welcomes::Welcomes::default();
+    let mut welcomes = crate::bft::join::Welcomes::default();
     for sender in [1, 2] {
         welcomes.take(me, RandomId(sender), welcome(2));
         // A liar passes on what that node has sent earlier, and to another node.

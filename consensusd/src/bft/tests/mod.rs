@@ -1,19 +1,19 @@
 //! Tests of the parts, with real signatures. Whole validators run in `validator/tests.rs`, in the simulation and in `tests/system/bft/mod.rs`.
 
 mod blocks;
+mod components;
 mod format;
 mod guards;
 mod members;
-mod monotonic;
-mod parts;
+mod monotonic_time;
 mod votes;
 
-use super::block::{Approved, Block, Body, Bundle, BundleHead, Header};
-use super::config::{Change, ClusterConfig, Settings};
-use super::keys::Keys;
-use super::tip::{Tip, first_block};
-use super::validate::Judge;
-use super::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
+use super::validation::Judge;
+use crate::bft_types::block::{Approved, Block, Body, Bundle, BundleHead, Header};
+use crate::bft_types::config::{Change, ClusterConfig, Settings};
+use crate::bft_types::keys::Keys;
+use crate::bft_types::tip::{Tip, first_block};
+use crate::bft_types::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
 use crate::bootstrap::{Facts, incarnation_of};
 use crate::members::{NodeRow, NodeState};
 use bytes::Bytes;

@@ -1,10 +1,10 @@
 //! The engine, and what votes prove.
 
 use super::*;
-use crate::bft::config::{Change, strong_key};
 use crate::bft::core::{Core, Input, Output, Signer};
-use crate::bft::keys::{Purpose, Signature};
-use crate::bft::witness::{Signing, Witness};
+use crate::bft::vote_history::{Signing, Witness};
+use crate::bft_types::config::{Change, strong_key};
+use crate::bft_types::keys::{Purpose, Signature};
 
 const BLOCK: Hash = [7; 32];
 /// It proposes in no early round.

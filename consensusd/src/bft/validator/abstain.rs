@@ -1,8 +1,8 @@
 //! When this node must not vote: before the others have told it its last vote, on a disk that is old or full, and beside a clone.
 
 use super::Validator;
-use crate::bft::block::{Block, room};
-use crate::bft::vote::SignedVote;
+use crate::bft_types::block::{Block, room};
+use crate::bft_types::vote::SignedVote;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::bft::Abstention;
 

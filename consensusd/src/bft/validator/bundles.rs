@@ -2,9 +2,9 @@
 
 use super::Validator;
 use crate::bft::To;
-use crate::bft::block::Bundle;
-use crate::bft::messages::Message;
-use crate::bft::validate::{Judge, Refusal};
+use crate::bft::validation::{Judge, Refusal};
+use crate::bft_types::block::Bundle;
+use crate::bft_types::messages::Message;
 use mareedb_ipc::wire::NodeId;
 
 impl Validator {

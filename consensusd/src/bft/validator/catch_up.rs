@@ -1,12 +1,12 @@
 //! Gets what this node has missed, and gives others what they have: blocks with their certificates, or else a snapshot.
 
 use super::{Event, Validator};
-use crate::bft::block::{Block, room};
-use crate::bft::messages::Message;
-use crate::bft::tip::blocks_of;
-use crate::bft::transfer::Transfer;
-use crate::bft::vote::{Certificate, SignedVote};
+use crate::bft::sync::snapshot_transfer::Transfer;
 use crate::bft::{GROUP, To};
+use crate::bft_types::block::{Block, room};
+use crate::bft_types::messages::Message;
+use crate::bft_types::tip::blocks_of;
+use crate::bft_types::vote::{Certificate, SignedVote};
 use crate::group::Group;
 use mareedb_ipc::wire::lasting::log::{LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::Healing;
@@ -37,7 +37,7 @@ impl Validator {
         let (some, link) = (self.storage.read(from, end, ANSWER_BYTES.min(largest / 2)), self.io.link.clone());
         self.tasks.spawn(async move {
             let mut entries = some.await;
-            if crate::bft::tip::block_end(&entries).is_none() {
+            if crate::bft_types::tip::block_end(&entries).is_none() {
                 entries = crate::bft::storage::read_log(&link, GROUP, from..end, largest).await;
             }
             Event::Read(node, from, entries)

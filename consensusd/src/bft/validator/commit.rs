@@ -1,15 +1,15 @@
 //! Logs a decided block, and purges the log.
 
 use super::{Event, Validator};
-use crate::bft::block::Block;
-use crate::bft::config::ClusterConfig;
-use crate::bft::keys::Keys;
-use crate::bft::links::LinkKeys;
-use crate::bft::messages::Message;
-use crate::bft::record::Anchors;
-use crate::bft::tip::{Logged, Tip};
-use crate::bft::vote::Certificate;
+use crate::bft::storage::recovery::Anchors;
 use crate::bft::{GROUP, To};
+use crate::bft_types::block::Block;
+use crate::bft_types::config::ClusterConfig;
+use crate::bft_types::keys::Keys;
+use crate::bft_types::link_keys::LinkKeys;
+use crate::bft_types::messages::Message;
+use crate::bft_types::tip::{Logged, Tip};
+use crate::bft_types::vote::Certificate;
 use crate::group::{ENTRIES_KEPT, ENTRIES_MAX};
 use crate::rt;
 use mareedb_ipc::wire::LogPosition;

@@ -2,8 +2,8 @@
 
 use super::Validator;
 use crate::bft::To;
-use crate::bft::messages::{Message, Status};
-use crate::bft::witness::DISSENT_MAX;
+use crate::bft::vote_history::DISSENT_MAX;
+use crate::bft_types::messages::{Message, Status};
 use crate::messages::Frame;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::peer::Way;

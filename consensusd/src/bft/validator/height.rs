@@ -2,13 +2,13 @@
 
 use super::Validator;
 use crate::bft::To;
-use crate::bft::block::{Block, Header};
 use crate::bft::core::{Core, Input, Output};
-use crate::bft::journal::Entry;
-use crate::bft::messages::Message;
-use crate::bft::validate::SEAL_GAP_MS;
-use crate::bft::vote::{SignedVote, Slot, Step};
-use crate::bft::witness::Signing;
+use crate::bft::storage::journal::Entry;
+use crate::bft::validation::SEAL_GAP_MS;
+use crate::bft::vote_history::Signing;
+use crate::bft_types::block::{Block, Header};
+use crate::bft_types::messages::Message;
+use crate::bft_types::vote::{SignedVote, Slot, Step};
 use mareedb_ipc::wire::NodeId;
 use mareedb_trust::hash::Hash;
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,8 +6,8 @@
 mod abstain;
 mod bundles;
 mod catch_up;
-mod changes;
 mod commit;
+mod config_changes;
 mod dispatch;
 mod height;
 #[cfg(test)]
@@ -17,33 +17,33 @@ mod view;
 
 use super::approvals::Approvals;
 use super::attest::Attester;
-use super::author::Author;
-use super::config::ClusterConfig;
 use super::core::Input;
-use super::doubt::Doubt;
-use super::early::Early;
-use super::fetch::Fetch;
-use super::journal::{Entry, Journal};
-use super::keys::Keys;
-use super::links::LinkKeys;
-use super::messages::Message;
-use super::monotonic::MonotonicClock;
-use super::offers::{Hashed, Offers};
+use super::future_messages::Early;
+use super::last_vote_check::Doubt;
+use super::mempool::author::Author;
+use super::mempool::pool::Pool;
+use super::monotonic_time::MonotonicClock;
 use super::peers::Peers;
-use super::pool::Pool;
-use super::reads::{Reader, Reads};
-use super::record::Restored;
+use super::read_index::{Reader, Reads};
+use super::stats::Tally;
 use super::storage::Storage;
-use super::tally::Tally;
-use super::tip::Tip;
-use super::transfer::Transfer;
-use super::validate::Judge;
-use super::vote::{SignedVote, Step};
-use super::witness::Witness;
+use super::storage::journal::{Entry, Journal};
+use super::storage::recovery::Restored;
+use super::sync::block_fetch::Fetch;
+use super::sync::snapshot_offers::{Hashed, Offers};
+use super::sync::snapshot_transfer::Transfer;
+use super::validation::Judge;
+use super::vote_history::Witness;
 use super::{Io, To};
+use crate::bft_types::config::ClusterConfig;
+use crate::bft_types::keys::Keys;
+use crate::bft_types::link_keys::LinkKeys;
+use crate::bft_types::messages::Message;
+use crate::bft_types::tip::Tip;
+use crate::bft_types::vote::{SignedVote, Step};
 use crate::gateway_replies::Call;
 use crate::group::{Group, GroupMember};
-use crate::proposals::Proposal;
+use crate::replica::proposals::Proposal;
 use crate::tasks::Tasks;
 use commit::Retention;
 use ed25519_dalek::SigningKey;
@@ -152,7 +152,7 @@ pub struct Validator {
     retention: Retention,
     tally: Tally,
     #[cfg(any(feature = "faults", feature = "simulation"))]
-    liar: Option<super::liar::Liar>,
+    liar: Option<super::byzantine::Liar>,
 }
 
 impl Validator {
@@ -250,21 +250,22 @@ impl Validator {
     pub fn fullness(&self) -> usize {
         let bundles = |node| self.pool.bundles().filter(|it| it.signed.head.author == node).count();
         let bundles = self.config.members().map(bundles).max().unwrap_or(0);
-        (100 * bundles / super::pool::AUTHOR_BUNDLES_MAX).max(100 * self.early.longest() / super::early::MESSAGES_MAX)
+        (100 * bundles / super::mempool::pool::AUTHOR_BUNDLES_MAX)
+            .max(100 * self.early.longest() / super::future_messages::MESSAGES_MAX)
     }
 
     /// How this node lies.
     #[cfg(any(feature = "faults", feature = "simulation"))]
-    pub fn lie(&self) -> Option<super::liar::Lie> {
+    pub fn lie(&self) -> Option<super::byzantine::Lie> {
         self.liar.as_ref().map(|liar| liar.lie)
     }
 
     /// Has this node lie in this way from now on, or stop to.
     #[cfg(any(feature = "faults", feature = "simulation"))]
-    pub fn set_lie(&mut self, lie: Option<super::liar::Lie>) {
+    pub fn set_lie(&mut self, lie: Option<super::byzantine::Lie>) {
         if self.lie() != lie {
             tracing::warn!(?lie, "this node lies from now on, for a test");
-            self.liar = lie.map(|lie| super::liar::Liar::new(lie, self.me));
+            self.liar = lie.map(|lie| super::byzantine::Liar::new(lie, self.me));
         }
     }
 

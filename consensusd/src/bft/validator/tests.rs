@@ -1,18 +1,18 @@
 //! One validator, whose messages the test makes: interleavings that the simulation's liars do not bring about.
 
 use super::*;
-use crate::bft::block::{Approved, Block};
-use crate::bft::config::Change;
-use crate::bft::keys::Purpose;
-use crate::bft::messages::Offer;
-use crate::bft::monotonic::LimitReport;
-use crate::bft::record::{ANCHORS, Anchors};
+use crate::bft::monotonic_time::LimitReport;
+use crate::bft::storage::recovery::{ANCHORS, Anchors};
+use crate::bft::sync::snapshot_transfer::Receiving;
 use crate::bft::tests::{CLUSTER, Chain, secret};
-use crate::bft::transfer::Receiving;
-use crate::bft::vote::{Signatures, Slot, Vote};
+use crate::bft_types::block::{Approved, Block};
+use crate::bft_types::config::Change;
+use crate::bft_types::keys::Purpose;
+use crate::bft_types::messages::Offer;
+use crate::bft_types::vote::{Signatures, Slot, Vote};
 use crate::clock::HybridClock;
 use crate::gateway_replies::GatewayReplies;
-use crate::log_link::LogLink;
+use crate::storage::log_link::LogLink;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
 use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer, StorageRequest, ToStorage};

@@ -2,8 +2,8 @@
 
 use super::Validator;
 use crate::bft::To;
-use crate::bft::block::Header;
-use crate::bft::messages::Message;
+use crate::bft_types::block::Header;
+use crate::bft_types::messages::Message;
 use crate::rt;
 use mareedb_ipc::world::{Failpoint, failpoint};
 

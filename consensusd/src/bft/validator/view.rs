@@ -2,9 +2,9 @@
 
 use super::Validator;
 use crate::bft::GROUP;
-use crate::bft::config::Change;
 use crate::bft::core::{Wait, timeout_ms};
-use crate::bft::vote::Step;
+use crate::bft_types::config::Change;
+use crate::bft_types::vote::Step;
 use crate::bootstrap::InitialCluster;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

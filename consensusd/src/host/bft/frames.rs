@@ -2,7 +2,7 @@
 
 use super::super::Host;
 use crate::bft::GROUP;
-use crate::bft::messages::Message;
+use crate::bft_types::messages::Message;
 use crate::bootstrap::InitialCluster;
 use crate::messages::tamperlock::ChainRequest;
 use crate::messages::{Frame, Request};

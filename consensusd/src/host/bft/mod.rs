@@ -1,18 +1,18 @@
 //! BFT mode in the main loop: makes the genesis, starts the validator ([`crate::bft`]), and connects it with the rest of the node.
 
-mod approve;
+mod approvals;
 mod attest;
-mod founding;
 mod frames;
+mod genesis;
 mod upgrade;
 
 use super::Host;
 use super::events::Event;
-use crate::bft::config::{FIRST_LEVEL, Settings, median};
 use crate::bft::genesis::{Founder, GENESIS, Saved, Terms};
-use crate::bft::record::{ANCHORS, Anchors, Restored, Start};
-use crate::bft::welcomes::Welcomes;
+use crate::bft::join::Welcomes;
+use crate::bft::storage::recovery::{ANCHORS, Anchors, Restored, Start};
 use crate::bft::{GROUP, Io, JOURNAL, Surroundings, Validator};
+use crate::bft_types::config::{FIRST_LEVEL, Settings, median};
 
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::decode;
@@ -103,18 +103,18 @@ impl Host {
         let mut read = || {
             bft.saved = read_record(records, GENESIS)?;
             bft.anchors = read_record(records, ANCHORS)?;
-            bft.policy = Some(read_record(records, approve::POLICY)?.unwrap_or_default());
+            bft.policy = Some(read_record(records, approvals::POLICY)?.unwrap_or_default());
             Ok(())
         };
         let read = read();
-        bft.licence = read_record(records, approve::LICENCE).unwrap_or_default().unwrap_or_default();
+        bft.licence = read_record(records, approvals::LICENCE).unwrap_or_default().unwrap_or_default();
         if let Err(name) = read {
             self.record_damaged(name);
         }
     }
 
     pub(super) fn bft_record_saved(&mut self, name: &str) {
-        if let Some(bft) = self.bft.as_mut().filter(|_| name == approve::POLICY) {
+        if let Some(bft) = self.bft.as_mut().filter(|_| name == approvals::POLICY) {
             bft.policy = bft.next_policy.take();
         }
         if let Some(founder) = self.bft.as_mut().and_then(|bft| bft.founder.as_mut()).filter(|_| name == GENESIS) {
@@ -268,7 +268,7 @@ impl Host {
         let file = std::path::Path::new(&self.config.server.data_dir).join("liar");
         let name = std::fs::read_to_string(file).unwrap_or_default();
         if let Some(validator) = self.validator_mut().filter(|_| !mareedb_ipc::world::is_simulated()) {
-            validator.set_lie(crate::bft::liar::Lie::named(name.trim()));
+            validator.set_lie(crate::bft::byzantine::Lie::named(name.trim()));
         }
     }
 

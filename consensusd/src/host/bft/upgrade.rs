@@ -3,7 +3,7 @@
 //! MEM-6: a node approves it only while all members run a release that knows the level.
 
 use super::super::Host;
-use crate::bft::config::Change;
+use crate::bft_types::config::Change;
 use crate::members::{AllSeen, Rows, plan, requests};
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::members::MembersError;

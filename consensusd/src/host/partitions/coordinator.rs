@@ -5,7 +5,7 @@ use crate::host::Host;
 use crate::host::events::Event;
 use crate::members::requests::refused;
 use crate::members::{AllSeen, NodeState, Rows};
-use crate::messages::leads::Report;
+use crate::messages::partition_report::Report;
 use crate::messages::raft::Membership;
 use crate::messages::{Request, Response, Route};
 use crate::partitions::requests::{self, Answer};

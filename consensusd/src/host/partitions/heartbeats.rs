@@ -3,7 +3,7 @@
 
 use crate::host::Host;
 use crate::host::timer::Timer;
-use crate::messages::leads::Report;
+use crate::messages::partition_report::Report;
 use crate::replica::Replica;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};

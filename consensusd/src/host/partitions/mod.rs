@@ -3,10 +3,10 @@
 mod coordinator;
 mod elections;
 mod heartbeats;
-mod lead;
+mod leader;
+mod recovery;
 mod reports;
 mod sleep;
-mod survivor;
 
 use super::Host;
 use super::events::Event;
@@ -50,7 +50,7 @@ pub(super) struct Partitions {
     tick: Timer,
     leaders: Leaders,
     report: Timer,
-    led: lead::Led,
+    led: leader::Led,
     idle: sleep::Idle,
     heartbeats: heartbeats::Heartbeats,
     elections: elections::Elections,

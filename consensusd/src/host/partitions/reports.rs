@@ -1,8 +1,8 @@
-//! Sends and takes the reports of partitions' leaders ([`crate::messages::leads`]).
+//! Sends and takes the reports of partitions' leaders ([`crate::messages::partition_report`]).
 
 use crate::host::Host;
 use crate::messages::Frame;
-use crate::messages::leads::{Leads, Report, ReportedReplica};
+use crate::messages::partition_report::{Leads, Report, ReportedReplica};
 use crate::replica::Replica;
 use mareedb_config::Placement;
 use mareedb_ipc::wire::NodeId;
@@ -30,7 +30,7 @@ impl Host {
         let (term, status, state) = (raft.leading_term()?, replica.status(), self.partitions.state(group)?);
         let committed = status.committed.filter(|at| at.term == term)?;
         if !raft.has_contact()
-            || !crate::view::has_quorum(replica, &status, self.config.cluster.election_timeout_max_ms)
+            || !crate::host::view::has_quorum(replica, &status, self.config.cluster.election_timeout_max_ms)
         {
             return None;
         }

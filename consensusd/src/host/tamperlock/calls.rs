@@ -94,7 +94,7 @@ impl Host {
                 (None, _) => Err("that replica is not here".into()),
             };
             #[cfg(any(feature = "faults", feature = "simulation"))]
-            let response = response.map(|response| crate::bft::liar::respond(lie, response));
+            let response = response.map(|response| crate::bft::byzantine::respond(lie, response));
             let response = Frame::Response {
                 route: route.back(),
                 call,

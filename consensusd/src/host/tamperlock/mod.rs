@@ -2,9 +2,9 @@
 //! theirs. What follows from it is carried out: quarantine, confirmation, the next seal, a rebuild.
 
 mod calls;
+mod chain_monitor;
 mod rebuild;
 mod sealing;
-mod watch;
 
 use super::Host;
 use super::events::Event;
@@ -21,6 +21,7 @@ use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Quarantine};
 
+use chain_monitor::Watch;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, ChainView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
 use mareedb_ipc::world::wall_ms;
@@ -28,7 +29,6 @@ use rebuild::Rebuild;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
-use watch::Watch;
 
 const POLL_MS: u64 = 1_000;
 /// The same for a sleeping group, after so many polls in which its replicas have compared what they have.
@@ -329,7 +329,7 @@ impl Host {
                 let is_asleep = self.groups.get(id).is_some_and(|replica| replica.raft().is_asleep());
                 if is_asleep {
                     let leaders = self.partitions.leaders();
-                    chain.watch.keep_fresh(|node| leaders.is_heard(node, now, crate::peers::OFFLINE_MS), now);
+                    chain.watch.keep_fresh(|node| leaders.is_heard(node, now, crate::rpc::peers::OFFLINE_MS), now);
                 }
                 if !chain.rests(is_asleep, now) {
                     self.poll_chain(id);

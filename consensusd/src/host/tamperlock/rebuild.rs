@@ -6,7 +6,7 @@ use super::super::timer::Timer;
 use super::ChainEvent;
 use crate::bft::Validator;
 use crate::replica::{Intake, Snapshots};
-use crate::tamperlock::pull::Pull;
+use crate::tamperlock::snapshot_fetch::Pull;
 use crate::tamperlock::{Group, healing};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;

@@ -1,6 +1,6 @@
 //! Nodes without `peers`, which discover each other: they join at any time, crash, and the network is cut while they form.
 
-use super::world::{STEP_MS, World};
+use super::simulator::{STEP_MS, World};
 use mareedb_consensusd::bootstrap::Bootstrap;
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! Bootstrap of simulated nodes.
 
+mod diagnostics;
 mod discovery;
-mod reasons;
-mod world;
+mod simulator;
 
 use mareedb_config::Config;
 use mareedb_consensusd::bootstrap::*;
@@ -10,10 +10,9 @@ use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::Reason;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{NodeId, RandomId, decode};
-use std::collections::VecDeque;
-use std::collections::{BTreeMap, BTreeSet};
+use simulator::{STEP_MS, World, addr, all_know_all};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
-use world::{STEP_MS, World, addr, all_know_all};
 
 /// Nodes that were started and crashed at random, over a faulty network.
 fn after_faults(seed: u64, peers: &[Vec<String>]) -> World {

@@ -1,0 +1,61 @@
+//! Messages that have come before their time: of a later height or round, or with a block that is ahead of this node's clock.
+//!
+//! BFT-14: each sender has room for a few, and only its own oldest ones give way.
+
+use crate::bft_types::messages::Message;
+use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::world::{Failpoint, failpoint};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Messages of one sender.
+pub(super) const MESSAGES_MAX: usize = 32;
+/// Proposals among them.
+const PROPOSALS_MAX: usize = 3;
+
+#[derive(Default)]
+pub(super) struct Early(BTreeMap<NodeId, VecDeque<Message>>);
+
+impl Early {
+    pub(super) fn push(&mut self, from: NodeId, message: Message) {
+        let queue = self.0.entry(from).or_default();
+        if queue.contains(&message) {
+            return;
+        }
+        queue.push_back(message);
+        if failpoint(Failpoint::FloodKept) {
+            return;
+        }
+        let is_proposal = |message: &Message| matches!(message, Message::Proposal(..));
+        if queue.iter().filter(|it| is_proposal(it)).count() > PROPOSALS_MAX
+            && let Some(oldest) = queue.iter().position(is_proposal)
+        {
+            queue.remove(oldest);
+        }
+        if queue.len() > MESSAGES_MAX {
+            queue.pop_front();
+        }
+    }
+
+    /// Takes out the messages of this height and those before it, proposals first.
+    pub(super) fn take(&mut self, height: u64) -> Vec<(NodeId, Message)> {
+        let mut due = Vec::new();
+        for (from, queue) in &mut self.0 {
+            let (now, later): (VecDeque<_>, _) =
+                std::mem::take(queue).into_iter().partition(|it| it.height() <= Some(height));
+            due.extend(now.into_iter().map(|message| (*from, message)));
+            *queue = later;
+        }
+        due.sort_by_key(|(_, message)| !matches!(message, Message::Proposal(..)));
+        due
+    }
+
+    /// Whether a message of this height waits.
+    pub(super) fn has(&self, height: u64) -> bool {
+        self.0.values().flatten().any(|message| message.height() == Some(height))
+    }
+
+    /// The most messages that one sender has here.
+    pub(super) fn longest(&self) -> usize {
+        self.0.values().map(VecDeque::len).max().unwrap_or(0)
+    }
+}

@@ -1,0 +1,99 @@
+//! The pool: bundles that are checked and wait for a block. Each author sends its own to all, so that whoever proposes has them.
+
+use crate::bft::validation::is_due;
+use crate::bft_types::block::{BUNDLES_MAX, Body, Bundle, BundleHead, COMMANDS_MAX, SignedBundleHead, transfer_ms};
+use crate::bft_types::tip::Tip;
+use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::world::{Failpoint, failpoint};
+
+/// Bytes after which a proposer adds no more bundles.
+const BLOCK_BYTES: usize = 1 << 20;
+/// BFT-14: bundles of one author. An honest one has half as many open.
+pub(crate) const AUTHOR_BUNDLES_MAX: usize = 8;
+/// Bytes of one author after which no more are taken.
+pub(crate) const AUTHOR_BYTES_MAX: usize = 2 << 20;
+/// A bundle is dropped after so long, whatever the clocks say. Its author sends it again if it is still open.
+const KEPT_MS: u64 = 3_000;
+
+/// The bundles in the order of their arrival, each with its time.
+#[derive(Default)]
+pub(crate) struct Pool(Vec<(Bundle, u64)>);
+
+impl Pool {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn bundles(&self) -> impl Iterator<Item = &Bundle> + Clone {
+        self.0.iter().map(|(bundle, _)| bundle)
+    }
+
+    /// How long the largest bundle that a block of this time may have takes over a slow link.
+    pub(crate) fn transfer_ms(&self, tip: &Tip, time_ms: u64) -> u64 {
+        let due = self.bundles().filter(|it| is_due(&it.signed.head, tip.number_of(it.signed.head.author), time_ms));
+        transfer_ms(due.map(|bundle| bundle.body.0.len()).max().unwrap_or(0))
+    }
+
+    fn of(&self, author: NodeId) -> impl Iterator<Item = &Bundle> + Clone {
+        self.bundles().filter(move |bundle| bundle.signed.head.author == author)
+    }
+
+    /// Whether it has this bundle.
+    pub(crate) fn has(&self, signed: &SignedBundleHead, body: &Body) -> bool {
+        self.bundles().any(|bundle| bundle.signed == *signed && bundle.body == *body)
+    }
+
+    /// Whether a bundle is worth checking: it is new, and its author has room.
+    pub(crate) fn wants(&self, signed: &SignedBundleHead, tip: &Tip) -> bool {
+        let (head, own) = (&signed.head, self.of(signed.head.author));
+        let bytes: usize = own.clone().map(|bundle| bundle.body.0.len()).sum();
+        let has_room = own.clone().count() < AUTHOR_BUNDLES_MAX && bytes < AUTHOR_BYTES_MAX;
+        let is_open = head.number > tip.number_of(head.author) && head.until_ms >= tip.time_ms;
+        is_open
+            && (has_room || failpoint(Failpoint::FloodKept))
+            && own.into_iter().all(|bundle| bundle.signed.head.number != head.number)
+    }
+
+    pub(crate) fn add(&mut self, bundle: Bundle, now: u64) {
+        self.0.push((bundle, now));
+    }
+
+    /// The bundles for a block of this time with so much room. The authors take turns, from the proposer on, so that none can keep another one
+    /// out (BFT-14).
+    pub(crate) fn choose(&self, proposer: NodeId, tip: &Tip, time_ms: u64, room: usize) -> Vec<&Bundle> {
+        let is_due = |bundle: &&Bundle| is_due(&bundle.signed.head, tip.number_of(bundle.signed.head.author), time_ms);
+        let mut due: Vec<&Bundle> = self.bundles().filter(is_due).collect();
+        due.sort_by_cached_key(|bundle| {
+            let BundleHead { author, number, .. } = bundle.signed.head;
+            let earlier = self.of(author).filter(|other| other.signed.head.number < number);
+            (earlier.count(), author < proposer, author)
+        });
+        let (mut bytes, mut commands, mut left_out) = (0, 0, Vec::new());
+        due.retain(|bundle| {
+            let head = &bundle.signed.head;
+            let more = (bytes + head.bytes(&bundle.body), commands + head.commands as usize);
+            // A later bundle of its author would end it.
+            if bytes >= BLOCK_BYTES || more.0 > room || more.1 > COMMANDS_MAX || left_out.contains(&head.author) {
+                left_out.push(head.author);
+                return false;
+            }
+            (bytes, commands) = more;
+            true
+        });
+        due.truncate(BUNDLES_MAX);
+        due
+    }
+
+    /// Drops the bundles that no later block can have, and those that are old.
+    pub(crate) fn advance(&mut self, tip: &Tip, now: u64) {
+        self.0.retain(|(Bundle { signed, body }, at)| {
+            let (head, kept_ms) = (&signed.head, KEPT_MS + transfer_ms(body.0.len()));
+            head.number > tip.number_of(head.author) && head.until_ms >= tip.time_ms && now < at + kept_ms
+        });
+    }
+
+    /// Drops the bundles that another configuration does not allow.
+    pub(crate) fn retain(&mut self, is_valid: impl Fn(&Bundle) -> bool) {
+        self.0.retain(|(bundle, _)| is_valid(bundle));
+    }
+}

@@ -1,0 +1,129 @@
+//! The node records of BFT mode, and the start of a validator from them, its log and its journal.
+
+use super::journal::{Entry, entries_of};
+use super::read_log;
+use crate::bft::genesis::Genesis;
+use crate::bft::{GROUP, JOURNAL};
+use crate::bft_types::config::ClusterConfig;
+use crate::bft_types::tip::{Tip, block_end, first_block};
+use crate::bootstrap::InitialCluster;
+use crate::storage::log_link::LogLink;
+use mareedb_ipc::wire::lasting::log::{KeyRange, NodeRecord};
+use mareedb_ipc::wire::storage::{ReplicaState, ToStorage};
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, encode};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// Name of the record with [`Anchors`].
+pub const ANCHORS: &str = "bft";
+
+/// What a start needs beside the log. It is saved before the log changes, with what holds before and after that, so that a crash may leave either.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Anchors {
+    /// Configurations. The tip has the hash of one of them.
+    pub configs: Vec<ClusterConfig>,
+    /// Tips, for a log that has no entries: after a snapshot or a rebuild, or of a node that joins.
+    pub tips: Vec<Tip>,
+    /// BFT-3: this node signs nothing up to this height.
+    pub abstains_until: u64,
+}
+
+impl Anchors {
+    /// Those of a node that has no block yet.
+    pub fn first(config: ClusterConfig) -> Anchors {
+        let tip = Tip { config: config.hash(), ..Tip::default() };
+        Anchors { configs: vec![config], tips: vec![tip], abstains_until: 0 }
+    }
+
+    pub(crate) fn save(&self) -> ToStorage {
+        let record = NodeRecord { name: ANCHORS.into(), value: encode(self).into() };
+        ToStorage::SaveNodeRecord { record }
+    }
+}
+
+/// What a validator starts from.
+pub struct Start {
+    /// This node.
+    pub me: NodeId,
+    /// As they are saved, or are to be.
+    pub anchors: Anchors,
+    /// Set if this node has formed the cluster, and so makes the first block itself (MEM-7).
+    pub genesis: Option<Genesis>,
+    /// The group's log, if there is one.
+    pub log: Option<ReplicaState>,
+    /// The journal, if there is one.
+    pub journal: Option<ReplicaState>,
+    /// The log lane.
+    pub link: Arc<LogLink>,
+}
+
+/// What the disk holds of a validator.
+pub struct Restored {
+    pub(crate) me: NodeId,
+    pub(crate) config: ClusterConfig,
+    pub(crate) tip: Tip,
+    pub(crate) abstains_until: u64,
+    /// The first index that the log has.
+    pub(crate) first: u64,
+    pub(crate) journal_last: Option<LogPosition>,
+    /// Of the height after the tip.
+    pub(crate) journal: Vec<Entry>,
+}
+
+fn after(position: Option<LogPosition>) -> u64 {
+    position.map_or(0, |at| at.index + 1)
+}
+
+impl Start {
+    /// The indexes of a log's entries, and its last position. It is created if there is none.
+    async fn open(&self, group: GroupId, state: Option<&ReplicaState>) -> (std::ops::Range<u64>, Option<LogPosition>) {
+        let Some(state) = state else {
+            let (replica, range) = (InitialCluster::replica(GROUP, self.me), KeyRange::whole());
+            self.link.send_durably(&ToStorage::CreateReplica { group, replica, range }).await;
+            return (0..0, None);
+        };
+        (after(state.purged)..after(state.last), state.last)
+    }
+
+    /// Reads the tip and the journal. At the first start it writes the first block.
+    ///
+    /// # Errors
+    /// Records and logs do not fit each other.
+    pub async fn restore(self) -> Result<Restored, String> {
+        if self.log.is_none() {
+            self.link.send_durably(&self.anchors.save()).await;
+        }
+        let (entries, last) = self.open(GROUP, self.log.as_ref()).await;
+        let (journal, journal_last) = self.open(JOURNAL, self.journal.as_ref()).await;
+        let tip = if let (None, Some(genesis)) = (last, &self.genesis) {
+            let first = first_block(&genesis.config, genesis.time_ms);
+            self.link.send_durably(&ToStorage::Append { group: GROUP, entries: first.entries }).await;
+            first.tip
+        } else {
+            // A seal may follow the end of a block.
+            let ends = entries.start.max(entries.end.saturating_sub(2))..entries.end;
+            let logged = block_end(&read_log(&self.link, GROUP, ends, usize::MAX).await).map(|end| end.tip);
+            let mut tips = logged.into_iter().chain(self.anchors.tips);
+            tips.find(|tip| tip.last() == last)
+                .ok_or_else(|| format!("no block ends where the log does, at {last:?}"))?
+        };
+        let mut configs = self.anchors.configs.into_iter();
+        let config = configs
+            .find(|config| config.hash() == tip.config)
+            .ok_or("the configuration of the last block is not saved")?;
+        let read = read_log(&self.link, JOURNAL, journal.clone(), usize::MAX).await;
+        if read.len() as u64 != journal.end - journal.start {
+            return Err("BFT-2: the journal cannot be read to its end".into());
+        }
+        let journal = entries_of(tip.height + 1, &read)?;
+        Ok(Restored {
+            me: self.me,
+            config,
+            tip,
+            abstains_until: self.anchors.abstains_until,
+            first: entries.start,
+            journal_last,
+            journal,
+        })
+    }
+}

@@ -1,0 +1,195 @@
+//! What an honest validator votes for. Nothing that a proposer or an author claims reaches the state machine unchecked.
+
+pub(super) mod guards;
+pub(super) mod signed_write;
+
+use crate::bft_types::block::{
+    BUNDLE_COMMANDS_MAX, BUNDLES_MAX, Block, Body, BundleHead, COMMANDS_MAX, Header, SignedBundleHead, room,
+};
+use crate::bft_types::config::ClusterConfig;
+use crate::bft_types::keys::{Keys, Purpose};
+use crate::bft_types::tip::{ELAPSED_MS_MAX, Tip};
+use bytes::Bytes;
+use mareedb_ipc::wire::lasting::command::{ClientSignature, Command, Op, SessionRef, Txn};
+use mareedb_ipc::wire::{NodeId, RandomId, decode_record};
+use mareedb_ipc::world::{Failpoint, failpoint};
+use std::ops::RangeInclusive;
+
+/// Requests of one session whose outcomes the state machine may have to keep: twice what a gateway allows itself.
+const OPEN_NUMBERS_MAX: u64 = 32 << 10;
+/// The least time between two seals.
+pub const SEAL_GAP_MS: u64 = 1_000;
+
+/// Why a command gets into no block.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// No honest gateway sends it.
+    #[error("{0}")]
+    Malformed(&'static str),
+    /// It is not signed as a guard asks for, or its signature does not hold.
+    #[error("{0}")]
+    Forbidden(String),
+}
+
+/// What blocks and bundles are checked against.
+#[derive(Clone, Copy)]
+pub struct Judge<'a> {
+    /// The id of the cluster, which clients' signatures name.
+    pub cluster: RandomId,
+    /// The configuration of the next block.
+    pub config: &'a ClusterConfig,
+    /// Its keys.
+    pub keys: &'a Keys,
+    /// What the next block follows.
+    pub tip: &'a Tip,
+}
+
+fn require(holds: bool, otherwise: &'static str) -> Result<(), Refusal> {
+    holds.then_some(()).ok_or(Refusal::Malformed(otherwise))
+}
+
+/// BFT-10: sessions belong to the node that has opened them. Else a liar could use the next number of one, and its owner would get that outcome.
+fn check_session(session: RandomId, author: NodeId) -> Result<(), Refusal> {
+    let is_own = session.owner() == author || failpoint(Failpoint::SessionsShared);
+    require(is_own, "a session of another node")
+}
+
+fn check_origin(origin: SessionRef, author: NodeId) -> Result<(), Refusal> {
+    check_session(origin.session, author)?;
+    require(origin.sequence.saturating_sub(origin.low_water) <= OPEN_NUMBERS_MAX, "too many open requests")
+}
+
+impl Judge<'_> {
+    /// Checks a command of a node, for a block of any of these times.
+    ///
+    /// # Errors
+    /// Why it gets into no block.
+    pub fn command(&self, command: &Bytes, author: NodeId, times: RangeInclusive<u64>) -> Result<(), Refusal> {
+        match decode_record(command) {
+            Ok(Command::OpenSession { session, node }) => {
+                check_session(session, author)?;
+                require(node == author, "a session for another node")
+            }
+            Ok(Command::Write { origin, txn, .. } | Command::WriteBy { origin, txn, .. }) => {
+                check_origin(origin, author)?;
+                // BFT-9: there is one partition, and release 0.2.0 cannot even decode these.
+                let is_for_partitions = |op: &Op| matches!(op, Op::AdoptLease { .. } | Op::ExpireLeases { .. });
+                require(!txn.ops().any(is_for_partitions), "an operation that no gateway sends")?;
+                guards::check(self.config, &txn, None)
+            }
+            Ok(Command::Signed { origin, idempotency_key, txn, signature, .. }) => {
+                check_origin(origin, author)?;
+                self.client_signature(&idempotency_key, &txn, &signature, times)?;
+                guards::check(self.config, &txn, Some(&signature.public_key))
+            }
+            Ok(_) => Err(Refusal::Malformed("a command that no gateway sends")),
+            // BFT-9: in the log it would end storaged on every node, again and again.
+            Err(_) => require(failpoint(Failpoint::CommandsUnread), "a command that cannot be decoded"),
+        }
+    }
+
+    /// BFT-19: a signed write is valid until its signature expires. The state machine remembers it for that long, which this bounds.
+    fn client_signature(
+        &self,
+        key: &str,
+        txn: &Txn,
+        signature: &ClientSignature,
+        times: RangeInclusive<u64>,
+    ) -> Result<(), Refusal> {
+        let (expires, kept_ms) = (signature.expires_unix_ms, self.config.settings.rules.idempotency_ttl_ms);
+        let why = if expires < *times.end() {
+            "the signature has expired, or does within two seconds. An earlier attempt may have taken effect: sign the write again, with the same idempotency key".to_owned()
+        } else if expires > times.start().saturating_add(kept_ms) {
+            format!(
+                "the signature expires more than {kept_ms} ms from now (limits.idempotency_ttl_ms): check the client's clock"
+            )
+        } else if !signed_write::is_signed(self.cluster, key, txn, signature) {
+            "the signature is not that of this write for this cluster".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::Forbidden(why))
+    }
+
+    /// Checks a bundle whose body has the hash that its head names.
+    ///
+    /// # Errors
+    /// Why it gets into no block.
+    pub fn bundle(&self, signed: &SignedBundleHead, body: &Body) -> Result<(), Refusal> {
+        let head = &signed.head;
+        require(self.config.is_validator(head.author), "a bundle of a node that is no validator")?;
+        let is_small = head.commands as usize <= BUNDLE_COMMANDS_MAX && head.bytes(body) <= room(self.config);
+        require(is_small && head.commands > 0, "a bundle that is empty or too large")?;
+        let is_signed = self.keys.is_signed(head.author, Purpose::Bundle, head, &signed.signature);
+        require(is_signed || failpoint(Failpoint::BundlesUnsigned), "a bundle that its author has not signed")?;
+        let mut commands = body.commands();
+        for _ in 0..head.commands {
+            let command = commands.next().flatten().ok_or(Refusal::Malformed("a bundle with too few commands"))?;
+            self.command(&command, head.author, head.from_ms..=head.until_ms)?;
+        }
+        require(commands.next().is_none(), "a bundle with too many commands")
+    }
+
+    /// Checks a block that [is whole](Block::is_whole). The answer depends on the blocks before it alone, so that all honest validators give the
+    /// same. `is_known`: the bundle was checked under this configuration.
+    ///
+    /// # Errors
+    /// Why it is invalid.
+    pub fn block(&self, block: &Block, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> Result<(), Refusal> {
+        let header = &block.header;
+        self.header(header)?;
+        let bytes: usize = block.bundles().map(|(signed, body)| signed.head.bytes(body)).sum();
+        let is_small = header.bundles.len() <= BUNDLES_MAX && header.commands() <= COMMANDS_MAX as u64;
+        require(is_small && bytes <= room(self.config), "a block that is too large")?;
+        let mut numbers = self.tip.numbers.clone();
+        for (signed, body) in block.bundles() {
+            let last = numbers.entry(signed.head.author).or_default();
+            let is_due = is_due(&signed.head, *last, header.time_ms) || failpoint(Failpoint::BundlesRepeated);
+            require(is_due, "a bundle that is repeated, or out of its time")?;
+            *last = signed.head.number;
+            if !is_known(signed, body) {
+                self.bundle(signed, body)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn header(&self, header: &Header) -> Result<(), Refusal> {
+        let (tip, config) = (self.tip, self.config);
+        require(header.height == tip.height + 1 && header.parent == tip.hash(), "a block of another parent")?;
+        require(header.time_ms >= tip.time_ms, "a block that is older than its parent")?;
+        let is_in_range = match (tip.monotonic_ms, header.monotonic_ms) {
+            (Some(parent_ms), Some(ms)) => (parent_ms..=parent_ms + ELAPSED_MS_MAX).contains(&ms),
+            (parent, own) => parent == own,
+        };
+        require(is_in_range, "a block whose monotonic time does not follow its parent's")?;
+        require(
+            !header.seals || header.clock_ms() >= tip.sealed_ms + SEAL_GAP_MS,
+            "a seal too soon after the last one",
+        )?;
+        if let Some(evidence) = &header.evidence {
+            let is_new = config.is_validator(evidence.slot().validator) && tip.lacks(evidence);
+            require(is_new && evidence.is_proof(self.keys), "evidence that proves nothing new")?;
+        }
+        if let Some(approved) = &header.change {
+            // BFT-20
+            let content = (config.number, &approved.change);
+            let is_right = |node, signature| self.keys.is_signed(node, Purpose::Approval, &content, &signature);
+            require(approved.approvals.are_quorum(config, is_right), "a change that no quorum has approved")?;
+            require(config.changed(&approved.change).is_ok(), "a change that is not possible")?;
+            require(header.bundles.is_empty(), "a change beside commands")?;
+        }
+        Ok(())
+    }
+
+    /// BFT-8: whether a block's time is ahead of this node's clock. Such a block waits: it is not invalid, since its time may come.
+    pub fn is_early(&self, header: &Header, clock_ms: u64) -> bool {
+        let latest = clock_ms.saturating_add(self.config.settings.clock_offset_ms);
+        header.time_ms > latest.max(self.tip.time_ms) && !failpoint(Failpoint::TimeBelieved)
+    }
+}
+
+/// BFT-12: whether a block of this time may have a bundle, after the author's bundle of number `last`.
+pub fn is_due(head: &BundleHead, last: u64, time_ms: u64) -> bool {
+    head.number > last && (head.from_ms..=head.until_ms).contains(&time_ms)
+}

@@ -1,0 +1,381 @@
+//! Hellos: which nodes have met each other, and whether they can form a cluster.
+
+use super::mode::deciders;
+use super::{Action, Bootstrap, Facts, LastHello, Message};
+use crate::members::{NodeState, Rows};
+use crate::rpc::peers::PEERS_MAX;
+use mareedb_ipc::wire::RandomId;
+use mareedb_ipc::wire::lasting::hello::Reason;
+use mareedb_ipc::wire::view::Forming;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What bootstrap waits for, if that is no node at a known address.
+fn waiting(message: String) -> Forming {
+    Forming { message, awaited: Vec::new() }
+}
+
+fn not_a_member(cluster: RandomId, node: &Facts, is_bft: bool) -> Reason {
+    let (name, addr, deciders) = (&node.name, &node.addr, deciders(is_bft));
+    Reason {
+        code: "WAITING_FOR_ADD_NODE".into(),
+        message: format!(
+            "cluster {cluster} exists without '{name}'. To add it, run on {deciders}: maree-db-cli cluster add-node {addr}. If it was to form a \
+             cluster of its own, correct its cluster.peers, or its cluster.name where nodes are discovered"
+        ),
+    }
+}
+
+/// Why a node waits for a cluster of which nobody answers. `by`: who remembers that cluster.
+fn absent_cluster(cluster: RandomId, by: &Facts) -> Reason {
+    Reason {
+        code: "WAITING_FOR_ADD_NODE".into(),
+        message: format!(
+            "{} waits to be added to cluster {cluster}, of which nobody answers: start its nodes. If it is gone for good, stop all nodes that wait, empty \
+             their data directories, and start them",
+            label(by)
+        ),
+    }
+}
+
+fn label(facts: &Facts) -> String {
+    format!("{} ({})", facts.name, facts.addr)
+}
+
+impl Bootstrap {
+    /// Whether the node that an address means has been met. This node counts as met.
+    pub(super) fn is_met(&self, addr: &str) -> bool {
+        let by_dialling = self.dialled.get(addr).is_some_and(|node| {
+            node.incarnation == self.me.incarnation
+                || self.hellos.values().any(|hello| hello.facts.incarnation == node.incarnation)
+        });
+        by_dialling || addr == self.me.addr || self.hellos.contains_key(addr)
+    }
+
+    fn answers_at(&self, addr: &str, facts: &Facts) -> bool {
+        let node = self.dialled.get(addr);
+        node.is_some_and(|node| node.incarnation == facts.incarnation)
+    }
+
+    /// Whether a node answers at the address that it names, where the members of a cluster dial it.
+    pub(super) fn is_reachable(&self, facts: &Facts) -> bool {
+        facts.incarnation == self.me.incarnation || self.answers_at(&facts.addr, facts)
+    }
+
+    /// The cluster that this node waits for in vain: one that it has dialled belongs to it, and all members have accepted it.
+    pub(super) fn left_out_of(&self) -> Option<RandomId> {
+        let accepted = self.accepted.as_ref().map(|accepted| accepted.cluster);
+        let clusters = self.dialled.values().filter_map(|node| node.cluster);
+        let mut others = clusters.filter(|cluster| Some(*cluster) != accepted);
+        others.next()
+    }
+
+    /// Why a node waits to be added to a cluster that this one knows. The members dial nobody else, and so can't send it themselves.
+    pub(super) fn left_out_reason(&self, node: &Facts) -> Option<Reason> {
+        let present = self.left_out_of();
+        let absent = || Some(absent_cluster(self.left_out()?, &self.me));
+        present.map(|cluster| not_a_member(cluster, node, self.is_bft)).or_else(absent)
+    }
+
+    /// What bootstrap waits for; `None`: the cluster is formed.
+    pub fn forming(&self) -> Option<Forming> {
+        if self.formed().is_some() {
+            return None;
+        }
+        let Some(accepted) = self.viable_cluster() else {
+            let met = "all nodes have met: one of them proposes the cluster";
+            let waits_for = self.agreed_members().err();
+            return Some(waits_for.unwrap_or_else(|| waiting(met.into())));
+        };
+        let missing = accepted
+            .members
+            .iter()
+            .map(|member| &member.facts)
+            .filter(|facts| !self.acceptances.contains(&facts.incarnation));
+        let awaited: Vec<String> = missing.clone().map(|facts| facts.addr.clone()).collect();
+        if awaited.is_empty() {
+            return Some(waiting("all members have accepted the cluster".into()));
+        }
+        let missing: Vec<String> = missing.map(label).collect();
+        // They may have accepted it, and nobody else can know.
+        let message = format!(
+            "cluster {} is accepted; waiting until all members have: {}. If one of them is lost for good, stop all nodes, empty their data directories, in \
+             which nothing is yet, and start them",
+            accepted.cluster,
+            missing.join(", ")
+        );
+        Some(Forming { message, awaited })
+    }
+
+    /// How this node greets others.
+    pub fn hello(&self) -> Message {
+        // A node that is not at the address that it names would propose a cluster in which the others cannot reach it.
+        let known = self.hellos.values().map(|hello| &hello.facts);
+        let reachable = known.filter(|facts| self.is_reachable(facts));
+        let mut met: BTreeSet<RandomId> = reachable.map(|facts| facts.incarnation).collect();
+        met.insert(self.me.incarnation);
+        Message::Hello {
+            facts: self.me.clone(),
+            met,
+            peers: self.peers.clone(),
+            cluster: self.formed().map(|formed| formed.cluster),
+            at_least: self.at_least,
+        }
+    }
+
+    /// Configured addresses whose nodes were not met, each with the names of the nodes whose `cluster.peers` have it.
+    fn absent(&self) -> BTreeMap<&str, BTreeSet<&str>> {
+        let own = (&self.peers, self.me.name.as_str());
+        let hellos = self.hellos.values();
+        let theirs = hellos.map(|hello| (&hello.peers, hello.facts.name.as_str()));
+        let mut absent: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for (peers, name) in theirs.chain([own]) {
+            let awaited = peers.iter();
+            for peer in awaited.filter(|peer| !self.is_met(peer) && !self.is_elsewhere(peer)) {
+                absent.entry(peer).or_default().insert(name);
+            }
+        }
+        absent
+    }
+
+    /// The members of the cluster to be formed, by name, once all have met each other.
+    ///
+    /// # Errors
+    /// What bootstrap waits for, and whose configuration asks for it.
+    pub(super) fn agreed_members(&self) -> Result<Vec<Facts>, Forming> {
+        if let Some((conflict, _)) = &self.addr_conflict {
+            return Err(waiting(conflict.clone()));
+        }
+        if self.left_out().is_some()
+            && let Some(reason) = self.left_out_reason(&self.me)
+        {
+            return Err(waiting(reason.message));
+        }
+        let absent = self.absent();
+        if !absent.is_empty() {
+            let known = match self.discovery {
+                Some(_) => "found by",
+                None => "in cluster.peers of",
+            };
+            let nodes = absent.iter().map(|(addr, names)| {
+                let names: Vec<&str> = names.iter().copied().collect();
+                format!("{addr} ({known} {})", names.join(", "))
+            });
+            let nodes: Vec<String> = nodes.collect();
+            let until = match self.discovery {
+                Some(_) => ", for two minutes at most if it is gone",
+                None => "",
+            };
+            return Err(Forming {
+                message: format!("waiting for {}{until}", nodes.join(", ")),
+                awaited: absent.into_keys().map(str::to_owned).collect(),
+            });
+        }
+        let hellos = self.hellos.values();
+        let mut members: Vec<Facts> = hellos.map(|hello| hello.facts.clone()).collect();
+        members.push(self.me.clone());
+        members.sort();
+        for (at, one) in members.iter().enumerate() {
+            let copy = |other: &&Facts| other.incarnation == one.incarnation;
+            if let Some(other) = members[at + 1..].iter().find(copy) {
+                return Err(waiting(format!(
+                    "{} and {} run on copies of one data directory: stop one of them, and empty its directory",
+                    label(one),
+                    label(other)
+                )));
+            }
+            if !self.is_reachable(one) {
+                return Err(waiting(format!(
+                    "{} does not find {} at this address: correct server.advertise_addr there, or the network",
+                    self.me.name,
+                    label(one)
+                )));
+            }
+        }
+        let others = self.hellos.values();
+        let others = others.map(|hello| (hello.at_least, hello.facts.name.as_str()));
+        let own = (self.at_least, self.me.name.as_str());
+        let (at_least, name) = others.fold(own, |most, one| if one.0 > most.0 { one } else { most });
+        if members.len() < at_least as usize {
+            let count = match members.len() {
+                1 => "1 node is".to_owned(),
+                count => format!("{count} nodes are"),
+            };
+            let setting = if self.is_bft { "bft_mode" } else { "replication_factor" };
+            return Err(waiting(format!("{count} there, and cluster.{setting} of {name} asks for {at_least}")));
+        }
+        if let Some(why) = self.misfit(members.iter()) {
+            return Err(waiting(why));
+        }
+        for hello in self.hellos.values() {
+            let sender = label(&hello.facts);
+            if let Some(cluster) = hello.cluster {
+                let message = format!("{sender} belongs to cluster {cluster} already");
+                return Err(waiting(message));
+            }
+            let unmet = members.iter().find(|facts| !hello.met.contains(&facts.incarnation));
+            if let Some(unmet) = unmet {
+                let message = format!("waiting until {sender} has met {}", label(unmet));
+                return Err(waiting(message));
+            }
+            if hello.met.len() > members.len() {
+                let message = format!("{sender} has met a node that {} has not", self.me.name);
+                return Err(waiting(message));
+            }
+        }
+        match members.windows(2).find(|two| two[0].name == two[1].name) {
+            Some(two) => Err(waiting(format!("{} and {} have one cluster.node_id", label(&two[0]), label(&two[1])))),
+            None => match self.awaits_newcomers(&members) {
+                Some(waits) => Err(waits),
+                None => Ok(members),
+            },
+        }
+    }
+
+    /// Two nodes name the same address, where only one of them can be reached.
+    fn set_addr_conflict(&mut self, one: &str, other: &str, addr: &str, now: u64) {
+        let (one, other) = (one.min(other), one.max(other));
+        let message =
+            format!("{one} and {other} both say that they are at {addr}: correct server.advertise_addr of one of them");
+        self.addr_conflict = Some((message, now));
+    }
+
+    pub(super) fn hello_received(&mut self, mut hello: LastHello, now: u64) -> Vec<Action> {
+        let facts = hello.facts.clone();
+        if facts.incarnation == self.me.incarnation {
+            // In BFT mode anybody could say so. A true copy shows by its votes (BFT-4).
+            if facts.addr != self.me.addr && !(self.is_bft && self.formed().is_some()) {
+                self.refused = Some((
+                    Reason {
+                        code: "DUPLICATE_INCARNATION".into(),
+                        message: format!(
+                            "the node at {} runs on a copy of this node's data directory: stop the one with the copy, and keep \
+                             the original",
+                            facts.addr
+                        ),
+                    },
+                    now,
+                ));
+            }
+            // Otherwise it is this node itself, which is among its own peers.
+            return Vec::new();
+        }
+        let refuse = |reason| vec![Action::Send(facts.addr.clone(), Message::Refuse(reason))];
+        if let Some(formed) = self.formed() {
+            let rows = self.rows.clone().unwrap_or_else(|| Rows::of(formed));
+            let is_ours = hello.cluster.is_none_or(|cluster| cluster == formed.cluster);
+            let directory = rows.with_directory(facts.incarnation).filter(|_| is_ours);
+            if let Some((id, row)) = directory {
+                let answer = match row.state {
+                    NodeState::Removed => Message::Removed(formed.cluster),
+                    _ if hello.cluster.is_some() => return Vec::new(),
+                    NodeState::Joining => {
+                        Message::Join { cluster: rows.invitation(formed.cluster, id), level: rows.cluster.level }
+                    }
+                    _ => Message::Formed(formed.clone()),
+                };
+                return vec![Action::Send(facts.addr.clone(), answer)];
+            }
+            let known = rows.named(&facts.name);
+            return match (hello.cluster, known) {
+                (Some(other), _) if other != formed.cluster => refuse(Reason {
+                    code: "FOREIGN_CLUSTER".into(),
+                    message: format!(
+                        "the data directory of '{}' belongs to cluster {other}, the node at {} to cluster {}: correct \
+                         cluster.peers",
+                        facts.name, self.me.addr, formed.cluster
+                    ),
+                }),
+                (_, Some(_)) => refuse(Reason {
+                    code: "EMPTY_DIRECTORY".into(),
+                    message: format!(
+                        "'{}' is a member of cluster {} with another data directory: bring that very directory back. If it is lost for good, run on \
+                         {}: maree-db-cli cluster add-node {} --replace {}. That needs a quorum; if most members have lost their directories, see \
+                         docs/runbooks/lost-majority.md. If two nodes were given one name: change cluster.node_id here",
+                        facts.name,
+                        formed.cluster,
+                        deciders(self.is_bft),
+                        facts.addr,
+                        facts.name
+                    ),
+                }),
+                (_, None) => refuse(not_a_member(formed.cluster, &facts, self.is_bft)),
+            };
+        }
+        if self.is_elsewhere(&facts.addr) {
+            return Vec::new();
+        }
+        if self.left_out().is_some() {
+            // So a newer node learns of the cluster while nobody of that is there.
+            let reason = self.left_out_reason(&facts);
+            let reason = reason.filter(|_| hello.cluster.is_none());
+            return reason.map_or_else(Vec::new, refuse);
+        }
+        if facts.name == self.me.name
+            || self
+                .hellos
+                .values()
+                .any(|other| other.facts.name == facts.name && other.facts.incarnation != facts.incarnation)
+        {
+            self.refused = Some((
+                Reason {
+                    code: "NAME_TAKEN".into(),
+                    message: format!(
+                        "two nodes are called '{}', one of them at {}: give each a cluster.node_id of its own",
+                        facts.name, facts.addr
+                    ),
+                },
+                now,
+            ));
+        }
+        if facts.addr == self.me.addr {
+            let own = self.me.name.clone();
+            self.set_addr_conflict(&facts.name, &own, &facts.addr, now);
+            return Vec::new();
+        }
+        let last = self.hellos.get(&facts.addr);
+        let last = last.map(|last| (last.facts.clone(), last.previous));
+        if let Some((last, previous)) = last {
+            if last.incarnation == facts.incarnation {
+                hello.previous = previous;
+            } else {
+                // A node with a new data directory takes the place of the old one once. If they alternate, both are running.
+                if previous == Some(facts.incarnation) {
+                    self.set_addr_conflict(&facts.name, &last.name, &facts.addr, now);
+                }
+                hello.previous = Some(last.incarnation);
+            }
+        }
+        if let Some(cluster) = hello.cluster {
+            self.set_cluster_of(facts.incarnation, cluster);
+        }
+        let few = hello.peers.len() <= PEERS_MAX && hello.met.len() <= PEERS_MAX + 1;
+        if few && self.has_room(&facts) {
+            self.note_newcomer(facts.incarnation, now);
+            self.hellos.insert(facts.addr.clone(), hello);
+        } else if !std::mem::replace(&mut self.warned_of_crowd, true) {
+            // Logged once, since anybody can cause it again and again.
+            tracing::warn!(
+                addr = facts.addr,
+                "more nodes send hellos, or are named in one, than a cluster has: some are ignored"
+            );
+        }
+        Vec::new()
+    }
+
+    pub(super) fn is_configured(&self, facts: &Facts) -> bool {
+        self.peers.iter().any(|peer| *peer == facts.addr || self.answers_at(peer, facts))
+    }
+
+    /// Whether the hello of one more node can be kept. A configured node takes the place of one that is not.
+    fn has_room(&mut self, facts: &Facts) -> bool {
+        if self.hellos.len() < PEERS_MAX || self.hellos.contains_key(&facts.addr) {
+            return true;
+        }
+        let mut known = self.hellos.values().map(|hello| &hello.facts);
+        let unconfigured = known.find(|other| !self.is_configured(other));
+        match unconfigured.map(|facts| facts.addr.clone()) {
+            Some(addr) if self.is_configured(facts) => self.hellos.remove(&addr).is_some(),
+            _ => false,
+        }
+    }
+}

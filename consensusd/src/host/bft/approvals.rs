@@ -1,0 +1,270 @@
+//! Changes in BFT mode. An operator's request makes this node approve one; it comes about when a quorum of validators does (BFT-20).
+
+use crate::bft::{GROUP, Validator};
+use crate::bft_types::config::{Change, ClusterConfig, PublicKey, Settings};
+use crate::bootstrap::{Facts, incarnation_of};
+use crate::host::Host;
+use crate::host::admin::{Waiting, not_ready};
+use crate::members::requests::is_next_policy;
+use mareedb_config::MESSAGE_EXTRA_BYTES;
+use mareedb_ipc::Gauge;
+use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, RefusalKind};
+use mareedb_ipc::wire::{NodeId, encode};
+use std::collections::BTreeSet;
+
+/// Name of the record with the text of the licence.
+pub(super) const LICENCE: &str = "licence";
+/// Name of the record with users and rights.
+pub(super) const POLICY: &str = "auth";
+
+/// The size of blocks is chosen anew so often. More often, the changing reports of a faulty member could fill a node's approvals.
+const FITTING_MS: u64 = 2_000;
+
+fn refused(why: impl Into<String>) -> MembersError {
+    MembersError::new(
+        RefusalKind::Precondition,
+        why,
+        "maree-db-cli cluster bft shows the validators, and what waits for approvals.",
+    )
+}
+
+/// The member of this name. Of two, while one replaces the other, the validator.
+fn named(config: &ClusterConfig, name: &str) -> Result<NodeId, MembersError> {
+    let member = config.members().find(|node| config.name(*node) == name);
+    member.ok_or_else(|| {
+        MembersError::new(
+            RefusalKind::NotFound,
+            format!("no member is called '{name}'"),
+            "maree-db-cli cluster status names the members.",
+        )
+    })
+}
+
+/// The job that shows a change of members or of the level.
+fn job_of(config: &ClusterConfig, change: &Change) -> Option<Job> {
+    let (kind, node, facts) = match change {
+        Change::Add { facts, .. } => (JobKind::Add, 0, Some(facts)),
+        Change::Promote(node) => (JobKind::Add, node.0, Some(&config.nodes.get(node)?.facts)),
+        Change::Remove(node) => (JobKind::Remove, node.0, Some(&config.nodes.get(node)?.facts)),
+        Change::Raise(_) => (JobKind::Finalize, 0, None),
+        Change::Guard { .. } | Change::Settings(_) => return None,
+    };
+    Some(Job {
+        kind,
+        node,
+        name: facts.map(|it| it.name.clone()).unwrap_or_default(),
+        addr: facts.map(|it| it.addr.clone()).unwrap_or_default(),
+        waits_for: String::new(),
+        done_bytes: 0,
+        total_bytes: 0,
+    })
+}
+
+/// Takes back this node's approvals that concern a node, and approves to remove it if it has begun to join.
+fn cancel(validator: &mut Validator, name: &str) -> Result<(), MembersError> {
+    let config = validator.config().clone();
+    let joining = config.members().find(|node| !config.is_validator(*node) && config.name(*node) == name);
+    if let Some(node) = joining {
+        return validator.approve(Change::Remove(node)).map_err(refused);
+    }
+    if validator.withdraw(|change| job_of(&config, change).is_some_and(|job| job.name == name)) {
+        return Ok(());
+    }
+    Err(MembersError::new(
+        RefusalKind::NotFound,
+        format!("this node approves no change of '{name}'"),
+        "Cancel it on each node that has approved it: maree-db-cli cluster bft.",
+    ))
+}
+
+impl Host {
+    /// Answers the requests that need not wait any more.
+    pub(in crate::host) fn serve_approvals(&mut self, now: u64) {
+        for waiting in std::mem::take(&mut self.requests) {
+            match self.approve(&waiting, now) {
+                Some(result) => self.replies.members(waiting.call, result.map(|()| self.bft_jobs())),
+                None => self.requests.push(waiting),
+            }
+        }
+        self.reach_for_newcomers();
+    }
+
+    /// `None`: it waits for the node that is to be added, or for the disk.
+    fn approve(&mut self, waiting: &Waiting, now: u64) -> Option<Result<(), MembersError>> {
+        // Also before this node has joined, so that it is never open.
+        if let MembersAction::SetPolicy { replaces, policy, .. } = &waiting.request.action {
+            return self.save_policy(replaces, policy);
+        }
+        let Some(config) = self.validator().map(Validator::config) else {
+            return Some(Err(not_ready("this node has no configuration yet")));
+        };
+        let change = match &waiting.request.action {
+            MembersAction::Jobs => return Some(Ok(())),
+            MembersAction::Finalize => match self.finalizing_change() {
+                Some(change) => change,
+                None => return Some(Ok(())),
+            },
+            MembersAction::Partition(_) => {
+                return Some(Err(crate::members::requests::refused(
+                    "in BFT mode there is one partition, which each validator has",
+                    "See docs/partitions.md.",
+                )));
+            }
+            MembersAction::InstallLicence { text } => {
+                self.save_record(NodeRecord { name: LICENCE.into(), value: encode(text).into() });
+                self.bft.as_mut()?.licence.clone_from(text);
+                return Some(Ok(()));
+            }
+            MembersAction::SetPolicy { .. } => unreachable!("it is answered above"),
+            MembersAction::Cancel { name } => return Some(cancel(self.validator_mut()?, name)),
+            MembersAction::Add { reads_only: true, .. } => {
+                Err(refused("in BFT mode each member is a validator: there are none for reads only"))
+            }
+            MembersAction::Add { addr, replaces, .. } => {
+                if config.members().any(|node| !config.is_validator(node) && config.nodes[&node].facts.addr == *addr) {
+                    return Some(Ok(()));
+                }
+                match self.newcomer(addr, &config.rows(), waiting.since) {
+                    Err(why) if now < waiting.until && why.kind != RefusalKind::IsMember => {
+                        return None;
+                    }
+                    newcomer => newcomer.and_then(|newcomer| addition(config, &newcomer, replaces)),
+                }
+            }
+            MembersAction::Remove { name, .. } => named(config, name).map(Change::Remove),
+            MembersAction::Guard { prefix, keys } => {
+                let mut keys = keys.clone();
+                keys.sort_unstable();
+                keys.dedup();
+                Ok(Change::Guard { prefix: prefix.clone().into(), keys })
+            }
+        };
+        let validator = self.validator_mut()?;
+        Some(change.and_then(|change| {
+            tracing::info!(change = validator.describe(&change), "an operator approves a change");
+            validator.approve(change).map_err(refused)
+        }))
+    }
+
+    /// `None`: it is not on the disk yet.
+    fn save_policy(&mut self, replaces: &[u8; 32], policy: &[u8]) -> Option<Result<(), MembersError>> {
+        let bft = self.bft.as_mut().filter(|bft| bft.next_policy.is_none())?;
+        match is_next_policy(bft.policy.as_ref()?, replaces, policy) {
+            Ok(true) => {}
+            other => return Some(other.map(drop)),
+        }
+        let value = encode(bft.next_policy.insert(policy.to_vec().into())).into();
+        self.save_record(NodeRecord { name: POLICY.into(), value });
+        None
+    }
+
+    fn bft_jobs(&self) -> Vec<Job> {
+        let Some(validator) = self.validator() else {
+            return Vec::new();
+        };
+        let (config, total_bytes) = (validator.config(), self.storage_board.get(Gauge::DataBytes));
+        let pending = validator.pending().into_iter().filter(|it| !matches!(it.change, Change::Promote(_)));
+        let pending = pending.filter_map(|it| {
+            let missing = config.quorum().saturating_sub(it.approvals.0.len());
+            let waits_for = match missing {
+                0 => String::new(),
+                _ => format!("approvals: {} of {}", it.approvals.0.len(), config.quorum()),
+            };
+            Some(Job {
+                waits_for,
+                total_bytes: if matches!(it.change, Change::Add { .. }) { total_bytes } else { 0 },
+                ..job_of(config, &it.change)?
+            })
+        });
+        let joining = config.members().filter(|node| !config.is_validator(*node));
+        let joining = joining.filter_map(|node| {
+            let (done_bytes, waits_for) = match (validator.is_close(node), validator.lag_ms(node)) {
+                (true, _) => (total_bytes, "a seal that shows its copy to be right"),
+                (false, Some(_)) => (0, "its snapshot"),
+                (false, None) => (0, "it to answer"),
+            };
+            Some(Job {
+                total_bytes,
+                done_bytes,
+                waits_for: waits_for.into(),
+                ..job_of(config, &Change::Promote(node))?
+            })
+        });
+        pending.chain(joining).collect()
+    }
+
+    /// The size of blocks that fits the members' rings.
+    fn fitting_block_bytes(&mut self) -> Option<u64> {
+        let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        let current = size(self.validator()?.config().settings.block_bytes);
+        let (needed, now) = (size(self.config.limits.request_bytes_max + 2 * MESSAGE_EXTRA_BYTES), self.now());
+        let fitting = &mut self.bft.as_mut()?.fitting;
+        if now >= fitting.1 {
+            *fitting = (self.rpc.command_limit().block_bytes(current, needed) as u64, now + FITTING_MS);
+        }
+        Some(fitting.0)
+    }
+
+    /// Approves what needs no operator: the settings of this node's file, and the vote of a node that has joined and has the right state.
+    pub(super) fn approve_by_itself(&mut self) {
+        let Some(fitting) = self.fitting_block_bytes() else {
+            return;
+        };
+        let Some(validator) = self.validator() else {
+            return;
+        };
+        let (config, own) = (validator.config(), self.own_settings());
+        let ready = self.close_joiners().filter(|node| self.tamperlock.has_own_seal(GROUP, *node) == Some(true));
+        let current = config.settings.block_bytes;
+        // A faulty member may report other rings to each node. That must not hold up a change of the other settings.
+        let sizes = BTreeSet::from([fitting, current.min(own.block_bytes)]);
+        let settings = sizes.into_iter().map(|block_bytes| Settings { block_bytes, ..own.clone() });
+        let settings = settings.filter(|settings| *settings != config.settings).map(Change::Settings);
+        let changes: Vec<Change> = ready.map(Change::Promote).chain(settings).collect();
+        if let Some(validator) = self.validator_mut() {
+            changes.into_iter().for_each(|change| validator.keep_approving(change));
+        }
+    }
+
+    /// The nodes that join, and lack next to no block.
+    pub(in crate::host) fn close_joiners(&self) -> impl Iterator<Item = NodeId> {
+        self.validator().into_iter().flat_map(|validator| {
+            let config = validator.config();
+            config.members().filter(|node| !config.is_validator(*node) && validator.is_close(*node))
+        })
+    }
+}
+
+fn addition(
+    config: &ClusterConfig,
+    newcomer: &crate::members::requests::Newcomer,
+    replaces: &str,
+) -> Result<Change, MembersError> {
+    let node = &newcomer.hello.identity;
+    if let Some(member) = config.members().find(|id| config.nodes[id].facts.incarnation == node.incarnation) {
+        let what = format!("the node at {} is a member already: {}", node.addr, config.name(member));
+        return Err(MembersError::new(RefusalKind::IsMember, what, "There is nothing to do."));
+    }
+    let key = newcomer.report.as_ref().and_then(|report| PublicKey::try_from(&report.public_key[..]).ok());
+    let Some(public_key) = key.filter(|key| node.cluster.is_none() && incarnation_of(key) == node.incarnation) else {
+        let what = format!("the node at {} has been in a cluster, or is not in BFT mode", node.addr);
+        return Err(MembersError::new(
+            RefusalKind::Precondition,
+            what,
+            "Stop it, empty its data directory, start it with cluster.bft_mode = true, and add it then.",
+        ));
+    };
+    if newcomer.report.as_ref().is_some_and(|report| report.known_level < config.level()) {
+        let what = format!("the node at {} runs an older release, which cannot read this cluster's data", node.addr);
+        return Err(MembersError::new(RefusalKind::Precondition, what, "Upgrade that node, and add it again."));
+    }
+    let facts = Facts {
+        name: node.name.clone(),
+        incarnation: node.incarnation,
+        addr: node.addr.clone(),
+        rest_addr: node.rest_addr.clone(),
+    };
+    let replaces = (!replaces.is_empty()).then(|| named(config, replaces)).transpose()?;
+    Ok(Change::Add { facts, public_key, replaces })
+}

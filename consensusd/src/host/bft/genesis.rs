@@ -1,0 +1,84 @@
+//! How a node gets its first configuration: by the genesis, or from the members that have added it. Until then it has no authenticated links,
+//! so each of these messages is signed.
+
+use super::Stage;
+use crate::bft::genesis::{Founding, SignedFounding};
+use crate::bft::join::Welcome;
+use crate::bootstrap::Bootstrap;
+use crate::host::Host;
+use crate::messages::Frame;
+
+impl Host {
+    fn send_founding(&self, addrs: impl IntoIterator<Item = String>, message: Founding) {
+        if let Some(secret) = self.cluster.bootstrap().and_then(Bootstrap::signing_key) {
+            let frame = Frame::Founding(Box::new(message.signed(&secret)));
+            for addr in addrs {
+                self.rpc.send(&addr, &frame);
+            }
+        }
+    }
+
+    pub(super) fn continue_founding(&mut self) {
+        let Some(founder) = self.bft.as_mut().and_then(|bft| bft.founder.as_mut()) else {
+            return;
+        };
+        let (record, message) = (founder.save(), founder.message());
+        if let Some(record) = record {
+            self.save_record(record);
+        }
+        if let Some(message) = message {
+            self.send_founding(self.member_addrs(), message);
+        }
+    }
+
+    /// Sends the configuration to members that have none yet.
+    pub(super) fn welcome_joiners(&self) {
+        let (Some(validator), Some(formed)) = (self.validator(), self.cluster.formed()) else {
+            return;
+        };
+        let config = validator.config();
+        let silent = config.members().filter(|node| !config.is_validator(*node) && validator.lag_ms(*node).is_none());
+        for addr in silent.filter_map(|node| self.rpc.addresses().get(node)) {
+            self.send_founding([addr], Founding::Welcome(formed.cluster, config.clone()));
+        }
+    }
+
+    /// The cluster and the configuration with which more nodes have welcomed this one than can lie.
+    pub(super) fn welcomed(&self) -> Option<&Welcome> {
+        self.bft.as_ref()?.welcomes.believed(self.config.cluster.peers.len())
+    }
+
+    /// Takes a message of a member or, before this node has a cluster, of one of its `cluster.peers`.
+    pub(super) fn founding_heard(&mut self, signed: SignedFounding) {
+        let (Some(bootstrap), Some(bft), sender) = (self.cluster.bootstrap(), &mut self.bft, signed.sender()) else {
+            return;
+        };
+        let member = bootstrap.formed().and_then(|formed| formed.member(sender)).map(|member| member.id);
+        let is_known = member.is_some() || bootstrap.formed().is_none() && bootstrap.is_peer(sender);
+        match (is_known.then(|| signed.verified()).flatten(), &mut bft.founder, member) {
+            (Some(Founding::Terms(terms, signatures)), Some(founder), Some(from)) => {
+                founder.take(from, terms, &signatures);
+                if founder.genesis().is_some()
+                    && !founder.is_complete(&signatures)
+                    && let Some(answer) = founder.message()
+                {
+                    self.send_founding(self.rpc.addresses().get(from), answer);
+                }
+            }
+            (Some(Founding::Welcome(cluster, config)), None, _) if matches!(bft.stage, Stage::Waiting) => {
+                let own = bootstrap.incarnation();
+                // One node may be at an address after another one, with a new key each time.
+                bft.welcomes.retain(|sender| bootstrap.formed().is_some() || bootstrap.is_peer(sender));
+                bft.welcomes.take(own, sender, (cluster, config));
+                let invitation = self.welcomed().and_then(|(cluster, config)| {
+                    let rows = config.rows();
+                    Some((rows.invitation(*cluster, rows.with_directory(own)?.0), config.level()))
+                });
+                if let Some((cluster, level)) = invitation {
+                    self.save_in_bootstrap(|bootstrap| bootstrap.welcomed(cluster, level));
+                }
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! The watch on this node's wall clock: a node whose clock is ahead does not lead (ADR 20).
+
+use super::Host;
+use super::leadership::TransferReason;
+use super::timer::Timer;
+use crate::messages::Frame;
+use crate::replica::Replica;
+use crate::rpc::clock_offsets::{ClockEcho, ClockState, Offsets};
+use crate::rpc::round_trips::RoundTrips;
+use mareedb_ipc::Gauge;
+
+/// Time between two checks, and between two reports to the other nodes.
+const CHECK_MS: u64 = 1_000;
+/// The same while this node had better not lead, when each check also looks for a group without a leader.
+const CHECK_AHEAD_MS: u64 = 100;
+/// A node that had better not lead campaigns all the same when it has heard no leader for so long.
+const LEADERLESS_MS: u64 = 2_000;
+/// A node that has just come to lead does not hand back at once: the previous leader may be about to stop.
+const SETTLE_MS: u64 = 3_000;
+
+#[derive(Default)]
+pub(super) struct ClockWatch {
+    offsets: Offsets,
+    round_trips: RoundTrips,
+    /// By how much this node's clock is ahead of a majority's, if that is too much.
+    ahead_ms: Option<u64>,
+    /// Set while the clock is ahead, or the node is to lead no more, and all groups have leaders.
+    bars_campaigns: bool,
+    led: usize,
+    /// When this node last came to lead a group.
+    leading_since: u64,
+    check: Timer,
+    report: Timer,
+}
+
+impl ClockWatch {
+    /// `ahead_ms`: what the previous run knew. It holds until a majority of clocks disproves it.
+    pub(super) fn restored(ahead_ms: Option<u64>) -> ClockWatch {
+        ClockWatch { ahead_ms, ..ClockWatch::default() }
+    }
+
+    pub(super) fn is_ahead(&self) -> bool {
+        self.ahead_ms.is_some()
+    }
+
+    pub(super) fn check_at_once(&mut self) {
+        self.check.expire();
+    }
+
+    pub(super) fn bars_campaigns(&self) -> bool {
+        self.bars_campaigns
+    }
+
+    pub(super) fn round_trips(&self) -> &RoundTrips {
+        &self.round_trips
+    }
+
+    pub(super) fn received(&mut self, addr: &str, wall_ms: u64, echo: Option<ClockEcho>, now: u64) {
+        self.offsets.received(addr, wall_ms, echo, now);
+        if let Some(echo) = echo {
+            self.round_trips.echoed(addr, echo, now);
+        }
+    }
+}
+
+impl Host {
+    /// A leader whose clock is ahead of a majority's by more than `cluster.max_clock_offset_ms` hands over, and does not
+    /// campaign until it agrees again: revisions would follow that clock, and so would all later ones.
+    pub(super) fn watch_clock(&mut self, now: u64) {
+        if !self.clocks.check.is_due(now) {
+            return;
+        }
+        let ahead = self.compare_clock(now);
+        self.clocks.ahead_ms = ahead;
+        let held_ms = self.clock.watch(ahead);
+        self.board.set(Gauge::ClockHeldMs, held_ms);
+        // A leader whose clock is ahead is better than none: revisions do not follow that clock.
+        let has_leader = |replica: &Replica| {
+            replica.raft().leading_term().is_some() || replica.leader_silence_ms() < u128::from(LEADERLESS_MS)
+        };
+        let is_reluctant = ahead.is_some() || self.is_reluctant();
+        let bars_campaigns = is_reluctant && self.groups.all().all(has_leader);
+        if bars_campaigns != self.clocks.bars_campaigns {
+            self.clocks.bars_campaigns = bars_campaigns;
+            self.update_candidacy();
+        }
+        let led = self.groups.led().count();
+        if led == 0 || led > self.clocks.led {
+            self.clocks.leading_since = now;
+        }
+        self.clocks.led = led;
+        if ahead.is_some() && now.saturating_sub(self.clocks.leading_since) > SETTLE_MS {
+            self.hand_over_if_leading("the clock is ahead", TransferReason::Unfit, now);
+        }
+        let pause_ms = if is_reluctant { CHECK_AHEAD_MS } else { CHECK_MS };
+        self.clocks.check.start(now, pause_ms);
+    }
+
+    /// Whether this node's clock is so far behind that the others' blocks wait for longer than a round lasts, in BFT mode. The others report
+    /// their wall clocks, so a jump that all nodes hold back does not count.
+    pub(super) fn is_clock_behind(&self) -> bool {
+        let (others, limit_ms) = (self.member_addrs(), 2 * self.config.cluster.max_clock_offset_ms);
+        self.clocks.offsets.is_behind(others.iter().map(String::as_str), self.clock.wall_ms(), limit_ms, self.now())
+    }
+
+    /// The new `ahead_ms`. Logs a change.
+    fn compare_clock(&self, now: u64) -> Option<u64> {
+        let limit = self.config.cluster.max_clock_offset_ms;
+        let others = self.member_addrs();
+        let known = self.clocks.ahead_ms;
+        // With one limit for both, leadership would go back and forth.
+        let limit = if known.is_some() { limit / 2 } else { limit };
+        let standing = self.clocks.offsets.standing(others.iter().map(String::as_str), limit, now);
+        let ahead = match standing {
+            ClockState::Ahead(ms) => Some(ms),
+            ClockState::Agrees if self.cluster.formed().is_some() => None,
+            // Without members there is nothing to compare with.
+            ClockState::Agrees => known,
+            ClockState::Unknown => known,
+        };
+        match (known, ahead) {
+            (None, Some(ms)) => tracing::warn!(
+                ahead_ms = ms,
+                "this node's clock is ahead of a majority's: it leads nothing until it is set right"
+            ),
+            (Some(_), None) => tracing::info!("this node's clock agrees with the others'"),
+            _ => {}
+        }
+        ahead
+    }
+
+    /// Sends this node's time to the others, with the echoes of theirs.
+    pub(super) fn report_clock(&mut self, now: u64) {
+        if !self.clocks.report.fires(now, CHECK_MS) {
+            return;
+        }
+        let wall_ms = self.clock.wall_ms();
+        self.clocks.round_trips.sent(wall_ms, now);
+        for addr in self.member_addrs() {
+            let frame =
+                Frame::Clock { wall_ms, back: self.clocks.offsets.echo(&addr, now), ahead: self.clocks.is_ahead() };
+            self.rpc.send(&addr, &frame);
+        }
+    }
+}

@@ -1,0 +1,373 @@
+//! Finds the members where they are now, and dials back the nodes that are no members yet.
+//!
+//! A member at whose address another node answers is nowhere: its address is empty, and nobody there.
+//!
+//! MEM-1: frames of a member count only if they come from the run of a node that this one reaches by dialling: at the address of the member's
+//! row or, if it does not answer there, at one of this node's own `cluster.peers` or where it has discovered one. An address that the sender names itself would let a copy of
+//! a member's disk vote in its place.
+
+use super::Host;
+use crate::replica::Replica;
+use crate::rpc::peers::PEERS_MAX;
+use mareedb_config::TlsMode;
+use mareedb_ipc::world::{Failpoint, failpoint};
+
+use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PeerHello};
+use mareedb_ipc::wire::view::ClusterView;
+use mareedb_ipc::wire::{META_GROUP, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// After so long without a leader that it knows, a node may have missed a change of the members.
+const UNLED_MS: u64 = 10_000;
+/// A member that does not answer at its address for so long is looked for at this node's `cluster.peers`, and where nodes were discovered.
+const SILENT_MS: u64 = 5_000;
+/// A node that is no member is dialled for so long after its last frame.
+const CALLER_MS: u64 = 60_000;
+/// So many are dialled at most. Anybody can name addresses, and they must not take the places of the members among those that gatewayd dials.
+const CALLERS_MAX: usize = PEERS_MAX / 4;
+
+#[derive(Default)]
+pub(super) struct Reach {
+    /// When a member that this node knows has last led.
+    led_at: u64,
+    /// Members that do not answer at the address of their row, and since when.
+    silent: BTreeMap<NodeId, u64>,
+    /// Addresses that others have named as their own, and when they last did: nodes that are no members, and members at another address.
+    callers: BTreeMap<String, u64>,
+    /// Addresses of nodes that are to be added.
+    wanted: BTreeSet<String>,
+    /// Where discovery finds nodes, and where those of other clusters.
+    found: (Vec<String>, Vec<String>),
+}
+
+impl Reach {
+    pub(super) fn found(&self) -> (&[String], &[String]) {
+        (&self.found.0, &self.found.1)
+    }
+
+    pub(super) fn set_found(&mut self, found: Vec<String>, elsewhere: Vec<String>) {
+        self.found = (found, elsewhere);
+    }
+
+    fn is_lost(&self, node: NodeId, now: u64) -> bool {
+        let since = self.silent.get(&node);
+        since.is_some_and(|since| now.saturating_sub(*since) >= SILENT_MS)
+    }
+}
+
+impl Host {
+    /// Where this node looks for others: `cluster.peers`, and where discovery finds some.
+    fn known_addrs(&self) -> impl Iterator<Item = &String> {
+        self.config.cluster.peers.iter().chain(&self.reach.found.0)
+    }
+
+    /// The rows may have newer addresses than those where the members were found.
+    pub(super) fn forget_addresses(&mut self) {
+        self.rpc.addresses().set(BTreeMap::new());
+        self.find_members(self.now());
+    }
+
+    /// Looks where each member answers.
+    pub(super) fn find_members(&mut self, now: u64) {
+        let known_addrs: Vec<String> = self.known_addrs().cloned().collect();
+        let reach = &mut self.reach;
+        reach.callers.retain(|_, at| now.saturating_sub(*at) < CALLER_MS);
+        let others: Vec<_> = self.cluster.others().collect();
+        reach.silent.retain(|node, _| others.iter().any(|member| member.id == *node));
+        let mut addresses = BTreeMap::new();
+        for member in others {
+            let answers = |addr: &&String| self.peers.answers(addr, member.facts.incarnation);
+            let known = &member.facts.addr;
+            let present = self.rpc.addresses().get(member.id);
+            let addr = if answers(&known) {
+                reach.silent.remove(&member.id);
+                known.clone()
+            } else {
+                reach.silent.entry(member.id).or_insert(now);
+                let elsewhere = known_addrs.iter().find(answers).cloned();
+                let elsewhere = elsewhere.filter(|_| reach.is_lost(member.id, now));
+                if self.peers.is_taken(known, member.facts.incarnation) {
+                    // As after a lost disk: the machine runs a new node.
+                    elsewhere.unwrap_or_default()
+                } else {
+                    elsewhere.or(present).unwrap_or_else(|| known.clone())
+                }
+            };
+            addresses.insert(member.id, addr);
+        }
+        if self.rpc.addresses().set(addresses) {
+            let all = self.member_addrs();
+            self.rpc.command_limit().set_members(&all);
+        }
+    }
+
+    /// Dials these addresses, too.
+    pub(super) fn reach_for(&mut self, wanted: &[String]) {
+        self.reach.wanted = wanted.iter().cloned().collect();
+    }
+
+    /// The addresses of the other members or, before the cluster is formed, of all nodes that bootstrap knows.
+    pub(super) fn member_addrs(&self) -> BTreeSet<String> {
+        if self.cluster.formed().is_none() {
+            return self.cluster.bootstrap_targets();
+        }
+        let others = self.cluster.others();
+        others
+            .map(|member| {
+                let present = self.rpc.addresses().get(member.id);
+                present.unwrap_or_else(|| member.facts.addr.clone())
+            })
+            .filter(|addr| !addr.is_empty())
+            .collect()
+    }
+
+    /// The addresses to keep connections with, and the member that is expected at each.
+    pub(super) fn targets(&self, now: u64) -> BTreeMap<String, Option<NodeId>> {
+        let unexpected = |addr: &String| (addr.clone(), None);
+        let Some(formed) = self.cluster.formed() else {
+            let targets = self.cluster.bootstrap_targets();
+            return targets.iter().map(unexpected).collect();
+        };
+        let own = self.cluster.addr();
+        let lost = |node| self.reach.is_lost(node, now);
+        let others: Vec<_> = self.cluster.others().collect();
+        let mut targets: BTreeMap<String, Option<NodeId>> = BTreeMap::new();
+        if others.iter().any(|member| lost(member.id)) {
+            targets.extend(self.known_addrs().map(unexpected));
+        }
+        targets.extend(self.reach.callers.keys().map(unexpected));
+        if self.cluster.rows().is_none() {
+            // gatewayd may have connections to members that were added since the cluster formed.
+            let connected = self.peers.connected().map(|(addr, _)| addr.to_owned());
+            targets.extend(connected.map(|addr| (addr, None)));
+        }
+        targets.extend(self.reach.wanted.iter().map(unexpected));
+        // This node's previous address: if it answers there, two nodes run on copies of one directory.
+        let me = formed.members.iter();
+        let me = me.filter(|member| Some(member.id) == self.cluster.my_id());
+        targets.extend(me.map(|member| unexpected(&member.facts.addr)));
+        for member in others {
+            // Another member may have taken the place of one that has moved.
+            let expected = (!lost(member.id)).then_some(member.id);
+            targets.insert(member.facts.addr.clone(), expected);
+        }
+        targets.remove(own);
+        targets
+    }
+
+    /// Whether a rejection from an address says something about this node. Any cluster may run at an address that discovery has found, at
+    /// this node's former address, and at that of a node to be added.
+    pub(super) fn expects_member_at(&self, addr: &str) -> bool {
+        let is_found = self.reach.found.0.iter().any(|found| found == addr);
+        if self.cluster.formed().is_none() {
+            return !is_found;
+        }
+        let is_configured = !is_found && self.config.cluster.peers.iter().any(|peer| peer == addr);
+        self.cluster.others().any(|member| is_configured || member.facts.addr == addr)
+    }
+
+    /// The address at which this node reaches the member that has sent a frame (MEM-1); `None`: the frame does not count.
+    pub(super) fn sender_addr(&self, from: &PeerHello) -> Option<String> {
+        let sender = &from.identity;
+        if !self.cluster.is_member(sender) {
+            return None;
+        }
+        // A node that is not in this node's rows yet is reached at the address that it names, or not at all.
+        let known = sender.id.and_then(|id| self.rpc.addresses().get(id));
+        if known.is_none() && !self.takes_strangers() {
+            return None;
+        }
+        let addr = known.unwrap_or_else(|| sender.addr.clone());
+        if let Some(id) = sender.id.filter(|_| failpoint(Failpoint::CopyCounts)) {
+            self.rpc.addresses().moved(id, &sender.addr);
+            return Some(sender.addr.clone());
+        }
+        self.peers.is_run(&addr, from.start).then_some(addr)
+    }
+
+    /// Notes that a member leads which this node knows.
+    pub(super) fn note_leader(&mut self, view: &ClusterView, now: u64) {
+        let leader = view.group(META_GROUP).and_then(|meta| meta.leader);
+        if leader.is_some_and(|leader| view.member(leader).is_some()) {
+            self.reach.led_at = now;
+        }
+    }
+
+    pub(super) fn requires_tls(&self) -> bool {
+        self.config.tls.mode == TlsMode::Required
+    }
+
+    /// Whether a node counts that is in no row here (MEM-2). SEC-4: a removed node still has its certificate. So where certificates count, the rows of a
+    /// known leader come first.
+    fn takes_strangers(&self) -> bool {
+        !self.requires_tls() || self.bft.is_some() || self.now() >= self.reach.led_at + UNLED_MS
+    }
+
+    /// Nodes without a cluster that have called lately: name and address.
+    pub(super) fn waiting_nodes(&self) -> Vec<(String, String)> {
+        if self.cluster.formed().is_none() {
+            return Vec::new();
+        }
+        let callers = self.callers();
+        let waiting = callers.filter(|node| node.cluster.is_none());
+        waiting.map(|node| (node.name.clone(), node.addr.clone())).collect()
+    }
+
+    /// The nodes that have called lately and do not count, as they answer when they are dialled.
+    fn callers(&self) -> impl Iterator<Item = &NodeIdentity> {
+        let callers = self.reach.callers.keys();
+        let peers = callers.filter_map(|addr| self.peers.get(addr));
+        let hellos = peers.filter(|peer| peer.up).filter_map(|peer| peer.hello.as_ref());
+        hellos.map(|hello| &hello.identity)
+    }
+
+    /// Whether this node runs at another address than the cluster knows, and no leader reaches it there (MEM-1).
+    pub(super) fn has_moved(&self) -> bool {
+        let me = self.cluster.my_id();
+        let mut members = self.cluster.members().iter();
+        let mine = members.find(|member| Some(member.id) == me);
+        let is_elsewhere = mine.is_some_and(|mine| mine.facts.addr != self.cluster.addr());
+        let meta = self.groups.get(META_GROUP);
+        // The others need as long to find it.
+        let is_silent = |meta: &Replica| !meta.is_in_touch() && meta.leader_silence_ms() >= u128::from(SILENT_MS);
+        is_elsewhere && self.cluster.others().next().is_some() && meta.is_some_and(is_silent)
+    }
+
+    /// Members at an address where nobody looks for them (MEM-1): name and address.
+    pub(super) fn moved_members(&self, now: u64) -> Vec<(String, String)> {
+        let own = self.cluster.identity();
+        let has_moved = self.has_moved();
+        let is_lost = |node: &&NodeIdentity| {
+            let mut others = self.cluster.others();
+            others.any(|member| member.facts.incarnation == node.incarnation && self.reach.is_lost(member.id, now))
+        };
+        let others = self.callers().filter(is_lost);
+        let others = others.filter(|node| !self.known_addrs().any(|addr| *addr == node.addr));
+        let moved = others.chain(has_moved.then_some(&own));
+        moved.map(|node| (node.name.clone(), node.addr.clone())).collect()
+    }
+
+    /// Notes a frame that does not count: its sender is dialled, so that it can be told why.
+    pub(super) fn called_by(&mut self, sender: &NodeIdentity, now: u64) {
+        let callers = &mut self.reach.callers;
+        if callers.len() < CALLERS_MAX || callers.contains_key(&sender.addr) {
+            callers.insert(sender.addr.clone(), now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bootstrap::{IDENTITY, Identity};
+    use crate::host::tests::host;
+    use crate::members::{NodeState, Rows};
+    use crate::testing::{formed, hello};
+    use mareedb_ipc::testing::NodeInProcess;
+    use mareedb_ipc::wire::lasting::log::NodeRecord;
+    use mareedb_ipc::wire::{RandomId, encode};
+
+    /// The hello of a node of [`formed`].
+    fn member(id: u64, start: u128, addr: &str) -> PeerHello {
+        let mut hello = hello(addr, "0.2.0");
+        hello.start = RandomId(start);
+        hello.identity.id = Some(NodeId(id));
+        hello.identity.name = format!("node{id}");
+        hello.identity.incarnation = RandomId(id.into());
+        hello.identity.cluster = Some(formed().cluster);
+        hello
+    }
+
+    /// node1 of a cluster of three, whose file has this peer.
+    fn node1(node: &NodeInProcess, peer: &str) -> Host {
+        let mut host = host(node, "node1");
+        host.config.cluster.peers = vec![peer.to_owned()];
+        let identity = Identity { incarnation: RandomId(1), name: "node1".into(), formed: Some(formed()) };
+        host.start_bootstrap(&[NodeRecord { name: IDENTITY.into(), value: encode(&identity).into() }]);
+        host.find_members(0);
+        host
+    }
+
+    /// MEM-1
+    #[tokio::test]
+    async fn only_the_node_that_answers_at_a_members_address_counts_as_that_member() {
+        let node = NodeInProcess::small("{}");
+        let mut host = node1(&node, "10.9.9.2:7001");
+        let (known, copy) = ("10.0.0.2:7001", "10.9.9.2:7001");
+        let (true_one, cloned) = (member(2, 7, known), member(2, 8, copy));
+        assert_eq!(host.sender_addr(&true_one), None, "it was not dialled yet");
+        host.peers.up(known, true_one.clone());
+        host.peers.up(copy, cloned.clone());
+        for now in [1, 2 * SILENT_MS] {
+            host.find_members(now);
+            assert_eq!(host.sender_addr(&true_one).as_deref(), Some(known));
+            assert_eq!(host.sender_addr(&cloned), None, "it runs on a copy");
+        }
+        assert_eq!(host.moved_members(2 * SILENT_MS), [], "it is there");
+        // The member has moved, and the file has its new address.
+        host.peers.down(known, mareedb_ipc::wire::peer::DownReason::Refused);
+        host.find_members(3 * SILENT_MS);
+        assert_eq!(host.sender_addr(&cloned), None, "it may be back in a moment");
+        host.find_members(4 * SILENT_MS);
+        assert_eq!(host.sender_addr(&cloned).as_deref(), Some(copy));
+        assert_eq!(host.moved_members(4 * SILENT_MS), [], "it is known there");
+        // The file does not have it.
+        host.config.cluster.peers.clear();
+        host.called_by(&cloned.identity, 4 * SILENT_MS);
+        let moved = host.moved_members(4 * SILENT_MS);
+        assert_eq!(moved, [("node2".to_owned(), copy.to_owned())]);
+        let targets = host.targets(4 * SILENT_MS);
+        assert!(targets.contains_key(known) && targets.contains_key(copy));
+    }
+
+    /// MEM-2: it may have been added while this node was away, and lead.
+    #[tokio::test]
+    async fn a_node_that_is_in_no_row_counts_unless_it_was_removed() {
+        let node = NodeInProcess::small("{}");
+        let mut host = node1(&node, "10.0.0.2:7001");
+        let newer = member(9, 7, "10.0.0.9:7001");
+        assert_eq!(host.sender_addr(&newer), None);
+        host.called_by(&newer.identity, 0);
+        assert!(host.targets(0).contains_key("10.0.0.9:7001"));
+        host.peers.up("10.0.0.9:7001", newer.clone());
+        assert!(host.sender_addr(&newer).is_some());
+        let mut rows = Rows::of(&formed());
+        let mut row = rows.nodes[&NodeId(3)].clone();
+        row.state = NodeState::Removed;
+        rows.nodes.insert(NodeId(9), row);
+        host.cluster.set_rows(Some(rows));
+        assert_eq!(host.sender_addr(&newer), None);
+    }
+
+    #[tokio::test]
+    async fn strangers_do_not_take_the_places_of_members_among_the_dialled() {
+        let node = NodeInProcess::small("{}");
+        let mut host = node1(&node, "10.0.0.2:7001");
+        let stranger = |number| member(9, 7, &format!("10.1.0.1:{number}")).identity;
+        for number in 0..2 * PEERS_MAX {
+            host.called_by(&stranger(number), 0);
+        }
+        let targets = host.targets(0);
+        assert!(targets.len() < PEERS_MAX / 2 && targets.contains_key("10.0.0.2:7001"));
+        // Who calls again keeps its place, and the others give theirs up.
+        host.called_by(&stranger(0), CALLER_MS - 1);
+        host.find_members(CALLER_MS);
+        assert_eq!(host.reach.callers.keys().collect::<Vec<_>>(), ["10.1.0.1:0"]);
+    }
+
+    /// It applies the log from its beginning, when another node had the address of a member.
+    #[tokio::test]
+    async fn a_node_that_was_added_does_not_look_for_earlier_members() {
+        let node = NodeInProcess::small("{}");
+        let mut host = node1(&node, "10.0.0.2:7001");
+        let mut rows = Rows::of(&formed());
+        rows.nodes.remove(&NodeId(1));
+        rows.nodes.get_mut(&NodeId(2)).unwrap().facts.incarnation = RandomId(99);
+        host.rows_read(Ok(Some(rows.clone())), 1);
+        assert_eq!(host.cluster.members(), formed().members);
+        let own = Rows::of(&formed()).nodes[&NodeId(1)].clone();
+        rows.nodes.insert(NodeId(1), own);
+        host.rows_read(Ok(Some(rows.clone())), 2);
+        assert_eq!(host.cluster.members(), rows.members());
+    }
+}

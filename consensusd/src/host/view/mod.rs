@@ -1,0 +1,410 @@
+//! The view: the state of the cluster as this node sees it, for gatewayd.
+
+mod partitions;
+
+use crate::bootstrap::{Bootstrap, InitialCluster, Member};
+use crate::members::{NodeState, Rows};
+use crate::messages::raft::Place;
+use crate::partitions::leaders::Leaders;
+use crate::raft::{Leadership, State, Status};
+use crate::replica::Replica;
+use crate::rpc::addresses::Addresses;
+use crate::rpc::peers::{EntryAges, Peers};
+use crate::rpc::round_trips::RoundTrips;
+use mareedb_ipc::wire::lasting::command::LEVEL;
+use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
+use mareedb_ipc::wire::view::{ClusterView, GroupView, LocalReplica, MemberView};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
+use std::collections::BTreeMap;
+
+/// The state from which the view is built.
+pub struct Sources<'a> {
+    /// This node's name, ids and addresses.
+    pub me: NodeIdentity,
+    /// `None` before storaged has reported this node's records.
+    pub bootstrap: Option<&'a Bootstrap>,
+    /// The members, in the order of their ids.
+    pub members: &'a [Member],
+    /// Where they are.
+    pub addresses: &'a Addresses,
+    /// The members' rows, once this node has read them.
+    pub rows: Option<&'a Rows>,
+    /// Whether this node is drained.
+    pub draining: bool,
+    /// See [`ClusterView::waiting`].
+    pub waiting: Vec<(String, String)>,
+    /// See [`ClusterView::moved`].
+    pub moved: Vec<(String, String)>,
+    /// Why this node cannot take part in a cluster.
+    pub refused: Option<&'a Reason>,
+    /// The replicas that run on this node.
+    pub replicas: &'a BTreeMap<GroupId, Replica>,
+    /// What the leaders of partitions report.
+    pub leaders: &'a Leaders,
+    /// State of the other nodes.
+    pub peers: &'a Peers,
+    /// EntryAges of log entries, for lags.
+    pub ages: &'a EntryAges,
+    /// Whether all replicas of this node run.
+    pub ready: bool,
+    /// See [`ClusterView::quarantine`].
+    pub quarantine: Option<String>,
+    /// Whether this node's disk stalls.
+    pub disk_stalled: bool,
+    /// Whether this node's wall clock is ahead of a majority's.
+    pub clock_ahead: bool,
+    /// Round trips to the other nodes.
+    pub round_trips: &'a RoundTrips,
+    /// Time between two heartbeats.
+    pub heartbeat_ms: u64,
+    /// A leader without a quorum for longer is not shown.
+    pub lease_ms: u64,
+    /// Monotonic milliseconds, as in `peers` and `ages`.
+    pub now: u64,
+}
+
+/// Lag of each node in the groups that this node leads, in milliseconds.
+pub fn lags<'a>(replicas: impl Iterator<Item = &'a Replica>, ages: &EntryAges, now: u64) -> Vec<(NodeId, u64)> {
+    let mut lags: BTreeMap<NodeId, u64> = BTreeMap::new();
+    for replica in replicas {
+        let (group, status) = (replica.group(), replica.status());
+        for (member, matched) in &status.matched {
+            if let Some(place) = status.members.place(*member) {
+                let lag = ages.lag(group, *matched, now);
+                let most = lags.entry(place.node).or_default();
+                *most = lag.max(*most);
+            }
+        }
+    }
+    lags.into_iter().collect()
+}
+
+/// The view at this moment.
+pub fn view(sources: &Sources<'_>) -> ClusterView {
+    let mut groups: Vec<GroupView> = common(sources).map(|replica| group(sources, replica.group(), replica)).collect();
+    let mut are_led = groups.iter().all(|group| group.leader.is_some());
+    if let Some(rows) = sources.rows.filter(|rows| !rows.partitions.is_empty()) {
+        let partitions = partitions::views(sources, rows);
+        // One that has lost its majority does not take the node from its load balancer.
+        are_led &= partitions.iter().any(|group| group.leader.is_some());
+        groups.extend(partitions);
+    }
+    let partition_settings = sources.rows.map(|rows| rows.placement).unwrap_or_default();
+    let settings = sources.members.iter().filter_map(|member| Some((member.id, sources.leaders.settings(member.id)?)));
+    let voters: Vec<NodeId> = groups
+        .iter()
+        .find(|group| group.id == META_GROUP)
+        .map(|group| group.replicas.iter().filter(|(_, _, voter)| *voter).map(|(_, node, _)| *node).collect())
+        .unwrap_or_default();
+    let members = sources.members.iter();
+    let members = members.map(|member| member_view(sources, member, &voters)).collect();
+    let lacks_data = lacks_data(sources);
+    ClusterView {
+        me: sources.me.clone(),
+        ready: sources.ready && !lacks_data && sources.quarantine.is_none() && are_led,
+        forming: sources.bootstrap.and_then(Bootstrap::forming),
+        refused: sources.refused.or_else(|| sources.bootstrap.and_then(Bootstrap::refused)).cloned(),
+        members,
+        lacks_data,
+        quarantine: sources.quarantine.clone(),
+        groups,
+        partition_settings,
+        other_settings: settings.filter(|(_, own)| *own != partition_settings).collect(),
+        waiting: sources.waiting.clone(),
+        moved: sources.moved.clone(),
+        can_finalize: can_finalize(sources),
+        level: sources.rows.map_or(0, |rows| rows.cluster.level),
+        licence: sources.rows.map_or_else(String::new, |rows| rows.licence.clone()),
+        access: sources.rows.map(|rows| rows.policy.clone()),
+        bft: None,
+    }
+}
+
+/// This node's replicas of the groups without a row.
+fn common<'a>(sources: &Sources<'a>) -> impl Iterator<Item = &'a Replica> + use<'a> {
+    let have_rows = sources.rows.is_some_and(|rows| !rows.partitions.is_empty());
+    sources.replicas.range(..=if have_rows { META_GROUP } else { FIRST_DATA_GROUP }).map(|(_, replica)| replica)
+}
+
+/// Whether a replica that leads has had a quorum within the lease: an isolated one still takes itself for the leader.
+pub fn has_quorum(replica: &Replica, status: &Status, lease_ms: u64) -> bool {
+    status.quorum_age.is_some_and(|age| age.as_millis() < u128::from(lease_ms))
+        || replica.raft().expects_no_responses()
+        || status.members.voters().len() <= 1
+}
+
+/// Whether this node was added, and does not have all of the data yet, or has not read the row that says so. Nor has one whose addition was taken back.
+fn lacks_data(sources: &Sources<'_>) -> bool {
+    let row = sources.rows.zip(sources.me.id);
+    let row = row.and_then(|(rows, me)| rows.nodes.get(&me));
+    let is_joining = row.is_some_and(|row| match row.state {
+        NodeState::Joining => true,
+        NodeState::Leaving => row.is_lost,
+        NodeState::Member | NodeState::Removed => false,
+    });
+    let was_added = sources.bootstrap.is_some_and(|bootstrap| !bootstrap.is_first_member());
+    let lacks_some = row.is_none() || common(sources).any(|replica| replica.applied().is_none());
+    is_joining || was_added && lacks_some
+}
+
+/// Whether all members run an executable that knows a higher level than the logs have, and some have run one that does not: a new cluster goes
+/// there by itself.
+fn can_finalize(sources: &Sources<'_>) -> bool {
+    let Some(rows) = sources.rows.filter(|rows| rows.cluster.next_level < LEVEL) else {
+        return false;
+    };
+    let levels = rows.there().map(|(id, _)| {
+        if Some(*id) == sources.me.id {
+            let (_, first_level) = sources.bootstrap?.key()?;
+            return Some((LEVEL, first_level));
+        }
+        let peer = sources.peers.get(&sources.addresses.get(*id)?)?;
+        let report = peer.report.as_ref()?;
+        Some((report.known_level, report.first_level))
+    });
+    let levels: Option<Vec<(u32, u32)>> = levels.collect();
+    levels.is_some_and(|levels| {
+        levels.iter().all(|(known, _)| *known >= LEVEL) && levels.iter().any(|(_, first)| *first < LEVEL)
+    })
+}
+
+fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> MemberView {
+    let own = Some(member.id) == sources.me.id;
+    let now = sources.now;
+    let present = sources.addresses.get(member.id);
+    let addr = present.as_ref().unwrap_or(&member.facts.addr);
+    // Another node may answer at its address.
+    let shown = if addr.is_empty() { &member.facts.addr } else { addr };
+    let peer = sources.peers.get(addr);
+    let state = sources.rows.and_then(|rows| rows.nodes.get(&member.id));
+    let state = state.map(|row| row.state);
+    let report = peer.and_then(|peer| peer.report.as_ref());
+    let is_drained = match own {
+        true => sources.draining,
+        false => report.is_some_and(|report| report.is_draining),
+    };
+    let version = match peer.and_then(|peer| peer.hello.as_ref()) {
+        _ if own => sources.me.version.clone(),
+        Some(hello) => hello.identity.version.clone(),
+        None => String::new(),
+    };
+    MemberView {
+        id: member.id,
+        name: member.facts.name.clone(),
+        addr: shown.clone(),
+        rest_addr: member.facts.rest_addr.clone(),
+        version,
+        known_level: if own { Some(LEVEL) } else { report.map(|report| report.known_level) },
+        voter: voters.contains(&member.id),
+        joining: state == Some(NodeState::Joining),
+        leaving: state == Some(NodeState::Leaving),
+        draining: is_drained,
+        online: own || sources.peers.is_online(addr, now),
+        disk_stalled: if own { sources.disk_stalled } else { sources.peers.is_disk_stalled(addr, now) },
+        clock_ahead: if own { sources.clock_ahead } else { sources.peers.is_clock_ahead(addr) },
+        slow_round_trip_ms: sources.round_trips.shortest(addr).filter(|ms| is_slow(*ms, sources.heartbeat_ms)),
+        last_contact_ms: if own { Some(0) } else { sources.peers.silence(addr, now) },
+        lag_ms: sources.peers.lag(member.id, now).map(|lag| lag.max(sources.leaders.lag(member.id, now).unwrap_or(0))),
+    }
+}
+
+/// Whether responses to heartbeats may come too late: raft waits for each until the next heartbeat. A fifth of that time is for the nodes
+/// themselves.
+fn is_slow(round_trip_ms: u64, heartbeat_ms: u64) -> bool {
+    round_trip_ms.saturating_mul(5) > heartbeat_ms.saturating_mul(4)
+}
+
+/// Whether a member is online, with a disk that writes.
+fn can_acknowledge(sources: &Sources<'_>, place: &Place) -> bool {
+    let (peers, now) = (sources.peers, sources.now);
+    if Some(place.node) == sources.me.id {
+        !sources.disk_stalled
+    } else {
+        let addr = sources.addresses.of(place);
+        peers.is_online(&addr, now) && !peers.is_disk_stalled(&addr, now)
+    }
+}
+
+/// Whether the latest leader and its term are also raft's, and not only those of the leader hint.
+fn is_followed(latest: (Option<ReplicaId>, u64), by_raft: (Option<ReplicaId>, u64)) -> bool {
+    latest == by_raft
+}
+
+/// Whether to show a leader. One that only the leader hint names, and this replica does not follow, is shown if a majority of the voters
+/// can follow it. Who gets the data for the first time knows no voters.
+fn is_shown(sources: &Sources<'_>, is_followed: bool, voters: &[Option<&Place>]) -> bool {
+    let places = voters.iter().flatten();
+    let able = places.filter(|place| can_acknowledge(sources, place));
+    is_followed || voters.is_empty() || able.count() > voters.len() / 2
+}
+
+/// The address of the leader with its node, by the group's members or, while this replica knows none, by those of the cluster.
+fn leader_at(
+    sources: &Sources<'_>,
+    group: GroupId,
+    place: Option<&Place>,
+    leader: ReplicaId,
+) -> Option<(NodeId, String)> {
+    if let Some(place) = place {
+        return Some((place.node, sources.addresses.of(place)));
+    }
+    let mut members = sources.members.iter();
+    let member = members.find(|member| InitialCluster::replica(group, member.id) == leader)?;
+    Some((member.id, sources.addresses.get(member.id)?))
+}
+
+fn group(sources: &Sources<'_>, id: GroupId, replica: &Replica) -> GroupView {
+    let status = replica.status();
+    let members = &status.members;
+    let voters = members.voters();
+    let replicas = members.all().map(|(replica, place)| (replica, place.node, voters.contains(&replica))).collect();
+    let (latest, term) =
+        replica.latest_leader(&Leadership { state: status.state, leader: status.leader, term: status.term });
+    // The hint may name a later leader, while a stalled disk keeps raft from following that one.
+    let leads = status.leads() && term == status.term;
+    let quorum_ok = !leads || has_quorum(replica, &status, sources.lease_ms);
+    let is_followed = is_followed((latest, term), (status.leader, status.term));
+    let places: Vec<Option<&Place>> = voters.iter().map(|voter| members.place(*voter)).collect();
+    let leader = latest
+        .filter(|_| is_shown(sources, is_followed, &places))
+        .and_then(|leader| leader_at(sources, id, members.place(leader), leader))
+        .filter(|(node, addr)| Some(*node) == sources.me.id || sources.peers.is_online(addr, sources.now))
+        .map(|(node, _)| node)
+        .filter(|_| quorum_ok);
+    GroupView {
+        id,
+        range: replica.range().clone(),
+        replicas,
+        leader,
+        quorum_ok: quorum_ok && leader.is_some(),
+        term,
+        local: Some(local(replica, &status, leads)),
+        partition: None,
+    }
+}
+
+fn local(replica: &Replica, status: &Status, leads: bool) -> LocalReplica {
+    let role = match status.state {
+        State::Leader if leads => "leader",
+        State::Leader | State::Follower => "follower",
+        State::Candidate => "candidate",
+        State::Learner => "learner",
+    };
+    LocalReplica {
+        replica: replica.id(),
+        role: role.into(),
+        durable: replica.log().durable(),
+        committed: status.committed,
+        applied: status.applied,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Health::{Dead, Sound, Stalled};
+    use mareedb_ipc::wire::RandomId;
+    use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
+
+    #[derive(Clone, Copy, PartialEq, Eq)]
+    enum Health {
+        Sound,
+        Stalled,
+        Dead,
+    }
+
+    fn place(node: u64) -> Place {
+        Place { node: NodeId(node), addr: format!("node{node}"), ..Place::default() }
+    }
+
+    fn identity(node: u64) -> NodeIdentity {
+        let place = place(node);
+        NodeIdentity {
+            name: place.name,
+            id: Some(place.node),
+            incarnation: RandomId(1),
+            cluster: None,
+            addr: place.addr,
+            rest_addr: place.rest_addr,
+            version: String::new(),
+        }
+    }
+
+    /// [`is_shown`] on node 1, for these states of node 1 and of nodes 2, 3 and so on.
+    fn is_shown_when(is_followed: bool, own: Health, others: &[Health]) -> bool {
+        let now = 10_000;
+        let mut peers = Peers::default();
+        let mut places = vec![place(1)];
+        for (state, node) in others.iter().zip(2..) {
+            let place = place(node);
+            let hello =
+                PeerHello { protocol: PEER_PROTOCOL, start: RandomId(1), identity: identity(node), expected: None };
+            if *state != Dead {
+                peers.frame_received(&place.addr, &hello, now);
+            }
+            if *state == Stalled {
+                peers.set_disk_stalled(&place.addr, now);
+            }
+            places.push(place);
+        }
+        let (replicas, ages) = (BTreeMap::new(), EntryAges::default());
+        let leaders = Leaders::default();
+        let sources = Sources {
+            me: identity(1),
+            leaders: &leaders,
+            bootstrap: None,
+            members: &[],
+            addresses: &Addresses::default(),
+            rows: None,
+            draining: false,
+            waiting: Vec::new(),
+            moved: Vec::new(),
+            refused: None,
+            replicas: &replicas,
+            peers: &peers,
+            ages: &ages,
+            ready: true,
+            quarantine: None,
+            disk_stalled: own == Stalled,
+            clock_ahead: false,
+            round_trips: &RoundTrips::default(),
+            heartbeat_ms: 250,
+            lease_ms: 1_000,
+            now,
+        };
+        let voters: Vec<Option<&Place>> = places.iter().map(Some).collect();
+        is_shown(&sources, is_followed, &voters)
+    }
+
+    #[test]
+    fn a_leader_that_only_the_hint_names_is_not_followed() {
+        let (old, new) = (Some(ReplicaId(5)), Some(ReplicaId(7)));
+        assert!(is_followed((new, 3), (new, 3)));
+        assert!(!is_followed((new, 3), (None, 3)), "in the same term");
+        assert!(!is_followed((new, 3), (old, 2)));
+        assert!(!is_followed((new, 3), (new, 2)));
+    }
+
+    /// Node 2 is the leader.
+    #[test]
+    fn a_leader_that_only_the_hint_names_is_shown_if_a_majority_can_follow() {
+        let cases: [(Health, &[Health], bool); 8] = [
+            // Its disk stalls, and a single node is left that could acknowledge.
+            (Sound, &[Stalled, Dead], false),
+            (Sound, &[Stalled, Sound], true),
+            (Sound, &[Stalled, Stalled], false),
+            // It is this node's own disk that stalls.
+            (Stalled, &[Sound, Dead], false),
+            (Stalled, &[Sound, Sound], true),
+            // Half of the voters are no majority.
+            (Sound, &[Sound, Dead, Dead], false),
+            (Sound, &[Sound, Sound, Dead, Dead], true),
+            (Sound, &[], true),
+        ];
+        for (number, (own, others, expected)) in cases.into_iter().enumerate() {
+            let found = is_shown_when(false, own, others);
+            assert_eq!(found, expected, "case {number}");
+            assert!(is_shown_when(true, own, others), "case {number}: it follows");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The partitions in the view: their borders by the rows, their leaders by this node's replicas or by the leaders' reports, whichever is newer.
+
+use super::{Sources, group, local};
+use crate::members::Rows;
+use crate::partitions::{PartitionRow, Role, RowReplica};
+use crate::rpc::peers::OFFLINE_MS;
+use mareedb_ipc::wire::GroupId;
+use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::partition::PartitionView;
+use mareedb_ipc::wire::view::GroupView;
+
+/// All partitions, in the order of their keys. A pending one counts once it has had a leader: only a split that was made gives it one.
+pub(super) fn views(sources: &Sources<'_>, rows: &Rows) -> Vec<GroupView> {
+    let views = rows.partitions.iter().map(|(id, row)| (row, view(sources, *id, row)));
+    let has_had_leader = |view: &GroupView| view.leader.is_some() || sources.leaders.last(view.id).is_some();
+    let mut views: Vec<GroupView> =
+        views.filter(|(row, view)| !row.is_pending || has_had_leader(view)).map(|(_, view)| view).collect();
+    views.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+    for at in 1..views.len() {
+        (views[at - 1].range.end, views[at - 1].range.epoch) = (views[at].range.start.clone(), views[at].id.0.into());
+    }
+    views
+}
+
+fn view(sources: &Sources<'_>, id: GroupId, row: &PartitionRow) -> GroupView {
+    let own = sources.replicas.get(&id);
+    let (last, current) = (sources.leaders.last(id), sources.leaders.current(id, sources.now, OFFLINE_MS));
+    let votes = |it: &RowReplica| last.map_or(it.role == Role::Voter, |report| report.votes(it.id));
+    // A replica that has left its group, or is new in it, knows less than the leader's report.
+    let awake = own.filter(|own| !own.raft().is_asleep()).map(|own| group(sources, id, own));
+    let newest = awake.filter(|own| {
+        !own.replicas.is_empty()
+            && last.is_none_or(|report| own.term > report.term || (own.term == report.term && own.leader.is_some()))
+    });
+    let view = newest.unwrap_or_else(|| GroupView {
+        id,
+        range: KeyRange::whole(),
+        replicas: row.replicas.iter().map(|it| (it.id, it.node, votes(it))).collect(),
+        leader: current.map(|(node, _)| node),
+        quorum_ok: current.is_some(),
+        term: last.map_or(0, |report| report.term),
+        local: own.map(|own| {
+            let status = own.status();
+            local(own, &status, status.leads() && last.is_none_or(|report| report.term <= status.term))
+        }),
+        partition: None,
+    });
+    let is_complete = |it: &RowReplica| {
+        if it.role == Role::Learner { last.is_none_or(|report| report.is_close(it.id)) } else { votes(it) }
+    };
+    // The report may be ahead of this node's replica: a new voter is arriving until `view` shows its vote.
+    let has_arrived = |it: &RowReplica| {
+        is_complete(it) && (it.role == Role::Learner || view.replicas.contains(&(it.id, it.node, true)))
+    };
+    let is_own = |it: &&RowReplica| own.is_some_and(|own| own.id() == it.id && own.applied().is_some());
+    let partition = PartitionView {
+        bytes: last.map(|report| report.bytes),
+        preferred_leader: row.leader,
+        arriving: row
+            .replicas
+            .iter()
+            .filter(|it| it.role != Role::Leaving && !has_arrived(it))
+            .map(|it| it.node)
+            .collect(),
+        leaving: row.with_role(Role::Leaving).map(|it| it.node).collect(),
+        are_replicas_pinned: row.are_replicas_pinned,
+        is_leader_pinned: row.is_leader_pinned,
+        is_splitting: row.is_pending || last.is_some_and(|report| report.is_splitting),
+        is_sweeping: last.is_some_and(|report| report.is_sweeping),
+        is_asleep: current.is_some_and(|(_, report)| report.is_asleep),
+        is_here: row.replicas.iter().find(is_own).is_some_and(is_complete),
+    };
+    GroupView { range: KeyRange { start: row.start.clone(), ..KeyRange::whole() }, partition: Some(partition), ..view }
+}

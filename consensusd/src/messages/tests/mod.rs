@@ -1,0 +1,3 @@
+//! Tests of the encoding of messages between nodes.
+
+mod format;

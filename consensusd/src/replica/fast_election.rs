@@ -1,0 +1,189 @@
+//! Fast elections: when the leader's node refuses connections, its followers do not wait for its lease to end.
+//!
+//! A supervisor keeps the node's ports open when its daemons die, so that a *refused* connection is strong evidence that the whole node is
+//! gone. A follower whose connection to the leader's node is refused polls the other voters, which changes no term. Each confirms only if
+//! that replica is still its leader in that term, and its own connection was refused, too, since the node's last frame. With a quorum, only
+//! the confirmer with the longest log, then the smallest name, campaigns, and asks for votes that ignore the lease; a voter without evidence
+//! of its own keeps to the lease.
+//!
+//! No safety rule rests on any of this: votes are counted as in any election (RAFT-1), and reads never rest on a lease (RAFT-4). Wrong
+//! evidence causes an unnecessary election at worst.
+
+use super::{Candidacy, Replica};
+use crate::messages::{Request, Response, Route};
+use crate::raft::State;
+use crate::rt;
+use mareedb_ipc::wire::lasting::command::Cause;
+use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::wire::{LogPosition, ReplicaId};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// How long a poll waits for a voter.
+const POLL_TIMEOUT: Duration = Duration::from_millis(200);
+/// Pause between two polls: the other followers get their refusals some milliseconds sooner or later.
+const POLL_PAUSE: Duration = Duration::from_millis(15);
+/// Polls, after which the ordinary timeouts decide.
+const POLLS_MAX: usize = 20;
+
+/// Lets one fast election of a group run at a time: each refused connection would start one.
+#[derive(Default)]
+pub(crate) struct FastElection(Arc<AtomicBool>);
+
+/// Held while a fast election runs.
+pub(crate) struct Running(Arc<AtomicBool>);
+
+impl FastElection {
+    /// `None`: one runs already.
+    fn begin(&self) -> Option<Running> {
+        let idle = !self.0.swap(true, Ordering::Relaxed);
+        idle.then(|| Running(self.0.clone()))
+    }
+}
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
+/// The rank of a voter: the longest log wins, then fitness to lead, then the smallest name.
+type Claim = (Option<LogPosition>, bool, Reverse<String>);
+
+impl Replica {
+    /// Whether `leader` leads this replica's group in `term`, and its node has refused this node's connection.
+    pub(crate) fn confirms_leader_gone(&self, leader: ReplicaId, term: u64) -> bool {
+        let known = self.raft().leadership();
+        let members = self.raft().members();
+        let place = members.place(leader);
+        known.term == term
+            && known.leader == Some(leader)
+            && place.is_some_and(|place| self.rpc().gone_nodes().is_gone(&self.rpc().addresses().of(place)))
+    }
+
+    /// This replica's last entry and its node's name, by which it is ranked.
+    pub(crate) fn claim(&self) -> (Option<LogPosition>, String) {
+        let members = self.raft().members();
+        let name = members.place(self.id()).map(|place| place.name.clone());
+        (self.log().last(), name.unwrap_or_default())
+    }
+
+    /// Starts a fast election if the leader's node is the one at `addr`, which has refused a connection.
+    pub fn suspect(&self, addr: &str) {
+        let (known, members) = (self.raft().leadership(), self.raft().members());
+        let is_at_addr = |leader: &ReplicaId| {
+            let place = members.place(*leader);
+            *leader != self.id() && place.is_some_and(|place| self.rpc().addresses().of(place) == addr)
+        };
+        let Some(leader) = known.leader.filter(is_at_addr) else {
+            return;
+        };
+        let Some(running) = self.fast_election().begin() else {
+            return;
+        };
+        let (replica, term) = (self.clone(), known.term);
+        rt::spawn(async move {
+            replica.replace_leader(leader, term).await;
+            drop(running);
+        });
+    }
+
+    /// Polls the other voters until this replica campaigns, or the ordinary timeouts decide.
+    async fn replace_leader(&self, leader: ReplicaId, term: u64) {
+        for _ in 0..POLLS_MAX {
+            let members = self.raft().members();
+            let voters = members.voters();
+            if self.raft().leadership().state != State::Follower
+                || self.candidacy() == Candidacy::No
+                || !voters.contains(&self.id())
+                || !self.confirms_leader_gone(leader, term)
+            {
+                return;
+            }
+            let quorum = voters.len() / 2 + 1;
+            let (last, name) = self.claim();
+            let own: Claim = (last, self.candidacy() == Candidacy::Yes, Reverse(name));
+            let others = self.poll(&voters, leader, term).await;
+            if others.len() + 1 >= quorum && self.confirms_leader_gone(leader, term) {
+                // All who poll see the same claims, so that one campaigns. If two do, or none, the ordinary timeouts decide.
+                if others.iter().all(|claim| *claim < own) {
+                    tracing::info!(group = %self.group(), %leader, term, "the leader's node is gone: campaigning");
+                    if let Some(place) = members.place(leader) {
+                        self.election_cause().set_campaign(Cause::Refused(place.node));
+                    }
+                    self.rpc().gone_nodes().start_election(self.group());
+                    if let Err(error) = self.raft().campaign().await {
+                        tracing::warn!(%error, "campaign");
+                    }
+                    return;
+                }
+            }
+            rt::sleep(POLL_PAUSE).await;
+        }
+    }
+
+    async fn poll(&self, voters: &BTreeSet<ReplicaId>, leader: ReplicaId, term: u64) -> Vec<Claim> {
+        let members = self.raft().members();
+        let polls = voters
+            .iter()
+            .filter(|voter| **voter != leader && **voter != self.id())
+            .filter_map(|voter| Some((*voter, self.rpc().addresses().of(members.place(*voter)?))))
+            .map(|(voter, addr)| async move {
+                let route = Route { from: self.id(), to: voter, ..self.route() };
+                let request = Request::LeaderGone { leader, term };
+                let call = self.rpc().call(Way::Peer, &addr, route, request);
+                match rt::timeout(POLL_TIMEOUT, call).await {
+                    Ok(Ok(Response::LeaderGone { confirmed: true, last, fit, name })) => {
+                        Some((last, fit, Reverse(name)))
+                    }
+                    _ => None,
+                }
+            });
+        futures::future::join_all(polls).await.into_iter().flatten().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{self, Follower};
+
+    #[tokio::test]
+    async fn a_replica_that_must_not_campaign_starts_no_fast_election() {
+        let mut follower = Follower::start().await;
+        follower.wait_for_leader().await;
+        let leader = testing::formed().members.remove(0).facts.addr;
+        follower.replica.rpc().gone_nodes().connection_refused(&leader);
+        follower.replica.set_candidacy(Candidacy::No);
+        follower.replica.suspect(&leader);
+        assert!(follower.sent_requests().await.is_empty());
+        follower.replica.set_candidacy(Candidacy::Yes);
+        follower.replica.suspect(&leader);
+        let sent = follower.sent_requests().await;
+        assert!(matches!(sent[..], [Request::LeaderGone { .. }]), "{sent:?}");
+    }
+
+    #[test]
+    fn one_fast_election_runs_at_a_time() {
+        let fast_election = FastElection::default();
+        let first = fast_election.begin();
+        assert!(first.is_some() && fast_election.begin().is_none());
+        drop(first);
+        assert!(fast_election.begin().is_some());
+    }
+
+    #[test]
+    fn the_longest_log_wins_then_a_fit_replica_then_the_smallest_name() {
+        let id = |term, index| Some(LogPosition { term, index });
+        let claim = |last, name: &str| -> Claim { (last, true, Reverse(name.to_owned())) };
+        let unfit = |last, name: &str| -> Claim { (last, false, Reverse(name.to_owned())) };
+        assert!(claim(id(2, 5), "b") > claim(id(1, 9), "a"));
+        assert!(claim(id(2, 5), "b") > claim(id(2, 4), "a"));
+        assert!(claim(id(2, 5), "a") > claim(id(2, 5), "b"));
+        assert!(claim(id(1, 0), "b") > claim(None, "a"));
+        assert!(claim(id(2, 5), "b") > unfit(id(2, 5), "a"));
+        assert!(unfit(id(2, 6), "b") > claim(id(2, 5), "a"));
+    }
+}

@@ -1,0 +1,520 @@
+//! Flow control for proposals: batches commands, stamps them, and hands them to raft.
+//!
+//! All that wait are proposed at once, in order. Commands in flight, from here to their outcomes, are bounded by a quarter of the log ring,
+//! and none is proposed while half of the ring waits for the disk: raft would wait for room in the ring, and meanwhile neither vote nor send
+//! heartbeats. Others wait here, up to as much again; beyond that the reply is `Overloaded`.
+
+use super::election_cause::ElectionCause;
+use super::write_trace::{Slowest, StepsFinder};
+use crate::clock::Clock;
+use crate::gateway_replies::{Call, GatewayReplies};
+use crate::raft::{Proposed, Raft};
+use crate::rpc::PeerRpc;
+use crate::rpc::command_limit::{By, Largest};
+use crate::rt;
+use crate::storage::log_link::LogLink;
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use mareedb_ipc::wire::gateway::Until;
+use mareedb_ipc::wire::lasting::command::{Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command};
+use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::{NodeId, RandomId, decode};
+use mareedb_ipc::world::{Failpoint, failpoint};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Attempts before the commands that wait for a leader's first entry are refused.
+const FIRST_ENTRY_TRIES: u32 = 10;
+const FIRST_ENTRY_PAUSE: Duration = Duration::from_millis(1);
+/// In-flight bytes are counted in units of this size.
+const UNIT: usize = 64;
+
+/// A command that gatewayd wants to be proposed.
+pub struct Proposal {
+    /// Its call, which gets the outcome.
+    pub call: Call,
+    /// The encoded command.
+    pub command: Bytes,
+    /// Deadline: after it the command is refused.
+    pub until: Until,
+    /// When it came to this process.
+    pub arrived: Instant,
+}
+
+/// The queue of a group's proposals. Cloning it gives another handle.
+#[derive(Clone)]
+pub struct Proposals(Arc<Shared>);
+
+struct Shared {
+    raft: Raft,
+    link: Arc<LogLink>,
+    rpc: Arc<PeerRpc>,
+    replies: Arc<GatewayReplies>,
+    clock: Arc<dyn Clock>,
+    first_entry: FirstEntry,
+    /// The last term in which this node's first entry as leader was applied.
+    first_entry_term: tokio::sync::Mutex<u64>,
+    /// Up to when this leader has logged the time that passes.
+    logged_until: Mutex<Instant>,
+    in_flight: Arc<Semaphore>,
+    units_max: usize,
+    queue: Mutex<Queue>,
+    /// For whose limit commands wait, as it was last logged.
+    warned_of: Mutex<Option<By>>,
+    slowest: Arc<Slowest>,
+}
+
+/// The content of a leader's first entry in its term.
+pub struct FirstEntry {
+    /// This node.
+    pub node: NodeId,
+    /// Its settings.
+    pub rules: Rules,
+    /// Why this node leads.
+    pub election_cause: Arc<ElectionCause>,
+}
+
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<Proposal>,
+    units: usize,
+    running: bool,
+}
+
+impl Shared {
+    /// `None`: a command of so many bytes is within the limit.
+    fn refusal(&self, largest: &Largest, bytes: usize) -> Option<ConsensusError> {
+        let why = largest.refusal(bytes)?;
+        if !matches!(largest.by, By::Unreported(_)) {
+            return Some(ConsensusError::TooLarge(why));
+        }
+        let reported = self.rpc.command_limit().largest_reported();
+        if let Some(why) = reported.refusal(bytes) {
+            return Some(ConsensusError::TooLarge(why));
+        }
+        // That member may be starting, and report its limit in a moment. Until then gatewayd sends the command again and again.
+        let before = self.warned_of.lock().replace(largest.by.clone());
+        if before.as_ref() != Some(&largest.by) {
+            tracing::warn!(%why, "a command waits");
+        }
+        Some(ConsensusError::NotReady)
+    }
+}
+
+/// The cost of a command in flight, what its entry adds included.
+fn units(command: &Bytes) -> usize {
+    command.len() / UNIT + 2
+}
+
+impl Proposals {
+    /// An empty queue before this group's log.
+    pub fn new(
+        raft: Raft,
+        link: Arc<LogLink>,
+        rpc: Arc<PeerRpc>,
+        replies: Arc<GatewayReplies>,
+        clock: Arc<dyn Clock>,
+        first_entry: FirstEntry,
+    ) -> Proposals {
+        let quarter = usize::try_from(link.capacity() / 4).unwrap_or(usize::MAX >> 4);
+        let units_max = (quarter / UNIT).clamp(1, u32::MAX as usize);
+        Proposals(Arc::new(Shared {
+            raft,
+            link,
+            rpc,
+            replies,
+            clock,
+            first_entry,
+            first_entry_term: tokio::sync::Mutex::default(),
+            logged_until: Mutex::new(rt::now()),
+            in_flight: Arc::new(Semaphore::new(units_max)),
+            units_max,
+            queue: Mutex::default(),
+            warned_of: Mutex::default(),
+            slowest: Arc::default(),
+        }))
+    }
+
+    /// Queues the commands of one wake-up. Each call gets one reply.
+    pub fn add(&self, proposals: Vec<Proposal>) {
+        let me = &self.0;
+        let mut refused: Vec<(Call, ConsensusError)> = Vec::new();
+        let largest = me.rpc.command_limit().largest();
+        let mut queue = me.queue.lock();
+        for proposal in proposals {
+            let units = units(&proposal.command);
+            if let Some(why) = me.refusal(&largest, proposal.command.len()) {
+                refused.push((proposal.call, why));
+            } else if queue.units > 0 && queue.units + units > me.units_max {
+                refused.push((proposal.call, ConsensusError::Overloaded));
+            } else {
+                queue.units += units;
+                queue.waiting.push_back(proposal);
+            }
+        }
+        let start = !queue.waiting.is_empty() && !std::mem::replace(&mut queue.running, true);
+        drop(queue);
+        for (call, why) in refused {
+            me.replies.proposed(call, Err(why));
+        }
+        if start {
+            let me = self.clone();
+            rt::spawn(async move { me.run().await });
+        }
+    }
+
+    /// Refuses all that wait, when the group ends.
+    pub fn end(&self) {
+        let waiting = std::mem::take(&mut self.0.queue.lock().waiting);
+        self.refuse(waiting, &ConsensusError::NotReady);
+    }
+
+    fn refuse(&self, proposals: impl IntoIterator<Item = Proposal>, why: &ConsensusError) {
+        for Proposal { call, .. } in proposals {
+            self.0.replies.proposed(call, Err(why.clone()));
+        }
+    }
+
+    /// Writes this node's first entry as leader, if its term lacks it: why it leads, and its settings, on which outcomes depend from here on
+    /// (DET-1). Nothing else is proposed before that entry is applied. `false`: this node does not lead, or raft does not let it write.
+    ///
+    /// Cancellation: a proposed entry stays proposed, and the next call proposes another one.
+    pub async fn write_first_entry(&self) -> bool {
+        let me = &self.0;
+        let mut written = me.first_entry_term.lock().await;
+        let Some(term) = self.leading_term() else {
+            return false;
+        };
+        if term == *written {
+            return true;
+        }
+        let command = encode_command(&Command::Lead {
+            node: me.first_entry.node,
+            cause: me.first_entry.election_cause.cause(),
+            rules: me.first_entry.rules.clone(),
+        });
+        for _ in 0..FIRST_ENTRY_TRIES {
+            // Time that passed before this term is not logged by this leader.
+            let from = rt::now();
+            let stamped = Stamp::at(me.clock.revision()).on(&command);
+            match me.raft.propose(stamped).await {
+                Ok(()) => {
+                    *me.logged_until.lock() = from;
+                    *written = term;
+                    tracing::info!(term, cause = ?me.first_entry.election_cause.cause(), "this node leads");
+                    me.first_entry.election_cause.clear_campaign();
+                    return true;
+                }
+                // This node leads no longer, or may not write yet: raft names a restored leader before that.
+                Err(refused) => {
+                    tracing::debug!(term, %refused, "a leader's first entry");
+                    rt::sleep(FIRST_ENTRY_PAUSE).await;
+                }
+            }
+            if self.leading_term() != Some(term) {
+                break;
+            }
+        }
+        false
+    }
+
+    /// Writes to this group for this node itself. Returns whether the comparisons held.
+    ///
+    /// # Errors
+    /// This node does not lead, the write was refused, or its outcome is unknown.
+    pub async fn write(&self, txn: Txn) -> Result<bool, ConsensusError> {
+        let session = RandomId::draw();
+        let node = self.0.first_entry.node;
+        self.carry_out(&Command::OpenSession { session, node }).await?;
+        let write = Command::Write {
+            origin: SessionRef { session, sequence: 1, low_water: 1 },
+            epoch: 1,
+            idempotency: None,
+            txn,
+        };
+        match self.carry_out(&write).await? {
+            Outcome::Done(result) => Ok(result.succeeded),
+            other => Err(ConsensusError::Refused(format!("{other:?}"))),
+        }
+    }
+
+    /// Logs a level, from which on entries may need it.
+    ///
+    /// # Errors
+    /// As [`Proposals::write`].
+    pub async fn raise(&self, level: u32) -> Result<(), ConsensusError> {
+        self.carry_out(&Command::Raise { level }).await.map(drop)
+    }
+
+    /// Logs a seal.
+    ///
+    /// # Errors
+    /// As [`Proposals::write`].
+    pub async fn seal(&self) -> Result<(), ConsensusError> {
+        self.carry_out(&Command::Seal).await.map(drop)
+    }
+
+    /// Logs a command, and waits until it is applied.
+    ///
+    /// # Errors
+    /// As [`Proposals::write`].
+    pub async fn carry_out(&self, command: &Command) -> Result<Outcome, ConsensusError> {
+        let now = rt::now();
+        if !self.write_first_entry().await {
+            return Err(ConsensusError::NotLeader { leader: None });
+        }
+        let stamp = Stamp { revision: self.0.clock.revision(), elapsed_ms: self.take_elapsed_ms(now) };
+        let stamped = stamp.on(&encode_command(command));
+        let proposed = self.0.raft.propose_all(std::iter::once(stamped)).await;
+        let mut results = proposed.map_err(|_| ConsensusError::Uncertain)?;
+        let proposed = results.next().await.ok_or(ConsensusError::Uncertain)?;
+        let outcome = proposed.result?;
+        decode(&outcome).map_err(|_| ConsensusError::Uncertain)
+    }
+
+    /// Logs an entry that only moves the clock, without waiting for it: see [`Raft::transfer_to`]. It also logs the time since the last
+    /// entry, which would be lost with this leader (LEASE-2).
+    pub async fn write_tick(&self) {
+        // Read before the check of leadership, so that this node has led up to here.
+        let now = rt::now();
+        // The first entry of a term has to come first (DET-1), and does as well.
+        let written = self.0.first_entry_term.try_lock();
+        if !written.is_ok_and(|written| self.leading_term() == Some(*written)) {
+            return;
+        }
+        let stamp = Stamp { revision: self.0.clock.revision(), elapsed_ms: self.take_elapsed_ms(now) };
+        let tick = stamp.on(&encode_command(&Command::Tick));
+        if let Err(fatal) = self.0.raft.propose_all(std::iter::once(tick)).await {
+            tracing::debug!(%fatal, "a tick");
+        }
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        self.0.raft.leading_term()
+    }
+
+    /// Whether this node leads in a term that lacks its first entry, and no task is writing one. A hint only: both may change at once.
+    pub fn lacks_first_entry(&self) -> bool {
+        let written = self.0.first_entry_term.try_lock();
+        written.is_ok_and(|written| self.leading_term().is_some_and(|term| term != *written))
+    }
+
+    fn take_elapsed_ms(&self, now: Instant) -> u32 {
+        let mut logged_until = self.0.logged_until.lock();
+        let elapsed = now.saturating_duration_since(*logged_until).as_millis();
+        let elapsed = u32::try_from(elapsed).unwrap_or(u32::MAX);
+        *logged_until += Duration::from_millis(elapsed.into());
+        elapsed
+    }
+
+    async fn run(&self) {
+        let me = &self.0;
+        loop {
+            me.link.uncongested().await;
+            let Some((batch, units)) = self.next() else {
+                return;
+            };
+            let permits = u32::try_from(units.min(me.units_max)).unwrap_or(u32::MAX);
+            let Ok(permit) = me.in_flight.clone().acquire_many_owned(permits).await else {
+                return;
+            };
+            self.propose(batch, permit).await;
+        }
+    }
+
+    /// The next batch, of at most half of what may be in flight, so that one is prepared while another is on its way.
+    fn next(&self) -> Option<(Vec<Proposal>, usize)> {
+        let mut queue = self.0.queue.lock();
+        let mut batch = Vec::new();
+        let mut total = 0;
+        while let Some(proposal) = queue.waiting.front() {
+            let units = units(&proposal.command);
+            if !batch.is_empty() && total + units > self.0.units_max / 2 {
+                break;
+            }
+            total += units;
+            batch.extend(queue.waiting.pop_front());
+        }
+        queue.units = if queue.waiting.is_empty() { 0 } else { queue.units.saturating_sub(total) };
+        queue.running = !batch.is_empty();
+        (!batch.is_empty()).then_some((batch, total))
+    }
+
+    async fn propose(&self, batch: Vec<Proposal>, permit: OwnedSemaphorePermit) {
+        let me = &self.0;
+        // Read before the check of leadership, so that this node has led up to here.
+        let now = rt::now();
+        if !me.raft.is_leader() {
+            let leader = me.raft.leader_node();
+            self.refuse(batch, &ConsensusError::NotLeader { leader });
+            return;
+        }
+        if !self.write_first_entry().await {
+            self.refuse(batch, &ConsensusError::NotLeader { leader: None });
+            return;
+        }
+        // ONCE-2: the client of a late command may have given it up and written something newer. What is proposed from here on is in the log
+        // before all that comes later.
+        let in_time = |proposal: &Proposal| !proposal.until.is_over() || failpoint(Failpoint::LateProposed);
+        let (batch, late): (Vec<Proposal>, Vec<Proposal>) = batch.into_iter().partition(in_time);
+        self.refuse(late, &ConsensusError::NotReady);
+        if batch.is_empty() {
+            return;
+        }
+        let (calls, commands): (Vec<(Call, Instant)>, Vec<Bytes>) =
+            batch.into_iter().map(|proposal| ((proposal.call, proposal.arrived), proposal.command)).unzip();
+        let mut elapsed_ms = self.take_elapsed_ms(now);
+        let stamped = commands.into_iter().map(|command| {
+            let stamp = Stamp { revision: me.clock.revision(), elapsed_ms: std::mem::take(&mut elapsed_ms) };
+            stamp.on(&command)
+        });
+        match me.raft.propose_all(stamped).await {
+            Ok(results) => {
+                let replies = me.replies.clone();
+                let steps = StepsFinder::new(me.raft.clone(), me.slowest.clone());
+                rt::spawn(async move {
+                    reply_to_all(&replies, calls, results, steps).await;
+                    drop(permit);
+                });
+            }
+            Err(fatal) => {
+                tracing::error!(%fatal, "proposal");
+                for (call, _) in calls {
+                    me.replies.proposed(call, Err(ConsensusError::Uncertain));
+                }
+            }
+        }
+    }
+}
+
+async fn reply_to_all(
+    replies: &GatewayReplies,
+    calls: Vec<(Call, Instant)>,
+    mut results: BoxStream<'static, Proposed>,
+    mut steps: StepsFinder,
+) {
+    let mut calls = calls.into_iter();
+    while let Some(Proposed { result, index }) = results.next().await {
+        let Some((call, arrived)) = calls.next() else {
+            return;
+        };
+        let steps = index.and_then(|index| steps.of(index, arrived));
+        replies.written(call, result, steps);
+    }
+    for (call, _) in calls {
+        replies.proposed(call, Err(ConsensusError::Uncertain));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::HybridClock;
+    use crate::rpc::command_limit::CommandLimit;
+    use crate::testing::{Follower, ME};
+    use mareedb_ipc::testing::NodeInProcess;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::{Lane, Outbox, Role};
+    use std::collections::BTreeSet;
+
+    /// A member that has not reported its limit may do so in a moment, so that nothing is refused for good because of it.
+    #[tokio::test]
+    async fn a_command_above_an_assumed_limit_is_not_too_large() {
+        let follower = Follower::start().await;
+        let node = NodeInProcess::small("{}");
+        let mut consensus = node.attach(Role::Consensus);
+        let mut sender = consensus.sender(Role::Gateway, Lane::Client);
+        let outbox = Outbox::before(&sender, || {});
+        let replies = GatewayReplies::new(outbox.clone());
+        let peer = consensus.sender(Role::Gateway, Lane::Peer);
+        let peer = Outbox::before(&peer, || {});
+        let rpc = PeerRpc::new(peer.clone(), peer, CommandLimit::new(4 << 20, 4 << 20));
+        let log = consensus.sender(Role::Storage, Lane::Log(0));
+        let proposals = Proposals::new(
+            follower.replica.raft().clone(),
+            LogLink::new(log, Arc::default()),
+            rpc.clone(),
+            replies.clone(),
+            Arc::new(HybridClock::new(500, 0)),
+            FirstEntry { node: ME, rules: Rules::default(), election_cause: Arc::default() },
+        );
+        let limit = rpc.command_limit();
+        limit.set_members(&BTreeSet::from(["a".to_owned(), "b".to_owned()]));
+        limit.set_member_limit("a", "node1", 4 << 20);
+        let (large, huge) = (limit.largest().bytes + 1, limit.own() + 1);
+        let mut gateway = node.attach(Role::Gateway);
+        let mut receiver = gateway.receiver(Role::Consensus, Lane::Client);
+        let mut results = Vec::new();
+        for (number, (reported, bytes)) in
+            (0..).zip([(None, huge), (None, large), (Some(1000), large), (Some(4 << 20), large)])
+        {
+            if let Some(bytes) = reported {
+                limit.set_member_limit("b", "node2", bytes);
+            }
+            proposals.add(vec![Proposal {
+                call: replies.call(number),
+                command: Bytes::from(vec![0; bytes]),
+                until: Until(u64::MAX),
+                arrived: rt::now(),
+            }]);
+            let reply = loop {
+                outbox.flush(&mut sender).unwrap();
+                if let Some((reply, end)) = receiver.try_recv::<FromConsensus>().unwrap() {
+                    receiver.release(end);
+                    break reply;
+                }
+                tokio::task::yield_now().await;
+            };
+            let FromConsensus::Proposed { call, result, .. } = reply else { panic!("{reply:?}") };
+            assert_eq!(call, number);
+            results.push(result);
+        }
+        let too_large = |at: usize, who: &str| match &results[at] {
+            Err(ConsensusError::TooLarge(why)) => why.contains(who),
+            _ => false,
+        };
+        assert!(too_large(0, "this node"), "{results:?}");
+        assert_eq!(results[1], Err(ConsensusError::NotReady));
+        assert!(too_large(2, "'node2'"), "{results:?}");
+        // It passed the limit, and was refused because this node is a follower.
+        let not_leader = matches!(results[3], Err(ConsensusError::NotLeader { .. }));
+        assert!(not_leader, "{results:?}");
+    }
+
+    /// ONCE-1: a command for which raft gives no result may be in the log.
+    #[tokio::test]
+    async fn each_call_gets_one_reply_and_a_missing_result_is_uncertain() {
+        let node = NodeInProcess::small("{}");
+        let mut consensus = node.attach(Role::Consensus);
+        let mut sender = consensus.sender(Role::Gateway, Lane::Client);
+        let outbox = Outbox::before(&sender, || {});
+        let replies = GatewayReplies::new(outbox.clone());
+        let outcome = Bytes::from_static(b"done");
+        let results = [Ok(outcome.clone()), Err(ConsensusError::NoQuorum)];
+        let results = results.map(|result| Proposed { result, index: None });
+        let calls = (0..4).map(|number| (replies.call(number), rt::now()));
+        let results = futures::stream::iter(results).boxed();
+        let follower = Follower::start().await;
+        let steps = StepsFinder::new(follower.replica.raft().clone(), Arc::default());
+        reply_to_all(&replies, calls.collect(), results, steps).await;
+        outbox.flush(&mut sender).unwrap();
+        let mut gateway = node.attach(Role::Gateway);
+        let mut receiver = gateway.receiver(Role::Consensus, Lane::Client);
+        let expected = [
+            Ok(outcome),
+            Err(ConsensusError::NoQuorum),
+            Err(ConsensusError::Uncertain),
+            Err(ConsensusError::Uncertain),
+        ];
+        for (call, result) in (0..).zip(expected) {
+            let (reply, end) = receiver.try_recv::<FromConsensus>().unwrap().unwrap();
+            receiver.release(end);
+            let steps = None;
+            assert_eq!(reply, FromConsensus::Proposed { call, result, steps });
+        }
+    }
+}

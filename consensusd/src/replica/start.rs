@@ -1,0 +1,341 @@
+//! Starts a replica from the state that storaged has recovered. There is no other way.
+
+use crate::bootstrap::{InitialCluster, Member};
+use crate::messages::Route;
+use crate::messages::raft::{Membership, Place};
+use crate::raft::catch_up::CatchingUp;
+use crate::raft::last_contact::Contact;
+use crate::raft::log_store::LogStore;
+use crate::raft::network::Factory;
+use crate::raft::state_machine::StateMachine;
+use crate::raft::{Raft, Restored};
+use crate::rpc::PeerRpc;
+use crate::storage::log_link::LogLink;
+use crate::storage::session::StorageSession;
+use mareedb_config::Config;
+use mareedb_ipc::wire::lasting::command::{Command, PARTITION_LEVEL, Stamp, encode_command};
+use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, SnapshotMeta};
+use mareedb_ipc::wire::storage::{ReplicaState, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::{
+    FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Revision, Vote, encode,
+};
+use mareedb_ipc::world::{Failpoint, failpoint};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// What a replica needs to start.
+pub struct Start {
+    /// The group that it belongs to.
+    pub group: GroupId,
+    /// The group's key range.
+    pub range: KeyRange,
+    /// Id of the replica.
+    pub replica: ReplicaId,
+    /// The group from whose state on this node a new replica gets its first one.
+    pub parent: Option<GroupId>,
+    /// Id of this node.
+    pub me: NodeId,
+    /// The cluster, whose first members a new group has.
+    pub formed: InitialCluster,
+    /// Whether this node begins a new log (MEM-7). One that was added gets its logs from the others.
+    pub first_member: bool,
+    /// Whether this node goes on alone, since most members are lost (REC-2).
+    pub recovers: bool,
+    /// The level of the cluster, as this node has saved it.
+    pub level: u32,
+    /// Whether this node campaigns at once in a new group. The others leave the first election to it.
+    pub founder: bool,
+    /// The state that storaged has recovered; `None`: the replica is to be created.
+    pub state: Option<ReplicaState>,
+    /// Generation of the log lane's ring, as storaged reports it.
+    pub generation: RandomId,
+    /// `false` after an I/O error or a storage error of this group, which make the recovered state doubtful.
+    pub sound: bool,
+    /// Settings of this node.
+    pub config: Config,
+    /// The log lane.
+    pub link: Arc<LogLink>,
+    /// RPC to peers.
+    pub rpc: Arc<PeerRpc>,
+}
+
+/// A started replica.
+pub struct Started {
+    /// Cluster, group, and this replica as `to`; `from` is not used.
+    pub route: Route,
+    /// The group's key range.
+    pub range: KeyRange,
+    /// The group's raft instance.
+    pub raft: Raft,
+    /// The replica's log.
+    pub log: LogStore,
+    /// Members whose missing entries the log keeps while this replica leads.
+    pub catching_up: CatchingUp,
+    /// The last entry that storaged had applied.
+    pub applied: Option<LogPosition>,
+    /// Whether the group is new, and another node is to be its first leader.
+    pub awaits_founder: bool,
+    /// The log lane.
+    pub link: Arc<LogLink>,
+    /// Requests of this run of the group to storaged.
+    pub storage_session: StorageSession,
+    /// RPC to peers.
+    pub rpc: Arc<PeerRpc>,
+}
+
+/// Whether nothing of a group's log can be missing, so that its leader may go on without an election. With a lost log tail it would write
+/// other entries to places that its followers have filled (RAFT-3).
+///
+/// Nothing is missing if the vote was written over the ring that is still in use: that ring holds what storaged had not made durable, and
+/// storaged does so before it reports the state. `here` and `there` are the ring's generations at this end and at storaged's.
+pub fn is_clean(state: &ReplicaState, here: RandomId, there: RandomId, sound: bool) -> bool {
+    if failpoint(Failpoint::RestoreAlways) {
+        return true;
+    }
+    sound && here == there && state.vote.is_some_and(|(_, operation)| operation.generation == here)
+}
+
+/// The leadership that raft restores from this state, if it is `clean`.
+fn restored(state: &ReplicaState, clean: bool) -> Option<Restored> {
+    let (vote, _) = state.vote.filter(|_| clean)?;
+    (vote.committed && vote.voted_for == Some(state.replica))
+        .then(|| Restored { term: vote.term, last: state.last.map_or(0, |last| last.index) })
+}
+
+/// A log's first entry holds the group's first members.
+const FIRST: LogPosition = LogPosition { term: 0, index: 0 };
+
+/// Whether a replica has neither a log nor a snapshot of one.
+pub fn has_no_log(state: &ReplicaState) -> bool {
+    state.last.is_none() && state.applied.last_applied.is_none()
+}
+
+/// FORM-3: writes the first entry of an empty log. It is the same on each member, so that any majority of them can elect a leader. raft's own
+/// `initialize` would refuse a replica that has voted, and campaign on each member at once.
+async fn begin_log(start: &Start) {
+    let membership = Membership::of_voters(places(&start.formed, start.group));
+    let first = LogEntry { position: FIRST, body: EntryBody::Membership(encode(&membership).into()) };
+    let append = ToStorage::Append { group: start.group, entries: vec![first] };
+    start.link.send_durably(&append).await;
+}
+
+/// REC-2: makes this replica the group's only member, by an entry behind all that its log has. What others have acknowledged beyond that is lost;
+/// what this log has is committed, whether it was before or not.
+async fn go_on_alone(start: &Start, state: &mut ReplicaState) -> Result<(), String> {
+    let last = state.last.or(state.applied.last_applied);
+    let last = last.ok_or("it has no data to go on with")?;
+    // Later than any that this replica has voted in, so that its vote is for nobody else.
+    let term = state.vote.map_or(0, |(vote, _)| vote.term).max(last.term) + 1;
+    let vote = Vote { term, voted_for: Some(state.replica), committed: false };
+
+    let own = places(&start.formed, start.group).into_values().filter(|place| place.node == start.me);
+    let own = own.map(|place| (state.replica, place)).collect();
+    let mut bodies = vec![EntryBody::Membership(encode(&Membership::of_voters(own)).into())];
+    if start.level >= PARTITION_LEVEL {
+        // LEASE-5: revisions that are ahead of the wall clock count up by one, and the lost nodes have given out the next ones.
+        let stamp = Stamp { revision: Revision(0), elapsed_ms: 0 };
+        bodies.push(EntryBody::Normal(stamp.on(&encode_command(&Command::Advance { to: Revision(0) }))));
+    }
+    let position = LogPosition { term, index: last.index + bodies.len() as u64 };
+    let entries = (last.index + 1..)
+        .zip(bodies)
+        .map(|(index, body)| LogEntry { position: LogPosition { term, index }, body })
+        .collect();
+    let group = start.group;
+    start.link.send_durably(&ToStorage::SaveVote { group, vote }).await;
+    let append = ToStorage::Append { group, entries };
+    start.link.send_durably(&append).await;
+    let operation = OperationId { generation: start.link.generation(), position: 0 };
+    state.vote = Some((vote, operation));
+    state.last = Some(position);
+    Ok(())
+}
+
+/// Starts a replica, which is created if storaged has none.
+///
+/// # Errors
+/// raft refuses, storaged holds another replica of the group, or the cut fails.
+pub async fn start_replica(start: Start) -> Result<Started, String> {
+    let own = start.replica;
+    let fresh = start.state.is_none();
+    let mut state = match start.state.clone() {
+        Some(state) => state,
+        None => {
+            start
+                .link
+                .send_durably(&ToStorage::CreateReplica {
+                    group: start.group,
+                    replica: own,
+                    range: start.range.clone(),
+                })
+                .await;
+            empty(start.group, own, start.range.clone())
+        }
+    };
+    if state.replica != own {
+        return Err(format!(
+            "RAFT-5: {} of this node is replica {}, storage holds replica {}",
+            start.group, own, state.replica
+        ));
+    }
+    if let Some(parent) = start.parent.filter(|_| has_no_log(&state)) {
+        match start.link.request(StorageRequest::Cut { group: start.group, parent }).await {
+            StorageAnswer::Snapshot(meta) => {
+                (state.purged, state.last) = (meta.last_applied, meta.last_applied);
+                (state.applied, state.persisted) = (meta.clone(), meta);
+            }
+            other => return Err(format!("it is not cut from {parent}: {other:?}")),
+        }
+    }
+    let is_first_group = start.group <= FIRST_DATA_GROUP && own == InitialCluster::replica(start.group, start.me);
+    let new = has_no_log(&state)
+        && is_first_group
+        && (start.first_member || failpoint(Failpoint::JoinerBegins))
+        && (start.founder || !failpoint(Failpoint::FounderBegins));
+    if new {
+        begin_log(&start).await;
+        state.last = Some(FIRST);
+    }
+    if start.recovers {
+        go_on_alone(&start, &mut state).await?;
+    }
+    let here = start.link.generation();
+    let clean = !fresh && !start.recovers && is_clean(&state, here, start.generation, start.sound);
+    let restored = restored(&state, clean);
+    let cache = usize::try_from(start.config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX);
+    let peer = start.rpc.message_max();
+    let log = LogStore::recovered(start.link.clone(), &state, cache, peer).within_limit_of(start.rpc.clone());
+    let storage_session = StorageSession::new(start.link.clone());
+    let machine =
+        StateMachine::recovered(storage_session.clone(), start.group, state.applied.clone(), log.timeline().clone());
+    let catching_up = CatchingUp::default();
+    let patience = Duration::from_millis(start.config.cluster.election_timeout_min_ms);
+    let contact = Contact::new(own, patience);
+    let network = Factory {
+        rpc: start.rpc.clone(),
+        link: start.link.clone(),
+        cluster: start.formed.cluster,
+        group: start.group,
+        from: own,
+        contact,
+        catching_up: catching_up.clone(),
+        timeline: log.timeline().clone(),
+    };
+    let raft = Raft::start(own, &start.config, (clean, restored), network, log.clone(), machine).await?;
+    tracing::info!(group = %start.group, clean, ?restored, last = ?state.last, vote = ?state.vote.map(|(vote, _)| vote), "replica recovered");
+    if new && start.founder {
+        raft.campaign().await?;
+    }
+    Ok(Started {
+        route: Route { cluster: start.formed.cluster, group: start.group, from: own, to: own },
+        range: start.range,
+        raft,
+        log,
+        catching_up,
+        applied: state.applied.last_applied,
+        awaits_founder: new && !start.founder,
+        link: start.link,
+        storage_session,
+        rpc: start.rpc,
+    })
+}
+
+fn places(formed: &InitialCluster, group: GroupId) -> BTreeMap<ReplicaId, Place> {
+    let on = |member: &Member| {
+        let place = Place {
+            node: member.id,
+            name: member.facts.name.clone(),
+            addr: member.facts.addr.clone(),
+            rest_addr: member.facts.rest_addr.clone(),
+        };
+        (InitialCluster::replica(group, member.id), place)
+    };
+    formed.members.iter().map(on).collect()
+}
+
+fn empty(group: GroupId, replica: ReplicaId, range: KeyRange) -> ReplicaState {
+    let nothing = SnapshotMeta { last_applied: None, membership: None };
+    ReplicaState {
+        group,
+        replica,
+        range,
+        vote: None,
+        purged: None,
+        last: None,
+        committed: None,
+        applied: nothing.clone(),
+        persisted: nothing,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rt;
+    use crate::testing::{Follower, LEADER, ME};
+    use mareedb_ipc::wire::FIRST_DATA_GROUP;
+
+    /// FORM-3: in release 0.1 only the founder had a log at first, and may be gone since.
+    #[tokio::test]
+    async fn a_replica_that_has_voted_and_has_no_log_begins_one() {
+        let replica = |node| InitialCluster::replica(FIRST_DATA_GROUP, node);
+        let mut state = empty(FIRST_DATA_GROUP, replica(ME), KeyRange::whole());
+        let vote = Vote { term: 1, voted_for: Some(replica(LEADER)), committed: false };
+        let generation = RandomId(1);
+        let position = 1;
+        state.vote = Some((vote, OperationId { generation, position }));
+        let follower = Follower::start_from(state).await;
+        let log: Vec<LogPosition> = follower.storaged.lock().log.iter().map(|entry| entry.position).collect();
+        assert_eq!(log, [FIRST]);
+        let can_campaign = |status: &crate::raft::Status| status.members.voters().len() == 3 && status.term == 1;
+        follower.replica.raft().wait_for(can_campaign).await;
+    }
+
+    #[tokio::test]
+    async fn the_first_election_is_left_to_the_founder_for_a_while() {
+        let replica = InitialCluster::replica(FIRST_DATA_GROUP, ME);
+        let quick = |start: &mut Start| {
+            let times = &mut start.config.cluster;
+            (times.heartbeat_ms, times.election_timeout_min_ms, times.election_timeout_max_ms) = (20, 150, 300);
+        };
+        let began = rt::now();
+        let mut follower = Follower::start_with(empty(FIRST_DATA_GROUP, replica, KeyRange::whole()), quick).await;
+        let campaigns = async { while follower.sent_requests().await.is_empty() {} };
+        assert!(rt::timeout(Duration::from_secs(60), campaigns).await.is_ok());
+        assert!(rt::now() - began >= Duration::from_millis(600));
+    }
+
+    /// MEM-7: it would be a quorum of its own.
+    #[tokio::test]
+    async fn a_node_that_was_added_begins_no_log() {
+        let replica = InitialCluster::replica(FIRST_DATA_GROUP, ME);
+        let state = empty(FIRST_DATA_GROUP, replica, KeyRange::whole());
+        let follower = Follower::start_with(state, |start| start.first_member = false).await;
+        assert!(follower.storaged.lock().log.is_empty());
+        let status = follower.replica.status();
+        assert!(status.members.voters().is_empty() && status.last.is_none());
+    }
+
+    /// RAFT-3
+    #[test]
+    fn leadership_is_restored_only_over_the_link_that_carried_the_vote() {
+        let (here, other) = (RandomId(1), RandomId(2));
+        let mut state = empty(GroupId(1), ReplicaId(7), KeyRange::whole());
+        assert!(!is_clean(&state, here, here, true), "no vote");
+        let mut vote = Vote { term: 3, voted_for: Some(ReplicaId(7)), committed: true };
+        let id = |generation| OperationId { generation, position: 9 };
+        state.last = Some(LogPosition { term: 3, index: 5 });
+        state.vote = Some((vote, id(here)));
+        assert!(is_clean(&state, here, here, true));
+        assert!(!is_clean(&state, here, here, false), "an I/O error");
+        assert!(!is_clean(&state, other, other, true), "a replaced link");
+        assert!(!is_clean(&state, here, other, true), "two links");
+        assert_eq!(restored(&state, false), None);
+        let whole = Restored { term: 3, last: 5 };
+        assert_eq!(restored(&state, true), Some(whole));
+        vote.voted_for = Some(ReplicaId(8));
+        state.vote = Some((vote, id(here)));
+        assert_eq!(restored(&state, true), None, "a follower");
+    }
+}

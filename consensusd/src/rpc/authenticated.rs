@@ -1,0 +1,57 @@
+//! Frames between members in BFT mode, each with the MAC of its link ([`crate::bft_types::link_keys`]).
+
+use super::{PeerRpc, RpcError, envelope};
+use crate::bft_types::link_keys::LinkKeys;
+use crate::messages::Frame;
+use bytes::Bytes;
+use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::wire::{NodeId, encode};
+use mareedb_trust::hash::{Hash, sha256};
+
+impl PeerRpc {
+    /// Has the frames to members authenticated by these keys from now on.
+    pub fn set_link_keys(&self, keys: LinkKeys) {
+        *self.link_keys.lock() = Some(keys);
+    }
+
+    /// BFT-18: whether this node has sent an encoded frame.
+    pub fn is_from(&self, node: NodeId, frame: &[u8], code: &Hash) -> bool {
+        let keys = self.link_keys.lock();
+        keys.as_ref().is_some_and(|keys| keys.is_from(node, frame, code))
+    }
+
+    /// Sends an authenticated frame to some members. It is encoded and hashed once, and a full outbox drops it for all or for none.
+    pub fn send_to_members(&self, way: Way, nodes: impl Iterator<Item = NodeId>, frame: &Frame) {
+        let places = nodes.filter_map(|node| Some((node, self.addresses.get(node)?)));
+        let _ = self.push_authenticated(way, places.filter(|(_, addr)| !addr.is_empty()), frame);
+    }
+
+    /// Sends an authenticated frame to a node that is no member any more.
+    pub fn send_to_removed(&self, node: NodeId, addr: &str, frame: &Frame) {
+        let _ = self.push_authenticated(Way::Peer, [(node, addr.to_owned())].into_iter(), frame);
+    }
+
+    pub(super) fn push_authenticated(
+        &self,
+        way: Way,
+        to: impl Iterator<Item = (NodeId, String)>,
+        frame: &Frame,
+    ) -> Result<(), RpcError> {
+        let frame = Bytes::from(encode(frame));
+        let hash = sha256(&[&frame]);
+        let mut is_first = true;
+        for (node, addr) in to {
+            let Some(code) = self.link_keys.lock().as_ref().and_then(|keys| keys.code(node, &hash)) else {
+                continue;
+            };
+            let message = envelope(&addr, &Frame::Authenticated { code, frame: frame.clone() });
+            let outbox = self.outbox(if way == Way::Bulk { self.bulk_way(&addr) } else { way });
+            if std::mem::take(&mut is_first) {
+                outbox.try_push_encoded(message)?;
+            } else {
+                outbox.push_encoded(message)?;
+            }
+        }
+        Ok(())
+    }
+}

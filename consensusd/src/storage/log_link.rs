@@ -1,0 +1,366 @@
+//! The log lane to a storage shard: the ring's head acknowledges operations, requests are answered by number and sent
+//! again when storaged has restarted.
+//!
+//! Everything here runs on one thread; locks are never held across an await.
+
+use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::{Encoded, RandomId};
+use mareedb_ipc::{RingError, Sender};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::{Notify, oneshot};
+
+/// The sending end of the log lane, shared by all groups of the shard.
+pub struct LogLink {
+    inner: Mutex<Inner>,
+    /// Notified when the ring's head has moved, so that there is room.
+    room: Notify,
+    wake: Arc<Notify>,
+    generation: RandomId,
+    attachment: u64,
+    capacity: u64,
+    message_max: usize,
+}
+
+struct Inner {
+    sender: Sender,
+    /// Operations that are not durable yet, by their ends in the ring.
+    waiting: VecDeque<(u64, OnDurable)>,
+    requests: BTreeMap<u64, Request>,
+    /// Requests that the present storaged was not sent; they go out in order, as the ring has room.
+    unsent: BTreeSet<u64>,
+    next_request: u64,
+    error: Option<RingError>,
+    /// The ring's head at the last look.
+    head: u64,
+}
+
+struct Request {
+    message: Encoded,
+    reply: Option<oneshot::Sender<StorageAnswer>>,
+    /// Set when the requesting [`super::session`] has ended.
+    ended: Option<Arc<AtomicBool>>,
+}
+
+/// What to do when an operation is durable.
+pub enum OnDurable {
+    /// Call this.
+    Call(Box<dyn FnOnce() + Send>),
+    /// Wake the receiver.
+    Wake(oneshot::Sender<()>),
+    /// No task waits for it.
+    Nothing,
+}
+
+impl LogLink {
+    /// A link over this ring. `wake` makes the main loop turn, which has to call [`LogLink::progress`].
+    pub fn new(sender: Sender, wake: Arc<Notify>) -> Arc<LogLink> {
+        Arc::new(LogLink {
+            generation: sender.generation(),
+            attachment: sender.attachment(),
+            capacity: sender.capacity(),
+            message_max: sender.max_message(),
+            inner: Mutex::new(Inner {
+                sender,
+                waiting: VecDeque::new(),
+                requests: BTreeMap::new(),
+                unsent: BTreeSet::new(),
+                // Far from the numbers of the previous run: storaged's threads may still answer that one.
+                next_request: u64::try_from(RandomId::draw().0 >> 65).expect("63 bits"),
+                error: None,
+                head: 0,
+            }),
+            room: Notify::new(),
+            wake,
+        })
+    }
+
+    /// The ring's generation: a new ring has another one.
+    pub fn generation(&self) -> RandomId {
+        self.generation
+    }
+
+    /// The attachment of this end of the ring.
+    pub fn attachment(&self) -> u64 {
+        self.attachment
+    }
+
+    /// Bytes of the ring.
+    pub fn capacity(&self) -> u64 {
+        self.capacity
+    }
+
+    /// Bytes of the largest operation.
+    pub fn message_max(&self) -> usize {
+        self.message_max
+    }
+
+    /// Whether more than half of the ring waits for the disk: then no new work is accepted.
+    pub fn is_congested(&self) -> bool {
+        let mut inner = self.inner.lock();
+        let half = inner.sender.capacity() / 2;
+        inner.sender.used().map_or(true, |used| used > half)
+    }
+
+    /// Waits until at most half of the ring waits for the disk. Peers' appends do so before raft sees them, so that it never waits
+    /// for room in the ring while votes are due.
+    pub async fn uncongested(&self) {
+        loop {
+            let room = self.room.notified();
+            tokio::pin!(room);
+            room.as_mut().enable();
+            if !self.is_congested() {
+                return;
+            }
+            room.await;
+        }
+    }
+
+    /// Sends an operation, once the ring has room: it is visible to storaged when this returns.
+    ///
+    /// Cancellation: the operation is not sent.
+    pub async fn send(&self, operation: &ToStorage, on_durable: OnDurable) {
+        let message = Encoded::of(operation);
+        let mut on_durable = Some(on_durable);
+        loop {
+            let room = self.room.notified();
+            tokio::pin!(room);
+            // Registered before the try, so that a head that moves in between is not missed.
+            room.as_mut().enable();
+            if self.try_send(&message, &mut on_durable) {
+                return;
+            }
+            room.await;
+        }
+    }
+
+    fn try_send(&self, message: &Encoded, on_durable: &mut Option<OnDurable>) -> bool {
+        let mut inner = self.inner.lock();
+        match inner.sender.try_send_message(message) {
+            Ok(Some(end)) => {
+                inner.sender.publish();
+                inner.waiting.push_back((end, on_durable.take().unwrap_or(OnDurable::Nothing)));
+                // The main loop has to arm the doorbell for the head's progress.
+                self.wake.notify_one();
+                true
+            }
+            Ok(None) => {
+                self.wake.notify_one();
+                false
+            }
+            Err(error) => {
+                inner.error.get_or_insert(error);
+                self.wake.notify_one();
+                false
+            }
+        }
+    }
+
+    /// Sends an operation and waits until it is durable.
+    pub async fn send_durably(&self, operation: &ToStorage) {
+        let (sender, durable) = oneshot::channel();
+        self.send(operation, OnDurable::Wake(sender)).await;
+        // The sender is in `waiting`, which lives as long as this link.
+        let _ = durable.await;
+    }
+
+    /// Sends a request, again after each restart of storaged, and waits for the answer.
+    ///
+    /// Cancellation: the answer is dropped when it comes, and the request is not sent again.
+    pub async fn request(&self, body: StorageRequest) -> StorageAnswer {
+        self.request_until(None, body).await
+    }
+
+    /// [`LogLink::request`] that fails once `ended` is set and [`LogLink::drop_ended_requests`] is called.
+    pub async fn request_until(&self, ended: Option<Arc<AtomicBool>>, body: StorageRequest) -> StorageAnswer {
+        let (reply, answer) = oneshot::channel();
+        let number = {
+            let mut inner = self.inner.lock();
+            let number = inner.add(body, Some(reply), ended);
+            inner.send_requests();
+            number
+        };
+        // The main loop has to arm the doorbell for the head's progress.
+        self.wake.notify_one();
+        let guard = ForgetRequest { link: self, number };
+        let answer =
+            answer.await.unwrap_or_else(|_| StorageAnswer::Failed { message: "the request was dropped".into() });
+        drop(guard);
+        answer
+    }
+
+    /// Queues a request whose answer is not needed. The main loop sends it, so that this may be called while tasks are
+    /// dropped.
+    pub fn request_later(&self, body: StorageRequest) {
+        self.inner.lock().add(body, None, None);
+        self.wake.notify_one();
+    }
+
+    /// Drops the requests whose `ended` is set: they get no answer, and are not sent again.
+    pub fn drop_ended_requests(&self) {
+        let has_ended = |request: &Request| {
+            let ended = request.ended.as_ref();
+            ended.is_some_and(|ended| ended.load(Ordering::Relaxed))
+        };
+        let mut inner = self.inner.lock();
+        let dropped: Vec<(u64, Request)> = inner.requests.extract_if(.., |_, request| has_ended(request)).collect();
+        for (number, _) in &dropped {
+            inner.unsent.remove(number);
+        }
+    }
+
+    /// Handles a message of storaged, and returns it unless it was an answer.
+    pub fn receive(&self, message: FromStorage) -> Option<FromStorage> {
+        match message {
+            FromStorage::Answer { request, body } => {
+                let mut inner = self.inner.lock();
+                let waiting = inner.requests.remove(&request);
+                inner.unsent.remove(&request);
+                drop(inner);
+                if let Some(reply) = waiting.and_then(|waiting| waiting.reply) {
+                    // The requesting task may have been cancelled.
+                    let _ = reply.send(body);
+                }
+                None
+            }
+            FromStorage::Up { attachment } => {
+                tracing::info!(attachment, "storaged is up");
+                // The answers of its previous run are lost.
+                let mut inner = self.inner.lock();
+                inner.unsent = inner.requests.keys().copied().collect();
+                inner.send_requests();
+                Some(FromStorage::Up { attachment })
+            }
+            other => Some(other),
+        }
+    }
+
+    /// Completes the operations that the ring's head has passed, and no others: raft counts them as durable on this replica (DUR-1). `true`:
+    /// the doorbell rings before anything more can be done.
+    ///
+    /// # Errors
+    /// The ring is corrupt.
+    pub fn progress(&self) -> Result<bool, RingError> {
+        let mut completed = Vec::new();
+        let (quiet, has_moved) = {
+            let mut inner = self.inner.lock();
+            if let Some(error) = inner.error.take() {
+                return Err(error);
+            }
+            let head = inner.sender.head()?;
+            while inner.waiting.front().is_some_and(|(end, _)| *end <= head) {
+                completed.extend(inner.waiting.pop_front().map(|(_, then)| then));
+            }
+            inner.send_requests();
+            inner.sender.rest()?;
+            let quiet = head >= inner.sender.tail() || inner.sender.arm_progress(head)?;
+            // What made room may have been sent by the previous run, and completes nothing here.
+            (quiet, std::mem::replace(&mut inner.head, head) != head)
+        };
+        if has_moved {
+            self.room.notify_waiters();
+        }
+        for then in completed {
+            match then {
+                OnDurable::Call(call) => call(),
+                OnDurable::Wake(sender) => drop(sender.send(())),
+                OnDurable::Nothing => {}
+            }
+        }
+        Ok(quiet)
+    }
+}
+
+impl Inner {
+    fn add(
+        &mut self,
+        body: StorageRequest,
+        reply: Option<oneshot::Sender<StorageAnswer>>,
+        ended: Option<Arc<AtomicBool>>,
+    ) -> u64 {
+        let number = self.next_request;
+        self.next_request += 1;
+        let message = Encoded::of(&ToStorage::Request { request: number, body });
+        let request = Request { message, reply, ended };
+        self.requests.insert(number, request);
+        self.unsent.insert(number);
+        number
+    }
+
+    fn send_requests(&mut self) {
+        while let Some(number) = self.unsent.first().copied() {
+            let Some(request) = self.requests.get(&number) else {
+                self.unsent.remove(&number);
+                continue;
+            };
+            match self.sender.try_send_message(&request.message) {
+                Ok(Some(end)) => {
+                    self.unsent.remove(&number);
+                    self.waiting.push_back((end, OnDurable::Nothing));
+                }
+                Ok(None) => break,
+                Err(found) => {
+                    self.error.get_or_insert(found);
+                    break;
+                }
+            }
+        }
+        self.sender.publish();
+    }
+}
+
+/// Removes a request whose caller was cancelled, so that it is not sent again.
+struct ForgetRequest<'a> {
+    link: &'a LogLink,
+    number: u64,
+}
+impl Drop for ForgetRequest<'_> {
+    fn drop(&mut self) {
+        let mut inner = self.link.inner.lock();
+        inner.requests.remove(&self.number);
+        inner.unsent.remove(&self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_ipc::testing::NodeInProcess;
+    use mareedb_ipc::{Lane, Role};
+
+    /// Otherwise a restarted consensusd would never present itself to storaged.
+    #[tokio::test]
+    async fn room_that_the_previous_runs_messages_leave_is_noticed() {
+        let node = NodeInProcess::small("{}");
+        let link = || {
+            let sender = node.attach(Role::Consensus).sender(Role::Storage, Lane::Log(0));
+            LogLink::new(sender, Arc::default())
+        };
+        let operation = ToStorage::Hello { attachment: 1, number: 1 };
+        let previous = link();
+        let message = Encoded::of(&operation);
+        while previous.try_send(&message, &mut Some(OnDurable::Nothing)) {}
+        drop(previous);
+        let link = link();
+        let mut sending = std::pin::pin!(link.send(&operation, OnDurable::Nothing));
+        tokio::select! {
+            biased;
+            () = &mut sending => panic!("there is no room"),
+            () = std::future::ready(()) => {}
+        }
+        link.progress().unwrap();
+        let mut storage = node.attach(Role::Storage);
+        let mut receiver = storage.receiver(Role::Consensus, Lane::Log(0));
+        while let Some((_, end)) = receiver.try_recv_encoded().unwrap() {
+            receiver.release(end);
+        }
+        link.progress().unwrap();
+        tokio::select! {
+            biased;
+            () = sending => {}
+            () = std::future::ready(()) => panic!("it still waits"),
+        }
+    }
+}

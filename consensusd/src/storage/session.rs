@@ -1,0 +1,124 @@
+//! The storage session of a group: requests to storaged that end with one run of the group.
+//!
+//! A group that fails is restarted alone, in the same process. raft's shutdown waits for its core, and not for the task of its state machine:
+//! an unanswered request of that task would be sent again to the next storaged, and install an old snapshot under the group's next run, which
+//! started from a state without it. Requests that are in the ring already are before the Hello by whose answer the next run starts, and
+//! storaged finishes them first.
+
+use super::log_link::LogLink;
+use mareedb_ipc::wire::LogPosition;
+use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Sends the requests of one run of a group. Cloning it gives another handle.
+#[derive(Clone)]
+pub struct StorageSession {
+    link: Arc<LogLink>,
+    ended: Arc<AtomicBool>,
+    applying: Arc<Mutex<Option<LogPosition>>>,
+}
+
+impl StorageSession {
+    /// The session of a new run.
+    pub fn new(link: Arc<LogLink>) -> StorageSession {
+        StorageSession { link, ended: Arc::default(), applying: Arc::default() }
+    }
+
+    /// [`LogLink::request`], which fails when the session has ended.
+    pub async fn request(&self, body: StorageRequest) -> StorageAnswer {
+        if self.ended.load(Ordering::Relaxed) {
+            return StorageAnswer::Failed { message: "the group has ended".into() };
+        }
+        if let StorageRequest::Apply { upto, .. } = &body {
+            *self.applying.lock() = Some(*upto);
+        }
+        self.link.request_until(Some(self.ended.clone()), body).await
+    }
+
+    /// The last entry that storaged was asked to apply. raft learns only later that it has.
+    pub fn applying(&self) -> Option<LogPosition> {
+        *self.applying.lock()
+    }
+
+    /// Ends the session: requests that wait for an answer fail, and are never sent again.
+    pub fn end(&self) {
+        self.ended.store(true, Ordering::Relaxed);
+        self.link.drop_ended_requests();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_ipc::testing::NodeInProcess;
+    use mareedb_ipc::wire::lasting::log::SnapshotMeta;
+    use mareedb_ipc::wire::storage::{FromStorage, ToStorage};
+    use mareedb_ipc::wire::{FIRST_DATA_GROUP, RandomId};
+    use mareedb_ipc::{Lane, Receiver, Role};
+
+    fn taken(receiver: &mut Receiver) -> Vec<ToStorage> {
+        let mut taken = Vec::new();
+        while let Some((message, end)) = receiver.try_recv::<ToStorage>().unwrap() {
+            receiver.release(end);
+            taken.push(message);
+        }
+        taken
+    }
+
+    fn finish() -> StorageRequest {
+        StorageRequest::FinishInstall {
+            group: FIRST_DATA_GROUP,
+            install: RandomId(7),
+            meta: SnapshotMeta { last_applied: None, membership: None },
+        }
+    }
+
+    /// RAFT-2: an old snapshot is not installed under a group that has restarted.
+    #[tokio::test]
+    #[expect(clippy::disallowed_methods, reason = "tasks whose end is looked at")]
+    async fn requests_of_an_ended_session_are_not_sent_to_the_next_storaged() {
+        let node = NodeInProcess::small("{}");
+        let mut consensus = node.attach(Role::Consensus);
+        let sender = consensus.sender(Role::Storage, Lane::Log(0));
+        let mut storage = node.attach(Role::Storage);
+        let mut receiver = storage.receiver(Role::Consensus, Lane::Log(0));
+        let link = LogLink::new(sender, Arc::default());
+        let (old, new) = (StorageSession::new(link.clone()), StorageSession::new(link.clone()));
+        let mut answers = Vec::new();
+        for storage_session in [&old, &new] {
+            let storage_session = storage_session.clone();
+            answers.push(tokio::spawn(async move { storage_session.request(finish()).await }));
+        }
+        tokio::task::yield_now().await;
+        assert_eq!(taken(&mut receiver).len(), 2);
+        old.end();
+        link.receive(FromStorage::Up { attachment: 9 });
+        assert_eq!(taken(&mut receiver).len(), 1, "that of the new session");
+        let failed = StorageAnswer::Failed { message: "the request was dropped".into() };
+        assert_eq!(answers.remove(0).await.unwrap(), failed);
+        let refused = old.request(finish()).await;
+        assert!(matches!(refused, StorageAnswer::Failed { .. }));
+        assert_eq!(taken(&mut receiver), Vec::new());
+    }
+
+    #[tokio::test]
+    async fn a_queued_request_is_sent_by_the_next_turn_of_the_main_loop() {
+        let node = NodeInProcess::small("{}");
+        let mut consensus = node.attach(Role::Consensus);
+        let sender = consensus.sender(Role::Storage, Lane::Log(0));
+        let mut storage = node.attach(Role::Storage);
+        let mut receiver = storage.receiver(Role::Consensus, Lane::Log(0));
+        let link = LogLink::new(sender, Arc::default());
+        let snapshot = RandomId(3);
+        link.request_later(StorageRequest::CloseSnapshot { snapshot });
+        assert_eq!(taken(&mut receiver), Vec::new());
+        link.progress().unwrap();
+        let sent = taken(&mut receiver);
+        assert!(
+            matches!(sent[..], [ToStorage::Request { body: StorageRequest::CloseSnapshot { .. }, .. }]),
+            "{sent:?}"
+        );
+    }
+}

@@ -1,8 +1,10 @@
 //! What the main loop needs of a group, whichever engine orders its log: Raft ([`crate::replica`]) or Tendermint ([`crate::bft`]).
 
 use crate::gateway_replies::Call;
-use crate::replica::proposals::Proposal;
+use bytes::Bytes;
 use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::wire::gateway::Until;
+use std::time::Instant;
 
 /// A log with more entries is purged: storaged's index takes some 150 bytes an entry.
 pub const ENTRIES_MAX: u64 = 40_000;
@@ -17,6 +19,18 @@ pub struct GroupMember {
     pub name: String,
     /// Whether it votes.
     pub is_voter: bool,
+}
+
+/// A command that gatewayd wants to be proposed.
+pub struct Proposal {
+    /// Its call, which gets the outcome.
+    pub call: Call,
+    /// The encoded command.
+    pub command: Bytes,
+    /// Deadline: after it the command is refused.
+    pub until: Until,
+    /// When it came to this process.
+    pub arrived: Instant,
 }
 
 /// This node's part in a group.

@@ -1,15 +1,15 @@
 //! Fixtures for tests: a running follower, and in place of its neighbours the other ends of its rings.
 
-use crate::bootstrap::InitialCluster;
 use crate::clock::HybridClock;
 use crate::gateway_replies::GatewayReplies;
+use crate::members::InitialCluster;
 pub(crate) use crate::members::testing::formed;
 use crate::messages::raft::{Membership, Place};
-use crate::messages::{Frame, Request, Route};
 use crate::replica::Replica;
 use crate::replica::start::{Start, start_replica};
 use crate::rpc::PeerRpc;
 use crate::rpc::command_limit::CommandLimit;
+use crate::rpc::frame::{Frame, Request, Route};
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use mareedb_config::Config;

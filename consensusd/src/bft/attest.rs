@@ -3,9 +3,10 @@
 //! BFT-21: each of them has read it by a read index of its own, after it got the nonce. A key that is written meanwhile gives them different items.
 //! Then they are asked again, for one revision, which none accepts unless it is as new as its own first read.
 
-use super::{GROUP, Io};
-use crate::bft_types::keys::{Keys, Purpose, Signature};
-use crate::messages::{Request, Response};
+use super::io::{GROUP, Io};
+use crate::bft_types::attest::{Answer, Floor, Question};
+use crate::bft_types::keys::{Keys, Purpose};
+use crate::rpc::frame::{Request, Response};
 use crate::rt;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -18,7 +19,6 @@ use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::tamperlock::{ChainError, Signer};
 use mareedb_ipc::wire::{NodeId, Revision};
 use mareedb_trust::attested::{AttestedText, Held, tolerance};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -26,30 +26,6 @@ use std::time::Duration;
 const APPLY_WAIT: Duration = Duration::from_millis(500);
 /// Time limit of a question.
 const ASK_LIMIT: Duration = Duration::from_millis(1_500);
-
-/// Asks a validator to read a key, and to sign what it finds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
-    /// The key.
-    pub key: Bytes,
-    /// The client's nonce.
-    pub nonce: String,
-    /// The revision to read, with the validator's answer to the first question. `None`: the newest one.
-    pub at: Option<(Revision, Floor)>,
-}
-
-/// The revision of a validator's first read for a nonce, signed, so that it need not remember it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Floor(pub Revision, pub Signature);
-
-/// The answer to a [`Question`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
-    /// Of the [`AttestedText`].
-    pub signature: Bytes,
-    /// What it has read.
-    pub floor: Floor,
-}
 
 /// This node's part in attested reads.
 pub struct Attester {

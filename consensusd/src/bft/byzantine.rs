@@ -3,7 +3,7 @@
 //! A liar is an honest validator with this between it and its links: it gets each message that would leave, and the node's key, and returns what
 //! is sent instead. What its commands write begins with [`INVENTED`], so that a test can look for it.
 
-use super::To;
+use super::io::To;
 use super::validation::Judge;
 use crate::bft_types::block::{Block, Body, Bundle, BundleHead, Header, SignedBundleHead};
 use crate::bft_types::keys::Signature;

@@ -7,9 +7,9 @@
 //! Validators also report their limits to each other. That keeps the limits together despite drift and restarts.
 
 use crate::bft_types::config::ClusterConfig;
+use crate::bft_types::messages::LimitReport;
 use crate::bft_types::tip::{ELAPSED_MS_MAX, Tip};
 use mareedb_ipc::wire::NodeId;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -19,15 +19,6 @@ pub const CREDIT_MS: u64 = 1_800;
 const _: () = assert!(CREDIT_MS < 2 * mareedb_config::bounds::BFT_CLOCK_OFFSET_MS_MAX);
 /// A proposer stays so far below the limits, so that no validator has to wait before it votes.
 const MARGIN_MS: u64 = 300;
-
-/// A validator's limit, as it reports it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LimitReport {
-    /// The height of the last block that has lowered it.
-    pub height: u64,
-    /// The limit.
-    pub limit_ms: u64,
-}
 
 /// A limit at an instant, from which on it advances with the local clock.
 #[derive(Clone, Copy)]

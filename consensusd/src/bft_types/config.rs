@@ -1,8 +1,7 @@
 //! The cluster's configuration: members with their keys, settings, and guards. It begins with the genesis, and changes only by a block.
 
 use super::optional_field::extended_format;
-use crate::bootstrap::Facts;
-use crate::members::{ClusterRow, NodeRow, NodeState, Rows};
+use crate::members::{ClusterRow, Facts, NodeRow, NodeState, Rows};
 use bytes::Bytes;
 use ed25519_dalek::VerifyingKey;
 use mareedb_config::Config;

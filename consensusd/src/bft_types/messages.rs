@@ -4,9 +4,7 @@ use super::block::{Block, Bundle};
 use super::config::{Change, ClusterConfig};
 use super::keys::Signature;
 use super::tip::Tip;
-use super::vote::{Certificate, SignedVote};
-use crate::bft::core::Proof;
-use crate::bft::monotonic_time::LimitReport;
+use super::vote::{Certificate, Proof, SignedVote};
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::bft::Abstention;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
@@ -99,4 +97,13 @@ pub struct Offer {
     pub seal: Head,
     /// Their bytes.
     pub bytes: u64,
+}
+
+/// A validator's limit, as it reports it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LimitReport {
+    /// The height of the last block that has lowered it.
+    pub height: u64,
+    /// The limit.
+    pub limit_ms: u64,
 }

@@ -2,8 +2,10 @@
 //!
 //! They are separate from the engine, [`crate::bft`], because the frames of [`crate::rpc`] contain them.
 
+pub mod attest;
 pub mod block;
 pub mod config;
+pub mod genesis;
 pub mod keys;
 pub mod link_keys;
 pub mod messages;

@@ -127,3 +127,23 @@ impl Evidence {
         one.slot() == other.slot() && one.vote != other.vote && one.is_signed(keys) && other.is_signed(keys)
     }
 }
+
+/// What votes prove, beside a decision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProofKind {
+    /// A quorum has prevoted for one block.
+    Polka,
+    /// A quorum has precommitted: the next round may begin.
+    RoundOver,
+    /// More validators than can lie are in this round.
+    RoundReached,
+}
+
+/// Votes of one round, for a validator that may lack them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proof {
+    /// What they prove.
+    pub kind: ProofKind,
+    /// One of each validator at most.
+    pub votes: Vec<SignedVote>,
+}

@@ -4,7 +4,8 @@
 //! may accept another one. So a member that prefers another cluster stores durably that it never accepts this one, and reports that. ADR 27 shows
 //! why this is safe in every order of messages and crashes.
 
-use super::{ACCEPTED, Action, Bootstrap, Facts, IDENTITY, InitialCluster, Member, Message, Pending, REJECTED};
+use super::{ACCEPTED, Action, Bootstrap, IDENTITY, Message, Pending, REJECTED};
+use crate::members::{Facts, InitialCluster, Member};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, encode};

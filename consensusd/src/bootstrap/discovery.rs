@@ -1,7 +1,8 @@
 //! Discovery: the nodes that gatewayd finds on the network count like entries of `cluster.peers`. Nobody knows how many will come, so that a
 //! cluster is proposed only when no new one has for a while.
 
-use super::{Action, Bootstrap, Facts};
+use super::{Action, Bootstrap};
+use crate::members::Facts;
 use crate::rpc::peers::PEERS_MAX;
 use mareedb_config::Cluster;
 use mareedb_ipc::wire::lasting::log::NodeRecord;

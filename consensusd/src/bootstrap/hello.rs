@@ -1,8 +1,8 @@
 //! Hellos: which nodes have met each other, and whether they can form a cluster.
 
 use super::mode::deciders;
-use super::{Action, Bootstrap, Facts, LastHello, Message};
-use crate::members::{NodeState, Rows};
+use super::{Action, Bootstrap, LastHello, Message};
+use crate::members::{Facts, NodeState, Rows};
 use crate::rpc::peers::PEERS_MAX;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::hello::Reason;

@@ -6,7 +6,6 @@ use ed25519_dalek::SigningKey;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, WireError, decode, decode_first, encode};
-use mareedb_trust::hash::sha256;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -33,11 +32,6 @@ impl NodeKey {
     pub(super) fn signing_key(&self) -> Arc<SigningKey> {
         Arc::new(SigningKey::from_bytes(&self.secret))
     }
-}
-
-/// The id of a data directory in BFT mode. It follows from its key, so that a node that is dialled vouches for that.
-pub fn incarnation_of(public_key: &[u8; 32]) -> RandomId {
-    RandomId(u128::from_be_bytes(*sha256(&[public_key]).first_chunk().expect("32 bytes")))
 }
 
 /// The record `identity`: behind the identity the level, unless that is 0. Release 0.1 refuses a directory with a level by the name of this

@@ -14,14 +14,14 @@ mod mode;
 mod records;
 pub mod recovery;
 
-pub use key::{KEY, NodeKey, decode_identity, encode_identity, incarnation_of};
+pub use key::{KEY, NodeKey, decode_identity, encode_identity};
 pub use mode::{BFT_MODE, modes_differ};
 pub use records::{
-    ACCEPTED, Facts, IDENTITY, Identity, InitialCluster, MEMBERS, Member, PARTITIONS, RECOVERED_WITHOUT, REJECTED,
-    REMOVED, record_damaged, recovered_without, removed,
+    ACCEPTED, IDENTITY, Identity, MEMBERS, PARTITIONS, RECOVERED_WITHOUT, REJECTED, REMOVED, record_damaged,
+    recovered_without, removed,
 };
 
-use crate::members::Rows;
+use crate::members::{Facts, InitialCluster, Member, Rows, incarnation_of};
 use crate::rpc::peers::PEERS_MAX;
 use discovery::Discovery;
 use mareedb_config::Config;

@@ -1,6 +1,7 @@
 //! The mode of a node: Raft or BFT. A data directory keeps that of its cluster, and a cluster has one.
 
-use super::{Action, Bootstrap, Facts, InitialCluster};
+use super::{Action, Bootstrap};
+use crate::members::{Facts, InitialCluster};
 use bytes::Bytes;
 use mareedb_config::Cluster;
 use mareedb_config::bounds::BFT_VALIDATORS_MIN;

@@ -1,8 +1,8 @@
 //! The records that bootstrap stores.
 
+use crate::members::InitialCluster;
+use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::hello::Reason;
-use mareedb_ipc::wire::lasting::log::KeyRange;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, RandomId, ReplicaId};
 use serde::{Deserialize, Serialize};
 
 /// Name of the record with the node's [`Identity`].
@@ -51,56 +51,6 @@ pub fn removed(cluster: RandomId, name: &str, is_bft: bool) -> Reason {
             "'{name}' was removed from cluster {cluster} and serves nothing any more; its files are kept. To add it again as a new node: stop it, empty \
              its data directory, start it, and run on {deciders}: maree-db-cli cluster add-node ADDR"
         ),
-    }
-}
-
-/// Name, incarnation and addresses of a node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Facts {
-    /// The configured name, or the host name.
-    pub name: String,
-    /// Id of the data directory.
-    pub incarnation: RandomId,
-    /// `ip:port` that peers dial.
-    pub addr: String,
-    /// `ip:port` of the REST API.
-    pub rest_addr: String,
-}
-
-/// A member of a formed or proposed cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    /// From 1 in the order of names.
-    pub id: NodeId,
-    /// The node as it was when the cluster was proposed.
-    pub facts: Facts,
-}
-
-/// A cluster as proposed, accepted, and formed. Stored, and sent between nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InitialCluster {
-    /// The cluster's id.
-    pub cluster: RandomId,
-    /// By name. The first one has proposed the cluster.
-    pub members: Vec<Member>,
-}
-
-impl InitialCluster {
-    /// The replica of a node in one of the first two groups. Later ones get larger ids (RAFT-5).
-    pub fn replica(group: GroupId, node: NodeId) -> ReplicaId {
-        ReplicaId(u64::from(group.0) << 32 | node.0)
-    }
-    /// The groups of a new cluster.
-    pub fn groups() -> [(GroupId, KeyRange); 2] {
-        [(META_GROUP, KeyRange::whole()), (FIRST_DATA_GROUP, KeyRange::whole())]
-    }
-    /// Whether this cluster wins over one that shares a member: the larger one does.
-    pub(super) fn outranks(&self, other: &InitialCluster) -> bool {
-        (self.members.len(), self.cluster) > (other.members.len(), other.cluster)
-    }
-    /// The member with this incarnation.
-    pub fn member(&self, incarnation: RandomId) -> Option<&Member> {
-        self.members.iter().find(|member| member.facts.incarnation == incarnation)
     }
 }
 

@@ -6,7 +6,8 @@
 //!
 //! REC-1: the new cluster has another id. So the lost members, should they come back, are another cluster, and never half of this one.
 
-use super::{Bootstrap, Identity, InitialCluster};
+use super::{Bootstrap, Identity};
+use crate::members::InitialCluster;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, decode, encode};
 use serde::{Deserialize, Serialize};

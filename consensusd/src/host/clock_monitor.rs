@@ -3,9 +3,9 @@
 use super::Host;
 use super::leadership::TransferReason;
 use super::timer::Timer;
-use crate::messages::Frame;
 use crate::replica::Replica;
 use crate::rpc::clock_offsets::{ClockEcho, ClockState, Offsets};
+use crate::rpc::frame::Frame;
 use crate::rpc::round_trips::RoundTrips;
 use mareedb_ipc::Gauge;
 

@@ -3,11 +3,10 @@
 use super::Host;
 use super::events::Event;
 use crate::bootstrap::{
-    Action, Bootstrap, InitialCluster, MEMBERS, Member, Message, RECOVERED_WITHOUT, REMOVED, modes_differ,
-    record_damaged, removed,
+    Action, Bootstrap, MEMBERS, Message, RECOVERED_WITHOUT, REMOVED, modes_differ, record_damaged, removed,
 };
-use crate::members::Rows;
-use crate::messages::Frame;
+use crate::members::{InitialCluster, Member, Rows};
+use crate::rpc::frame::Frame;
 use crate::rpc::peers::Peers;
 use mareedb_config::Config;
 use mareedb_ipc::Gauge;

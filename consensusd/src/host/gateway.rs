@@ -1,7 +1,7 @@
 //! Calls of gatewayd: proposals, read indexes, leadership transfers.
 
 use super::{BATCH, Host};
-use crate::replica::proposals::Proposal;
+use crate::group::Proposal;
 use crate::rt;
 use mareedb_ipc::RingError;
 use mareedb_ipc::wire::GroupId;

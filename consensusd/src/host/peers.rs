@@ -3,7 +3,7 @@
 use super::{BATCH, Host};
 use crate::bootstrap::Message;
 use crate::messages::node_report::NodeReport;
-use crate::messages::{Frame, Request, Response, Route};
+use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::RingError;
 use mareedb_ipc::wire::lasting::hello::PeerHello;

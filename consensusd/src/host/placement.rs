@@ -2,8 +2,8 @@
 
 use super::Host;
 use super::events::Event;
-use crate::bootstrap::{Bootstrap, InitialCluster};
-use crate::partitions::PartitionRow;
+use crate::bootstrap::Bootstrap;
+use crate::members::{InitialCluster, PartitionRow};
 use crate::replica::Replica;
 use crate::replica::start::{Start, has_no_log, start_replica};
 use crate::rt;

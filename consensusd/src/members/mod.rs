@@ -4,6 +4,7 @@
 //! one step at a time, and the rows to what has become of it. Each step may be repeated: after a crash anywhere the next coordinator looks at
 //! rows and memberships, and goes on. Everything here is a function of what is known; [`crate::host`] carries the steps out.
 
+mod initial;
 pub mod plan;
 pub mod records;
 pub mod requests;
@@ -11,6 +12,8 @@ pub mod steps;
 pub mod testing;
 pub mod voters;
 
+pub use initial::{Facts, InitialCluster, Member, incarnation_of};
+pub use records::partition::{PartitionRow, Role, RowReplica};
 pub use records::{ClusterRow, NodeRow, NodeState, Rows};
 
 use crate::messages::node_report::NodeReport;

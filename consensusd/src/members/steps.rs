@@ -3,8 +3,7 @@
 //! A change of two or more voters takes two entries: a joint membership, in which both old and new voters need a majority, then the new one.
 //! Who leads may die between them. So whoever leads ends a joint membership first, whoever began it (MEM-4).
 
-use super::{AllSeen, NodeState, Rows, Seen};
-use crate::bootstrap::InitialCluster;
+use super::{AllSeen, InitialCluster, NodeState, Rows, Seen};
 use crate::messages::raft::{Membership, Place};
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};

@@ -1,7 +1,6 @@
 //! Fixtures for the unit tests and for `tests/model`.
 
-use super::{AllSeen, NodeRow, NodeState, Rows, Seen};
-use crate::bootstrap::{Facts, InitialCluster, Member};
+use super::{AllSeen, Facts, InitialCluster, Member, NodeRow, NodeState, Rows, Seen};
 use crate::messages::node_report::NodeReport;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareTarget, LEVEL, Op, Txn};

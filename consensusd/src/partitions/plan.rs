@@ -3,10 +3,10 @@
 //! It heals first, then takes away what is too much, then balances. It comes to rest, since each move for balance lowers the sum of the squared loads.
 //! It only says what is wanted: [`super::steps`] keeps a replica in its group until its successor has the data.
 
+use super::Reports;
 use super::steps::is_sound;
-use super::{PartitionRow, Reports, Role};
 use crate::members::voters::voter_count;
-use crate::members::{AllSeen, NodeRow, NodeState, Rows, Seen};
+use crate::members::{AllSeen, NodeRow, NodeState, PartitionRow, Role, Rows, Seen};
 use crate::messages::partition_report::Report;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};

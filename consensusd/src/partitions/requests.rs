@@ -1,8 +1,8 @@
 //! What operators ask of partitions: each request is refused with the reason before anything changes, or changes the rows in one transaction.
 
-use super::{PartitionRow, Reports, Role, splits};
+use super::{Reports, splits};
 use crate::members::requests::{refused, unknown};
-use crate::members::{AllSeen, Rows};
+use crate::members::{AllSeen, PartitionRow, Role, Rows};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::members::{MembersError, RefusalKind};
 use mareedb_ipc::wire::lasting::partition::{BORDER_BYTES_MAX, PARTITIONS_MAX, PartitionAction, SplitRefusal};

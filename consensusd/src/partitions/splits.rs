@@ -1,7 +1,7 @@
 //! The rows of splits: a pending row asks the parent's leader for one, and the reports say what has become of it.
 
-use super::{PartitionRow, Reports, Role, RowReplica};
-use crate::members::Rows;
+use super::Reports;
+use crate::members::{PartitionRow, Role, RowReplica, Rows};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::partition::{PARTITIONS_MAX, SplitRefusal};
 use mareedb_ipc::wire::partition::PartitionState;

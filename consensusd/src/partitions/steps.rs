@@ -1,7 +1,6 @@
 //! The next step of a partition's membership towards what its row wants. Each is one entry, on condition that the membership is still the reported one.
 
-use super::{PartitionRow, Role};
-use crate::members::{AllSeen, Rows};
+use crate::members::{AllSeen, PartitionRow, Role, Rows};
 use crate::messages::partition_report::Report;
 use crate::messages::raft::{Membership, Place};
 use mareedb_ipc::wire::{NodeId, ReplicaId};

@@ -10,7 +10,7 @@ use super::last_contact::Contact;
 use super::log_store::request_bytes;
 use super::network::{from_rpc_error, invalid, unexpected};
 use super::timeline::Timeline;
-use crate::messages::{Request, Response, UNANSWERED_MAX};
+use crate::rpc::frame::{Request, Response, UNANSWERED_MAX};
 use crate::rpc::{RpcError, StreamCall};
 use crate::rt;
 use futures::{Stream, StreamExt};
@@ -262,10 +262,10 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messages::Route;
     use crate::messages::raft::Appended;
     use crate::raft::convert::log_id;
     use crate::rpc::PeerRpc;
+    use crate::rpc::frame::Route;
     use crate::testing;
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::{LogPosition, ReplicaId};

@@ -12,7 +12,7 @@ use super::overlap::without_known_entries;
 use super::state_machine::SnapshotHandle;
 use super::timeline::Timeline;
 use crate::messages::raft::{self, AppendResponse, Place};
-use crate::messages::{Request, Response, Route};
+use crate::rpc::frame::{Request, Response, Route};
 use crate::rpc::{PeerRpc, RpcError};
 use crate::rt;
 use crate::storage::log_link::LogLink;

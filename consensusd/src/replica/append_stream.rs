@@ -5,8 +5,8 @@
 //! wait here: at most `UNANSWERED_MAX`, since a sender has no more without a response.
 
 use crate::messages::raft::AppendRequest;
-use crate::messages::{Response, UNANSWERED_MAX};
 use crate::raft::{Append, Raft};
+use crate::rpc::frame::{Response, UNANSWERED_MAX};
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use futures::StreamExt;

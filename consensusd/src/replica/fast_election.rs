@@ -10,8 +10,8 @@
 //! evidence causes an unnecessary election at worst.
 
 use super::{Candidacy, Replica};
-use crate::messages::{Request, Response, Route};
 use crate::raft::State;
+use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::wire::lasting::command::Cause;
 use mareedb_ipc::wire::peer::Way;

@@ -8,6 +8,7 @@ use super::election_cause::ElectionCause;
 use super::write_trace::{Slowest, StepsFinder};
 use crate::clock::Clock;
 use crate::gateway_replies::{Call, GatewayReplies};
+use crate::group::Proposal;
 use crate::raft::{Proposed, Raft};
 use crate::rpc::PeerRpc;
 use crate::rpc::command_limit::{By, Largest};
@@ -32,18 +33,6 @@ const FIRST_ENTRY_TRIES: u32 = 10;
 const FIRST_ENTRY_PAUSE: Duration = Duration::from_millis(1);
 /// In-flight bytes are counted in units of this size.
 const UNIT: usize = 64;
-
-/// A command that gatewayd wants to be proposed.
-pub struct Proposal {
-    /// Its call, which gets the outcome.
-    pub call: Call,
-    /// The encoded command.
-    pub command: Bytes,
-    /// Deadline: after it the command is refused.
-    pub until: Until,
-    /// When it came to this process.
-    pub arrived: Instant,
-}
 
 /// The queue of a group's proposals. Cloning it gives another handle.
 #[derive(Clone)]

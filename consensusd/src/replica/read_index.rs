@@ -3,9 +3,9 @@
 
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::messages::raft::VoteRequest;
-use crate::messages::{Request, Response, Route};
 use crate::raft::Raft;
 use crate::rpc::PeerRpc;
+use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use futures::future::{BoxFuture, select};
 use futures::stream::FuturesUnordered;

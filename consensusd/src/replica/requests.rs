@@ -3,7 +3,7 @@
 use super::append_stream::IncomingStream;
 use super::{Candidacy, Intake, Replica, Snapshots};
 use crate::messages::raft::{AppendRequest, Membership};
-use crate::messages::{Frame, Request, Response, Route};
+use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::wire::lasting::command::Cause;
 use mareedb_ipc::wire::lasting::hello::PeerHello;
@@ -304,7 +304,7 @@ fn broken() -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bootstrap::InitialCluster;
+    use crate::members::InitialCluster;
     use crate::messages::raft::VoteRequest;
     use crate::testing::{self, END, Follower, LEADER};
     use mareedb_ipc::wire::FIRST_DATA_GROUP;

@@ -1,7 +1,6 @@
 //! Starts a replica from the state that storaged has recovered. There is no other way.
 
-use crate::bootstrap::{InitialCluster, Member};
-use crate::messages::Route;
+use crate::members::{InitialCluster, Member};
 use crate::messages::raft::{Membership, Place};
 use crate::raft::catch_up::CatchingUp;
 use crate::raft::last_contact::Contact;
@@ -10,6 +9,7 @@ use crate::raft::network::Factory;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::{Raft, Restored};
 use crate::rpc::PeerRpc;
+use crate::rpc::frame::Route;
 use crate::storage::log_link::LogLink;
 use crate::storage::session::StorageSession;
 use mareedb_config::Config;

@@ -1,8 +1,8 @@
 //! Frames between members in BFT mode, each with the MAC of its link ([`crate::bft_types::link_keys`]).
 
+use super::frame::Frame;
 use super::{PeerRpc, RpcError, envelope};
 use crate::bft_types::link_keys::LinkKeys;
-use crate::messages::Frame;
 use bytes::Bytes;
 use mareedb_ipc::wire::peer::Way;
 use mareedb_ipc::wire::{NodeId, encode};

@@ -10,16 +10,17 @@ mod authenticated;
 pub mod clock_offsets;
 pub mod command_limit;
 pub mod down_nodes;
+pub mod frame;
 pub mod peers;
 pub mod round_trips;
 
 use crate::bft_types::link_keys::LinkKeys;
-use crate::messages::{Frame, Request, Response, Route, UNANSWERED_MAX};
 use crate::rt;
 use addresses::Addresses;
 use bytes::Bytes;
 use command_limit::CommandLimit;
 use down_nodes::GoneNodes;
+use frame::{Frame, Request, Response, Route, UNANSWERED_MAX};
 use mareedb_ipc::wire::lasting::hello::PeerHello;
 use mareedb_ipc::wire::peer::{PeerOut, Way};
 use mareedb_ipc::wire::{Encoded, RandomId, ReplicaId};

@@ -17,10 +17,10 @@ pub mod snapshot_fetch;
 mod testing;
 pub mod vote;
 
-use crate::bootstrap::InitialCluster;
+use crate::members::InitialCluster;
 use crate::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
-use crate::messages::{Request, Response, Route};
 use crate::rpc::PeerRpc;
+use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, DEFAULT, PATIENCE, SPARE, leads};
 use mareedb_consensusd::members::Rows;
 use mareedb_consensusd::messages::raft::Membership;
-use mareedb_consensusd::messages::{Frame, Request};
+use mareedb_consensusd::rpc::frame::{Frame, Request};
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::lasting::members::{MembersAction, MembersReply, MembersRequest, RefusalKind};

@@ -1,7 +1,7 @@
 //! A model of the gatewayds and the network between them: carries frames, makes calls, keeps the views.
 
 use crate::cluster::{PATIENCE, lock};
-use mareedb_consensusd::messages::Frame;
+use mareedb_consensusd::rpc::frame::Frame;
 use mareedb_ipc::wire::gateway::{FromConsensus, Target, ToConsensus};
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, Way};

@@ -1,12 +1,12 @@
 //! The planner and its steps against a model of a cluster that is larger than any machine bears: its partitions are numbers.
 
 use mareedb_consensusd::members::testing::{heard, rows_of};
-use mareedb_consensusd::members::{AllSeen, NodeState, Rows, Seen};
+use mareedb_consensusd::members::{AllSeen, NodeState, PartitionRow, Role, Rows, Seen};
 use mareedb_consensusd::messages::partition_report::{Report, ReportedReplica};
 use mareedb_consensusd::partitions::plan::{self, BASE_BYTES, COPIES_MAX, Known};
 use mareedb_consensusd::partitions::requests::{self, Answer};
 use mareedb_consensusd::partitions::steps::{self, Step};
-use mareedb_consensusd::partitions::{PartitionRow, Reports, Role, splits};
+use mareedb_consensusd::partitions::{Reports, splits};
 use mareedb_ipc::wire::lasting::partition::{PartitionAction, SplitRefusal};
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};

@@ -2,7 +2,7 @@
 //! that leaves the rule out, to show that the test would notice.
 
 use crate::cluster::{Cluster, DEFAULT, PATIENCE, Timing, data};
-use mareedb_consensusd::messages::{Frame, Response};
+use mareedb_consensusd::rpc::frame::{Frame, Response};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::gateway::Until;
 use mareedb_ipc::wire::lasting::command::LEVEL;

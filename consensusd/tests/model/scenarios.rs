@@ -4,7 +4,7 @@
 use crate::cluster::{Cluster, DEFAULT, PATIENCE, Timing, data};
 use mareedb_consensusd::bootstrap::ACCEPTED;
 use mareedb_consensusd::members::Rows;
-use mareedb_consensusd::messages::{Frame, Request, Response};
+use mareedb_consensusd::rpc::frame::{Frame, Request, Response};
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
@@ -234,8 +234,8 @@ fn proposals_wait_while_the_disk_stalls() {
 /// FORM-2 and RAFT-5: frames of another cluster, for another replica, or from another node never reach raft. Bytes that are no frame are ignored.
 #[test]
 fn frames_of_strangers_do_not_reach_raft() {
-    use mareedb_consensusd::messages::Route;
     use mareedb_consensusd::messages::raft::{AppendRequest, VoteRequest};
+    use mareedb_consensusd::rpc::frame::Route;
     use mareedb_ipc::wire::{RandomId, ReplicaId, Vote};
 
     let mut cluster = Cluster::form(&DEFAULT, None);

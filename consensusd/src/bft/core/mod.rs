@@ -5,7 +5,7 @@
 
 mod context;
 
-use crate::bft_types::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
+use crate::bft_types::vote::{Certificate, Proof, ProofKind, Signatures, SignedVote, Slot, Step, Vote};
 use context::{Address, BlockId, Context, Height, Validators, from_engine, number, to_engine};
 use malachite::{
     ConsensusMsg, Effect, LivenessMsg, LocallyProposedValue, Params, ProposedValue, Resumable, Resume,
@@ -30,26 +30,6 @@ pub enum Wait {
     For(Step),
     /// Any progress. Then this node's votes are sent again.
     Progress,
-}
-
-/// What votes prove, beside a decision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ProofKind {
-    /// A quorum has prevoted for one block.
-    Polka,
-    /// A quorum has precommitted: the next round may begin.
-    RoundOver,
-    /// More validators than can lie are in this round.
-    RoundReached,
-}
-
-/// Votes of one round, for a validator that may lack them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proof {
-    /// What they prove.
-    pub kind: ProofKind,
-    /// One of each validator at most.
-    pub votes: Vec<SignedVote>,
 }
 
 /// What the engine takes, and what the journal keeps.

@@ -9,7 +9,7 @@ use crate::bft_types::block::{
 };
 use crate::bft_types::tip::Tip;
 use crate::gateway_replies::{Call, GatewayReplies};
-use crate::replica::proposals::Proposal;
+use crate::group::Proposal;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::world::{Failpoint, failpoint};

@@ -5,7 +5,7 @@
 
 use super::{Storage, entry_bytes};
 use crate::bft::core::Input;
-use crate::bft::{JOURNAL, To};
+use crate::bft::io::{JOURNAL, To};
 use crate::bft_types::block::Block;
 use crate::bft_types::messages::Message;
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};

@@ -6,7 +6,7 @@
 pub mod journal;
 pub mod recovery;
 
-use super::{GROUP, Io};
+use super::io::{GROUP, Io};
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::rt;
 use crate::storage::apply::apply_upto;
@@ -40,7 +40,7 @@ enum Apply {
 }
 
 /// Both queues.
-pub(super) struct Storage {
+pub(crate) struct Storage {
     link: Arc<LogLink>,
     writes: mpsc::UnboundedSender<Write>,
     applies: mpsc::UnboundedSender<Apply>,

@@ -3,10 +3,10 @@
 use super::journal::{Entry, entries_of};
 use super::read_log;
 use crate::bft::genesis::Genesis;
-use crate::bft::{GROUP, JOURNAL};
+use crate::bft::io::{GROUP, JOURNAL};
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::tip::{Tip, block_end, first_block};
-use crate::bootstrap::InitialCluster;
+use crate::members::InitialCluster;
 use crate::storage::log_link::LogLink;
 use mareedb_ipc::wire::lasting::log::{KeyRange, NodeRecord};
 use mareedb_ipc::wire::storage::{ReplicaState, ToStorage};

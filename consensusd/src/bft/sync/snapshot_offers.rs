@@ -3,7 +3,7 @@
 //! No block has to order that, so that a node can get its state also while the others wait for it to have a quorum. Each member has one place
 //! here, and after a root it has to wait for twice as long as that took (BFT-14).
 
-use crate::bft::GROUP;
+use crate::bft::io::GROUP;
 use crate::bft::storage::Storage;
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::messages::{Offer, Offered};

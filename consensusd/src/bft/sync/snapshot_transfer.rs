@@ -4,12 +4,12 @@
 //! of those, and storaged holds them to that root.
 
 use super::snapshot_offers::AHEAD_MAX;
-use crate::bft::{GROUP, Io};
+use crate::bft::io::{GROUP, Io};
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::messages::{Offer, Offered};
 
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
-use crate::messages::{Request, Response, Route};
+use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::SnapshotChunk;

@@ -1,13 +1,14 @@
 //! What is stored, sent or signed keeps its bytes (docs/formats/bft.md).
 
 use super::*;
-use crate::bft::core::{Input, Proof, ProofKind, Wait};
-use crate::bft::genesis::{Founding, Genesis, Saved, Terms};
+use crate::bft::core::{Input, Wait};
+use crate::bft::genesis::{Genesis, Saved};
 use crate::bft::storage::journal::Entry;
 use crate::bft::storage::recovery::Anchors;
 use crate::bft::validation::signed_write;
+use crate::bft_types::genesis::{Founding, Terms};
 use crate::bft_types::messages::{Message, Offer, Offered, Status};
-use crate::bft_types::vote::Evidence;
+use crate::bft_types::vote::{Evidence, Proof, ProofKind};
 use mareedb_ipc::wire::encode;
 use mareedb_ipc::wire::lasting::bft::Abstention;
 use mareedb_ipc::wire::lasting::command::unstamp;
@@ -100,7 +101,7 @@ fn each_value_has_the_bytes_that_it_always_had() {
 #[test]
 fn level_4_keeps_its_bytes() {
     let chain = Chain::new(7).raised();
-    let limit = Message::Limit(crate::bft::monotonic_time::LimitReport { height: 2, limit_ms: 3 });
+    let limit = Message::Limit(crate::bft_types::messages::LimitReport { height: 2, limit_ms: 3 });
     let values = (Change::Raise(4), limit, chain.block(Vec::new()), chain.tip, chain.config);
     assert_eq!(mareedb_ipc::wire::decode(&encode(&values)).ok(), Some(values.clone()));
     assert_eq!(print(&values), "44265e6bdedc26f3");

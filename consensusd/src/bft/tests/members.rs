@@ -2,9 +2,10 @@
 
 use super::*;
 use crate::bft::approvals::Approvals;
-use crate::bft::genesis::{Founder, Founding, SignedFounding, Terms};
+use crate::bft::genesis::Founder;
 use crate::bft_types::config::Change;
-use crate::bootstrap::{InitialCluster, Member};
+use crate::bft_types::genesis::{Founding, SignedFounding, Terms};
+use crate::members::{InitialCluster, Member};
 use mareedb_ipc::wire::{decode, encode};
 
 fn terms(node: u64) -> Terms {

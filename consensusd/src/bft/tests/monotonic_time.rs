@@ -1,7 +1,8 @@
 //! The format level, and the monotonic time that level 4 adds to blocks.
 
 use super::*;
-use crate::bft::monotonic_time::{CREDIT_MS, LimitReport, MonotonicClock};
+use crate::bft::monotonic_time::{CREDIT_MS, MonotonicClock};
+use crate::bft_types::messages::LimitReport;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Sends this node's bundles, and checks those of the others.
 
 use super::Validator;
-use crate::bft::To;
+use crate::bft::io::To;
 use crate::bft::validation::{Judge, Refusal};
 use crate::bft_types::block::Bundle;
 use crate::bft_types::messages::Message;

@@ -1,8 +1,8 @@
 //! Gets what this node has missed, and gives others what they have: blocks with their certificates, or else a snapshot.
 
 use super::{Event, Validator};
+use crate::bft::io::{GROUP, To};
 use crate::bft::sync::snapshot_transfer::Transfer;
-use crate::bft::{GROUP, To};
 use crate::bft_types::block::{Block, room};
 use crate::bft_types::messages::Message;
 use crate::bft_types::tip::blocks_of;

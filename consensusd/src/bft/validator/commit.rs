@@ -1,8 +1,8 @@
 //! Logs a decided block, and purges the log.
 
 use super::{Event, Validator};
+use crate::bft::io::{GROUP, To};
 use crate::bft::storage::recovery::Anchors;
-use crate::bft::{GROUP, To};
 use crate::bft_types::block::Block;
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::keys::Keys;

@@ -1,8 +1,8 @@
 //! This node's approvals of changes to the configuration.
 
 use super::Validator;
-use crate::bft::To;
 use crate::bft::approvals::APPROVALS_MAX;
+use crate::bft::io::To;
 use crate::bft_types::block::{Approved, Header};
 use crate::bft_types::config::Change;
 use crate::bft_types::messages::Message;

@@ -1,10 +1,10 @@
 //! Sends the validator's messages, and passes each one that comes to the part that it is for.
 
 use super::Validator;
-use crate::bft::To;
+use crate::bft::io::To;
 use crate::bft::vote_history::DISSENT_MAX;
 use crate::bft_types::messages::{Message, Status};
-use crate::messages::Frame;
+use crate::rpc::frame::Frame;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::peer::Way;
 

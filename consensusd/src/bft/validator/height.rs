@@ -1,8 +1,8 @@
 //! Works on the height after the tip: begins it when there is a reason, feeds the engine, proposes, and checks what others propose.
 
 use super::Validator;
-use crate::bft::To;
 use crate::bft::core::{Core, Input, Output};
+use crate::bft::io::To;
 use crate::bft::storage::journal::Entry;
 use crate::bft::validation::SEAL_GAP_MS;
 use crate::bft::vote_history::Signing;

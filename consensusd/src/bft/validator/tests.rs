@@ -1,14 +1,13 @@
 //! One validator, whose messages the test makes: interleavings that the simulation's liars do not bring about.
 
 use super::*;
-use crate::bft::monotonic_time::LimitReport;
 use crate::bft::storage::recovery::{ANCHORS, Anchors};
 use crate::bft::sync::snapshot_transfer::Receiving;
 use crate::bft::tests::{CLUSTER, Chain, secret};
 use crate::bft_types::block::{Approved, Block};
 use crate::bft_types::config::Change;
 use crate::bft_types::keys::Purpose;
-use crate::bft_types::messages::Offer;
+use crate::bft_types::messages::{LimitReport, Offer};
 use crate::bft_types::vote::{Signatures, Slot, Vote};
 use crate::clock::HybridClock;
 use crate::gateway_replies::GatewayReplies;

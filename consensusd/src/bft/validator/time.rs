@@ -1,7 +1,7 @@
 //! Chooses the times of the blocks that this node proposes, and checks those of other proposers against its clocks.
 
 use super::Validator;
-use crate::bft::To;
+use crate::bft::io::To;
 use crate::bft_types::block::Header;
 use crate::bft_types::messages::Message;
 use crate::rt;

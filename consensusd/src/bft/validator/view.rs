@@ -1,11 +1,11 @@
 //! What the validator shows: whether blocks can be decided, who votes, and what is known against whom.
 
 use super::Validator;
-use crate::bft::GROUP;
 use crate::bft::core::{Wait, timeout_ms};
+use crate::bft::io::GROUP;
 use crate::bft_types::config::Change;
 use crate::bft_types::vote::Step;
-use crate::bootstrap::InitialCluster;
+use crate::members::InitialCluster;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mareedb_ipc::wire::bft::{BftView, EvidenceView, PendingChange, ValidatorView, ValidatorVotes, Votes};

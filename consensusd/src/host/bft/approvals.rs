@@ -2,10 +2,10 @@
 
 use crate::bft::{GROUP, Validator};
 use crate::bft_types::config::{Change, ClusterConfig, PublicKey, Settings};
-use crate::bootstrap::{Facts, incarnation_of};
 use crate::host::Host;
 use crate::host::admin::{Waiting, not_ready};
 use crate::members::requests::is_next_policy;
+use crate::members::{Facts, incarnation_of};
 use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::log::NodeRecord;

@@ -1,9 +1,9 @@
 //! Calls and requests for attested reads ([`crate::bft::attest`]). Each is a task, and their number is bounded.
 
 use super::super::Host;
-use crate::bft::attest::Question;
+use crate::bft_types::attest::Question;
 use crate::gateway_replies::Call;
-use crate::messages::{Frame, Response, Route};
+use crate::rpc::frame::{Frame, Response, Route};
 use crate::rt;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;

@@ -3,9 +3,9 @@
 use super::super::Host;
 use crate::bft::GROUP;
 use crate::bft_types::messages::Message;
-use crate::bootstrap::InitialCluster;
+use crate::members::InitialCluster;
 use crate::messages::tamperlock::ChainRequest;
-use crate::messages::{Frame, Request};
+use crate::rpc::frame::{Frame, Request};
 use mareedb_ipc::wire::lasting::hello::PeerHello;
 use mareedb_ipc::wire::{NodeId, decode_record};
 

@@ -2,11 +2,11 @@
 //! so each of these messages is signed.
 
 use super::Stage;
-use crate::bft::genesis::{Founding, SignedFounding};
 use crate::bft::join::Welcome;
+use crate::bft_types::genesis::{Founding, SignedFounding};
 use crate::bootstrap::Bootstrap;
 use crate::host::Host;
-use crate::messages::Frame;
+use crate::rpc::frame::Frame;
 
 impl Host {
     fn send_founding(&self, addrs: impl IntoIterator<Item = String>, message: Founding) {

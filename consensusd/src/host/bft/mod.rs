@@ -8,11 +8,12 @@ mod upgrade;
 
 use super::Host;
 use super::events::Event;
-use crate::bft::genesis::{Founder, GENESIS, Saved, Terms};
+use crate::bft::genesis::{Founder, GENESIS, Saved};
 use crate::bft::join::Welcomes;
 use crate::bft::storage::recovery::{ANCHORS, Anchors, Restored, Start};
 use crate::bft::{GROUP, Io, JOURNAL, Surroundings, Validator};
 use crate::bft_types::config::{FIRST_LEVEL, Settings, median};
+use crate::bft_types::genesis::Terms;
 
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::decode;

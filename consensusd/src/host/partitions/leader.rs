@@ -3,8 +3,8 @@
 use super::PartitionEvent;
 use crate::host::Host;
 use crate::host::events::Event;
-use crate::members::Rows;
-use crate::partitions::{PartitionRow, Role, steps};
+use crate::members::{PartitionRow, Role, Rows};
+use crate::partitions::steps;
 use crate::replica::Replica;
 use crate::rt;
 use crate::storage::log_link::LogLink;

@@ -1,9 +1,9 @@
 //! Sends and takes the reports of partitions' leaders ([`crate::messages::partition_report`]).
 
 use crate::host::Host;
-use crate::messages::Frame;
 use crate::messages::partition_report::{Leads, Report, ReportedReplica};
 use crate::replica::Replica;
+use crate::rpc::frame::Frame;
 use mareedb_config::Placement;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::partition::PartitionSettings;

@@ -3,9 +3,9 @@
 use super::super::Host;
 use super::TamperLock;
 use crate::gateway_replies::Call;
+use crate::members::Role;
 use crate::messages::tamperlock::ChainRequest;
-use crate::messages::{Frame, Response, Route};
-use crate::partitions::Role;
+use crate::rpc::frame::{Frame, Response, Route};
 use crate::rt;
 use crate::tamperlock::cosign::Signatories;
 use crate::tamperlock::{Group, Member, serve, way_of};

@@ -10,9 +10,9 @@ use super::Host;
 use super::events::Event;
 use super::timer::Timer;
 
-use crate::bootstrap::InitialCluster;
-use crate::messages::Frame;
+use crate::members::InitialCluster;
 use crate::messages::tamperlock::ChainReport;
+use crate::rpc::frame::Frame;
 use crate::tamperlock::compare::{Compared, compare};
 use crate::tamperlock::seals::SealAge;
 use crate::tamperlock::{Group, Member, Tree};

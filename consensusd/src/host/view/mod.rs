@@ -2,8 +2,8 @@
 
 mod partitions;
 
-use crate::bootstrap::{Bootstrap, InitialCluster, Member};
-use crate::members::{NodeState, Rows};
+use crate::bootstrap::Bootstrap;
+use crate::members::{InitialCluster, Member, NodeState, Rows};
 use crate::messages::raft::Place;
 use crate::partitions::leaders::Leaders;
 use crate::raft::{Leadership, State, Status};

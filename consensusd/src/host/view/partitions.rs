@@ -1,8 +1,7 @@
 //! The partitions in the view: their borders by the rows, their leaders by this node's replicas or by the leaders' reports, whichever is newer.
 
 use super::{Sources, group, local};
-use crate::members::Rows;
-use crate::partitions::{PartitionRow, Role, RowReplica};
+use crate::members::{PartitionRow, Role, RowReplica, Rows};
 use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::log::KeyRange;

@@ -2,8 +2,9 @@
 //!
 //! A value is a version and a row. Later versions add fields at the end, which earlier ones ignore. Format: docs/formats/rows.md.
 
-use crate::bootstrap::{Facts, InitialCluster, Member};
-use crate::partitions::PartitionRow;
+pub(super) mod partition;
+
+use super::{Facts, InitialCluster, Member, PartitionRow};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Op, Txn};
 use mareedb_ipc::wire::lasting::members::{ACT_ROWS, Act, POLICY_ROW};

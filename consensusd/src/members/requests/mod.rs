@@ -2,8 +2,7 @@
 
 use super::plan::who_lacks_level;
 use super::voters::voter_count;
-use super::{AllSeen, NodeRow, NodeState, Rows, Seen};
-use crate::bootstrap::Facts;
+use super::{AllSeen, Facts, NodeRow, NodeState, Rows, Seen};
 use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::PeerHello;

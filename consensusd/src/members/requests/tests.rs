@@ -226,7 +226,7 @@ fn a_level_is_raised_when_all_nodes_know_it() {
 
 #[test]
 fn no_member_leaves_a_partition_without_a_leader() {
-    use crate::partitions::{PartitionRow, Role, RowReplica};
+    use crate::members::{PartitionRow, Role, RowReplica};
     let mut rows = rows_of(3);
     let replicas = vec![RowReplica { id: mareedb_ipc::wire::ReplicaId(7), node: NodeId(1), role: Role::Voter }];
     rows.partitions.insert(

@@ -1,19 +1,27 @@
 //! The bytes of messages between nodes, and of the records that bootstrap stores. Those without a note on a release are the same in every version
 //! since 5eb6252.
 
-use crate::bootstrap::{Facts, Identity, InitialCluster, Member, Message};
+use crate::bootstrap::{Identity, Message};
+use crate::members::{Facts, InitialCluster, Member};
 use crate::messages::node_report::NodeReport;
-use crate::messages::raft::{AppendError, Body, Entry, Membership, Place};
-use crate::messages::tamperlock::ChainReport;
-use crate::messages::*;
+use crate::messages::raft::{
+    AppendError, AppendRequest, AppendResponse, Body, Entry, Membership, Place, TransferError, VoteRequest,
+    VoteResponse,
+};
+use crate::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
+use crate::rpc::clock_offsets::ClockEcho;
+use crate::rpc::frame::{Frame, LeaderReport, Request, Response, Route};
+use bytes::Bytes;
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::lasting::hello::Reason;
+use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::{
     Difference, Head, Order, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, SignedHead, Standing,
 };
 use mareedb_ipc::wire::tamperlock::{Cosigned, Healing, Mismatch, Signer};
-use mareedb_ipc::wire::{Revision, decode, encode};
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, Vote, decode, encode};
 use proptest::prelude::*;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 

@@ -6,6 +6,7 @@ mod simulator;
 
 use mareedb_config::Config;
 use mareedb_consensusd::bootstrap::*;
+use mareedb_consensusd::members::{Facts, InitialCluster, Member};
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::Reason;
 use mareedb_ipc::wire::lasting::log::NodeRecord;

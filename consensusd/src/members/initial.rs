@@ -1,0 +1,61 @@
+//! The initial members of a cluster, as bootstrap agrees on them, and the identity of each.
+
+use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, RandomId, ReplicaId};
+use mareedb_trust::hash::sha256;
+use serde::{Deserialize, Serialize};
+
+/// Name, incarnation and addresses of a node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Facts {
+    /// The configured name, or the host name.
+    pub name: String,
+    /// Id of the data directory.
+    pub incarnation: RandomId,
+    /// `ip:port` that peers dial.
+    pub addr: String,
+    /// `ip:port` of the REST API.
+    pub rest_addr: String,
+}
+
+/// A member of a formed or proposed cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// From 1 in the order of names.
+    pub id: NodeId,
+    /// The node as it was when the cluster was proposed.
+    pub facts: Facts,
+}
+
+/// A cluster as proposed, accepted, and formed. Stored, and sent between nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InitialCluster {
+    /// The cluster's id.
+    pub cluster: RandomId,
+    /// By name. The first one has proposed the cluster.
+    pub members: Vec<Member>,
+}
+
+impl InitialCluster {
+    /// The replica of a node in one of the first two groups. Later ones get larger ids (RAFT-5).
+    pub fn replica(group: GroupId, node: NodeId) -> ReplicaId {
+        ReplicaId(u64::from(group.0) << 32 | node.0)
+    }
+    /// The groups of a new cluster.
+    pub fn groups() -> [(GroupId, KeyRange); 2] {
+        [(META_GROUP, KeyRange::whole()), (FIRST_DATA_GROUP, KeyRange::whole())]
+    }
+    /// Whether this cluster wins over one that shares a member: the larger one does.
+    pub(crate) fn outranks(&self, other: &InitialCluster) -> bool {
+        (self.members.len(), self.cluster) > (other.members.len(), other.cluster)
+    }
+    /// The member with this incarnation.
+    pub fn member(&self, incarnation: RandomId) -> Option<&Member> {
+        self.members.iter().find(|member| member.facts.incarnation == incarnation)
+    }
+}
+
+/// The id of a data directory in BFT mode. It follows from its key, so that a node that is dialled vouches for that.
+pub fn incarnation_of(public_key: &[u8; 32]) -> RandomId {
+    RandomId(u128::from_be_bytes(*sha256(&[public_key]).first_chunk().expect("32 bytes")))
+}

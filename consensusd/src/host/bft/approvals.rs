@@ -80,7 +80,7 @@ fn cancel(validator: &mut Validator, name: &str) -> Result<(), MembersError> {
 
 impl Host {
     /// Answers the requests that need not wait any more.
-    pub(in crate::host) fn serve_approvals(&mut self, now: u64) {
+    pub(crate) fn serve_approvals(&mut self, now: u64) {
         for waiting in std::mem::take(&mut self.requests) {
             match self.approve(&waiting, now) {
                 Some(result) => self.replies.members(waiting.call, result.map(|()| self.bft_jobs())),
@@ -228,7 +228,7 @@ impl Host {
     }
 
     /// The nodes that join, and lack next to no block.
-    pub(in crate::host) fn close_joiners(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn close_joiners(&self) -> impl Iterator<Item = NodeId> {
         self.validator().into_iter().flat_map(|validator| {
             let config = validator.config();
             config.members().filter(|node| !config.is_validator(*node) && validator.is_close(*node))

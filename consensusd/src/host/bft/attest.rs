@@ -10,7 +10,7 @@ use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::tamperlock::ChainError;
 
 impl Host {
-    pub(in crate::host) fn attest(&mut self, call: Call, key: Bytes, nonce: String) {
+    pub(crate) fn attest(&mut self, call: Call, key: Bytes, nonce: String) {
         let (replies, permit) = (self.replies.clone(), self.tamperlock.call_permit());
         let Some(validator) = self.validator_mut().filter(|validator| validator.has_data()) else {
             return replies.attested(call, Err(ChainError::NotReady("this node is no validator yet".into())));
@@ -26,7 +26,7 @@ impl Host {
     }
 
     /// Answers the member at `addr`.
-    pub(in crate::host) fn attest_requested(&mut self, addr: &str, route: Route, call: u64, question: Question) {
+    pub(crate) fn attest_requested(&mut self, addr: &str, route: Route, call: u64, question: Question) {
         let (rpc, addr, permit) = (self.rpc.clone(), addr.to_owned(), self.request_permit(addr));
         let answer = self.validator_mut().filter(|_| permit.is_some()).map(|validator| {
             let index = question.at.is_none().then(|| validator.confirmed_index());

@@ -25,7 +25,7 @@ fn is_allowed(from: NodeId, frame: &Frame) -> bool {
 }
 
 impl Host {
-    pub(in crate::host) fn bft_frame_received(&mut self, from: &PeerHello, frame: Frame, now: u64) {
+    pub(crate) fn bft_frame_received(&mut self, from: &PeerHello, frame: Frame, now: u64) {
         let (sender, member) = (from.identity.id, self.sender_addr(from));
         match (frame, sender) {
             (Frame::Authenticated { code, frame }, Some(node)) if self.rpc.is_from(node, &frame, &code) => {
@@ -53,7 +53,7 @@ impl Host {
         }
     }
 
-    pub(in crate::host) fn validator_heard(&mut self, from: &PeerHello, message: Message, now: u64) {
+    pub(crate) fn validator_heard(&mut self, from: &PeerHello, message: Message, now: u64) {
         if let (Some(node), Some(validator)) = (from.identity.id, self.validator_mut()) {
             validator.heard(node, message, now);
         }

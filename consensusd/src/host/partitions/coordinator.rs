@@ -63,7 +63,7 @@ impl Host {
     }
 
     /// Looks at an operator's request that has come at `since`.
-    pub(in crate::host) fn look_at_partition_request(
+    pub(crate) fn look_at_partition_request(
         &self,
         action: &PartitionAction,
         since: u64,
@@ -104,13 +104,7 @@ impl Host {
     }
 
     /// The next rows of the partitions; `None`: they are as they should be.
-    pub(in crate::host) fn plan_partitions(
-        &mut self,
-        rows: &Rows,
-        seen: &AllSeen,
-        me: NodeId,
-        now: u64,
-    ) -> Option<Rows> {
+    pub(crate) fn plan_partitions(&mut self, rows: &Rows, seen: &AllSeen, me: NodeId, now: u64) -> Option<Rows> {
         if rows.cluster.level < PARTITION_LEVEL {
             return None;
         }
@@ -160,7 +154,7 @@ impl Host {
     }
 
     /// Whether each partition has a leader, and the members that its row wants.
-    pub(in crate::host) fn are_partitions_as_wanted(&self, rows: &Rows, now: u64) -> bool {
+    pub(crate) fn are_partitions_as_wanted(&self, rows: &Rows, now: u64) -> bool {
         let reports = self.partitions.leaders.all_current(now);
         let is_met =
             |(group, row): (_, &PartitionRow)| reports.get(group).is_some_and(|(_, report)| row.is_met(report));
@@ -168,7 +162,7 @@ impl Host {
     }
 
     /// Tells the leaders of partitions their next steps.
-    pub(in crate::host) fn step_partitions(&mut self, rows: &Rows, seen: &AllSeen, now: u64) {
+    pub(crate) fn step_partitions(&mut self, rows: &Rows, seen: &AllSeen, now: u64) {
         let mut coordinator = std::mem::take(&mut self.partitions.coordinator);
         for (group, (leader, report)) in self.partitions.leaders.all_current(now) {
             let Some(row) = rows.partitions.get(&group).filter(|row| !row.is_pending) else {
@@ -244,7 +238,7 @@ impl Host {
     }
 
     /// Of the partitions that a node is to have before it has joined: the bytes that it has, the bytes of all, and whether it has all.
-    pub(in crate::host) fn partitions_copied(&self, rows: &Rows, node: NodeId, now: u64) -> (u64, u64, bool) {
+    pub(crate) fn partitions_copied(&self, rows: &Rows, node: NodeId, now: u64) -> (u64, u64, bool) {
         let needs_all = rows.placement.spread.is_none() || rows.nodes.get(&node).is_some_and(|row| row.reads_only);
         let reports: Reports<'_> = self.partitions.leaders.all_current(now);
         let needed = rows.partitions.iter().filter(|(_, row)| needs_all && !row.is_pending);

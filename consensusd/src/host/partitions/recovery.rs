@@ -12,7 +12,7 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId};
 
 impl Host {
     /// Whether this node has recovered the cluster, and the rows still name the members that are lost.
-    pub(in crate::host) fn is_sole_survivor(&self) -> bool {
+    pub(crate) fn is_sole_survivor(&self) -> bool {
         let (Some(rows), Some(meta)) = (self.cluster.rows(), self.groups.get(META_GROUP)) else {
             return false;
         };
@@ -24,7 +24,7 @@ impl Host {
     }
 
     /// The children that the survivor has yet to cut, with their parents. They need not have a row.
-    pub(in crate::host) fn uncut_children(&self) -> Vec<(GroupId, GroupId)> {
+    pub(crate) fn uncut_children(&self) -> Vec<(GroupId, GroupId)> {
         let states = self.partitions.states.values();
         let cuts = states.flat_map(|state| state.cuts.iter().map(|child| (*child, state.group)));
         cuts.filter(|(child, _)| self.groups.begun(*child).is_none()).collect()
@@ -40,7 +40,7 @@ impl Host {
     }
 
     /// The rows with the partitions that the survivor has. `None`: they are not known yet.
-    pub(in crate::host) fn surviving_rows(&self, rows: &Rows, me: NodeId) -> Option<Rows> {
+    pub(crate) fn surviving_rows(&self, rows: &Rows, me: NodeId) -> Option<Rows> {
         let mut next = rows.clone();
         let data = || self.groups.all().filter(|replica| !replica.group().is_meta());
         let has_applied_all = |replica: &Replica| {

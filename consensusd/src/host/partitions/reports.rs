@@ -102,13 +102,13 @@ impl Host {
     }
 
     /// Makes the next report due: leadership has changed.
-    pub(in crate::host) fn report_soon(&mut self, now: u64) {
+    pub(crate) fn report_soon(&mut self, now: u64) {
         let batch_ms = self.batch_ms();
         self.partitions.report.within(now, batch_ms);
     }
 
     /// Takes a member's report.
-    pub(in crate::host) fn leads_received(&mut self, node: NodeId, bytes: &[u8], now: u64) {
+    pub(crate) fn leads_received(&mut self, node: NodeId, bytes: &[u8], now: u64) {
         match Leads::decode(bytes) {
             Ok(leads) => self.take_leads(node, leads, now),
             Err(error) => tracing::warn!(%node, %error, "a report of partitions is dropped"),
@@ -134,7 +134,7 @@ impl Host {
     }
 
     /// A member's node refuses connections.
-    pub(in crate::host) fn leader_ended(&mut self, addr: &str) {
+    pub(crate) fn leader_ended(&mut self, addr: &str) {
         let members = self.cluster.members().iter().map(|member| member.id);
         for node in members.filter(|node| self.rpc.addresses().get(*node).is_some_and(|at| at == addr)) {
             self.partitions.leaders.node_ended(node);

@@ -19,21 +19,21 @@ pub(super) const CALLS_MAX: usize = 64;
 
 impl TamperLock {
     /// The place of a call of gatewayd; `None`: too many are open.
-    pub(in crate::host) fn call_permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn call_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.calls.clone().try_acquire_owned().ok()
     }
 }
 
 impl Host {
     /// The place of a request of the member at `addr`; `None`: it has too many open.
-    pub(in crate::host) fn request_permit(&mut self, addr: &str) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn request_permit(&mut self, addr: &str) -> Option<OwnedSemaphorePermit> {
         let all = &mut self.tamperlock.requests;
         all.retain(|_, permits| permits.available_permits() < 2 * CALLS_MAX);
         let permits = all.entry(addr.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(2 * CALLS_MAX)));
         permits.clone().try_acquire_owned().ok()
     }
 
-    pub(in crate::host) fn chain_called(&self, call: Call, group: GroupId, request: ChainCall) {
+    pub(crate) fn chain_called(&self, call: Call, group: GroupId, request: ChainCall) {
         let Some(group) = self.chain_group(group) else {
             let why = ChainError::NotReady("this node is no member of a cluster".into());
             return self.replies.chain(call, Err(why));
@@ -73,7 +73,7 @@ impl Host {
     }
 
     /// Answers a member at `addr`, also while the group restarts.
-    pub(in crate::host) fn chain_requested(&mut self, addr: &str, route: Route, call: u64, request: ChainRequest) {
+    pub(crate) fn chain_requested(&mut self, addr: &str, route: Route, call: u64, request: ChainRequest) {
         let group = self.chain_group(route.group);
         // FORM-2, RAFT-5
         let group = group.filter(|group| group.route_to(group.me).to == route.to);

@@ -19,7 +19,7 @@ const FIRST_REPORTS_MS: u64 = 3_000;
 
 impl Host {
     /// Whether a node's replica, which does not vote yet, has to be confirmed first.
-    pub(in crate::host) fn awaits_seal(&self, group: GroupId, node: NodeId) -> bool {
+    pub(crate) fn awaits_seal(&self, group: GroupId, node: NodeId) -> bool {
         if self.cluster.bootstrap().is_none_or(|it| it.saved_level() < CHAIN_LEVEL) {
             return false;
         }

@@ -480,9 +480,10 @@ pub fn request_bytes(entries: &[EntryOf<C>]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::empty_replica;
     use futures::FutureExt;
     use mareedb_ipc::testing::NodeInProcess;
-    use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotMeta};
+    use mareedb_ipc::wire::lasting::log::KeyRange;
     use mareedb_ipc::wire::{FIRST_DATA_GROUP, ReplicaId};
     use mareedb_ipc::{Lane, Role, Sender};
     use std::panic::AssertUnwindSafe;
@@ -493,18 +494,8 @@ mod tests {
 
     /// Entries up to 5, of which those up to 3 are committed.
     fn recovered(sender: Sender) -> LogStore {
-        let nothing = SnapshotMeta { last_applied: None, membership: None };
-        let state = ReplicaState {
-            group: FIRST_DATA_GROUP,
-            replica: ReplicaId(1),
-            range: KeyRange::whole(),
-            vote: None,
-            purged: None,
-            last: Some(at(5)),
-            committed: Some(at(3)),
-            applied: nothing.clone(),
-            persisted: nothing,
-        };
+        let empty = empty_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole());
+        let state = ReplicaState { last: Some(at(5)), committed: Some(at(3)), ..empty };
         let link = LogLink::new(sender, Arc::default());
         LogStore::recovered(link, &state, 1 << 20, 1 << 20)
     }

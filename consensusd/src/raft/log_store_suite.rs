@@ -6,12 +6,13 @@
 use super::convert::{log_id, position};
 use super::log_store::LogStore;
 use super::{C, Reply};
+use crate::storage::empty_replica;
 use crate::storage::log_link::LogLink;
 use futures::{Stream, TryStreamExt};
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotMeta};
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId};
 use mareedb_ipc::{Bell, ExitCode, Lane, Receiver, RingSizes, Role, Topology, Waiter};
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
@@ -190,18 +191,7 @@ impl StoreBuilder<C, Log, Machine> for Groups {
         let range = KeyRange::whole();
         let create = ToStorage::CreateReplica { group, replica, range: range.clone() };
         self.link.send_durably(&create).await;
-        let nothing = SnapshotMeta { last_applied: None, membership: None };
-        let state = ReplicaState {
-            group,
-            replica,
-            range,
-            vote: None,
-            purged: None,
-            last: None,
-            committed: None,
-            applied: nothing.clone(),
-            persisted: nothing,
-        };
+        let state = empty_replica(group, replica, range);
         let log = Log {
             store: LogStore::recovered(self.link.clone(), &state, self.cache_bytes, usize::MAX),
             link: self.link.clone(),

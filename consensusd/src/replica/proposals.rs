@@ -17,7 +17,6 @@ use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use mareedb_ipc::wire::gateway::Until;
 use mareedb_ipc::wire::lasting::command::{Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::{NodeId, RandomId, decode};
@@ -407,6 +406,7 @@ mod tests {
     use crate::testing::{Follower, ME};
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::gateway::Until;
     use mareedb_ipc::{Lane, Outbox, Role};
     use std::collections::BTreeSet;
 

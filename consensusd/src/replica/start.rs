@@ -10,11 +10,12 @@ use crate::raft::state_machine::StateMachine;
 use crate::raft::{Raft, Restored};
 use crate::rpc::PeerRpc;
 use crate::rpc::frame::Route;
+use crate::storage::empty_replica;
 use crate::storage::log_link::LogLink;
 use crate::storage::session::StorageSession;
 use mareedb_config::Config;
 use mareedb_ipc::wire::lasting::command::{Command, PARTITION_LEVEL, Stamp, encode_command};
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, SnapshotMeta};
+use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::storage::{ReplicaState, StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{
     FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Revision, Vote, encode,
@@ -170,7 +171,7 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
                     range: start.range.clone(),
                 })
                 .await;
-            empty(start.group, own, start.range.clone())
+            empty_replica(start.group, own, start.range.clone())
         }
     };
     if state.replica != own {
@@ -254,21 +255,6 @@ fn places(formed: &InitialCluster, group: GroupId) -> BTreeMap<ReplicaId, Place>
     formed.members.iter().map(on).collect()
 }
 
-fn empty(group: GroupId, replica: ReplicaId, range: KeyRange) -> ReplicaState {
-    let nothing = SnapshotMeta { last_applied: None, membership: None };
-    ReplicaState {
-        group,
-        replica,
-        range,
-        vote: None,
-        purged: None,
-        last: None,
-        committed: None,
-        applied: nothing.clone(),
-        persisted: nothing,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -280,7 +266,7 @@ mod tests {
     #[tokio::test]
     async fn a_replica_that_has_voted_and_has_no_log_begins_one() {
         let replica = |node| InitialCluster::replica(FIRST_DATA_GROUP, node);
-        let mut state = empty(FIRST_DATA_GROUP, replica(ME), KeyRange::whole());
+        let mut state = empty_replica(FIRST_DATA_GROUP, replica(ME), KeyRange::whole());
         let vote = Vote { term: 1, voted_for: Some(replica(LEADER)), committed: false };
         let generation = RandomId(1);
         let position = 1;
@@ -300,7 +286,8 @@ mod tests {
             (times.heartbeat_ms, times.election_timeout_min_ms, times.election_timeout_max_ms) = (20, 150, 300);
         };
         let began = rt::now();
-        let mut follower = Follower::start_with(empty(FIRST_DATA_GROUP, replica, KeyRange::whole()), quick).await;
+        let mut follower =
+            Follower::start_with(empty_replica(FIRST_DATA_GROUP, replica, KeyRange::whole()), quick).await;
         let campaigns = async { while follower.sent_requests().await.is_empty() {} };
         assert!(rt::timeout(Duration::from_secs(60), campaigns).await.is_ok());
         assert!(rt::now() - began >= Duration::from_millis(600));
@@ -310,7 +297,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_was_added_begins_no_log() {
         let replica = InitialCluster::replica(FIRST_DATA_GROUP, ME);
-        let state = empty(FIRST_DATA_GROUP, replica, KeyRange::whole());
+        let state = empty_replica(FIRST_DATA_GROUP, replica, KeyRange::whole());
         let follower = Follower::start_with(state, |start| start.first_member = false).await;
         assert!(follower.storaged.lock().log.is_empty());
         let status = follower.replica.status();
@@ -321,7 +308,7 @@ mod tests {
     #[test]
     fn leadership_is_restored_only_over_the_link_that_carried_the_vote() {
         let (here, other) = (RandomId(1), RandomId(2));
-        let mut state = empty(GroupId(1), ReplicaId(7), KeyRange::whole());
+        let mut state = empty_replica(GroupId(1), ReplicaId(7), KeyRange::whole());
         assert!(!is_clean(&state, here, here, true), "no vote");
         let mut vote = Vote { term: 3, voted_for: Some(ReplicaId(7)), committed: true };
         let id = |generation| OperationId { generation, position: 9 };

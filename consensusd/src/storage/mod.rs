@@ -3,3 +3,23 @@
 pub(crate) mod apply;
 pub mod log_link;
 pub mod session;
+
+use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotMeta};
+use mareedb_ipc::wire::storage::ReplicaState;
+use mareedb_ipc::wire::{GroupId, ReplicaId};
+
+/// Returns the state of a newly created replica, which has no vote and no entries.
+pub(crate) fn empty_replica(group: GroupId, replica: ReplicaId, range: KeyRange) -> ReplicaState {
+    let nothing = SnapshotMeta { last_applied: None, membership: None };
+    ReplicaState {
+        group,
+        replica,
+        range,
+        vote: None,
+        purged: None,
+        last: None,
+        committed: None,
+        applied: nothing.clone(),
+        persisted: nothing,
+    }
+}

@@ -2,7 +2,8 @@
 
 use super::next;
 use mareedb_config::Config;
-use mareedb_consensusd::bootstrap::{Action, Bootstrap, Facts, InitialCluster, Member, Message};
+use mareedb_consensusd::bootstrap::{Action, Bootstrap, Message};
+use mareedb_consensusd::members::{Facts, InitialCluster, Member};
 use mareedb_ipc::wire::lasting::hello::Reason;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{NodeId, RandomId};

@@ -4,12 +4,12 @@ use super::bootstrap::{self, Step};
 use super::{stream, wire};
 use bytes::Bytes;
 use mareedb_consensusd::bootstrap::Message;
-use mareedb_consensusd::messages::leads::Leads;
+use mareedb_consensusd::messages::partition_report::Leads;
 use mareedb_consensusd::messages::raft::{
     AppendRequest, AppendResponse, Body, Entry, Membership, Place, VoteRequest, VoteResponse,
 };
 use mareedb_consensusd::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
-use mareedb_consensusd::messages::{Frame, LeaderReport, Request, Response, Route};
+use mareedb_consensusd::rpc::frame::{Frame, LeaderReport, Request, Response, Route};
 use mareedb_consensusd::raft::Append;
 use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::{Healing, SignedHead};

@@ -3,8 +3,8 @@
 
 use super::{bootstrap, next, stream, wire};
 use bytes::Bytes;
-use mareedb_consensusd::bootstrap::{ACCEPTED, IDENTITY, Identity, InitialCluster};
-use mareedb_consensusd::members::Rows;
+use mareedb_consensusd::bootstrap::{ACCEPTED, IDENTITY, Identity};
+use mareedb_consensusd::members::{InitialCluster, Rows};
 use mareedb_ipc::wire::lasting::command::{Op, Rules};
 use mareedb_ipc::wire::lasting::log::{KeyRange, NodeRecord};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, ReplicaId, encode};

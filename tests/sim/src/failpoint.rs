@@ -3,7 +3,7 @@
 
 use crate::checks::Violation;
 use crate::plan::{Kind, Plan};
-use mareedb_consensusd::bft::liar::Lie;
+use mareedb_consensusd::bft::byzantine::Lie;
 use mareedb_ipc::world::Failpoint;
 
 /// Ids of the invariants that a failpoint breaks, and words of a daemon that ends or raises an alarm because of it. The table in docs/simulation.md has them, too.

@@ -5,7 +5,7 @@ use crate::discovery;
 use crate::early_loss::EarlyLoss;
 use crate::partitions::Partitioned;
 use mareedb_config::Config;
-use mareedb_consensusd::bft::liar::Lie;
+use mareedb_consensusd::bft::byzantine::Lie;
 use mareedb_history::Random;
 use mareedb_ipc::{RingSizes, Topology};
 use std::path::Path;

@@ -11,7 +11,7 @@ pub use old_disk::strike as put_disk_back;
 pub use operator::run as operate;
 
 use crate::plan::{Kind, Plan};
-use mareedb_consensusd::bft::liar::Lie;
+use mareedb_consensusd::bft::byzantine::Lie;
 use mareedb_history::Random;
 
 /// The validators of a new cluster.

@@ -2,7 +2,7 @@
 
 use super::{AT_BORDER, COUNTER, Client, Clients, LAST, ONCE, STRAY, get, value_and_revision};
 use crate::cluster::Cluster;
-use mareedb_consensusd::bft::liar::INVENTED;
+use mareedb_consensusd::bft::byzantine::INVENTED;
 use mareedb_history::{Answer, Call, Consistency, Object, Outcome};
 use mareedb_ipc::wire::lasting::command::Item;
 use std::collections::BTreeSet;

@@ -3,59 +3,36 @@
 //! Deliberately absent: the data directory. What must survive this process is with the client (an idempotency key), in the
 //! state machine (sessions), or with consensusd.
 
-pub mod access;
-mod admin_socket;
-pub mod admission;
-pub mod answers;
-mod audit;
-pub mod authority;
-pub mod backup;
-mod bft;
-pub mod byte_budget;
+pub mod auth;
 pub mod console;
-pub mod core;
-mod counted;
+pub mod daemons;
+mod diagnostics;
 pub mod discovery;
-pub mod elections;
-pub mod gate;
 pub mod grpc;
-mod health;
-pub mod inflate;
-mod judge;
-pub mod kv;
-mod lease;
-pub mod licence;
-pub mod links;
-mod lock;
-pub mod metrics;
-mod partitions;
-pub mod pauses;
+pub mod limits;
 pub mod peer;
-mod rate;
 pub mod rest;
-mod security;
-pub mod serve;
-pub mod session;
-pub mod shutdown;
-pub mod slow;
+pub mod router;
+pub mod server;
+pub mod service;
+pub mod stats;
 pub mod status;
-pub mod stream;
-mod tamperlock;
+pub mod telemetry;
+mod text;
 pub mod tls;
-pub mod unary;
-pub mod vitals;
-mod watch;
 
-use crate::core::Core;
 use console::Console;
-use links::{Calls, Lanes, Pump};
+use daemons::{Calls, Lanes, Pump};
 use mareedb_config::Config;
 use mareedb_ipc::{
     Bell, BoardWriter, Cell, DaemonError, ExitCode, Gauge, Inheritance, Lane, Outbox, Role, Sender, Waiter,
 };
 use peer::Peers;
-use serve::{Port, ServerContext, serve};
-use session::Sessions;
+use router::Core;
+use router::session::Sessions;
+use server::{Port, ServerContext, admin_socket, serve};
+use service::{lease, security};
+use stats::Vitals;
 use status::Boards;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -66,7 +43,6 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
-use vitals::Vitals;
 
 /// Longest time between two turns of the main loop, and so between two heartbeats.
 const TICK: Duration = Duration::from_millis(40);
@@ -140,7 +116,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     let looking = vitals.run(context.stop.clone());
     let judging = console.run(context.stop.clone());
     tokio::spawn(lease::end_what_is_due(core.clone()));
-    tokio::spawn(crate::watch::check_former_sources(core.clone()));
+    tokio::spawn(crate::service::watch::check_former_sources(core.clone()));
     tokio::spawn(core.clone().measure_age());
     tokio::spawn(core.clone().notice_restores());
     let serving = tokio::spawn(async move {

@@ -1,8 +1,8 @@
 //! What happened, in words: the most important of it.
 
 use super::history::count_of;
-use crate::judge::words::{count, duration};
-use crate::vitals::SamplesByNode;
+use crate::stats::SamplesByNode;
+use crate::text::{count, duration};
 use mareedb_api::v1;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,22 +2,22 @@
 //!
 //! Every second it asks the judge, so that "since when" is known also when nobody looked.
 
+mod annotations;
 mod events;
+mod first_seen;
 mod history;
-mod marks;
 mod overview;
 mod partitions;
-mod since;
-mod slow;
+mod slow_requests;
 mod stream;
 
-use crate::core::{Core, WriteKind};
+use crate::diagnostics::{self, Judgement, Scene, disk_full};
 use crate::discovery::Discovery;
-use crate::elections;
-use crate::judge::{self, Judgement, Scene, disk_full};
-use crate::status::{self, Boards};
-use crate::tamperlock;
-use crate::vitals::{Told, Vitals};
+use crate::router::{Core, WriteKind};
+use crate::service::tamperlock;
+use crate::stats::{Told, Vitals};
+use crate::status::{self, Boards, elections};
+use first_seen::Since;
 use history::{HOUR, Window};
 use mareedb_api::values::Verdict;
 use mareedb_api::{ApiError, v1};
@@ -26,7 +26,6 @@ use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{BoardWriter, Gauge, Series};
 use parking_lot::Mutex;
-use since::Since;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +103,7 @@ impl Console {
         let now_ms = wall_ms();
         let told = self.vitals.told();
         let scene = self.scene(&view, &told, now_ms);
-        self.keep(judge::by_vitals(&scene, &view), &scene);
+        self.keep(diagnostics::by_vitals(&scene, &view), &scene);
         let judgement = self.judge(&scene, &view);
         self.since.forget_others(&judgement);
         *self.told.lock() = Arc::new(told);
@@ -118,7 +117,7 @@ impl Console {
         let same = |one: &v1::Reason, other: &v1::Reason| (&one.code, &one.node) == (&other.code, &other.node);
         let held = by_vitals.drain(..).map(|(before, at)| {
             let node = before.node.as_deref().unwrap_or_default();
-            let at = if judge::has_slow_disk(scene, node) { now_ms } else { at };
+            let at = if diagnostics::has_slow_disk(scene, node) { now_ms } else { at };
             (before, at)
         });
         let held = held.filter(|(before, at)| {
@@ -155,8 +154,8 @@ impl Console {
         }
         let mut low = self.core.low_disks(WriteKind::Put);
         low.retain(|name| !by_vitals.iter().any(|it| it.code == "DISK_FULL" && it.node.as_ref() == Some(name)));
-        by_vitals.extend(low.iter().map(|name| judge::disk_low(name)));
-        let mut judgement = judge::judge(scene, view, by_vitals);
+        by_vitals.extend(low.iter().map(|name| diagnostics::disk_low(name)));
+        let mut judgement = diagnostics::judge(scene, view, by_vitals);
         let is_alone = self.core.peers().connected() == 0;
         let discovery: &Discovery = &self.core.discovery;
         let (reason, notices) = discovery.report(view, is_alone);
@@ -186,7 +185,7 @@ impl Console {
         let has_name = config.name != mareedb_config::Cluster::default().name;
         let title = if has_name { config.name.clone() } else { String::new() };
         let Some(view) = self.core.view() else {
-            let headline = judge::starting();
+            let headline = diagnostics::starting();
             return v1::Overview {
                 schema_version: mareedb_api::SCHEMA_VERSION,
                 at_unix_ms: now_ms,
@@ -202,7 +201,7 @@ impl Console {
         let told = self.vitals.told();
         let scene = self.scene(&view, &told, now_ms);
         let judgement = self.judge(&scene, &view);
-        let headline = judge::headline(&scene, &view, &judgement);
+        let headline = diagnostics::headline(&scene, &view, &judgement);
         let mut overview = overview::overview(&scene, &view, &judgement, headline);
         overview.title = title;
         if !self.core.config.server.show_keys {
@@ -237,7 +236,7 @@ impl Console {
         let elections = self.elections.lock().clone();
         let mut history = history::history(window, now_ms, &samples, &hour, &elections, &names, self.core.is_bft());
         history.day = Some(history::day(now_ms, &day));
-        history.slow = Some(slow::slowest(&self.vitals.slow(now_ms), &names));
+        history.slow = Some(slow_requests::slowest(&self.vitals.slow(now_ms), &names));
         Ok(history)
     }
 
@@ -257,7 +256,7 @@ impl Console {
         });
         let deadline = Instant::now() + ASK_LIMIT;
         let jobs = if moves {
-            let asked = self.core.change_members(crate::access::Who::itself(), MembersAction::Jobs, deadline);
+            let asked = self.core.change_members(crate::auth::Who::itself(), MembersAction::Jobs, deadline);
             let answer = timeout_at(deadline, asked).await;
             match answer {
                 Ok(Ok(answer)) => answer.jobs,

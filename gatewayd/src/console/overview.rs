@@ -1,9 +1,9 @@
 //! The cluster as it is now: one document of what the judge says and of what the nodes tell.
 
 use super::partitions::partitions;
-use crate::judge::words::{bytes, duration, list, micros};
-use crate::judge::{CHAIN_MISMATCH, Headline, Judgement, SILENT_MS, Scene, member_status, spare, tamperlock};
-use crate::vitals::{DISK, STEPS, load};
+use crate::diagnostics::{CHAIN_MISMATCH, Headline, Judgement, SILENT_MS, Scene, member_status, spare, tamperlock};
+use crate::stats::{DISK, STEPS, load};
+use crate::text::{bytes, duration, list, micros};
 use mareedb_api::values::MemberStatus;
 use mareedb_api::{SCHEMA_VERSION, v1};
 use mareedb_ipc::wire::NodeId;
@@ -70,9 +70,9 @@ pub(super) fn overview(
         nodes,
         tamperlock: Some(tamperlock(view, &scene.chains)),
         chains: scene.chains.iter().cloned().map(without_notes).collect(),
-        bft: Some(crate::judge::bft::feature(view)),
-        votes: view.bft.is_some().then(|| crate::bft::document(view, &scene.chains)),
-        licence: crate::licence::shown(view).map_or_else(String::new, |licence| licence.summary),
+        bft: Some(crate::diagnostics::bft::feature(view)),
+        votes: view.bft.is_some().then(|| crate::service::bft::document(view, &scene.chains)),
+        licence: crate::service::licence::shown(view).map_or_else(String::new, |licence| licence.summary),
     }
 }
 
@@ -375,8 +375,8 @@ pub(super) fn jobs(jobs: &[v1::Job]) -> Vec<v1::Progress> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::judge::{headline, judge};
-    use crate::vitals::Told;
+    use crate::diagnostics::{headline, judge};
+    use crate::stats::Told;
     use std::collections::BTreeMap;
 
     #[test]
@@ -403,7 +403,7 @@ mod tests {
             is_restoring: false,
             requires_tls: false,
         };
-        let view = crate::core::tests::view(1, 1);
+        let view = crate::router::tests::view(1, 1);
         let judgement = judge(&scene, &view, Vec::new());
         let headline = headline(&scene, &view, &judgement);
         let shown = overview(&scene, &view, &judgement, headline);

@@ -1,7 +1,7 @@
 //! The partitions in the console's overview: which node holds and leads which keys.
 
-use crate::judge::words::bytes;
-use crate::judge::{Scene, member_status};
+use crate::diagnostics::{Scene, member_status};
+use crate::text::bytes;
 use mareedb_api::v1;
 use mareedb_api::values::MemberStatus;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};

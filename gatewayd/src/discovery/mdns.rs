@@ -1,7 +1,7 @@
 //! Announces this node by multicast DNS, and listens for the others.
 
 use super::Found;
-use crate::core::Core;
+use crate::router::Core;
 use mareedb_ipc::interfaces::Interface;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;

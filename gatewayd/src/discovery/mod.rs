@@ -6,8 +6,8 @@ mod mdns;
 
 pub use mdns::search;
 
-use crate::judge::words::sentence;
-use crate::judge::{Explain, finding};
+use crate::diagnostics::{Explain, finding};
+use crate::text::sentence;
 use mareedb_api::v1;
 use mareedb_config::Config;
 use mareedb_ipc::interfaces::{Interface, interfaces};
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn a_cluster_of_the_same_name_is_shown_with_its_nodes() {
-        let mut view = crate::core::tests::view(1, 1);
+        let mut view = crate::router::tests::view(1, 1);
         let found = [("node1", Some(7)), ("node8", Some(8)), ("node9", Some(8)), ("new", None)];
         let discovery = discovery(&found);
         view.me.cluster = Some(RandomId(7));
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_node_that_finds_nobody_says_where_it_has_looked() {
-        let mut view = crate::core::tests::view(1, 1);
+        let mut view = crate::router::tests::view(1, 1);
         let mut alone = discovery(&[]);
         let report = |alone: &Discovery, view: &ClusterView| alone.report(view, true).0;
         view.forming = Some(Forming { message: String::new(), awaited: Vec::new() });

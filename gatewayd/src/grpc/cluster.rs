@@ -1,8 +1,9 @@
 //! The gRPC service of the cluster: its status, members and licence.
 
 use super::{Answer, Services};
-use crate::access::Who;
-use crate::{elections, licence};
+use crate::auth::Who;
+use crate::service::licence;
+use crate::status::elections;
 use mareedb_api::v1;
 use mareedb_api::v1::cluster_server::Cluster;
 use mareedb_ipc::wire::lasting::members::MembersAction;
@@ -81,12 +82,12 @@ impl Cluster for Services {
     }
 
     async fn bft(&self, _request: Request<v1::BftRequest>) -> Answer<v1::BftStatus> {
-        Ok(Response::new(crate::bft::status(&self.core)?))
+        Ok(Response::new(crate::service::bft::status(&self.core)?))
     }
 
     async fn set_guard(&self, request: Request<v1::GuardRequest>) -> Answer<v1::BftStatus> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("set_guard", crate::bft::set_guard(&self.core, &who, request)).await
+        self.measure("set_guard", crate::service::bft::set_guard(&self.core, &who, request)).await
     }
 
     async fn overview(&self, _request: Request<v1::OverviewRequest>) -> Answer<v1::Overview> {

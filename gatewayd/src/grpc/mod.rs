@@ -2,19 +2,18 @@
 
 mod auth;
 mod cluster;
-mod data;
+pub mod fast_path;
+mod health;
+mod lease;
 mod partitions;
 mod trust;
 mod watch;
 
-use crate::access::Who;
-use crate::answers;
+use crate::auth::Who;
 use crate::console::Console;
-use crate::core::Core;
-use crate::counted::{self, Counted};
-
-use crate::health;
-
+use crate::limits::decoding::{self, Counted};
+use crate::limits::responses;
+use crate::router::Core;
 use crate::status::{self, Boards};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt};
@@ -30,7 +29,6 @@ use mareedb_api::v1::partitioning_server::PartitioningServer;
 use mareedb_api::v1::trust_server::TrustServer;
 use mareedb_api::v1::vitals_server::{Vitals, VitalsServer};
 use mareedb_api::{ApiError, ErrorCode, v1};
-
 use std::future::Future;
 use std::sync::Arc;
 use tonic::service::{Routes, RoutesBuilder};
@@ -98,7 +96,7 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
 
 /// `Kv.Txn`, whose operations are counted before they are decoded.
 async fn txn(services: Services, request: axum::extract::Request) -> http::Response<tonic::body::Body> {
-    let grpc = tonic::server::Grpc::new(Counted::new(counted::OF_REQUEST));
+    let grpc = tonic::server::Grpc::new(Counted::new(decoding::OF_REQUEST));
     let mut grpc = grpc.max_decoding_message_size(services.core.body_bytes_max());
     grpc.unary(tower::service_fn(|request| mareedb_api::v1::kv_server::Kv::txn(&services, request)), request).await
 }
@@ -192,8 +190,8 @@ impl RangeLeft {
         let _capacity = match last_page_bytes {
             None => None,
             Some(bytes) => {
-                let capacity = answers::wait_for_capacity(&core.answer_bytes, bytes, deadline).await;
-                Some(capacity.ok_or_else(answers::no_capacity)?)
+                let capacity = responses::wait_for_capacity(&core.answer_bytes, bytes, deadline).await;
+                Some(capacity.ok_or_else(responses::no_capacity)?)
             }
         };
         let limit = core.page_items(left);
@@ -201,7 +199,7 @@ impl RangeLeft {
         let bytes: usize = page.items.iter().map(approximate_bytes).sum();
         let left = left.saturating_sub(page.items.len() as u64);
         let range_left = page.next.filter(|_| left > 0).map(|next| {
-            crate::kv::continue_at(&mut request, page.revision, next);
+            crate::service::kv::continue_at(&mut request, page.revision, next);
             RangeLeft { request, left, last_page_bytes: Some(bytes) }
         });
         let response = v1::RangeResponse { items: page.items, revision: page.revision, age_ms: page.age_ms };
@@ -326,7 +324,7 @@ impl Vitals for Services {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::tests::TestNode;
+    use crate::router::tests::TestNode;
     use bytes::Bytes;
     use futures::poll;
     use mareedb_config::Config;

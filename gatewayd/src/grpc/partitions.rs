@@ -1,7 +1,7 @@
 //! The gRPC service of partitions.
 
 use super::{Answer, Services};
-use crate::partitions;
+use crate::service::partitions;
 use mareedb_api::v1;
 use mareedb_api::v1::partitioning_server::Partitioning;
 use tonic::{Request, Response};

@@ -1,7 +1,7 @@
 //! The gRPC service of TamperLock.
 
 use super::{Answer, Services, with_timeout};
-use crate::tamperlock;
+use crate::service::tamperlock;
 use mareedb_api::v1;
 use mareedb_api::v1::trust_server::Trust;
 use tonic::{Request, Response};
@@ -39,7 +39,7 @@ impl Trust for Services {
 
     async fn attest(&self, request: Request<v1::AttestRequest>) -> Answer<v1::Attestation> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("get", crate::bft::attest(&self.core, &who, request)).await
+        self.measure("get", crate::service::bft::attest(&self.core, &who, request)).await
     }
 
     async fn seal(&self, request: Request<v1::SealRequest>) -> Answer<v1::SealResponse> {

@@ -2,9 +2,9 @@
 //! would keep 80 MiB, and 10 GiB once they have been sent a value of 1 MiB.
 
 use super::Services;
-use crate::access::Who;
-use crate::counted::{self, Counted};
-use crate::watch::Watch;
+use crate::auth::Who;
+use crate::limits::decoding::{self, Counted};
+use crate::service::watch::Watch;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
@@ -41,7 +41,7 @@ fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
 }
 
 async fn open(services: &Services, request: Request) -> Result<Watch, Status> {
-    let (core, decoder) = (&services.core, Counted::<(), v1::WatchRequest>::new(counted::OF_REQUEST));
+    let (core, decoder) = (&services.core, Counted::<(), v1::WatchRequest>::new(decoding::OF_REQUEST));
     let who: Who = request.extensions().get().cloned().expect("each request passes the gate");
     let mut messages = Streaming::new_request(decoder, request.into_body(), None, Some(core.body_bytes_max()));
     let request = messages.message().await?.ok_or_else(|| ApiError::bad_request("the request has no message"))?;

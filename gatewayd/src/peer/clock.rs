@@ -17,7 +17,7 @@ const COMMAND_AGE_MAX: Duration = Duration::from_secs(2);
 const DRIFT: u64 = 1_000;
 
 /// Until when a command may be proposed that came with this clock of this node.
-pub(super) fn propose_until(clock_us: u64) -> Until {
+pub(crate) fn propose_until(clock_us: u64) -> Until {
     propose_until_at(up_us(), clock_us)
 }
 

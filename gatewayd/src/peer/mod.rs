@@ -2,22 +2,18 @@
 //!
 //! Peer frames, bulk data and forwarded calls have a connection each, so that client load never delays a heartbeat.
 
-mod accept;
-mod clock;
+pub(crate) mod clock;
 mod dial;
 pub mod frame;
 
-pub(crate) use accept::serve;
-
-use crate::links::{OnDrop, deliver};
-use crate::pauses::Pauses;
+use crate::daemons::{OnDrop, deliver};
+use crate::limits::pauses::Pauses;
 use bytes::Bytes;
 use frame::{Call, Frame, Purpose, Reply};
 use mareedb_ipc::Outbox;
 use mareedb_ipc::wire::gateway::Target;
 use mareedb_ipc::wire::lasting::command::Item;
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
-use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
+use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::lasting::inquiry::{Answer, Change};
 use mareedb_ipc::wire::lasting::restore::Record;
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, Way};
@@ -38,9 +34,9 @@ const TARGETS_MAX: usize = 256;
 /// How a rejection begins of a node whose cluster was recovered without it.
 const RECOVERED: &str = "RECOVERED";
 /// How a rejection begins that is about certificates, or their lack.
-const TLS: &str = "TLS: ";
+pub(crate) const TLS: &str = "TLS: ";
 /// Bytes that may wait for one stream.
-const WAITING_BYTES_MAX: usize = 32 << 20;
+pub(crate) const WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// This node's streams to all others.
 pub struct Peers {
@@ -126,7 +122,7 @@ const NEWS_AGAIN: Duration = Duration::from_secs(3_600);
 
 impl Peers {
     /// Whether to log that a peer is turned away: it tries again many times.
-    fn is_news(&self, addr: &str, why: &str) -> bool {
+    pub(crate) fn is_news(&self, addr: &str, why: &str) -> bool {
         let mut inner = self.inner.lock();
         let known = inner.turned_away.get(addr);
         if known.is_some_and(|(known, at)| known == why && at.elapsed() < NEWS_AGAIN) {
@@ -478,7 +474,7 @@ pub(crate) fn rejection(me: &NodeIdentity, hello: &PeerHello) -> Option<String> 
 
 /// Why a connection has failed for TLS, at this end or by the other one's word; `None`: for something else.
 fn tls_problem(error: &std::io::Error) -> Option<String> {
-    let told = || Some(crate::judge::words::bounded(error.to_string().strip_prefix(TLS)?));
+    let told = || Some(crate::text::bounded(error.to_string().strip_prefix(TLS)?));
     mareedb_tls::failure(error).map(mareedb_tls::explain).or_else(told)
 }
 

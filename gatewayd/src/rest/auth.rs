@@ -4,7 +4,7 @@ use super::App;
 use super::body::read_body;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::access::Who;
+use crate::auth::Who;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
@@ -33,7 +33,7 @@ async fn change(
 ) -> Result<Response, Failure> {
     params.finish()?;
     let (body, timeout_ms) = read_body(&app.core, body, app.core.deadline(params.timeout_ms())?).await?;
-    crate::counted::check_json(&body, crate::counted::OF_JSON_REQUEST)?;
+    crate::limits::decoding::check_json(&body, crate::limits::decoding::OF_JSON_REQUEST)?;
     let change: v1::AuthChange = serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body))
         .map_err(|error| ApiError::bad_request(format!("the body is no change: {error}")))?;
     Ok(json(&app.core.change_policy(&who, v1::AuthChange { timeout_ms, ..change }).await?))

@@ -1,7 +1,7 @@
 //! Reads the bodies of requests.
 
-use crate::core::Core;
-use crate::kv::left_ms;
+use crate::router::Core;
+use crate::service::kv::left_ms;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::http::{HeaderMap, header};
 use http_body_util::LengthLimitError;

@@ -3,7 +3,7 @@
 //! A revision without quotes is accepted, too. A weak tag (`W/`), which proxies make when they compress, names the same version. RFC 9110
 //! excludes it from `If-Match`, but a revision identifies the value exactly, however it was encoded on the way.
 
-use crate::kv::{Condition, Versions};
+use crate::service::kv::{Condition, Versions};
 use axum::http::{HeaderMap, HeaderName, header};
 use mareedb_api::ApiError;
 

@@ -3,8 +3,8 @@
 use super::App;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::access::{Need, Who};
-use crate::core::Fresh;
+use crate::auth::{Need, Who};
+use crate::router::Fresh;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;

@@ -3,8 +3,8 @@
 //! One thread of this process serves all clients and passes all messages between nodes. JSON with megabytes of base64 takes it tens of
 //! milliseconds, and some dozens of such pages at once kept it from its heartbeats.
 
-use crate::answers;
-use crate::core::Core;
+use crate::limits::responses;
+use crate::router::Core;
 use mareedb_api::ApiError;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -41,15 +41,15 @@ pub(super) async fn convert_answer<T: Send + 'static>(
         return Ok(work());
     }
     let now = Instant::now();
-    let capacity = answers::wait_for_capacity(&core.answer_bytes, bytes, now).await;
-    let _capacity = capacity.ok_or_else(answers::no_capacity)?;
+    let capacity = responses::wait_for_capacity(&core.answer_bytes, bytes, now).await;
+    let _capacity = capacity.ok_or_else(responses::no_capacity)?;
     Ok(convert(bytes, work).await)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::tests::TestNode;
+    use crate::router::tests::TestNode;
     use mareedb_api::ErrorCode;
     use mareedb_config::Config;
     use std::thread::current;

@@ -6,8 +6,8 @@ use super::conversion::{convert, convert_answer};
 use super::query::Params;
 use super::reply::{Failure, Json, json};
 use super::{App, token};
-use crate::access::Who;
-use crate::kv::{Page, left_ms};
+use crate::auth::Who;
+use crate::service::kv::{Page, left_ms};
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
@@ -114,7 +114,7 @@ pub(super) async fn get(
         if let Some(nonce) = params.text("attest") {
             params.finish()?;
             let request = v1::AttestRequest { key, nonce, timeout_ms: params.timeout_ms() };
-            return Ok(json(&Box::pin(crate::bft::attest(&app.core, &who, request)).await?));
+            return Ok(json(&Box::pin(crate::service::bft::attest(&app.core, &who, request)).await?));
         }
         if let Some(limit) = params.number("history")? {
             return Box::pin(versions(&app, &who, &params, key, limit)).await;
@@ -131,7 +131,7 @@ pub(super) async fn get(
         let v1::GetResponse { item, age_ms } = app.core.get(&who, request).await?;
         let item = item.ok_or_else(|| {
             let age = age_ms.map(|ms| format!(" (as of at most {ms} ms ago)")).unwrap_or_default();
-            ApiError::new(ErrorCode::NotFound, format!("{} does not exist{age}", crate::kv::display_key(&key)))
+            ApiError::new(ErrorCode::NotFound, format!("{} does not exist{age}", crate::service::kv::display_key(&key)))
         })?;
         let given = |number| Some(number).filter(|number| *number != 0);
         let more = number_headers([
@@ -145,7 +145,7 @@ pub(super) async fn get(
             revision_header(revision),
         ];
         if condition.if_match.is_some_and(|versions| !versions.matches(revision)) {
-            let what = format!("{} is at revision {revision}", crate::kv::display_key(&key));
+            let what = format!("{} is at revision {revision}", crate::service::kv::display_key(&key));
             return Err(ApiError::new(ErrorCode::PreconditionFailed, what).into());
         }
         if condition.if_none_match.is_some_and(|versions| versions.matches(revision)) {
@@ -199,7 +199,7 @@ pub(super) async fn delete_range(
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        if condition(&headers)? != crate::kv::Condition::default() || !signature(&headers)?.is_empty() {
+        if condition(&headers)? != crate::service::kv::Condition::default() || !signature(&headers)?.is_empty() {
             return Err(ApiError::bad_request("the deletion of a range takes no condition and no signature")
                 .with_remedy("Use delete_range in a transaction.")
                 .into());
@@ -297,7 +297,7 @@ pub(super) async fn list(
         }
         if let Some(token) = token {
             let (revision, next) = token::read(&token)?;
-            crate::kv::continue_at(&mut request, revision, next);
+            crate::service::kv::continue_at(&mut request, revision, next);
         }
         let limit = app.core.page_items(request.limit);
         let page = app.core.page(&who, &request, limit).await?;
@@ -332,7 +332,7 @@ pub(super) async fn txn(
         let (body, _) = read_body(&app.core, body, deadline).await?;
         let encoding = params.encoding();
         let request = convert(body.len(), move || {
-            crate::counted::check_json(&body, crate::counted::OF_JSON_REQUEST)?;
+            crate::limits::decoding::check_json(&body, crate::limits::decoding::OF_JSON_REQUEST)?;
             let body = TxnBody::from_json(&body)
                 .map_err(|error| ApiError::bad_request(format!("the body is no transaction: {error}")))?;
             let request = body.to_proto(encoding);

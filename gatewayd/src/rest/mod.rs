@@ -19,13 +19,13 @@ mod tamperlock;
 pub mod token;
 mod watch;
 
-use crate::console::Console;
-use crate::core::Core;
-use crate::status::{self, Boards};
 pub(crate) use body::expects_continue;
 pub(crate) use origin::{add_cors_headers, allowed_origin};
 pub use pages::Manual;
 
+use crate::console::Console;
+use crate::router::Core;
+use crate::status::{self, Boards};
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
@@ -157,7 +157,7 @@ async fn no_store(mut response: Response) -> Response {
 
 async fn cluster(
     State(app): State<App>,
-    who: axum::Extension<crate::access::Who>,
+    who: axum::Extension<crate::auth::Who>,
     params: Params,
 ) -> Result<Response, Failure> {
     params.finish()?;
@@ -171,7 +171,7 @@ async fn cluster(
 async fn elections(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
     let deadline = app.core.deadline(params.timeout_ms())?;
-    let answer = crate::elections::elections(&app.core, deadline).await?;
+    let answer = crate::status::elections::elections(&app.core, deadline).await?;
     Ok(json(&Elections::from(&answer)))
 }
 

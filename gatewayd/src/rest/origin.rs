@@ -5,7 +5,7 @@
 //! clients send neither, and links to a page are allowed.
 
 use super::{App, Failure};
-use crate::core::Core;
+use crate::router::Core;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;

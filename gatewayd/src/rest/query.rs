@@ -81,7 +81,7 @@ impl Params {
         if body.trim_ascii().is_empty() {
             return Ok(());
         }
-        crate::counted::check_json(body, FIELDS_MAX)?;
+        crate::limits::decoding::check_json(body, FIELDS_MAX)?;
         let fields: serde_json::Map<_, _> = serde_json::from_slice(body)
             .map_err(|error| ApiError::bad_request(format!("the body is no JSON object of parameters: {error}")))?;
         // `finish` would take them for read.

@@ -1,10 +1,10 @@
 //! TLS on both ports, and to other nodes (docs/tls.md). The supervisor reads and checks the files; this is what is in use.
 
-mod plain;
+mod plaintext;
 
-pub(crate) use plain::{Plain, PlainConnection, PlainKind};
+pub(crate) use plaintext::{Plain, PlainConnection, PlainKind};
 
-use crate::rate::{RateLimit, network};
+use crate::limits::rate::{RateLimit, network};
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::posted::Certificates;
 use mareedb_tls::rustls::pki_types::ServerName;

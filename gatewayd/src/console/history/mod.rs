@@ -2,10 +2,10 @@
 //!
 //! Counts are added, peaks are kept, and no percentile is ever averaged.
 
+use super::annotations::marks;
 use super::events::events;
-use super::marks::marks;
-use crate::judge::words::count;
-use crate::vitals::{FAILURES, SamplesByNode};
+use crate::stats::{FAILURES, SamplesByNode};
+use crate::text::count;
 use mareedb_api::{ErrorCode, v1};
 use mareedb_ipc::{BOUNDS_US, Series};
 use std::collections::BTreeMap;
@@ -168,7 +168,7 @@ fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64,
         let id = leader.map_or(0, |(id, _)| id);
         let node = match id {
             0 => String::new(),
-            id => names.get(&id).cloned().unwrap_or_else(|| crate::elections::removed_node(id)),
+            id => names.get(&id).cloned().unwrap_or_else(|| crate::status::elections::removed_node(id)),
         };
         let begins = at.saturating_sub(span_ms).max(from);
         match spans.last_mut() {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::vitals::DISK;
+use crate::stats::DISK;
 
 const NOW: u64 = 1_700_000_000_000;
 

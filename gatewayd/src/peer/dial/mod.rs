@@ -3,7 +3,7 @@
 use super::clock::{ASK_INTERVAL, CLOCK_CALL, Clock};
 use super::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
 use super::{LiveStream, Peers, RECOVERED, SendQueue, TLS, approximate_bytes, down_reason, rejection, tls_problem};
-use crate::pauses::ConnectedAt;
+use crate::limits::pauses::ConnectedAt;
 use crate::tls::Socket;
 use futures::stream::SplitSink;
 use futures::{SinkExt, StreamExt};

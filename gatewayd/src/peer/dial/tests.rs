@@ -1,5 +1,5 @@
 use super::*;
-use crate::pauses::Pauses;
+use crate::limits::pauses::Pauses;
 use crate::peer::{TARGETS_MAX, WAITING_BYTES_MAX, clock};
 use bytes::{Bytes, BytesMut};
 use mareedb_ipc::testing::NodeInProcess;
@@ -10,8 +10,7 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, RandomId};
 use mareedb_ipc::world::up_us;
 use mareedb_ipc::{Lane, Outbox, Receiver, Role, Sender};
 use std::collections::BTreeMap;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;

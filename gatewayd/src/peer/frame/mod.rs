@@ -166,7 +166,7 @@ pub enum Reply {
 
 impl Reply {
     /// Cuts a page to what a frame carries, at least one item: the caller reads on from there.
-    pub(super) fn cut_to_frame(mut self) -> Reply {
+    pub(crate) fn cut_to_frame(mut self) -> Reply {
         if let Reply::Read(Ok(Ok(response))) = &mut self {
             let mut bytes = 0;
             let fits = response
@@ -216,9 +216,9 @@ pub struct Codec {
 
 impl Codec {
     /// Before it is known who the other side is.
-    pub(super) const HELLOS: Codec = Codec { kinds: &[1, 2, 3], bytes_max: 64 << 10 };
+    pub(crate) const HELLOS: Codec = Codec { kinds: &[1, 2, 3], bytes_max: 64 << 10 };
     /// For a stream of consensusd's frames.
-    pub(super) const PEER_FRAMES: Codec = Codec { kinds: &[4], bytes_max: FRAME_BYTES_MAX };
+    pub(crate) const PEER_FRAMES: Codec = Codec { kinds: &[4], bytes_max: FRAME_BYTES_MAX };
     /// For the side of a stream that is told nothing.
     pub(super) const NOTHING: Codec = Codec { kinds: &[], bytes_max: FRAME_BYTES_MAX };
 }

@@ -7,10 +7,10 @@ mod security;
 mod tests;
 mod text;
 
-use crate::core::Core;
-use crate::metrics::Metrics;
+use crate::router::Core;
+use crate::service::tamperlock;
 use crate::status::{self, Boards};
-use crate::tamperlock;
+use crate::telemetry::metrics::Metrics;
 use mareedb_api::v1;
 use mareedb_api::values::{DaemonState, MemberRole};
 use mareedb_ipc::wire::NodeId;
@@ -46,7 +46,7 @@ pub(super) fn text(core: &Core, boards: &Boards) -> String {
     if let Some(view) = view
         && let Some(bft) = &view.bft
     {
-        bft::votes(&mut out, bft, |node| crate::tamperlock::node_name(view, node));
+        bft::votes(&mut out, bft, |node| crate::service::tamperlock::node_name(view, node));
     }
     if let Ok(node) = status::node(core, boards) {
         daemons(&mut out, &node);

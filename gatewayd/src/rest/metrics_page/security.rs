@@ -1,7 +1,7 @@
 //! Metrics of TLS, users and the audit log.
 
 use super::text::Text;
-use crate::core::Core;
+use crate::router::Core;
 use crate::tls::PlainKind;
 use mareedb_api::ErrorCode;
 use mareedb_ipc::world::wall_ms;

@@ -1,7 +1,7 @@
 use super::*;
-use crate::links::Calls;
+use crate::daemons::Calls;
 use crate::peer::Peers;
-use crate::session::Sessions;
+use crate::router::session::Sessions;
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
@@ -136,13 +136,13 @@ fn of_several_rings_between_two_daemons_the_fullest_is_shown() {
 
 #[test]
 fn a_quarantine_is_shown_by_its_own_node_alone() {
-    use crate::tamperlock::tests::{document, quarantine, sound};
+    use crate::service::tamperlock::tests::{document, quarantine, sound};
     use mareedb_ipc::wire::lasting::tamperlock::QuarantineCause;
     use mareedb_ipc::wire::tamperlock::Healing;
     let mut chain = sound(FIRST_DATA_GROUP);
     let waits = Healing::NeedsOperator("it was rebuilt today".into());
     quarantine(&mut chain, 3, QuarantineCause::Ordered, waits);
-    let known = [document(&crate::core::tests::view(1, 1), &chain)];
+    let known = [document(&crate::router::tests::view(1, 1), &chain)];
     for (me, is_odd) in [("node1", 0), ("node3", 1)] {
         let mut out = Text::default();
         chains::chains(&mut out, &known, me, 61_000);

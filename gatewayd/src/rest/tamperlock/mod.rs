@@ -6,7 +6,7 @@ use super::App;
 use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::tamperlock;
+use crate::service::tamperlock;
 use axum::Router;
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::request::Parts;

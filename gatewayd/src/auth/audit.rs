@@ -1,0 +1,317 @@
+//! The audit log (docs/audit.md): acts of operators, refusals, and reads and writes under some prefixes. Never a value, a header or a secret.
+//!
+//! Lines go into a pipe, and the supervisor writes the file. Equal acts and refusals are summed up, or one caller could fill the disk.
+
+use super::{Act, Operation, Transport, Who};
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_config::Config;
+use mareedb_ipc::wire::lasting::command::{OpResult, TxnResult};
+use mareedb_ipc::world::wall_ms;
+use nix::fcntl::{FcntlArg, fcntl};
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+/// How many different lines are counted at once. Further rejections are summed up without their details.
+const SUMS_MAX: usize = 1024;
+/// The same for one user at one address, so that one caller cannot hide the rejections of others.
+const SUMS_OF_CALLER_MAX: usize = 64;
+/// Characters of `what` in one line, so that one write to the pipe takes all of it (PIPE_BUF). A longer text takes several lines.
+const TEXT_MAX: usize = 600;
+
+nix::ioctl_read_bad!(unread_bytes, nix::libc::FIONREAD, i32);
+
+/// What a line is about.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Event {
+    Act,
+    #[default]
+    Refused,
+    Peer,
+    Read,
+    Write,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize)]
+struct Line {
+    event: Event,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    user: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    by: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address: Option<IpAddr>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    call: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    what: String,
+    outcome: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<String>,
+}
+
+#[derive(Serialize)]
+struct Stamped<'a> {
+    time: &'a str,
+    node: &'a str,
+    #[serde(flatten)]
+    line: &'a Line,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    part: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    repeats: Option<u64>,
+}
+
+/// Shortens a text that an unknown caller may have chosen.
+fn cut(text: &str) -> String {
+    text.chars().take(TEXT_MAX).collect()
+}
+
+/// Splits a text into parts that each fit a line, after a comma where there is one. There is at least one part.
+fn split(mut text: &str) -> Vec<String> {
+    let mut parts = Vec::new();
+    loop {
+        let end = match text.char_indices().nth(TEXT_MAX) {
+            Some((limit, _)) => text[..limit].rfind(", ").map_or(limit, |comma| comma + 2),
+            None => text.len(),
+        };
+        parts.push(text[..end].replace(char::is_control, "?"));
+        text = &text[end..];
+        if text.is_empty() {
+            return parts;
+        }
+    }
+}
+
+/// The lines that were written since the last sums.
+#[derive(Default)]
+struct Sums {
+    /// How often each has come again.
+    repeats: HashMap<Line, u64>,
+    /// How many different ones each user has at each address.
+    by_caller: HashMap<(String, Option<IpAddr>), usize>,
+}
+
+impl Line {
+    /// The line for a connection that was rejected.
+    fn of_connection(address: IpAddr, why: &str) -> Line {
+        Line { address: Some(address), what: cut(why), outcome: "REFUSED".into(), ..Line::default() }
+    }
+
+    fn of(who: &Who, user: &str, call: &str) -> Line {
+        Line {
+            user: user.into(),
+            by: who.by(),
+            address: who.client.address,
+            call: call.chars().take(200).collect(),
+            ..Line::default()
+        }
+    }
+}
+
+/// This node's audit log.
+pub struct Audit {
+    node: String,
+    is_strict: bool,
+    /// Not set: lines go to the node's own log.
+    pub(crate) pipe: OnceLock<OwnedFd>,
+    /// Why the file is not written, as the supervisor has last said.
+    pub(crate) problem: Mutex<Option<String>>,
+    /// Lines that found no room.
+    pub(crate) lost: AtomicU64,
+    sums: Mutex<Sums>,
+}
+
+/// What one line of a request is about.
+pub(crate) struct Subject {
+    pub(crate) event: Event,
+    pub(crate) what: String,
+    /// `None`: it has the outcome of the whole request.
+    pub(crate) operation: Option<Operation>,
+}
+
+/// ACCESS-6: the outcome of an operation that has changed nothing, although its transaction has succeeded. `None`: it is `OK`.
+fn without_effect(operation: Operation, done: &TxnResult) -> Option<&'static str> {
+    match done.results.get(operation.index) {
+        _ if operation.is_success_branch != done.succeeded => Some("NOT_RUN"),
+        _ if operation.is_deferred => Some("SCHEDULED"),
+        Some(
+            OpResult::Delete { deleted: false }
+            | OpResult::DeleteRange { deleted: 0, .. }
+            | OpResult::Take { item: None, .. },
+        ) => Some("NO_CHANGE"),
+        _ => None,
+    }
+}
+
+/// A request under way. Its lines are written when this is dropped, also when the client has gone.
+pub(crate) struct Entry<'a> {
+    audit: &'a Audit,
+    line: Line,
+    /// Each with its own outcome, if that differs from the request's.
+    subjects: Vec<(Subject, Option<&'static str>)>,
+    /// What an operator's request does becomes known only while it is served.
+    act: Option<Arc<Act>>,
+}
+
+impl Entry<'_> {
+    /// Sets the outcome: a revision, or an error.
+    pub(crate) fn end(&mut self, outcome: Result<u64, &ApiError>) {
+        self.line.outcome = outcome.map_or_else(|error| error.code.as_str(), |_| "OK").into();
+        self.line.revision = outcome.ok().filter(|revision| *revision > 0).map(|revision| revision.to_string());
+    }
+
+    /// Sets the outcome of a transaction, and of each of its operations.
+    pub(crate) fn end_transaction(&mut self, outcome: Result<&TxnResult, &ApiError>) {
+        self.end(outcome.map(|done| done.revision.0));
+        for (subject, own) in &mut self.subjects {
+            *own = subject.operation.zip(outcome.ok()).and_then(|(operation, done)| without_effect(operation, done));
+        }
+    }
+
+    /// Sets the outcome of an act.
+    pub(crate) fn end_act(&mut self, outcome: &str) {
+        self.line.outcome = outcome.into();
+    }
+}
+
+impl Drop for Entry<'_> {
+    fn drop(&mut self) {
+        for (Subject { event, what, .. }, outcome) in self.subjects.drain(..) {
+            let mut line = Line { event, what, ..self.line.clone() };
+            if let Some(outcome) = outcome {
+                (line.outcome, line.revision) = (outcome.into(), None);
+            }
+            if event == Event::Act {
+                line.what = self.act.as_ref().and_then(|act| act.what.get().cloned()).unwrap_or_default();
+                self.audit.sum(line);
+            } else {
+                self.audit.write(&line, None);
+            }
+        }
+    }
+}
+
+impl Audit {
+    pub(crate) fn new(config: &Config) -> Audit {
+        Audit {
+            node: config.node_name(),
+            is_strict: config.audit.strict,
+            pipe: OnceLock::new(),
+            problem: Mutex::default(),
+            lost: AtomicU64::new(0),
+            sums: Mutex::default(),
+        }
+    }
+
+    fn write(&self, line: &Line, repeats: Option<u64>) {
+        let (time, parts) = (mareedb_api::time::show(wall_ms()), split(&line.what));
+        let (count, mut line) = (parts.len(), line.clone());
+        for (number, what) in (1..).zip(parts) {
+            line.what = what;
+            let part = (count > 1).then(|| format!("{number}/{count}"));
+            let stamped = Stamped { time: &time, node: &self.node, line: &line, part, repeats };
+            let text = serde_json::to_string(&stamped).expect("it has strings and numbers");
+            match self.pipe.get() {
+                None => tracing::info!(target: "audit", "{text}"),
+                Some(pipe) if nix::unistd::write(pipe, (text + "\n").as_bytes()).is_ok() => {}
+                Some(_) => drop(self.lost.fetch_add(1, Ordering::Relaxed)),
+            }
+        }
+    }
+
+    /// Writes a line, or only counts it if an equal one was written lately.
+    fn sum(&self, mut line: Line) {
+        let Sums { repeats, by_caller } = &mut *self.sums.lock();
+        if !repeats.contains_key(&line) {
+            let is_full = repeats.len() >= SUMS_MAX;
+            if line.event == Event::Act {
+                if is_full {
+                    return self.write(&line, None);
+                }
+            } else if is_full {
+                let what = "of many other callers".into();
+                line = Line { event: line.event, outcome: line.outcome, what, ..Line::default() };
+            } else {
+                let count = by_caller.entry((line.user.clone(), line.address)).or_default();
+                *count += 1;
+                if *count > SUMS_OF_CALLER_MAX {
+                    line = Line { by: String::new(), what: "further rejections of this caller".into(), ..line };
+                }
+            }
+        }
+        match repeats.get_mut(&line) {
+            Some(count) => *count += 1,
+            None => {
+                self.write(&line, None);
+                repeats.insert(line, 0);
+            }
+        }
+    }
+
+    /// Writes how often lines have come again.
+    pub(crate) fn write_sums(&self) {
+        for (line, repeats) in std::mem::take(&mut *self.sums.lock()).repeats {
+            if repeats > 0 {
+                self.write(&line, Some(repeats));
+            }
+        }
+    }
+
+    pub(crate) fn refused(&self, who: &Who, user: &str, call: &str, error: &ApiError) {
+        self.sum(Line { outcome: error.code.as_str().into(), what: cut(&error.message), ..Line::of(who, user, call) });
+    }
+
+    pub(crate) fn handshake_failed(&self, address: IpAddr, why: &str) {
+        self.sum(Line { call: "handshake".into(), ..Line::of_connection(address, why) });
+    }
+
+    /// Logs that a node, or a caller that poses as one, was rejected.
+    pub(crate) fn peer_refused(&self, address: IpAddr, why: &str) {
+        self.sum(Line { event: Event::Peer, ..Line::of_connection(address, why) });
+    }
+
+    /// Why a further line may not get into the file; `None`: it will.
+    pub(crate) fn trouble(&self) -> Option<String> {
+        let (pipe, mut unread) = (self.pipe.get()?, 0);
+        // SAFETY: the call writes one number.
+        let _ = unsafe { unread_bytes(pipe.as_raw_fd(), &raw mut unread) };
+        // The other half is for requests that are under way.
+        let is_full = fcntl(pipe, FcntlArg::F_GETPIPE_SZ).is_ok_and(|bytes| unread > bytes / 2);
+        self.problem.lock().clone().or_else(|| is_full.then(|| "its disk does not keep up".into()))
+    }
+
+    /// Begins the lines of a request, one for each subject. `None`: there is none.
+    ///
+    /// # Errors
+    /// They could not be written, and `audit.strict` is set.
+    pub(crate) fn begin(
+        &self,
+        who: &Who,
+        user: &str,
+        call: &str,
+        subjects: Vec<Subject>,
+    ) -> Result<Option<Box<Entry<'_>>>, ApiError> {
+        if subjects.is_empty() {
+            return Ok(None);
+        }
+        if self.is_strict
+            && who.client.transport != Transport::Socket
+            && let Some(why) = self.trouble()
+        {
+            let error = ApiError::new(
+                ErrorCode::NotReady,
+                format!("this node cannot write its audit log, and audit.strict is set: {why}"),
+            );
+            return Err(error.with_remedy("Ask another node. Nothing was done."));
+        }
+        let line = Line { outcome: ErrorCode::OutcomeUnknown.as_str().into(), ..Line::of(who, user, call) };
+        let subjects = subjects.into_iter().map(|subject| (subject, None)).collect();
+        Ok(Some(Box::new(Entry { audit: self, line, subjects, act: who.act.clone() })))
+    }
+}

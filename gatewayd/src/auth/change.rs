@@ -1,0 +1,307 @@
+//! The policy after a change: a pure function.
+
+use super::Policy;
+use super::password::salt_of;
+use crate::text::bounded;
+use mareedb_api::values::{AuthMode, Power};
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_config::bounds::USER_BYTES_MAX;
+use prost::Message;
+use std::collections::BTreeSet;
+
+/// Bytes of the largest policy: some 1,500 users with a password each. It is in each view of the cluster.
+pub(super) const POLICY_BYTES_MAX: usize = 256 << 10;
+const PREFIX_BYTES_MAX: usize = 1024;
+/// Bytes of the record of one change, which is written in one transaction with the policy.
+const RECORD_BYTES_MAX: usize = 192 << 10;
+
+/// What is drawn or hashed once for a change, however often that is tried.
+#[derive(Default)]
+pub struct Secrets {
+    /// Of the change's password; empty: the user is to have none.
+    pub(crate) password_hash: Option<String>,
+    pub(crate) token: v1::Token,
+}
+
+fn is_hex(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+pub(super) fn is_token_id(text: &str) -> bool {
+    is_hex(text, 12)
+}
+
+fn not_found(kind: &str, name: &str) -> ApiError {
+    let list = if kind == "role" { "role" } else { "user" };
+    ApiError::new(ErrorCode::NotFound, format!("there is no {kind} '{}'", bounded(name)))
+        .with_remedy(format!("maree-db-cli {list} list shows those that there are."))
+}
+
+fn exists(kind: &str, name: &str) -> ApiError {
+    ApiError::new(ErrorCode::PreconditionFailed, format!("there is a {kind} '{name}' already"))
+        .with_remedy(format!("maree-db-cli {kind} grant adds rights to it."))
+}
+
+fn lists(rights: &mut v1::Rights) -> [(&'static str, &mut Vec<String>); 4] {
+    [
+        ("role", &mut rights.roles),
+        ("power", &mut rights.powers),
+        ("read", &mut rights.read),
+        ("write", &mut rights.write),
+    ]
+}
+
+/// Rights for people, as the command line takes them.
+fn show(rights: Option<&v1::Rights>) -> String {
+    let mut rights = rights.cloned().unwrap_or_default();
+    let all = lists(&mut rights)
+        .into_iter()
+        .flat_map(|(kind, list)| list.iter().map(move |one| format!("{kind} '{}'", one.escape_debug())));
+    Some(all.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty()).unwrap_or("nothing".into())
+}
+
+/// Adds and takes away rights. Returns that for people.
+fn edit(
+    own: &mut Option<v1::Rights>,
+    grant: Option<&v1::Rights>,
+    revoke: Option<&v1::Rights>,
+) -> Result<String, ApiError> {
+    let [mut more, mut less] = [grant, revoke].map(|rights| rights.cloned().unwrap_or_default());
+    let changes = lists(&mut more).into_iter().zip(lists(&mut less));
+    for ((kind, own), ((_, more), (_, less))) in lists(own.get_or_insert_default()).into_iter().zip(changes) {
+        // Who misspells it would think that the right is gone.
+        if let Some(one) = less.iter().find(|one| !own.contains(one)) {
+            let what = format!("{kind} '{}' was not granted by that very name; nothing was changed", bounded(one));
+            return Err(ApiError::new(ErrorCode::NotFound, what)
+                .with_remedy("maree-db-cli user list and role list show what was."));
+        }
+        own.retain(|one| !less.contains(one));
+        own.append(more);
+        own.sort_unstable();
+        own.dedup();
+    }
+    let said = [("grant", grant), ("revoke", revoke)]
+        .into_iter()
+        .filter(|(_, rights)| rights.is_some_and(|it| it.encoded_len() > 0));
+    Ok(said.map(|(verb, rights)| format!("; {verb} {}", show(rights))).collect::<Vec<_>>().concat())
+}
+
+fn user<'a>(policy: &'a mut v1::Policy, name: &str) -> Result<&'a mut v1::User, ApiError> {
+    policy.users.iter_mut().find(|user| user.name == name).ok_or_else(|| not_found("user", name))
+}
+
+fn change_user(policy: &mut v1::Policy, change: &v1::UserChange, secrets: &Secrets) -> Result<String, ApiError> {
+    let user = user(policy, &change.name)?;
+    let password = secrets.password_hash.as_ref().map_or("", |hash| {
+        user.password_hash.clone_from(hash);
+        if hash.is_empty() { "; no password" } else { "; a password" }
+    });
+    let rights = edit(&mut user.rights, change.grant.as_ref(), change.revoke.as_ref())?;
+    Ok(format!("the user {}{password}{rights}", change.name))
+}
+
+fn change_role(policy: &mut v1::Policy, change: &v1::RoleChange) -> Result<String, ApiError> {
+    let role = policy.roles.iter_mut().find(|role| role.name == change.name);
+    let role = role.ok_or_else(|| not_found("role", &change.name))?;
+    let rights = edit(&mut role.rights, change.grant.as_ref(), change.revoke.as_ref())?;
+    Ok(format!("the role {}{rights}", change.name))
+}
+
+fn remove<T>(all: &mut Vec<T>, is_it: impl Fn(&T) -> bool) -> bool {
+    all.extract_if(.., |one| is_it(one)).count() > 0
+}
+
+fn remove_role(policy: &mut v1::Policy, name: &str) -> Result<String, ApiError> {
+    let users = policy.users.iter().map(|user| (user.name.as_str(), &user.rights));
+    let mut holders = users.chain([("anonymous", &policy.anonymous)]);
+    if let Some((user, _)) =
+        holders.find(|(_, rights)| rights.as_ref().is_some_and(|it| it.roles.iter().any(|role| role == name)))
+    {
+        let error = ApiError::new(ErrorCode::PreconditionFailed, format!("{user} has the role {name}"));
+        return Err(error.with_remedy("Take it away first: maree-db-cli user revoke, or auth close without it."));
+    }
+    remove(&mut policy.roles, |role| role.name == name)
+        .then(|| format!("remove the role {name}"))
+        .ok_or_else(|| not_found("role", name))
+}
+
+/// Describes an import with the rights of each user and role that it adds or changes.
+fn describe_import(before: &v1::Policy, after: &v1::Policy) -> String {
+    let summary =
+        format!("import {} users and {} roles; the mode is {}", after.users.len(), after.roles.len(), after.mode);
+    let users = after.users.iter().filter(|user| !before.users.contains(user));
+    let users = users.map(|user| (format!("the user {}", user.name), &user.rights));
+    let roles = after.roles.iter().filter(|role| !before.roles.contains(role));
+    let roles = roles.map(|role| (format!("the role {}", role.name), &role.rights));
+    let anonymous = (after.anonymous != before.anonymous).then(|| ("anonymous".to_owned(), &after.anonymous));
+    let changed = users.chain(roles).chain(anonymous);
+    let details: Vec<String> =
+        changed.map(|(name, rights)| format!("; {name} has {}", show(rights.as_ref()))).collect();
+    let whole = summary.clone() + &details.concat();
+    // An import cannot be made in parts, and a restore depends on it.
+    if whole.len() > RECORD_BYTES_MAX {
+        return format!("{summary}; it changes too many rights to list them: see maree-db-cli auth export");
+    }
+    whole
+}
+
+/// Makes the change that is set. Returns what each that is set does, for people.
+fn make(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secrets) -> Result<Vec<String>, ApiError> {
+    let mut done = Vec::new();
+    if let Some(new) = &change.add_user {
+        if user(policy, &new.name).is_ok() {
+            return Err(exists("user", &new.name));
+        }
+        policy.users.push(v1::User { name: new.name.clone(), ..v1::User::default() });
+        done.push(format!("add {}", change_user(policy, new, secrets)?));
+    }
+    if let Some(change) = &change.change_user {
+        done.push(format!("change {}", change_user(policy, change, secrets)?));
+    }
+    if let Some(name) = &change.remove_user {
+        remove(&mut policy.users, |user| user.name == *name).then_some(()).ok_or_else(|| not_found("user", name))?;
+        done.push(format!("remove the user {name}"));
+    }
+    if let Some(new) = &change.add_role {
+        if policy.roles.iter().any(|role| role.name == new.name) {
+            return Err(exists("role", &new.name));
+        }
+        policy.roles.push(v1::Role { name: new.name.clone(), rights: None });
+        done.push(format!("add {}", change_role(policy, new)?));
+    }
+    if let Some(change) = &change.change_role {
+        done.push(format!("change {}", change_role(policy, change)?));
+    }
+    if let Some(name) = &change.remove_role {
+        done.push(remove_role(policy, name)?);
+    }
+    if let Some(new) = &change.add_token {
+        user(policy, &new.user)?.tokens.push(secrets.token.clone());
+        done.push(format!("add the token {} of {}", secrets.token.id, new.user));
+    }
+    if let Some(id) = &change.remove_token {
+        // It may be a whole token, which no message is to show.
+        let id = id.split('_').nth(1).unwrap_or(id);
+        let user = policy
+            .users
+            .iter_mut()
+            .find_map(|user| remove(&mut user.tokens, |token| token.id == id).then_some(&user.name));
+        done.push(format!("remove the token {id} of {}", user.ok_or_else(|| not_found("token", id))?));
+    }
+    if let Some(is_on) = change.turn_on {
+        (policy.mode, policy.anonymous) = (if is_on { AuthMode::On } else { AuthMode::Off }.into(), None);
+        done.push(format!("turn users {}", policy.mode));
+    }
+    if let Some(rights) = &change.close {
+        (policy.mode, policy.anonymous) = (AuthMode::Closed.into(), Some(rights.clone()));
+        done.push(format!("close the cluster; anonymous keeps {}", show(Some(rights))));
+    }
+    if let Some(fingerprint) = &change.refuse_certificate {
+        policy.refused_certificates.push(fingerprint.clone());
+        done.push(format!("refuse the certificate {fingerprint}"));
+    }
+    if let Some(fingerprint) = &change.allow_certificate {
+        if !remove(&mut policy.refused_certificates, |one| one == fingerprint) {
+            return Err(ApiError::new(ErrorCode::NotFound, "that certificate is not refused")
+                .with_remedy("maree-db-cli auth show lists those that are."));
+        }
+        done.push(format!("allow the certificate {fingerprint}"));
+    }
+    if let Some(other) = &change.import {
+        done.push(describe_import(policy, other));
+        *policy = v1::Policy { number: policy.number, ..other.clone() };
+    }
+    Ok(done)
+}
+
+fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Result<(), ApiError> {
+    let mut seen = BTreeSet::new();
+    for name in names {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
+        if !(1..=USER_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) || name == "anonymous" {
+            let wanted = format!("1 to {USER_BYTES_MAX} letters, digits and - _ . @ are wanted, and not 'anonymous'");
+            return Err(ApiError::bad_request(format!("'{}' is no name of a {kind}: {wanted}", bounded(name))));
+        }
+        if !seen.insert(name) {
+            return Err(ApiError::bad_request(format!("the {kind} {name} stands there twice")));
+        }
+    }
+    Ok(())
+}
+
+fn check_rights(policy: &v1::Policy, rights: &v1::Rights) -> Result<(), ApiError> {
+    if let Some(role) = rights.roles.iter().find(|name| policy.roles.iter().all(|role| role.name != **name)) {
+        return Err(not_found("role", role));
+    }
+    if let Some(power) = rights.powers.iter().find(|name| name.parse::<Power>().is_err()) {
+        return Err(ApiError::bad_request(format!(
+            "'{}' is no power: monitor, operator, proofs, backup or admin",
+            bounded(power)
+        )));
+    }
+    if rights.read.iter().chain(&rights.write).any(|prefix| prefix.len() > PREFIX_BYTES_MAX) {
+        return Err(ApiError::bad_request(format!("a prefix has more than {PREFIX_BYTES_MAX} bytes")));
+    }
+    Ok(())
+}
+
+/// Checks all of a policy, whichever change has led to it.
+fn check(policy: &v1::Policy) -> Result<(), ApiError> {
+    let require = |holds: bool, otherwise: &str| {
+        if holds { Ok(()) } else { Err(ApiError::bad_request(otherwise)) }
+    };
+    require(
+        policy.encoded_len() <= POLICY_BYTES_MAX,
+        &format!("users, roles and tokens would take more than {POLICY_BYTES_MAX} bytes: remove some"),
+    )?;
+    require(policy.mode.parse::<AuthMode>().is_ok(), "the mode is none of off, on and closed")?;
+    check_names("user", policy.users.iter().map(|user| &user.name))?;
+    check_names("role", policy.roles.iter().map(|role| &role.name))?;
+    let of_roles = policy.roles.iter().filter_map(|role| role.rights.as_ref());
+    require(of_roles.clone().all(|rights| rights.roles.is_empty()), "a role has no roles")?;
+    let of_users = policy.users.iter().filter_map(|user| user.rights.as_ref());
+    of_roles.chain(of_users).chain(&policy.anonymous).try_for_each(|rights| check_rights(policy, rights))?;
+    // ACCESS-3
+    let is_open = Policy::decode(policy.encode_to_vec().into()).has_anonymous_admin();
+    require(!is_open, "anonymous cannot have the power admin, by a role neither")?;
+    let mut ids = BTreeSet::new();
+    for user in &policy.users {
+        let has_hash = user.password_hash.is_empty() || salt_of(&user.password_hash).is_some();
+        let has_tokens =
+            user.tokens.iter().all(|token| is_token_id(&token.id) && is_hex(&token.hash, 64) && ids.insert(&token.id));
+        require(
+            has_hash && has_tokens,
+            &format!("a hash of {} is not as maree-db-cli auth export writes it", user.name),
+        )?;
+    }
+    require(
+        policy.refused_certificates.iter().all(|it| is_hex(it, 64)),
+        "a certificate is named by its SHA-256: 64 digits and letters a to f",
+    )
+}
+
+/// The policy after a change, still with its number, and what the change does, for people.
+///
+/// # Errors
+/// It is not exactly one change, or the policy would not hold.
+pub fn apply(
+    before: &v1::Policy,
+    change: &v1::AuthChange,
+    secrets: &Secrets,
+) -> Result<(v1::Policy, String), ApiError> {
+    let mut policy = before.clone();
+    let Ok([what]) = <[String; 1]>::try_from(make(&mut policy, change, secrets)?) else {
+        return Err(ApiError::bad_request("a request makes exactly one change"));
+    };
+    policy.users.sort_by(|one, other| one.name.cmp(&other.name));
+    policy.roles.sort_by(|one, other| one.name.cmp(&other.name));
+    policy.refused_certificates.sort_unstable();
+    policy.refused_certificates.dedup();
+    check(&policy)?;
+    // ACCESS-6: no right is granted that the record does not name.
+    if what.len() > RECORD_BYTES_MAX {
+        let why = format!("the change names too many rights: its record would have more than {RECORD_BYTES_MAX} bytes");
+        return Err(ApiError::bad_request(why).with_remedy("Grant or revoke them in several requests."));
+    }
+    Ok((policy, what))
+}

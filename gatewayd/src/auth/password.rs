@@ -1,0 +1,198 @@
+//! Passwords: hashed by Argon2id, one at a time and off the thread that serves. One that was right is known from then on.
+
+use crate::limits::rate::{RateLimit, network};
+use argon2::{Algorithm, Argon2, Params, Version};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_config::bounds::USER_BYTES_MAX;
+use parking_lot::Mutex;
+use ring::hmac;
+use ring::rand::{SecureRandom, SystemRandom};
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+pub(crate) const PASSWORD_BYTES: RangeInclusive<usize> = 8..=1024;
+/// 19 MiB and two passes. No other parameters are taken: an imported hash is not to choose what a login costs.
+const FORMAT: &str = "$argon2id$v=19$m=19456,t=2,p=1$";
+/// Passwords that wait for their hash.
+const WAITING_MAX: usize = 32;
+/// Wrong passwords that are remembered. All are forgotten when there are more.
+const WRONG_MAX: usize = 4_096;
+
+pub(crate) fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).expect("the system has random bytes");
+    bytes
+}
+
+/// An HMAC of user and password, under a key that ends with this process.
+type Tag = [u8; 32];
+
+/// A password as a request brings it. SEC-13: it has no `Debug`, and is dropped with its request. A watch needs it again when the same password is set anew.
+pub(super) struct Password {
+    pub(super) user: String,
+    tag: Tag,
+    text: String,
+    /// Whether this request has shown it to be right, so that it is no guess.
+    was_right: AtomicBool,
+}
+
+impl Password {
+    /// `None`: no user can have it.
+    pub(super) fn new(user: &str, text: &str) -> Option<Password> {
+        static KEY: LazyLock<hmac::Key> = LazyLock::new(|| hmac::Key::new(hmac::HMAC_SHA256, &random::<32>()));
+        if user.len() > USER_BYTES_MAX || text.len() > *PASSWORD_BYTES.end() {
+            return None;
+        }
+        let tag = hmac::sign(&KEY, format!("{user}:{text}").as_bytes());
+        Some(Password {
+            user: user.into(),
+            tag: tag.as_ref().try_into().ok()?,
+            text: text.into(),
+            was_right: false.into(),
+        })
+    }
+}
+
+fn hash(text: &str, salt: &[u8; 16]) -> String {
+    let params = Params::new(19_456, 2, 1, None).expect("they are valid");
+    let mut hash = [0; 32];
+    let hashed =
+        Argon2::new(Algorithm::Argon2id, Version::V0x13, params).hash_password_into(text.as_bytes(), salt, &mut hash);
+    // Memory is short. This equals no stored hash.
+    hashed.map_or_else(|_| "failed".into(), |()| format!("{FORMAT}{}${}", BASE64.encode(salt), BASE64.encode(hash)))
+}
+
+/// `None`: it is no hash of ours.
+pub(super) fn salt_of(stored: &str) -> Option<[u8; 16]> {
+    let (salt, hash) = stored.strip_prefix(FORMAT)?.split_once('$')?;
+    BASE64.decode(salt).ok().filter(|_| hash.len() == 43)?.try_into().ok()
+}
+
+fn overloaded(why: &str) -> ApiError {
+    ApiError::new(ErrorCode::Overloaded, why)
+        .with_remedy("Try again in a second. Tokens and certificates have no such limit.")
+}
+
+/// A password that is being hashed, with the hash that it is compared to.
+type Checks = HashMap<(Tag, String), Shared<BoxFuture<'static, bool>>>;
+
+pub(crate) struct Passwords {
+    /// By user: the stored hash, and the password that has given it.
+    right: Mutex<HashMap<String, (String, Tag)>>,
+    /// Passwords that do not have a stored hash. A client that repeats one makes no new guess.
+    wrong: Mutex<HashSet<(Tag, String)>>,
+    checks: Mutex<Checks>,
+    /// SEC-9: one hash at a time, for changes too.
+    turn: Arc<Semaphore>,
+    /// Wrong passwords. No user is locked: that would let anybody lock him out. Behind a proxy all have one address.
+    by_user: RateLimit<(Option<IpAddr>, String)>,
+    by_address: RateLimit<Option<IpAddr>>,
+}
+
+impl Default for Passwords {
+    fn default() -> Passwords {
+        Passwords {
+            right: Mutex::default(),
+            wrong: Mutex::default(),
+            checks: Mutex::default(),
+            turn: Arc::new(Semaphore::new(1)),
+            by_user: RateLimit::new(10, Duration::from_secs(1)),
+            by_address: RateLimit::new(100, Duration::from_millis(200)),
+        }
+    }
+}
+
+impl Passwords {
+    async fn in_turn(&self, text: String, salt: [u8; 16]) -> Option<String> {
+        let turn = self.turn.clone().acquire_owned().await.ok()?;
+        let hashed = tokio::task::spawn_blocking(move || (hash(&text, &salt), turn));
+        hashed.await.ok().map(|(hash, _)| hash)
+    }
+
+    /// The hash to store for a new password.
+    pub(crate) async fn hash(&self, text: String) -> Result<String, ApiError> {
+        let hash = self.in_turn(text, random()).await;
+        hash.filter(|hash| salt_of(hash).is_some()).ok_or_else(|| overloaded("there is no memory to hash the password"))
+    }
+
+    /// Forgets the users that are gone.
+    pub(super) fn retain(&self, is_user: impl Fn(&str) -> bool) {
+        self.right.lock().retain(|user, _| is_user(user));
+    }
+
+    /// Whether a password has this hash. An empty one, as of an unknown user, takes as long.
+    pub(super) async fn verify(
+        self: &Arc<Self>,
+        password: &Password,
+        stored: &str,
+        from: Option<IpAddr>,
+    ) -> Result<bool, ApiError> {
+        let is_right =
+            self.right.lock().get(&password.user).is_some_and(|(hash, tag)| hash == stored && *tag == password.tag);
+        let was_right = password.was_right.load(Ordering::Relaxed);
+        if is_right && was_right {
+            return Ok(true);
+        }
+        let id = (password.tag, stored.to_owned());
+        if self.wrong.lock().contains(&id) {
+            return Ok(false);
+        }
+        let caller = (from.map(network), password.user.clone());
+        // Before a password that is known is let in: else that could be guessed without a limit.
+        if !was_right && !self.by_user.wait(&caller).is_zero() {
+            return Err(overloaded("too many wrong passwords of this user have come from this address"));
+        }
+        let is_right = is_right || self.check(password.text.clone(), id, caller)?.await;
+        password.was_right.store(is_right, Ordering::Relaxed);
+        Ok(is_right)
+    }
+
+    /// Begins to hash a password, unless that is under way for another request.
+    fn check(
+        self: &Arc<Self>,
+        text: String,
+        id: (Tag, String),
+        caller: (Option<IpAddr>, String),
+    ) -> Result<Shared<BoxFuture<'static, bool>>, ApiError> {
+        let mut checks = self.checks.lock();
+        if let Some(check) = checks.get(&id) {
+            return Ok(check.clone());
+        }
+        self.by_user.charge(caller.clone());
+        if checks.len() >= WAITING_MAX || !self.by_address.wait(&caller.0).is_zero() {
+            return Err(overloaded("too many passwords wait to be checked"));
+        }
+        self.by_address.charge(caller.0);
+        let (this, own) = (self.clone(), id.clone());
+        let check = tokio::spawn(async move {
+            let (tag, stored) = &own;
+            let hash = this.in_turn(text, salt_of(stored).unwrap_or_default()).await;
+            let is_right = hash.as_ref() == Some(stored);
+            if is_right {
+                this.by_user.refund(&caller);
+                this.by_address.refund(&caller.0);
+                this.right.lock().insert(caller.1, (stored.clone(), *tag));
+            } else if hash.is_some_and(|hash| salt_of(&hash).is_some()) {
+                let mut wrong = this.wrong.lock();
+                if wrong.len() >= WRONG_MAX {
+                    wrong.clear();
+                }
+                wrong.insert(own.clone());
+            }
+            this.checks.lock().remove(&own);
+            is_right
+        });
+        let check = check.map(|is_right| is_right.unwrap_or(false)).boxed().shared();
+        checks.insert(id, check.clone());
+        Ok(check)
+    }
+}

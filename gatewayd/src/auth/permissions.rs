@@ -1,0 +1,310 @@
+//! What a caller may do, and what a request needs.
+
+use bytes::Bytes;
+use mareedb_api::keys::after_prefix;
+use mareedb_api::v1;
+use mareedb_api::values::Power;
+use mareedb_ipc::wire::lasting::command::{Op, Txn};
+use mareedb_ipc::wire::lasting::forwarded::Query;
+use std::fmt;
+use std::sync::{Arc, LazyLock};
+
+/// Keys that a request names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Keys<'a> {
+    One(&'a [u8]),
+    Prefix(&'a [u8]),
+    /// From a key on, up to but without another one. An empty end is that of all keys.
+    Range(&'a [u8], &'a [u8]),
+}
+
+impl Keys<'_> {
+    fn first(&self) -> &[u8] {
+        let (Keys::One(first) | Keys::Prefix(first) | Keys::Range(first, _)) = self;
+        first
+    }
+
+    /// Whether a key is one of them.
+    pub(crate) fn contain(&self, key: &[u8]) -> bool {
+        match *self {
+            Keys::One(own) => key == own,
+            Keys::Prefix(prefix) => key.starts_with(prefix),
+            Keys::Range(start, end) => start <= key && (end.is_empty() || key < end),
+        }
+    }
+
+    /// Whether one of them may have a prefix.
+    pub(crate) fn overlap(&self, prefix: &[u8]) -> bool {
+        self.first().starts_with(prefix)
+            || match *self {
+                Keys::One(_) => false,
+                Keys::Prefix(own) => prefix.starts_with(own),
+                Keys::Range(start, end) => start < prefix && (end.is_empty() || prefix < end),
+            }
+    }
+}
+
+impl fmt::Display for Keys<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        /// Bytes of a key that are shown.
+        const SHOWN: usize = 200;
+        let show = |key: &[u8]| {
+            format!("'{}'{}", key[..key.len().min(SHOWN)].escape_ascii(), if key.len() > SHOWN { "..." } else { "" })
+        };
+        match *self {
+            Keys::One(key) => write!(out, "the key {}", show(key)),
+            Keys::Prefix([]) | Keys::Range([], []) => write!(out, "all keys"),
+            Keys::Prefix(prefix) => write!(out, "the keys that begin with {}", show(prefix)),
+            Keys::Range(start, end) if after_prefix(start) == end => Keys::Prefix(start).fmt(out),
+            Keys::Range(start, []) => write!(out, "all keys from {} on", show(start)),
+            Keys::Range(start, end) => {
+                write!(out, "the keys from {} to {}", show(start), show(end))
+            }
+        }
+    }
+}
+
+/// What a request needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need<'a> {
+    /// Credentials that hold, if it has any.
+    Nothing,
+    /// Any right at all.
+    AnyRight,
+    /// The right to some key. Which ones, is checked when it is decoded.
+    AnyKey,
+    Power(Power),
+    /// Any power at all.
+    AnyPower,
+    /// The power monitor, or the certificate of a member.
+    Vitals,
+    Read(Keys<'a>),
+    Write(Keys<'a>),
+    /// Reads of ranges, each with its start and end.
+    Ranges(&'a [(Bytes, Bytes)]),
+    Txn(&'a Txn),
+}
+
+/// The place of an operation in its transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Operation {
+    /// Whether it is in the branch that runs when the comparisons hold.
+    pub(crate) is_success_branch: bool,
+    pub(crate) index: usize,
+    /// Whether the keys are written only later, by `on_expiry`.
+    pub(crate) is_deferred: bool,
+}
+
+/// How a request uses some keys.
+pub(crate) struct KeyUse<'a> {
+    pub(crate) keys: Keys<'a>,
+    pub(crate) writes: bool,
+    /// `None`: they belong to a comparison, or the request is not a transaction.
+    pub(crate) operation: Option<Operation>,
+}
+
+fn uses_of_branch(ops: &[Op], is_success_branch: bool) -> impl Iterator<Item = KeyUse<'_>> {
+    ops.iter().enumerate().flat_map(move |(index, op)| {
+        keys_of(op).into_iter().flatten().enumerate().map(move |(number, (keys, writes))| {
+            let is_deferred = number > 0 && matches!(op, Op::PutExpiring { .. });
+            KeyUse { keys, writes, operation: Some(Operation { is_success_branch, index, is_deferred }) }
+        })
+    })
+}
+
+/// SEC-1: the keys of an operation, each with whether they are written. There is no arm for the rest: a new operation has to say.
+fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
+    let (own, second) = match op {
+        Op::Get { key } => ((Keys::One(key), false), None),
+        Op::Put { key, .. } | Op::Delete { key } => ((Keys::One(key), true), None),
+        Op::PutExpiring { key, on_expiry, .. } => {
+            ((Keys::One(key), true), on_expiry.as_ref().map(|put| Keys::One(&put.key)))
+        }
+        Op::Range { start, end, .. } | Op::Sorted { start, end, .. } | Op::Count { start, end } => {
+            ((Keys::Range(start, end), false), None)
+        }
+        Op::DeleteRange { start, end, .. } => ((Keys::Range(start, end), true), None),
+        Op::Take(take) => {
+            ((Keys::Range(&take.start, &take.end), true), take.to.as_ref().map(|to| Keys::Prefix(&to.prefix)))
+        }
+        Op::Retain { prefix, .. } => ((Keys::Prefix(prefix), true), None),
+        // crate::service::lease checks who may use a lease. Restores need a power.
+        Op::Grant { .. }
+        | Op::Renew { .. }
+        | Op::Revoke { .. }
+        | Op::EndDue
+        | Op::Restore(_)
+        | Op::AdoptLease { .. }
+        | Op::ExpireLeases { .. }
+        | Op::AbandonRestore => return [None, None],
+    };
+    [Some(own), second.map(|keys| (keys, true))]
+}
+
+impl<'a> Need<'a> {
+    pub(crate) fn of_query(query: &'a Query) -> Need<'a> {
+        match query {
+            Query::Get { key, .. } => Need::Read(Keys::One(key)),
+            Query::Range { start, end, .. } => Need::Read(Keys::Range(start, end)),
+            Query::Sorted(sorted) => Need::Read(Keys::Range(&sorted.start, &sorted.end)),
+            Query::Elections => Need::Power(Power::Monitor),
+        }
+    }
+
+    /// Whether it shows how the cluster is, and no more.
+    pub(crate) fn is_status(self) -> bool {
+        matches!(self, Need::AnyRight | Need::AnyPower | Need::Vitals | Need::Power(Power::Monitor))
+    }
+
+    /// All keys that it reads or writes, those of both branches and of comparisons included.
+    pub(crate) fn uses(self) -> impl Iterator<Item = KeyUse<'a>> {
+        let (one, ranges, txn) = match self {
+            Need::Read(keys) => (Some((keys, false)), &[][..], None),
+            Need::Write(keys) => (Some((keys, true)), &[][..], None),
+            Need::Ranges(ranges) => (None, ranges, None),
+            Need::Txn(txn) => (None, &[][..], Some(txn)),
+            _ => (None, &[][..], None),
+        };
+        let compared = txn.into_iter().flat_map(|txn| &txn.compare).map(|compare| Keys::One(&compare.key));
+        let reads = ranges.iter().map(|(start, end)| Keys::Range(start, end)).chain(compared);
+        let ops = txn
+            .into_iter()
+            .flat_map(|txn| uses_of_branch(&txn.success, true).chain(uses_of_branch(&txn.failure, false)));
+        let others = reads.map(|keys| (keys, false)).chain(one);
+        others.map(|(keys, writes)| KeyUse { keys, writes, operation: None }).chain(ops)
+    }
+}
+
+/// Prefixes in order, of which none begins with another one. Each has the end of its keys.
+#[derive(Default)]
+struct Prefixes(Vec<(String, Bytes)>);
+
+impl Prefixes {
+    fn new<'a>(all: impl Iterator<Item = &'a String>) -> Prefixes {
+        let mut all: Vec<&String> = all.collect();
+        all.sort_unstable();
+        all.dedup_by(|later, first| later.starts_with(first.as_str()));
+        Prefixes(all.into_iter().map(|prefix| (prefix.clone(), after_prefix(prefix.as_bytes()))).collect())
+    }
+
+    /// SEC-2: whether one prefix has all of the keys, up to the end of a range.
+    fn cover(&self, keys: Keys<'_>) -> bool {
+        let before = self.0.partition_point(|(prefix, _)| prefix.as_bytes() <= keys.first());
+        self.0[..before].last().is_some_and(|(prefix, beyond)| {
+            let ends_within = match keys {
+                Keys::Range(_, end) => beyond.is_empty() || (!end.is_empty() && end <= beyond),
+                Keys::One(_) | Keys::Prefix(_) => true,
+            };
+            keys.first().starts_with(prefix.as_bytes()) && ends_within
+        })
+    }
+
+    fn all(&self) -> Vec<String> {
+        self.0.iter().map(|(prefix, _)| prefix.clone()).collect()
+    }
+}
+
+/// All rights of a caller.
+#[derive(Default)]
+pub(crate) struct Grant {
+    /// Empty: the caller is no user.
+    pub(crate) user: String,
+    /// Whether the caller would lose them by `auth close`.
+    pub(crate) is_counted: bool,
+    powers: Vec<Power>,
+    /// Who may write may read: conditions and repeats tell what is there.
+    read: Prefixes,
+    write: Prefixes,
+}
+
+impl Grant {
+    /// The sum of some rights. Their roles are not looked up.
+    pub(super) fn new(user: &str, all: &[&v1::Rights]) -> Grant {
+        let named = |power: Power| all.iter().any(|rights| rights.powers.iter().any(|name| name == power.as_str()));
+        let has = |power: &Power| match power {
+            Power::Monitor => [Power::Monitor, Power::Operator, Power::Admin].into_iter().any(named),
+            Power::Operator => named(Power::Operator) || named(Power::Admin),
+            Power::Proofs => {
+                [Power::Proofs, Power::Operator, Power::Admin].into_iter().any(named)
+                    || all.iter().any(|it| it.read.iter().chain(&it.write).any(String::is_empty))
+            }
+            Power::Backup | Power::Admin => named(*power),
+        };
+        let written = || all.iter().flat_map(|rights| &rights.write);
+        Grant {
+            user: user.into(),
+            is_counted: false,
+            powers: Power::ALL.iter().copied().filter(has).collect(),
+            read: Prefixes::new(all.iter().flat_map(|rights| &rights.read).chain(written())),
+            write: Prefixes::new(written()),
+        }
+    }
+
+    /// All keys, with these powers.
+    pub(super) fn of_all_keys(powers: &[Power]) -> Grant {
+        let rights = v1::Rights { write: vec![String::new()], ..v1::Rights::default() };
+        Grant { powers: powers.to_vec(), ..Grant::new("", &[&rights]) }
+    }
+
+    pub(crate) fn everything() -> Arc<Grant> {
+        static EVERYTHING: LazyLock<Arc<Grant>> = LazyLock::new(|| Arc::new(Grant::of_all_keys(Power::ALL)));
+        EVERYTHING.clone()
+    }
+
+    /// SEC-14: all powers, whatever the policy says, and no key.
+    pub(crate) fn socket() -> Arc<Grant> {
+        Arc::new(Grant { powers: Power::ALL.to_vec(), ..Grant::default() })
+    }
+
+    pub(crate) fn reads(&self, keys: Keys<'_>) -> bool {
+        self.read.cover(keys)
+    }
+
+    pub(crate) fn writes(&self, keys: Keys<'_>) -> bool {
+        self.write.cover(keys)
+    }
+
+    pub(crate) fn writes_any(&self) -> bool {
+        !self.write.0.is_empty()
+    }
+
+    /// What it may not do of what is needed, for people; `None`: nothing.
+    pub(crate) fn lacks(&self, need: Need<'_>) -> Option<String> {
+        let power = |power: Power| {
+            (!self.powers.contains(&power)).then(|| format!("do what needs the power {}", power.as_str()))
+        };
+        let lacking =
+            need.uses().find(|used| !if used.writes { self.writes(used.keys) } else { self.reads(used.keys) });
+        if let Some(KeyUse { keys, writes, .. }) = lacking {
+            return Some(format!("{} {keys}", if writes { "write" } else { "read" }));
+        }
+        let first = match need {
+            Need::Nothing => return None,
+            Need::Power(needed) => return power(needed),
+            Need::Vitals => return power(Power::Monitor),
+            Need::AnyRight | Need::AnyPower if !self.powers.is_empty() => return None,
+            Need::AnyPower => return power(Power::Monitor),
+            Need::Txn(txn) => txn.success.first(),
+            _ => None,
+        };
+        match first {
+            Some(Op::Restore(_) | Op::AbandonRestore) => power(Power::Backup),
+            Some(Op::Grant { .. } | Op::Revoke { .. }) if !self.writes_any() => {
+                Some("write any key, as a lease is for".into())
+            }
+            _ if need == Need::AnyRight => self.read.0.is_empty().then(|| "do anything".into()),
+            _ => self.read.0.is_empty().then(|| "read or write keys".into()),
+        }
+    }
+
+    /// For people.
+    pub(crate) fn rights(&self) -> v1::Rights {
+        let only_read = |prefix: &String| !self.writes(Keys::Prefix(prefix.as_bytes()));
+        v1::Rights {
+            roles: Vec::new(),
+            powers: self.powers.iter().map(|power| power.as_str().into()).collect(),
+            read: self.read.all().into_iter().filter(only_read).collect(),
+            write: self.write.all(),
+        }
+    }
+}

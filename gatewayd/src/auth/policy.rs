@@ -1,0 +1,99 @@
+//! The policy, decoded and ready for lookups.
+
+use super::Grant;
+use bytes::Bytes;
+use mareedb_api::v1;
+use mareedb_api::values::{AuthMode, Power};
+use prost::Message;
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
+
+/// All users and rights.
+pub struct Policy {
+    /// As it is stored; empty: there never was one.
+    pub(crate) encoded: Bytes,
+    pub(crate) document: v1::Policy,
+    pub(crate) mode: AuthMode,
+    pub(super) anonymous: Arc<Grant>,
+    /// By name: the user's place in the document.
+    users: HashMap<String, (usize, Arc<Grant>)>,
+    /// By id: its user's place, and its own there.
+    tokens: HashMap<String, (usize, usize)>,
+}
+
+/// Whether a policy protects anything.
+pub(crate) fn is_used(policy: &v1::Policy) -> bool {
+    mode_of(policy) != AuthMode::Off || !policy.users.is_empty() || !policy.refused_certificates.is_empty()
+}
+
+/// One of a later version is taken for the strictest.
+pub(crate) fn mode_of(policy: &v1::Policy) -> AuthMode {
+    match policy.mode.as_str() {
+        "" => AuthMode::Off,
+        mode => mode.parse().unwrap_or(AuthMode::Closed),
+    }
+}
+
+fn grant(policy: &v1::Policy, user: &str, own: Option<&v1::Rights>) -> Grant {
+    let has = |role: &&v1::Role| own.is_some_and(|own| own.roles.contains(&role.name));
+    let of_roles = policy.roles.iter().filter(has).filter_map(|role| role.rights.as_ref());
+    Grant::new(user, &own.into_iter().chain(of_roles).collect::<Vec<_>>())
+}
+
+impl Policy {
+    /// Bytes that are none let nobody in.
+    pub fn decode(encoded: Bytes) -> Policy {
+        let mut document = v1::Policy::decode(encoded.clone()).unwrap_or_else(|error| {
+            tracing::error!(%error, "the users cannot be read, so only admin.sock is served: maree-db-cli auth import FILE replaces them");
+            v1::Policy { number: 1, mode: AuthMode::Closed.into(), ..v1::Policy::default() }
+        });
+        let mode = mode_of(&document);
+        document.mode = mode.into();
+        let anonymous = match mode {
+            AuthMode::Closed => grant(&document, "", document.anonymous.as_ref()),
+            // ACCESS-3: never admin, or a passer-by would make himself a user, and stay.
+            _ => {
+                let mut all = Grant::of_all_keys(&[Power::Monitor, Power::Operator, Power::Proofs, Power::Backup]);
+                all.is_counted = mode == AuthMode::On;
+                all
+            }
+        };
+        let (mut users, mut tokens) = (HashMap::new(), HashMap::new());
+        for (at, user) in document.users.iter().enumerate() {
+            users.insert(user.name.clone(), (at, Arc::new(grant(&document, &user.name, user.rights.as_ref()))));
+            tokens.extend(user.tokens.iter().enumerate().map(|(own, token)| (token.id.clone(), (at, own))));
+        }
+        Policy { encoded, document, mode, anonymous: Arc::new(anonymous), users, tokens }
+    }
+
+    /// That of a cluster that never had one.
+    pub(super) fn none() -> Arc<Policy> {
+        static NONE: LazyLock<Arc<Policy>> = LazyLock::new(|| Arc::new(Policy::decode(Bytes::new())));
+        NONE.clone()
+    }
+
+    pub(crate) fn is_used(&self) -> bool {
+        is_used(&self.document)
+    }
+
+    /// Whether who has no credentials may change users.
+    pub fn has_anonymous_admin(&self) -> bool {
+        self.anonymous.lacks(super::Need::Power(Power::Admin)).is_none()
+    }
+
+    /// Whether who has no credentials may write all keys.
+    pub(crate) fn is_open(&self) -> bool {
+        self.anonymous.writes(super::Keys::Prefix(b""))
+    }
+
+    pub(super) fn user(&self, name: &str) -> Option<(&v1::User, &Arc<Grant>)> {
+        self.users.get(name).map(|(at, grant)| (&self.document.users[*at], grant))
+    }
+
+    /// A token, with the rights of its user.
+    pub(super) fn token(&self, id: &str) -> Option<(&v1::Token, &Arc<Grant>)> {
+        let (user, at) = self.tokens.get(id)?;
+        let (user, grant) = self.user(&self.document.users[*user].name)?;
+        Some((user.tokens.get(*at)?, grant))
+    }
+}

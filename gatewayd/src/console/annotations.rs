@@ -1,0 +1,130 @@
+//! What happened to nodes, by what their samples tell, and where they are missing.
+
+use crate::stats::{DISK, SamplesByNode};
+use mareedb_api::v1;
+use std::collections::BTreeMap;
+
+/// A node without samples for so many of their spans was down.
+const MISSING_SAMPLES: u64 = 3;
+/// The newest sample of another node is up to an interval of questions old.
+const ASKED_MS: u64 = 25_000;
+/// Most restarts that one sample shows.
+const RESTARTS_MAX: u32 = 20;
+/// A disk is slow whose slowest log writes take longer than this,
+const SLOW_WRITE_US: u64 = 51_200;
+/// and longer than this many times the usual,
+const SLOW_FACTOR: u64 = 3;
+/// for more than one sample: that may be a bad moment.
+const SLOW_SAMPLES: usize = 2;
+/// Fewer log writes in a sample show nothing.
+const DISK_WRITES_MIN: u64 = 20;
+
+/// What happened after `from`, in order. `names` of the members by id: one that was removed is asked no more, and is not down.
+pub(super) fn marks(from: u64, now_ms: u64, samples: &SamplesByNode, names: &BTreeMap<u64, String>) -> Vec<v1::Mark> {
+    let mut marks = Vec::new();
+    // Of the quickest node: a disk that was always slow is slow beside the others.
+    let usual_us = samples.values().map(|samples| usual_disk_us(samples));
+    let usual_us = usual_us.filter(|us| *us > 0).min().unwrap_or(0);
+    for (node, samples) in samples {
+        let is_member = names.values().any(|member| member == node);
+        marks.extend(of_node(node, from, now_ms, samples, usual_us, is_member));
+    }
+    marks.sort_by_key(|mark| mark.from_unix_ms);
+    marks
+}
+
+/// A trouble of a disk that goes on.
+struct Trouble {
+    kind: &'static str,
+    began: u64,
+    samples: usize,
+}
+
+impl Trouble {
+    fn is_worth_telling(&self) -> bool {
+        self.kind != SLOW_DISK || self.samples >= SLOW_SAMPLES
+    }
+}
+
+fn of_node(
+    node: &str,
+    from: u64,
+    now_ms: u64,
+    samples: &[v1::Sample],
+    usual_us: u64,
+    is_member: bool,
+) -> Vec<v1::Mark> {
+    let mark = |kind: &str, from_unix_ms: u64, until_unix_ms: Option<u64>| v1::Mark {
+        node: node.to_owned(),
+        kind: kind.into(),
+        from_unix_ms,
+        until_unix_ms,
+    };
+    let mut marks = Vec::new();
+    let mut trouble: Option<Trouble> = None;
+    let mut last: Option<&v1::Sample> = None;
+    for sample in samples.iter().filter(|sample| sample.at_unix_ms > from) {
+        let began = sample.at_unix_ms.saturating_sub(sample.span_ms.into());
+        let mut is_gap = false;
+        if let Some(last) = last {
+            is_gap = began > last.at_unix_ms + gap_ms(last);
+            if is_gap {
+                marks.push(mark("down", last.at_unix_ms, Some(began)));
+            }
+            let restarts = |sample: &v1::Sample| sample.restarts.iter().sum::<u32>();
+            // With the node all counts begin anew.
+            for _ in restarts(last)..restarts(sample).min(restarts(last) + RESTARTS_MAX) {
+                marks.push(mark("restart", sample.at_unix_ms, Some(sample.at_unix_ms)));
+            }
+        }
+        let kind = disk_trouble(sample, usual_us);
+        if is_gap || trouble.as_ref().map(|trouble| trouble.kind) != kind {
+            let over = trouble.take().filter(Trouble::is_worth_telling);
+            let until = last.map(|last| last.at_unix_ms);
+            marks.extend(over.map(|trouble| mark(trouble.kind, trouble.began, until)));
+            trouble = kind.map(|kind| Trouble { kind, began, samples: 0 });
+        }
+        if let Some(trouble) = &mut trouble {
+            trouble.samples += 1;
+        }
+        last = Some(sample);
+    }
+    let Some(last) = last else { return marks };
+    let is_gone = now_ms.saturating_sub(last.at_unix_ms) > gap_ms(last).max(ASKED_MS);
+    let until = is_gone.then_some(last.at_unix_ms);
+    let left = trouble.filter(Trouble::is_worth_telling);
+    marks.extend(left.map(|trouble| mark(trouble.kind, trouble.began, until)));
+    if is_gone && is_member {
+        marks.push(mark("down", last.at_unix_ms, None));
+    }
+    marks
+}
+
+fn gap_ms(sample: &v1::Sample) -> u64 {
+    MISSING_SAMPLES * u64::from(sample.span_ms)
+}
+
+const SLOW_DISK: &str = "slow_disk";
+
+/// What the log writes of a node take usually: the middle of its samples.
+fn usual_disk_us(samples: &[v1::Sample]) -> u64 {
+    let times = samples.iter().filter_map(|sample| sample.step_us.get(DISK));
+    let mut times: Vec<u64> = times.copied().filter(|us| *us > 0).collect();
+    let middle = times.len() / 2;
+    if times.is_empty() {
+        return 0;
+    }
+    *times.select_nth_unstable(middle).1
+}
+
+fn disk_trouble(sample: &v1::Sample, usual_us: u64) -> Option<&'static str> {
+    let limit_us = SLOW_WRITE_US.max(usual_us.saturating_mul(SLOW_FACTOR));
+    let slowest_us = sample.step_us.get(DISK).copied().unwrap_or(0);
+    if sample.disk_stalled {
+        Some("stalled_disk")
+    } else if slowest_us > limit_us && sample.disk_writes >= DISK_WRITES_MIN {
+        Some(SLOW_DISK)
+    } else {
+        None
+    }
+}

@@ -1,0 +1,228 @@
+//! The slowest requests of the last hour: joins what the node that a client asked knows with what the leader knows.
+
+use crate::text::micros;
+use mareedb_api::v1;
+use std::collections::BTreeMap;
+
+/// Most requests that are shown.
+const SHOWN_MAX: usize = 10;
+/// A cause that so many of them share is told for all.
+const SHARED: usize = 3;
+
+/// Parts of slow requests by the name of the node that knows them.
+type Parts = BTreeMap<String, Vec<v1::SlowPart>>;
+
+/// The slowest requests of all nodes. `names` of nodes by id.
+pub(super) fn slowest(parts: &Parts, names: &BTreeMap<u64, String>) -> v1::SlowRequests {
+    let all = || {
+        let nodes = parts.iter();
+        nodes.flat_map(|(node, parts)| parts.iter().map(move |part| (node, part)))
+    };
+    let mut asked: Vec<(&String, &v1::SlowPart)> = all().filter(|(_, part)| !part.operation.is_empty()).collect();
+    // Who waited for a leader is among the failed requests, and would hide the slow ones.
+    asked.retain(|(_, part)| {
+        let waited = part.steps.iter().filter(|step| step.name == "leader");
+        waited.map(|step| step.took_us).sum::<u64>() <= part.took_us / 2
+    });
+    asked.sort_by_key(|(_, part)| (std::cmp::Reverse(part.took_us), part.at_unix_ms));
+    asked.truncate(SHOWN_MAX);
+    let led = |asked: &v1::SlowPart| {
+        all().find(|(_, part)| {
+            part.operation.is_empty()
+                && part.session != 0
+                && (part.session, part.number) == (asked.session, asked.number)
+        })
+    };
+    let items: Vec<v1::SlowRequest> =
+        asked.into_iter().map(|(node, part)| request(node, part, led(part), names)).collect();
+    v1::SlowRequests { text: in_common(&items), items }
+}
+
+fn request(
+    node: &str,
+    asked: &v1::SlowPart,
+    led: Option<(&String, &v1::SlowPart)>,
+    names: &BTreeMap<u64, String>,
+) -> v1::SlowRequest {
+    let mut steps = Vec::new();
+    let shown = |of: &str, step: &v1::PartStep, began_us: u64| {
+        let at = match step.node {
+            0 => of.to_owned(),
+            id => names.get(&id).cloned().unwrap_or_else(|| crate::status::elections::removed_node(id)),
+        };
+        v1::SlowStep {
+            node: at,
+            step: words(&step.name).into(),
+            from_us: began_us + step.from_us,
+            took_us: step.took_us,
+            is_cause: false,
+        }
+    };
+    for step in &asked.steps {
+        match led.filter(|_| step.name == "forward") {
+            // What the leader did replaces the time that it was waited for. Half of the rest was the way there.
+            Some((leader, led)) => {
+                let way_us = step.took_us.saturating_sub(led.took_us);
+                let began_us = step.from_us + way_us / 2;
+                let way = |node: String, from_us: u64, took_us: u64| v1::SlowStep {
+                    node,
+                    step: "on the way".into(),
+                    from_us,
+                    took_us,
+                    is_cause: false,
+                };
+                steps.push(way(format!("{node} to {leader}"), step.from_us, way_us / 2));
+                steps.extend(led.steps.iter().map(|step| shown(leader, step, began_us)));
+                let back_us = began_us + led.took_us;
+                steps.push(way(format!("{leader} to {node}"), back_us, way_us - way_us / 2));
+            }
+            None => steps.push(shown(node, step, 0)),
+        }
+    }
+    let cause = cause(&mut steps);
+    let (mut cause_text, mut cause_us) = (String::new(), 0);
+    if let Some(at) = cause {
+        steps[at].is_cause = true;
+        (cause_text, cause_us) = (because(&steps[at]), steps[at].took_us);
+    }
+    let share = cause_us as f64 / asked.took_us.max(1) as f64;
+    v1::SlowRequest {
+        at_unix_ms: asked.at_unix_ms,
+        operation: asked.operation.clone(),
+        key: asked.key.clone(),
+        group: asked.group,
+        node: node.to_owned(),
+        took_us: asked.took_us,
+        text: if cause_text.is_empty() {
+            String::new()
+        } else {
+            let (cause, all) = (micros(cause_us), micros(asked.took_us));
+            format!("{cause} of {all} went to one step: {cause_text}.")
+        },
+        cause: cause_text,
+        cause_share: share.min(1.0),
+        steps,
+    }
+}
+
+/// The step that took most of the time. Of the disks only that one counts with which a majority had the write.
+fn cause(steps: &mut Vec<v1::SlowStep>) -> Option<usize> {
+    let is_disk = |step: &v1::SlowStep| step.step == words("disk");
+    let quorum = steps.iter().position(|step| step.step == words("quorum"));
+    // It says the same as the disks.
+    let quorum = quorum.filter(|_| steps.iter().any(is_disk));
+    let last = quorum.map(|at| steps.remove(at).node);
+    let candidates = steps.iter().enumerate();
+    candidates
+        .filter(|(_, step)| !is_disk(step) || last.as_ref().is_none_or(|last| step.node == *last))
+        .max_by_key(|(_, step)| step.took_us)
+        .map(|(at, _)| at)
+}
+
+/// A step for people.
+fn words(step: &str) -> &str {
+    match step {
+        "admit" => "taken in",
+        "forward" => "waited for the leader",
+        "leader" => "waited for a leader",
+
+        "order" => "put in order",
+        "disk" => "written to disk",
+        "quorum" => "waited for a majority",
+        "apply" => "applied",
+        "propose" => "waited for its outcome",
+        "read_index" => "asked a majority",
+        other => other,
+    }
+}
+
+/// A step as the reason for the whole duration.
+fn because(step: &v1::SlowStep) -> String {
+    match step.step.as_str() {
+        "written to disk" => format!("disk of {}", step.node),
+        "waited for a leader" => "nobody led".into(),
+        "on the way" => format!("network, {}", step.node),
+        what => format!("{what} on {}", step.node),
+    }
+}
+
+/// What most of the requests have in common.
+fn in_common(items: &[v1::SlowRequest]) -> String {
+    if items.is_empty() {
+        return "No node remembers a slow request.".into();
+    }
+    let mut causes: BTreeMap<&str, usize> = BTreeMap::new();
+    for item in items.iter().filter(|item| item.cause_share >= 0.5) {
+        *causes.entry(&item.cause).or_default() += 1;
+    }
+    match causes.into_iter().max_by_key(|(_, count)| *count) {
+        Some((cause, count)) if count >= SHARED => {
+            format!("{count} of the {} slowest: {cause}.", items.len())
+        }
+        _ => "Nothing in common: no step and no node stands out among them.".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn step(name: &str, node: u64, from_us: u64, took_us: u64) -> v1::PartStep {
+        v1::PartStep { name: name.into(), node, from_us, took_us }
+    }
+
+    #[test]
+    fn the_parts_of_both_nodes_are_one_request() {
+        let asked = v1::SlowPart {
+            session: 7,
+            number: 3,
+            operation: "put".into(),
+            took_us: 41_200,
+            steps: vec![step("admit", 0, 0, 200), step("forward", 0, 200, 41_000)],
+            ..v1::SlowPart::default()
+        };
+        let led = v1::SlowPart {
+            session: 7,
+            number: 3,
+            took_us: 39_000,
+            steps: vec![
+                step("order", 0, 0, 300),
+                step("disk", 1, 300, 38_000),
+                step("disk", 3, 300, 39_500),
+                step("quorum", 1, 300, 38_200),
+                step("apply", 0, 38_500, 500),
+            ],
+            ..v1::SlowPart::default()
+        };
+        let other = v1::SlowPart { number: 4, ..led.clone() };
+        let parts = Parts::from([("node1".into(), vec![other, led]), ("node2".into(), vec![asked])]);
+        let names = BTreeMap::from([(1, "node1".into()), (3, "node3".into())]);
+        let slow = slowest(&parts, &names);
+        assert_eq!(slow.items.len(), 1);
+        let request = &slow.items[0];
+        assert_eq!((&*request.node, &*request.cause), ("node2", "disk of node1"));
+        assert!(request.cause_share > 0.9);
+        let shown: Vec<_> = request.steps.iter().map(|step| (&*step.node, &*step.step, step.from_us)).collect();
+        assert_eq!(
+            shown,
+            [
+                ("node2", "taken in", 0),
+                ("node2 to node1", "on the way", 200),
+                ("node1", "put in order", 1_200),
+                ("node1", "written to disk", 1_500),
+                ("node3", "written to disk", 1_500),
+                ("node1", "applied", 39_700),
+                ("node1 to node2", "on the way", 40_200),
+            ]
+        );
+    }
+
+    #[test]
+    fn a_common_cause_is_told() {
+        let item =
+            |cause: &str| v1::SlowRequest { cause: cause.into(), cause_share: 0.9, ..v1::SlowRequest::default() };
+        let items = ["disk of a", "disk of a", "disk of a", "applied on b"].map(item);
+        assert_eq!(in_common(&items), "3 of the 4 slowest: disk of a.");
+        assert!(in_common(&items[2..]).starts_with("Nothing in common"));
+    }
+}

@@ -1,0 +1,490 @@
+//! gatewayd's ends of the rings: the pump that moves messages, and calls that are sent again when their server has restarted.
+
+mod pump;
+
+pub use pump::{Lanes, Pump, deliver};
+
+use crate::peer::Peers;
+use bytes::Bytes;
+use mareedb_ipc::wire::bft::Attested;
+use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Until, WriteSteps};
+use mareedb_ipc::wire::lasting::command::Outcome;
+use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, InquiryError};
+use mareedb_ipc::wire::lasting::members::{MembersError, MembersReply, MembersRequest, RefusalKind};
+use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
+use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
+use mareedb_ipc::wire::view::ClusterView;
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode};
+use mareedb_ipc::{Counted, Outbox, Refusal};
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+/// Calls to consensusd and to the readers.
+pub struct Calls {
+    next_call: AtomicU64,
+    consensus: OpenCalls<ToConsensus, ConsensusReply>,
+    client: Arc<Outbox>,
+    /// The last [`ToConsensus::Found`].
+    found: Mutex<Option<ToConsensus>>,
+    readers: Vec<Reader>,
+    view: watch::Sender<Option<Arc<ClusterView>>>,
+    /// The last [`FromConsensus::Appends`].
+    appends: Mutex<Vec<(NodeId, Counted)>>,
+    /// What [`FromConsensus::Chains`] has told, in the order of the groups.
+    chains: Mutex<Arc<Vec<ChainView>>>,
+}
+
+/// What came of a proposal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Written {
+    /// The encoded outcome.
+    pub result: Result<Bytes, ConsensusError>,
+    /// What its steps took, if that is known.
+    pub steps: Option<WriteSteps>,
+}
+
+impl From<ConsensusError> for Written {
+    fn from(error: ConsensusError) -> Written {
+        Written { result: Err(error), steps: None }
+    }
+}
+
+struct Reader {
+    outbox: Arc<Outbox>,
+    open: OpenCalls<SentReadCall, ReadReply>,
+}
+
+type ReadResult = Result<ReadResponse, ReadError>;
+
+/// Calls without an answer, by number.
+type OpenCalls<M, T> = Mutex<BTreeMap<u64, OpenCall<M, T>>>;
+
+/// A call without an answer: `M` was sent, `T` is awaited.
+struct OpenCall<M, T> {
+    message: M,
+    waiter: Waiter<T>,
+    sent: Sent,
+}
+
+/// Who waits for an answer.
+enum Waiter<T> {
+    Task(oneshot::Sender<(T, Sent)>),
+    /// Takes the answer at once. The call is forgotten at that time.
+    Function(Box<dyn FnOnce(T, Sent) + Send>, Instant),
+}
+
+impl<T> Waiter<T> {
+    fn answer(self, answer: T, sent: Sent) {
+        match self {
+            // The task may have ended.
+            Waiter::Task(task) => drop(task.send((answer, sent))),
+            Waiter::Function(function, _) => function(answer, sent),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sent {
+    Once,
+    /// Also to a daemon that has ended, and may have carried it out.
+    Again,
+}
+
+impl<M: Serialize, T> OpenCall<M, T> {
+    /// Sends the call to a restarted daemon.
+    fn resend(&mut self, outbox: &Outbox) {
+        self.sent = Sent::Again;
+        // The outbox took it before, and has taken all that are open.
+        let _ = outbox.push(&self.message);
+    }
+}
+
+/// Sends a call and adds it to the open ones, unless too much waits for the ring: then the waiter comes back.
+fn send_call<M: Serialize, T>(
+    open: &OpenCalls<M, T>,
+    outbox: &Outbox,
+    call: u64,
+    message: M,
+    waiter: Waiter<T>,
+) -> Result<(), (ConsensusError, Waiter<T>)> {
+    // Held over the push: no answer comes before the call is in the table.
+    let mut open = open.lock();
+    if let Err(refusal) = outbox.try_push(&message) {
+        let error = match refusal {
+            Refusal::Full => ConsensusError::Overloaded,
+            Refusal::TooLarge(_) => ConsensusError::TooLarge(refusal.to_string()),
+        };
+        return Err((error, waiter));
+    }
+    let sent = Sent::Once;
+    open.insert(call, OpenCall { message, waiter, sent });
+    Ok(())
+}
+
+/// [`send_call`] for a task. Returns where the answer comes.
+fn send_task_call<M: Serialize, T>(
+    open: &OpenCalls<M, T>,
+    outbox: &Outbox,
+    call: u64,
+    message: M,
+) -> Result<oneshot::Receiver<(T, Sent)>, ConsensusError> {
+    let (task, answer) = oneshot::channel();
+    send_call(open, outbox, call, message, Waiter::Task(task)).map_err(|(error, _)| error)?;
+    Ok(answer)
+}
+
+enum ConsensusReply {
+    Proposed(Written),
+    Index(Result<u64, ConsensusError>),
+    Admin(Result<String, ConsensusError>),
+    Members(MembersReply),
+    Chain(Result<Box<ChainReply>, ChainError>),
+    Attested(Result<Box<Attested>, ChainError>),
+}
+
+impl ConsensusReply {
+    /// The result of a proposal.
+    fn into_proposed(self, sent: Sent) -> Written {
+        match (self, sent) {
+            (ConsensusReply::Proposed(written), Sent::Once) => written,
+            // The consensusd before the restart may have proposed it: a refusal, or an unknown session, says nothing about that.
+            (ConsensusReply::Proposed(written), Sent::Again) => match &written.result {
+                Ok(outcome) => match decode(outcome) {
+                    Ok(Outcome::SessionUnknown) => ConsensusError::Uncertain.into(),
+                    _ => written,
+                },
+                Err(_) => ConsensusError::Uncertain.into(),
+            },
+            _ => ConsensusError::Uncertain.into(),
+        }
+    }
+}
+
+impl Calls {
+    /// Calls over these outboxes, one for each reader.
+    pub fn new(client: Arc<Outbox>, readers: Vec<Arc<Outbox>>) -> Arc<Calls> {
+        Arc::new(Calls {
+            // Random, so that late answers to the previous gatewayd match no call.
+            next_call: AtomicU64::new(u64::try_from(RandomId::draw().0 >> 65).expect("63 bits")),
+            consensus: Mutex::default(),
+            client,
+            found: Mutex::default(),
+            readers: readers.into_iter().map(|outbox| Reader { outbox, open: Mutex::default() }).collect(),
+            view: watch::Sender::new(None),
+            appends: Mutex::default(),
+            chains: Mutex::default(),
+        })
+    }
+
+    /// The cluster as consensusd has reported it last; `None` until it has.
+    pub fn view(&self) -> Option<Arc<ClusterView>> {
+        self.view.borrow().clone()
+    }
+
+    /// Notifies of each new view.
+    pub fn watch_view(&self) -> watch::Receiver<Option<Arc<ClusterView>>> {
+        self.view.subscribe()
+    }
+
+    /// Tells consensusd, and each later run of it, where nodes are discovered now.
+    ///
+    /// `elsewhere`: where nodes of other clusters are.
+    pub fn set_found(&self, addrs: Vec<String>, elsewhere: Vec<String>) {
+        let mut found = self.found.lock();
+        // It always fits: these are a few addresses.
+        let _ = self.client.push(found.insert(ToConsensus::Found { addrs, elsewhere }));
+    }
+
+    /// Calls consensusd. After any error but `Uncertain` the call was not sent.
+    async fn call_consensus(
+        &self,
+        make: impl FnOnce(u64) -> ToConsensus,
+    ) -> Result<(ConsensusReply, Sent), ConsensusError> {
+        let call = self.next_call.fetch_add(1, Ordering::Relaxed);
+        let answer = send_task_call(&self.consensus, &self.client, call, make(call))?;
+        let _remove = OnDrop(|| {
+            self.consensus.lock().remove(&call);
+        });
+        // The sender lives in the table as long as this future.
+        answer.await.map_err(|_| ConsensusError::Uncertain)
+    }
+
+    /// How long the followers of this node took to have appends on their disks, the way there and back included.
+    pub fn appends(&self) -> Vec<(NodeId, Counted)> {
+        self.appends.lock().clone()
+    }
+
+    /// Proposes a command on this node, at the latest at `until`. Sent again when consensusd restarts. Cancelling drops the answer, not the
+    /// proposal.
+    pub async fn propose(&self, group: GroupId, command: Bytes, until: Until) -> Written {
+        let answer = self.call_consensus(|call| ToConsensus::Propose { call, group, command, until });
+        match answer.await {
+            Ok((reply, sent)) => reply.into_proposed(sent),
+            Err(error) => error.into(),
+        }
+    }
+
+    /// [`Calls::propose`] for another node: `then` gets the result, or nothing if there is none at `late_at`. No task waits for it.
+    pub fn propose_then(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        until: Until,
+        late_at: Instant,
+        then: impl FnOnce(Written) + Send + 'static,
+    ) {
+        let call = self.next_call.fetch_add(1, Ordering::Relaxed);
+        let message = ToConsensus::Propose { call, group, command, until };
+        let function = Box::new(|reply: ConsensusReply, sent| then(reply.into_proposed(sent)));
+        let waiter = Waiter::Function(function, late_at);
+        if let Err((error, waiter)) = send_call(&self.consensus, &self.client, call, message, waiter) {
+            waiter.answer(ConsensusReply::Proposed(error.into()), Sent::Once);
+        }
+    }
+
+    /// Forgets calls of [`Calls::propose_then`] whose time is over.
+    pub fn forget_late(&self) {
+        let now = Instant::now();
+        let is_late =
+            |open: &mut OpenCall<_, _>| matches!(&open.waiter, Waiter::Function(_, late_at) if *late_at <= now);
+        let mut open = self.consensus.lock();
+        let late: Vec<_> = open.extract_if(.., |_, open| is_late(open)).collect();
+        // A function may hold what its end wakes.
+        drop((open, late));
+    }
+
+    /// A read index of a group that this node leads.
+    ///
+    /// # Errors
+    /// See [`ConsensusError`].
+    pub async fn read_index(&self, group: GroupId) -> Result<u64, ConsensusError> {
+        let answer = self.call_consensus(|call| ToConsensus::ReadIndex { call, group });
+        match answer.await? {
+            (ConsensusReply::Index(result), _) => result,
+            _ => Err(ConsensusError::NotReady),
+        }
+    }
+
+    /// An administrative request, such as a transfer of leadership.
+    ///
+    /// # Errors
+    /// See [`ConsensusError`].
+    pub async fn admin(&self, request: AdminRequest) -> Result<String, ConsensusError> {
+        let answer = self.call_consensus(|call| ToConsensus::Admin { call, request });
+        match answer.await? {
+            (ConsensusReply::Admin(result), _) => result,
+            _ => Err(ConsensusError::NotReady),
+        }
+    }
+
+    /// Asks consensusd to change the members.
+    ///
+    /// # Errors
+    /// See [`MembersError`].
+    pub async fn members(&self, request: MembersRequest) -> MembersReply {
+        let answer = self.call_consensus(|call| ToConsensus::Members { call, request });
+        match answer.await {
+            Ok((ConsensusReply::Members(reply), _)) => reply,
+            Ok(_) | Err(_) => {
+                let why = "consensusd does not answer";
+                Err(MembersError::new(RefusalKind::NotReady, why, ""))
+            }
+        }
+    }
+
+    /// The groups that have a chain, as consensusd has reported them last.
+    pub fn chains(&self) -> Arc<Vec<ChainView>> {
+        self.chains.lock().clone()
+    }
+
+    /// Asks consensusd about a group's chain, or gives it an order. Sent again when consensusd restarts.
+    ///
+    /// # Errors
+    /// See [`ChainError`].
+    pub async fn chain(&self, group: GroupId, request: ChainCall) -> Result<ChainReply, ChainError> {
+        let answer = self.call_consensus(|call| ToConsensus::Chain { call, group, request });
+        match answer.await {
+            Ok((ConsensusReply::Chain(result), _)) => result.map(|reply| *reply),
+            Err(ConsensusError::Overloaded) => Err(ChainError::Overloaded),
+            Ok(_) | Err(_) => Err(ChainError::NotReady("consensusd does not answer".into())),
+        }
+    }
+
+    /// Asks consensusd for an attested read.
+    ///
+    /// # Errors
+    /// See [`ChainError`].
+    pub async fn attest(&self, key: Bytes, nonce: String) -> Result<Attested, ChainError> {
+        match self.call_consensus(|call| ToConsensus::Attest { call, key, nonce }).await {
+            Ok((ConsensusReply::Attested(result), _)) => result.map(|attested| *attested),
+            Err(ConsensusError::Overloaded) => Err(ChainError::Overloaded),
+            Ok(_) | Err(_) => Err(ChainError::NotReady("consensusd does not answer".into())),
+        }
+    }
+
+    /// Calls one of this node's readers, which skips the call after `until`. The caller limits its own wait.
+    ///
+    /// # Errors
+    /// `Overloaded`: too many calls wait. The reader's own errors are in the inner result.
+    pub async fn read(&self, read: ReadRequest, until: Instant) -> Result<ReadResult, ConsensusError> {
+        self.read_keys(read, until, false).await
+    }
+
+    /// As [`Calls::read`], once the revision that is asked for is applied here.
+    ///
+    /// # Errors
+    /// As [`Calls::read`].
+    pub async fn read_when_applied(&self, read: ReadRequest, until: Instant) -> Result<ReadResult, ConsensusError> {
+        self.read_keys(read, until, true).await
+    }
+
+    async fn read_keys(
+        &self,
+        read: ReadRequest,
+        until: Instant,
+        awaits_revision: bool,
+    ) -> Result<ReadResult, ConsensusError> {
+        match self.call_reader(Read::Keys(read), until, awaits_revision).await? {
+            Some(ReadReply::Reply { result, .. }) => Ok(result),
+            _ => Ok(Err(ReadError::NotApplied)),
+        }
+    }
+
+    /// Asks one of this node's readers, as [`Calls::read`] does. `waits`: for a change, if there is none yet.
+    ///
+    /// # Errors
+    /// As [`Calls::read`].
+    pub async fn inquire(
+        &self,
+        inquiry: Inquiry,
+        until: Instant,
+        waits: bool,
+    ) -> Result<Result<Answer, InquiryError>, ConsensusError> {
+        match self.call_reader(Read::Inquiry(Box::new(inquiry)), until, waits).await? {
+            Some(ReadReply::Answer { result, .. }) => Ok(result),
+            _ => Ok(Err(ReadError::NotApplied.into())),
+        }
+    }
+
+    async fn call_reader(
+        &self,
+        read: Read,
+        until: Instant,
+        awaits_revision: bool,
+    ) -> Result<Option<ReadReply>, ConsensusError> {
+        let call = self.next_call.fetch_add(1, Ordering::Relaxed);
+        let readers = self.readers.len() as u64;
+        let at = usize::try_from(call % readers).expect("few readers");
+        let reader = &self.readers[at];
+        let wait = until.saturating_duration_since(Instant::now());
+        let message = SentReadCall::now(ReadCall {
+            call,
+            wait_ms: u32::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u32::MAX),
+            awaits_revision,
+            read,
+        });
+        let answer = send_task_call(&reader.open, &reader.outbox, call, message)?;
+        let _remove = OnDrop(|| {
+            reader.open.lock().remove(&call);
+        });
+        Ok(answer.await.ok().map(|(reply, _)| reply))
+    }
+
+    fn on_message(&self, message: FromConsensus, peers: &Arc<Peers>) {
+        match message {
+            FromConsensus::Hello { attachment } => {
+                tracing::info!(attachment, "consensusd is up");
+                // A restarted consensusd knows no open call. The state machine applies a repeated command once.
+                peers.announce_streams();
+                if let Some(found) = &*self.found.lock() {
+                    let _ = self.client.push(found);
+                }
+                for open in self.consensus.lock().values_mut() {
+                    open.resend(&self.client);
+                }
+            }
+            FromConsensus::Proposed { call, result, steps } => {
+                let written = Written { result, steps };
+                self.complete(call, ConsensusReply::Proposed(written));
+            }
+            FromConsensus::ReadIndex { call, result } => {
+                self.complete(call, ConsensusReply::Index(result));
+            }
+            FromConsensus::Admin { call, result } => {
+                self.complete(call, ConsensusReply::Admin(result));
+            }
+            FromConsensus::Members { call, reply } => {
+                self.complete(call, ConsensusReply::Members(reply));
+            }
+            FromConsensus::Chain { call, result } => {
+                self.complete(call, ConsensusReply::Chain(result));
+            }
+            FromConsensus::Attested { call, result } => {
+                self.complete(call, ConsensusReply::Attested(result));
+            }
+            FromConsensus::Chains(changed) => {
+                let mut chains = self.chains.lock();
+                let chains = Arc::make_mut(&mut chains);
+                for chain in changed {
+                    match chains.binary_search_by_key(&chain.group, |known| known.group) {
+                        Ok(at) => chains[at] = chain,
+                        Err(at) => chains.insert(at, chain),
+                    }
+                }
+            }
+            FromConsensus::ChainsKept(groups) => {
+                Arc::make_mut(&mut self.chains.lock()).retain(|chain| groups.contains(&chain.group))
+            }
+            FromConsensus::Appends(appends) => *self.appends.lock() = appends,
+            FromConsensus::View(view) => {
+                self.view.send_replace(Some(Arc::new(*view)));
+            }
+            FromConsensus::Targets { me, targets, recovered_from } => {
+                peers.set_recovered_from(recovered_from);
+                peers.set_targets(&me, &targets);
+            }
+        }
+    }
+
+    fn complete(&self, call: u64, reply: ConsensusReply) {
+        let open = self.consensus.lock().remove(&call);
+        if let Some(open) = open {
+            open.waiter.answer(reply, open.sent);
+        }
+    }
+
+    fn on_reader_message(&self, at: usize, reply: ReadReply) {
+        let reader = &self.readers[at];
+        match reply {
+            ReadReply::Up { attachment } => {
+                tracing::info!(attachment, reader = at, "a reader is up");
+                for open in reader.open.lock().values_mut() {
+                    open.resend(&reader.outbox);
+                }
+            }
+            ReadReply::Reply { call, .. } | ReadReply::Answer { call, .. } => {
+                let open = reader.open.lock().remove(&call);
+                if let Some(open) = open {
+                    open.waiter.answer(reply, open.sent);
+                }
+            }
+        }
+    }
+}
+
+/// Calls something when it is dropped.
+pub(crate) struct OnDrop<F: FnMut()>(pub(crate) F);
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,349 @@
+//! Calls over real rings, with the test as consensusd and as a reader, which end and start again.
+
+use super::*;
+use mareedb_ipc::testing::NodeInProcess;
+use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::peer::PeerIn;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, encode};
+use mareedb_ipc::{Inheritance, Lane, Receiver, Role, Sender};
+use std::time::Duration;
+
+/// A proposal with this limit is never late.
+const NEVER: Until = Until(u64::MAX);
+
+pub(crate) fn later() -> Instant {
+    Instant::now() + Duration::from_secs(60)
+}
+
+pub(crate) fn gateway(node: &NodeInProcess) -> Pump {
+    let mut own = node.attach(Role::Gateway);
+    let lanes = Lanes {
+        to_client: own.sender(Role::Consensus, Lane::Client),
+        from_client: own.receiver(Role::Consensus, Lane::Client),
+        to_peer: own.sender(Role::Consensus, Lane::Peer),
+        from_peer: own.receiver(Role::Consensus, Lane::Peer),
+        to_bulk: own.sender(Role::Consensus, Lane::Bulk),
+        from_bulk: own.receiver(Role::Consensus, Lane::Bulk),
+        readers: vec![(own.sender(Role::Storage, Lane::Read(0)), own.receiver(Role::Storage, Lane::Read(0)))],
+    };
+    let outbox = |sender: &Sender| Outbox::before(sender, || {});
+    let (client, peer, bulk) = (outbox(&lanes.to_client), outbox(&lanes.to_peer), outbox(&lanes.to_bulk));
+    let readers = vec![outbox(&lanes.readers[0].0)];
+    Pump {
+        calls: Calls::new(client.clone(), readers.clone()),
+        peers: Peers::new(RandomId::draw(), peer.clone(), bulk.clone()),
+        lanes,
+        client,
+        peer,
+        bulk,
+        readers,
+    }
+}
+
+/// The test as consensusd.
+pub(crate) struct Consensus {
+    sender: Sender,
+    receiver: Receiver,
+}
+
+impl Consensus {
+    /// Attaches to the rings, and announces itself.
+    pub(crate) fn new(node: &NodeInProcess) -> Consensus {
+        let mut own: Inheritance = node.attach(Role::Consensus);
+        let mut consensus = Consensus {
+            sender: own.sender(Role::Gateway, Lane::Client),
+            receiver: own.receiver(Role::Gateway, Lane::Client),
+        };
+        let attachment = consensus.sender.attachment();
+        consensus.send(&FromConsensus::Hello { attachment });
+        consensus
+    }
+    pub(crate) fn send(&mut self, message: &FromConsensus) {
+        self.sender.try_send(message).unwrap().expect("room for a message");
+        self.sender.publish();
+    }
+    /// The next message of gatewayd.
+    pub(crate) fn receive(&mut self) -> Option<ToConsensus> {
+        let (message, end) = self.receiver.try_recv::<ToConsensus>().unwrap()?;
+        self.receiver.release(end);
+        Some(message)
+    }
+    /// The number of the next proposal.
+    fn next_proposal(&mut self) -> Option<u64> {
+        match self.receive()? {
+            ToConsensus::Propose { call, .. } => Some(call),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// Proposes for another node. The receiver fails once the call is forgotten.
+fn propose_for_peer(calls: &Calls, late_at: Instant) -> oneshot::Receiver<Result<Bytes, ConsensusError>> {
+    let (sender, receiver) = oneshot::channel();
+    let command = Bytes::from_static(b"command");
+    calls.propose_then(FIRST_DATA_GROUP, command, NEVER, late_at, |written| {
+        sender.send(written.result).unwrap();
+    });
+    receiver
+}
+
+/// The results of two proposals, for a client and for another node, that the first consensusd has taken before it ended, and the second one
+/// answers like this.
+async fn proposed_twice(answer: Result<Bytes, ConsensusError>) -> Result<Bytes, ConsensusError> {
+    let node = NodeInProcess::small("{}");
+    let mut pump = gateway(&node);
+    let calls = pump.calls.clone();
+    let command = Bytes::from_static(b"command");
+    let proposal = calls.propose(FIRST_DATA_GROUP, command, NEVER);
+    tokio::pin!(proposal);
+    assert!(futures::poll!(&mut proposal).is_pending());
+    let for_peer = propose_for_peer(&calls, later());
+    pump.turn().unwrap();
+    let mut first = Consensus::new(&node);
+    let asked = [first.next_proposal(), first.next_proposal()];
+    assert!(asked.iter().all(Option::is_some));
+    let mut second = Consensus::new(&node);
+    pump.turn().unwrap();
+    assert_eq!([second.next_proposal(), second.next_proposal()], asked);
+    for call in asked.into_iter().flatten() {
+        let result = answer.clone();
+        second.send(&FromConsensus::Proposed { call, result, steps: None });
+    }
+    pump.turn().unwrap();
+    let result = proposal.await.result;
+    assert_eq!(for_peer.await.unwrap(), result);
+    result
+}
+
+/// A node that waits no more must not keep others from calling.
+#[tokio::test]
+async fn a_proposal_for_another_node_is_forgotten_when_its_time_is_over() {
+    let node = NodeInProcess::small("{}");
+    let mut pump = gateway(&node);
+    let mut consensus = Consensus::new(&node);
+    let late = propose_for_peer(&pump.calls, Instant::now());
+    let mut open = propose_for_peer(&pump.calls, later());
+    pump.calls.forget_late();
+    assert!(late.await.is_err());
+    assert!(open.try_recv().is_err());
+    pump.turn().unwrap();
+    let done = Bytes::from(encode(&Outcome::Ticked));
+    while let Some(call) = consensus.next_proposal() {
+        let result = Ok(done.clone());
+        consensus.send(&FromConsensus::Proposed { call, result, steps: None });
+    }
+    pump.turn().unwrap();
+    assert_eq!(open.await.unwrap(), Ok(done));
+}
+
+#[tokio::test]
+async fn once_1_a_refusal_after_a_restart_does_not_show_that_nothing_was_proposed() {
+    let refusals = [
+        ConsensusError::NotReady,
+        ConsensusError::Overloaded,
+        ConsensusError::NotLeader { leader: None },
+        ConsensusError::Refused("no".into()),
+    ];
+    for refusal in refusals {
+        let result = proposed_twice(Err(refusal)).await;
+        assert_eq!(result, Err(ConsensusError::Uncertain));
+    }
+    let lost = encode(&Outcome::SessionUnknown).into();
+    assert_eq!(proposed_twice(Ok(lost)).await, Err(ConsensusError::Uncertain));
+    let done = Bytes::from(encode(&Outcome::Ticked));
+    assert_eq!(proposed_twice(Ok(done.clone())).await, Ok(done));
+}
+
+#[tokio::test]
+async fn an_answer_to_the_previous_gatewayd_is_ignored() {
+    let node = NodeInProcess::small("{}");
+    let read = || ReadRequest { group: FIRST_DATA_GROUP, epoch: 0, min_index: 0, query: Query::Elections };
+    let reply = |applied_index| ReadResponse {
+        items: Vec::new(),
+        elections: Vec::new(),
+        more: false,
+        revision: mareedb_ipc::wire::Revision(0),
+        applied_index,
+    };
+    let mut storage = node.attach(Role::Storage);
+    let mut sender = storage.sender(Role::Gateway, Lane::Read(0));
+    let mut receiver = storage.receiver(Role::Gateway, Lane::Read(0));
+    let mut next_call = || {
+        let (sent, end) = receiver.try_recv::<SentReadCall>().unwrap().expect("a call");
+        receiver.release(end);
+        sent.call.call
+    };
+    let before = {
+        let mut pump = gateway(&node);
+        let calls = pump.calls.clone();
+        let waiting = calls.read(read(), later());
+        tokio::pin!(waiting);
+        assert!(futures::poll!(&mut waiting).is_pending());
+        pump.turn().unwrap();
+        next_call()
+    };
+    let mut pump = gateway(&node);
+    let calls = pump.calls.clone();
+    let waiting = calls.read(read(), later());
+    tokio::pin!(waiting);
+    assert!(futures::poll!(&mut waiting).is_pending());
+    pump.turn().unwrap();
+    let now = next_call();
+    for (call, index) in [(before, 1), (now, 2)] {
+        let result = Ok(reply(index));
+        let message = ReadReply::Reply { call, result };
+        sender.try_send(&message).unwrap().expect("room");
+    }
+    sender.publish();
+    pump.turn().unwrap();
+    assert_eq!(waiting.await.unwrap().unwrap().applied_index, 2);
+}
+
+#[tokio::test]
+async fn a_call_to_a_reader_has_the_time_that_is_left() {
+    let node = NodeInProcess::small("{}");
+    let mut pump = gateway(&node);
+    let calls = pump.calls.clone();
+    let read = ReadRequest { group: FIRST_DATA_GROUP, epoch: 0, min_index: 0, query: Query::Elections };
+    let waiting = calls.read(read, Instant::now() + Duration::from_millis(50));
+    assert!(futures::poll!(std::pin::pin!(waiting)).is_pending());
+    pump.turn().unwrap();
+    let mut storage = node.attach(Role::Storage);
+    let mut receiver = storage.receiver(Role::Gateway, Lane::Read(0));
+    let (sent, _) = receiver.try_recv::<SentReadCall>().unwrap().expect("a call");
+    assert!(sent.call.wait_ms <= 51, "{sent:?}");
+}
+
+#[tokio::test]
+async fn calls_that_are_too_large_for_a_ring_are_refused() {
+    let node = NodeInProcess::small("{}");
+    let mut pump = gateway(&node);
+    let large = Bytes::from(vec![0; 1 << 20]);
+    let refused = pump.calls.propose(FIRST_DATA_GROUP, large.clone(), NEVER);
+    let refused = refused.await.result;
+    assert!(matches!(refused, Err(ConsensusError::TooLarge(_))));
+    let read = ReadRequest {
+        group: FIRST_DATA_GROUP,
+        epoch: 0,
+        min_index: 0,
+        query: Query::Get { key: large, revision: None },
+    };
+    let refused = pump.calls.read(read, later()).await;
+    assert!(matches!(refused, Err(ConsensusError::TooLarge(_))));
+    pump.turn().unwrap();
+}
+
+#[tokio::test]
+async fn calls_beyond_the_capacity_are_refused_and_the_others_are_sent() {
+    let node = NodeInProcess::small("{}");
+    let mut pump = gateway(&node);
+    let calls = pump.calls.clone();
+    let read = || ReadRequest {
+        group: FIRST_DATA_GROUP,
+        epoch: 0,
+        min_index: 0,
+        query: Query::Get { key: Bytes::from(vec![b'k'; 4 << 10]), revision: None },
+    };
+    // Nobody takes anything from the ring, and callers give up at once.
+    let mut taken = 0;
+    loop {
+        let call = calls.read(read(), Instant::now() + Duration::from_millis(1));
+        match futures::poll!(std::pin::pin!(call)) {
+            std::task::Poll::Pending => taken += 1,
+            std::task::Poll::Ready(answer) => {
+                assert_eq!(answer, Err(ConsensusError::Overloaded));
+                break;
+            }
+        }
+        assert!(taken < 10_000, "what waits has no bound");
+    }
+    let command = Bytes::from(vec![0; 64 << 10]);
+    let mut proposals = Vec::new();
+    loop {
+        let mut proposal = Box::pin(calls.propose(FIRST_DATA_GROUP, command.clone(), NEVER));
+        match futures::poll!(&mut proposal) {
+            std::task::Poll::Pending => proposals.push(proposal),
+            std::task::Poll::Ready(answer) => {
+                assert_eq!(answer.result, Err(ConsensusError::Overloaded));
+                break;
+            }
+        }
+        assert!(proposals.len() < 1_000, "what waits has no bound");
+    }
+    assert!(taken > 100 && proposals.len() > 10);
+    let mut storage = node.attach(Role::Storage);
+    let mut reader = storage.receiver(Role::Gateway, Lane::Read(0));
+    let mut arrived = 0;
+    while arrived < taken {
+        pump.turn().unwrap();
+        while let Some((_, end)) = reader.try_recv::<SentReadCall>().unwrap() {
+            reader.release(end);
+            arrived += 1;
+        }
+    }
+    // There is capacity again.
+    let call = calls.read(read(), later());
+    assert!(futures::poll!(std::pin::pin!(call)).is_pending());
+}
+
+#[tokio::test]
+async fn a_call_without_a_stream_fails_as_not_sent() {
+    use crate::peer::CallError;
+    use crate::peer::frame::Call;
+    use mareedb_ipc::wire::gateway::Target;
+    let node = NodeInProcess::small("{}");
+    let peers = gateway(&node).peers;
+    let target = Target {
+        // Nobody listens there.
+        addr: "127.0.0.1:1".into(),
+        node: None,
+        member: None,
+    };
+    let call = || Call::Transfer { to: None };
+    for _ in 0..2 {
+        let reply = peers.call(&target.addr, later(), Duration::from_secs(60), call());
+        assert_eq!(reply.await, Err(CallError::NotSent));
+        peers.set_targets(&hello().identity, std::slice::from_ref(&target));
+    }
+}
+
+#[test]
+fn events_of_streams_are_sent_however_full_the_ring_is() {
+    let node = NodeInProcess::small("{}");
+    let mut pump = gateway(&node);
+    let frame = || PeerIn::Frame { from: Box::new(hello()), frame: Bytes::from(vec![0; 64 << 10]) };
+    for _ in 0..200 {
+        deliver(&pump.peer, &frame());
+    }
+    let up = PeerIn::Up { addr: "a".into(), peer: Box::new(hello()) };
+    deliver(&pump.peer, &up);
+    let mut consensus = node.attach(Role::Consensus);
+    let mut receiver = consensus.receiver(Role::Gateway, Lane::Peer);
+    let mut last = None;
+    loop {
+        pump.turn().unwrap();
+        let Some((message, end)) = receiver.try_recv::<PeerIn>().unwrap() else {
+            break;
+        };
+        receiver.release(end);
+        last = Some(message);
+    }
+    assert_eq!(last, Some(up));
+}
+
+fn hello() -> mareedb_ipc::wire::lasting::hello::PeerHello {
+    mareedb_ipc::wire::lasting::hello::PeerHello {
+        protocol: mareedb_ipc::wire::lasting::hello::PEER_PROTOCOL,
+        start: RandomId(1),
+        identity: mareedb_ipc::wire::lasting::hello::NodeIdentity {
+            name: "node1".into(),
+            id: None,
+            incarnation: RandomId(1),
+            cluster: None,
+            addr: "a".into(),
+            rest_addr: "b".into(),
+            version: String::new(),
+        },
+        expected: None,
+    }
+}

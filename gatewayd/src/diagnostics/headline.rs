@@ -1,0 +1,247 @@
+//! The verdict as a sentence, and how many nodes may still fail.
+
+use super::explain::level;
+use super::findings::{Voters, votes};
+use super::{CHAIN_MISMATCH, Judgement, Scene};
+use crate::text::{count, duration, list};
+use mareedb_api::v1;
+use mareedb_api::values::Verdict;
+use mareedb_ipc::wire::peer::DownReason;
+use mareedb_ipc::wire::view::{ClusterView, MemberView};
+
+/// What stands at the top of the page.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Headline {
+    /// One of [`level`], `ok` or `unknown`.
+    pub(crate) level: &'static str,
+    pub(crate) title: String,
+    pub(crate) text: String,
+    /// Whether this node knows enough of the others to tell more.
+    pub(crate) has_details: bool,
+}
+
+const OK: &str = "ok";
+const UNKNOWN: &str = "unknown";
+
+impl Headline {
+    fn new(level: &'static str, title: impl Into<String>, text: impl Into<String>) -> Headline {
+        Headline { level, title: title.into(), text: text.into(), has_details: true }
+    }
+
+    fn alone(self) -> Headline {
+        Headline { has_details: false, ..self }
+    }
+}
+
+/// Before consensusd has reported anything.
+pub(crate) fn starting() -> Headline {
+    let text = "consensusd has not reported the cluster's state yet. Another node may serve meanwhile.";
+    Headline::new(UNKNOWN, "This node is starting", text).alone()
+}
+
+/// The verdict in a sentence, and what it means for reads and writes.
+pub(crate) fn headline(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgement) -> Headline {
+    let first = judgement.reasons.first();
+    let has = |code: &str| judgement.reasons.iter().any(|reason| reason.code == code);
+    let of_first =
+        |level| Headline::new(level, first.map_or("", |why| &why.headline), first.map_or("", |why| &why.means));
+    let voters = Voters::of(view);
+    match judgement.verdict {
+        // It may wait for something else than others.
+        Verdict::Forming if view.refused.is_some() => of_first(level::WARN).alone(),
+        Verdict::Forming => forming(view),
+        // With enough voters online it is some partitions that lack theirs.
+        Verdict::NoQuorum if has("NO_QUORUM") && (view.bft.is_some() || voters.online >= voters.quorum()) => {
+            of_first(level::BAD)
+        }
+        Verdict::NoQuorum if has("NO_QUORUM") => no_quorum(scene, view),
+        // Others may well work.
+        Verdict::NoQuorum if has("NO_LEADER") && first.is_some_and(|why| why.node.is_some()) => of_first(level::BAD),
+        Verdict::NoQuorum if has("NO_LEADER") => Headline::new(
+            level::BAD,
+            "Reads and writes wait for an election",
+            "It takes less than a second while most nodes hear each other.",
+        ),
+        Verdict::NoQuorum if first.is_some_and(|why| why.code == CHAIN_MISMATCH) => {
+            let title = first.map_or("", |reason| &reason.headline);
+            let text = "Reads and writes wait until a copy serves again.";
+            Headline::new(level::BAD, title, text)
+        }
+        Verdict::NoQuorum => of_first(if has("STARTING") { UNKNOWN } else { level::BAD }).alone(),
+        Verdict::Degraded if has("RESTORING") => {
+            let text = "Reads and writes are refused until it is whole.";
+            Headline::new(level::BAD, "A restore is under way", text)
+        }
+        Verdict::Healthy | Verdict::Degraded => works(view, judgement),
+    }
+}
+
+fn forming(view: &ClusterView) -> Headline {
+    let awaited = view.forming.iter().flat_map(|forming| &forming.awaited);
+    let awaited: Vec<&str> = awaited.map(String::as_str).collect();
+    let title = match awaited.as_slice() {
+        [] => "The cluster is forming".to_owned(),
+        [one] => format!("The cluster is forming: {one} is awaited"),
+        some => format!("The cluster is forming: {} are awaited", list(some)),
+    };
+    let text = "Reads and writes begin once all nodes have agreed.";
+    Headline::new(UNKNOWN, title, text).alone()
+}
+
+fn no_quorum(scene: &Scene<'_>, view: &ClusterView) -> Headline {
+    let voters = Voters::of(view);
+    let offline = || {
+        let members = view.members.iter();
+        members.filter(|member| votes(view, member) && !member.online)
+    };
+    let refuses = |member: &MemberView| scene.unreachable.get(&member.addr) == Some(&DownReason::Refused);
+    // When all fall silent at once, it is nearly always the network of the node that says so.
+    if voters.total > 2 && voters.online == 1 && !offline().any(refuses) {
+        let silent = offline().filter_map(|member| member.last_contact_ms).min();
+        let silent = silent.map_or("yet".to_owned(), |ms| format!("for {}", duration(ms)));
+        let title = format!("You look through {}, and it is cut off", view.me.name);
+        let text = format!("It has heard nobody {silent}. The others may well work without it: look from one of them.");
+        return Headline::new(level::BAD, title, text).alone();
+    }
+    let title = format!("Reads and writes wait: {} of {} nodes are down", voters.total - voters.online, voters.total);
+    let names: Vec<&str> = offline().map(|member| member.name.as_str()).collect();
+    let missing = voters.quorum().saturating_sub(voters.online);
+    let start = match names.as_slice() {
+        names if missing >= names.len() => format!("Start {}.", list(names)),
+        [first @ .., last] => {
+            let enough = match missing {
+                1 => "one of them is".to_owned(),
+                some => format!("{some} of them are"),
+            };
+            format!("Start {} or {last}: {enough} enough.", first.join(", "))
+        }
+        [] => String::new(),
+    };
+    let text = format!("{start} No acknowledged write is lost meanwhile.");
+    Headline::new(level::BAD, title, text)
+}
+
+fn works(view: &ClusterView, judgement: &Judgement) -> Headline {
+    let online = view.members.iter().filter(|member| member.online).count();
+    let wrong = judgement.wrong();
+    let down: Vec<&str> = wrong
+        .iter()
+        .filter(|reason| reason.code == "MEMBER_DOWN")
+        .filter_map(|reason| reason.node.as_deref())
+        // One that comes and goes is told as what it is.
+        .filter(|node| !judgement.unsteady.iter().any(|unsteady| unsteady == node))
+        .collect();
+    let wrong_first = wrong.iter().find(|reason| reason.code != "MEMBER_DOWN" || down.is_empty());
+    let dying = wrong.iter().find(|reason| reason.code == "CRASH_LOOP");
+    let wrong_first = dying.or(wrong_first);
+    let is_tight = judgement.to_spare == 0 && view.members.len() > 2;
+    let names = view.members.iter().map(|member| &member.name);
+    let quarantined = names.filter(|name| judgement.quarantined.contains(name));
+    let quarantined: Vec<&str> = quarantined.map(String::as_str).collect();
+    let what = match (down.as_slice(), wrong_first) {
+        ([], None) => return well(view, online),
+        ([], Some(first)) if first.code == CHAIN_MISMATCH && quarantined.len() > 1 => {
+            format!("the copies on {} are in quarantine", list(&quarantined))
+        }
+        ([], Some(first)) => lower(&first.headline),
+        ([one], _) => format!("{one} is down"),
+        (some, _) => format!("{} are down", list(some)),
+    };
+    if judgement.writes_wait {
+        let disk = wrong.iter().find(|reason| ["DISK_FULL", "DISK_STALL"].contains(&&*reason.code));
+        let what = disk.map_or(what, |disk| lower(&disk.headline));
+        return Headline::new(
+            level::BAD,
+            format!("Writes wait: {what}"),
+            "Too few nodes can write to their disks. No acknowledged write is lost.",
+        );
+    }
+    let and = if is_tight && !down.is_empty() { " and nothing is to spare" } else { "" };
+    let text = match judgement.to_spare {
+        _ if view.members.len() < 2 => "Reads and writes work.".to_owned(),
+        // A node in quarantine still votes: writes may outlast the next failure, though its rebuild does not.
+        0 if !judgement.quarantined.is_empty() => "Reads and writes work. No copy is to spare.".to_owned(),
+        0 => "Reads and writes work. They stop with the next node that fails.".to_owned(),
+        spare => format!("Reads and writes work. {} more may fail.", count(spare, "node")),
+    };
+    Headline::new(level::WARN, format!("Works, but {what}{and}"), text)
+}
+
+fn well(view: &ClusterView, online: usize) -> Headline {
+    let moving = |what: &str, is: fn(&MemberView) -> bool| {
+        let moving = view.members.iter().filter(|member| is(member));
+        let names: Vec<&str> = moving.map(|member| member.name.as_str()).collect();
+        match names.as_slice() {
+            [] => None,
+            [one] => Some(format!("{one} is {what}")),
+            some => Some(format!("{} are {what}", list(some))),
+        }
+    };
+    let moves = [
+        moving("joining", |member| member.joining),
+        moving("leaving", |member| member.leaving),
+        moving("drained", |member| member.draining && !member.leaving),
+    ];
+    let moves: Vec<String> = moves.into_iter().flatten().collect();
+    let moves: Vec<&str> = moves.iter().map(String::as_str).collect();
+    let title = match moves.as_slice() {
+        [] => "All is well".to_owned(),
+        some => format!("All is well, and {}", list(some)),
+    };
+    let text = match online {
+        1 => "Reads and writes work.".to_owned(),
+        all => format!("Reads and writes work. All {all} nodes are online."),
+    };
+    Headline::new(OK, title, text)
+}
+
+/// A sentence as part of another one.
+fn lower(sentence: &str) -> String {
+    match sentence.strip_prefix("The ") {
+        Some(rest) => format!("the {rest}"),
+        None => sentence.to_owned(),
+    }
+}
+
+/// How many nodes may still fail.
+pub(crate) fn spare(view: &ClusterView, judgement: &Judgement) -> v1::Spare {
+    let voters = Voters::of(view);
+    let is_unsteady = |member: &MemberView| member.disk_stalled || judgement.unsteady.contains(&member.name);
+    let marks = view.members.iter().filter(|member| votes(view, member));
+    let steady = marks.clone().filter(|member| member.online && !is_unsteady(member));
+    // More than the quorum if a partition is weaker than the cluster.
+    let mut needed = steady.count().saturating_sub(judgement.to_spare).max(judgement.quorum);
+    let marks = marks.map(|member| {
+        let mark = if !member.online {
+            "down"
+        } else if is_unsteady(member) {
+            "unsteady"
+        } else if needed > 0 {
+            needed -= 1;
+            "needed"
+        } else {
+            "spare"
+        };
+        mark.to_owned()
+    });
+    let headline = match judgement.to_spare {
+        _ if voters.online < judgement.quorum => {
+            format!("{} too few", judgement.quorum - voters.online)
+        }
+        0 => "No node".to_owned(),
+        some => count(some, "node"),
+    };
+    let (quorum, total, online) = (judgement.quorum, voters.total, voters.online);
+    let spread = view.partition_settings.spread.map(|factor| factor as usize);
+    let text = if total == 1 {
+        "This cluster has one node".to_owned()
+    } else if let Some(factor) = spread.filter(|&factor| factor < total && online >= quorum) {
+        format!("Each partition needs {} of its {factor} nodes", factor / 2 + 1)
+    } else if online == total {
+        format!("{quorum} of {total} are needed")
+    } else {
+        let are = if online == 1 { "is" } else { "are" };
+        format!("{quorum} of {total} are needed, and {online} {are} online")
+    };
+    v1::Spare { nodes: u32::try_from(judgement.to_spare).unwrap_or(u32::MAX), headline, text, marks: marks.collect() }
+}

@@ -1,0 +1,162 @@
+//! What is wrong with certificates, users and audit logs, by what members tell of themselves.
+
+use super::Scene;
+use super::explain::{Explain, finding, level};
+use crate::text::{bounded, sentence};
+use mareedb_api::v1;
+use mareedb_ipc::wire::view::ClusterView;
+
+pub(super) const TLS: &str = "docs/runbooks/certificate.md";
+pub(super) const CERTIFICATE_EXPIRES: &str = "CERTIFICATE_EXPIRES";
+const DAY_MS: u64 = 86_400_000;
+/// An expiry is announced this long before, or when a quarter of the lifetime is left if that is later. Tools that renew certificates
+/// usually do so when a third is left.
+const NOTICE: (u64, u64) = (30 * DAY_MS, 4);
+/// The same for the time from which the cluster is degraded.
+const DEGRADED: (u64, u64) = (7 * DAY_MS, 10);
+
+/// SEC-8: the finding for a certificate that expires soon.
+fn expiry(node: &str, certificate: &v1::NeededCertificate, now_ms: u64) -> Option<v1::Reason> {
+    let left_ms = certificate.expires_unix_ms.saturating_sub(now_ms);
+    let lifetime_ms = certificate.expires_unix_ms.saturating_sub(certificate.begins_unix_ms);
+    let is_within = |(limit_ms, divisor): (u64, u64)| left_ms <= limit_ms.min(lifetime_ms / divisor);
+    if certificate.expires_unix_ms == 0 || !is_within(NOTICE) {
+        return None;
+    }
+    let with_grace = "From then on clients reject the node. Other nodes accept it for 30 days more.";
+    let (which, effect) = match certificate.kind.as_str() {
+        "ca" => (format!("a CA above the certificate of {node}"), with_grace),
+        "public" => (format!("the certificate in tls.public_file of {node}"), "From then on clients reject the node."),
+        _ => (format!("the certificate of {node}"), with_grace),
+    };
+    let ends = if left_ms == 0 { "has ended" } else { "ends" };
+    let what = format!("{which} {ends} on {:.10}", mareedb_api::time::show(certificate.expires_unix_ms));
+    let remedy = match certificate.kind.as_str() {
+        "ca" => " Get a new certificate from a CA that lasts longer.",
+        "public" => " Renew it where it was issued, and replace that file. The node needs no restart.",
+        _ => "",
+    };
+    let found = finding(CERTIFICATE_EXPIRES, &what)
+        .level(if is_within(DEGRADED) { level::WARN } else { level::INFO })
+        .says(sentence(&what).trim_end_matches('.'), format!("{effect}{remedy}"))
+        .on(node)
+        .see(TLS);
+    let install = format!("maree-db-cli cert install {node}.pem");
+    Some(match certificate.kind.as_str() {
+        "public" => found,
+        "ca" => found.run(format!("With a certificate of a CA that lasts longer, on {node}:"), install),
+        _ => found
+            .run("Where the CA's key is:", format!("maree-db-cli cert renew {node}.pem"))
+            .run(format!("Then on {node}:"), install),
+    })
+}
+
+/// The findings for a node's certificates that expire soon.
+pub(crate) fn expiries(node: &str, told: &v1::Security, now_ms: u64) -> Vec<v1::Reason> {
+    // Release 0.2.0 reports only the earliest expiry.
+    let only = [v1::NeededCertificate { expires_unix_ms: told.certificate_expires_unix_ms, ..Default::default() }];
+    let all = if told.needed_certificates.is_empty() { &only[..] } else { &told.needed_certificates };
+    all.iter().filter_map(|certificate| expiry(node, certificate, now_ms)).collect()
+}
+
+/// A node that is not connected for TLS.
+pub(super) fn tls_fails(code: &str, node: &str, other: &str) -> v1::Reason {
+    finding(code, format!("{other} is not connected: TLS fails between {node} and it"))
+        .says(
+            format!("TLS fails between {node} and {other}"),
+            "One does not take the other's certificate, or requires TLS where the other has none.",
+        )
+        .run("See why, on each of the two:", "maree-db-cli node status")
+        .see(TLS)
+}
+
+fn of_member(node: &str, told: &v1::Security, now_ms: u64) -> impl Iterator<Item = v1::Reason> {
+    let problem = |code, headline: String, why: &str| {
+        let why = bounded(why);
+        (!why.is_empty()).then(|| finding(code, format!("{headline}: {why}")).on(node).says(headline, sentence(&why)))
+    };
+    [
+        problem("CERTIFICATE_NOT_TAKEN", format!("{node} keeps its old certificate"), &told.certificate_problem)
+            .map(|it| it.see(TLS)),
+        problem(
+            "TLS_FAILS",
+            format!("TLS from {node} to another node fails"),
+            told.tls_problems.first().map_or("", String::as_str),
+        )
+        .map(|it| it.see(TLS)),
+        problem("AUDIT_FAILS", format!("{node} cannot write its audit log"), &told.audit_problem)
+            .map(|it| it.see("docs/audit.md")),
+    ]
+    .into_iter()
+    .flatten()
+    .chain(expiries(node, told, now_ms))
+}
+
+pub(super) fn findings(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason> {
+    let told = |name| scene.told_lately(name)?.status.as_ref()?.security.as_ref();
+    let online = view.members.iter().filter(|member| member.online);
+    let all: Vec<_> = online.filter_map(|member| Some((member.name.as_str(), told(&member.name)?))).collect();
+    let mut found: Vec<_> = all.iter().flat_map(|(node, told)| of_member(node, told, scene.now_ms)).collect();
+    let has_users = |told: &v1::Security| matches!(told.auth_mode.as_str(), "on" | "closed");
+    for (node, _) in all.iter().filter(|(_, told)| all.len() > 1 && has_users(told) && told.tls_mode != "required") {
+        let what = format!("the cluster has users, and {node} does not require TLS: set tls.mode = \"required\" there");
+        let means = "It rejects requests without TLS all the same. Set tls.mode = \"required\" there, and restart it.";
+        let notice = finding("TLS_NOT_REQUIRED", what).level(level::INFO).on(node);
+        found.push(notice.says(format!("{node} does not require TLS"), means).see("docs/users.md"));
+    }
+    let is_closed = |(_, told): &&(&str, &v1::Security)| told.auth_mode == "closed";
+    if let Some((open, _)) =
+        all.iter().find(|it| !is_closed(it)).filter(|_| scene.is_bft && all.iter().any(|it| is_closed(&it)))
+    {
+        let what = format!("{open} serves callers without credentials, and other nodes do not");
+        let means = "In BFT mode each node has users of its own, and all have the same keys.";
+        found.push(
+            finding("MEMBER_OPEN", &what)
+                .on(open)
+                .says(what, means)
+                .run(format!("On {open}:"), "maree-db-cli auth close")
+                .see("docs/users.md"),
+        );
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: u64 = DAY_MS / 24;
+    const NOW_MS: u64 = 20_000 * DAY_MS;
+
+    fn found(kind: &str, lifetime_ms: u64, left_ms: u64) -> Option<v1::Reason> {
+        let expires_unix_ms = NOW_MS + left_ms;
+        let begins_unix_ms = expires_unix_ms - lifetime_ms;
+        expiry("node1", &v1::NeededCertificate { kind: kind.into(), begins_unix_ms, expires_unix_ms }, NOW_MS)
+    }
+
+    #[test]
+    fn sec_8_the_thresholds_shrink_with_the_lifetime() {
+        for (lifetime_ms, left_ms, expected) in [
+            (365 * DAY_MS, 31 * DAY_MS, None),
+            (365 * DAY_MS, 29 * DAY_MS, Some(level::INFO)),
+            (365 * DAY_MS, 6 * DAY_MS, Some(level::WARN)),
+            (DAY_MS, 8 * HOUR_MS, None),
+            (DAY_MS, 5 * HOUR_MS, Some(level::INFO)),
+            (DAY_MS, 2 * HOUR_MS, Some(level::WARN)),
+        ] {
+            let level = found("node", lifetime_ms, left_ms).map(|found| found.level);
+            assert_eq!(level.as_deref(), expected, "{left_ms} of {lifetime_ms} ms");
+        }
+    }
+
+    #[test]
+    fn only_the_own_certificate_is_to_be_renewed_by_the_command_line() {
+        for (kind, named, renews) in
+            [("node", "the certificate of", true), ("ca", "a CA", false), ("public", "public_file", false)]
+        {
+            let found = found(kind, 90 * DAY_MS, DAY_MS).unwrap();
+            assert!(found.message.contains(named), "{found:?}");
+            assert_eq!(format!("{found:?}").contains("cert renew"), renews, "{found:?}");
+        }
+    }
+}

@@ -1,0 +1,187 @@
+use super::*;
+use crate::limits::responses::Watchdog;
+use crate::router::tests::TestNode;
+use bytes::BufMut;
+use frames::{flag, kind};
+use mareedb_config::Config;
+use socket2::SockRef;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, sink};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::time::timeout;
+
+fn local() -> Arc<Client> {
+    Arc::new(Client::local(crate::auth::Transport::Plain))
+}
+
+/// The frames of calls that are cancelled at once, each followed by one that is answered if `has_answers`.
+fn cancelled(calls: usize, has_answers: bool) -> BytesMut {
+    let mut block = BytesMut::from(&b"\x83\x86"[..]);
+    headers::put_field(&mut block, b":path", b"/mareedb.v1.Kv/Put");
+    headers::put_field(&mut block, b"content-type", b"application/grpc");
+    let mut out = BytesMut::new();
+    let mut streams = (1..).step_by(2);
+    for _ in 0..calls {
+        let stream = streams.next().unwrap();
+        frames::put(&mut out, kind::HEADERS, flag::END_HEADERS, stream, &block);
+        frames::put(&mut out, kind::RST_STREAM, 0, stream, &[0, 0, 0, 8]);
+        if has_answers {
+            let stream = streams.next().unwrap();
+            frames::put(&mut out, kind::HEADERS, flag::END_HEADERS, stream, &block);
+            // A put without a key: refused without a quorum.
+            frames::put(&mut out, kind::DATA, flag::END_STREAM, stream, &[0; 5]);
+        }
+    }
+    out
+}
+
+/// How a connection ends on which a client sends `bytes` and then closes its side.
+async fn serve(core: Arc<Core>, bytes: BytesMut) -> io::Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let client = TcpStream::connect(listener.local_addr()?).await?;
+    let (mut answered, mut asked) = client.into_split();
+    let (socket, _) = listener.accept().await?;
+    let (near, _hyper) = duplex(64 << 10);
+    let limit = Duration::from_secs(10);
+    let answers = Watchdog::new(limit).answers();
+    let served = ClientSocket::new(core, local(), Box::new(socket), near, answers).run();
+    let sent = async {
+        // It fails if the connection is closed before.
+        let _ = asked.write_all(&bytes).await;
+        let _ = asked.shutdown().await;
+    };
+    let mut unused = sink();
+    tokio::join!(served, sent, copy(&mut answered, &mut unused)).0
+}
+
+#[tokio::test]
+async fn only_a_client_that_does_nothing_but_cancel_is_cut_off() {
+    let node = TestNode::new(Config::default());
+    // Of calls that are read at once, only as many count as a connection may have open.
+    let calls = 5 * CANCELLED_AT_ONCE_MAX;
+    let error = serve(node.core.clone(), cancelled(calls, false)).await;
+    let error = error.unwrap_err().to_string();
+    assert!(error.contains("begins calls and cancels them"), "{error}");
+    let answered = serve(node.core.clone(), cancelled(calls, true)).await;
+    answered.unwrap();
+}
+
+/// A served socket, its client, with buffers of this size between them, and hyper's end of the pipe.
+async fn connect(core: Arc<Core>, buffer: u32) -> (ClientSocket, TcpStream, DuplexStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = TcpSocket::new_v4().unwrap();
+    client.set_recv_buffer_size(buffer).unwrap();
+    let client = client.connect(listener.local_addr().unwrap()).await.unwrap();
+    let (socket, _) = listener.accept().await.unwrap();
+    SockRef::from(&socket).set_send_buffer_size(buffer as usize).unwrap();
+    let (near, hyper) = duplex(64 << 10);
+    let answers = Watchdog::new(Duration::from_secs(60)).answers();
+    (ClientSocket::new(core, local(), Box::new(socket), near, answers), client, hyper)
+}
+
+/// The byte budget counts no more than its bytes.
+#[tokio::test]
+async fn a_message_whose_end_is_missing_does_not_keep_the_buffer_that_it_came_in() {
+    let node = TestNode::new(Config::default());
+    let (mut socket, _client, _hyper) = connect(node.core.clone(), 64 << 10).await;
+    let received = &mut socket.connection.from_client;
+    received.reserve(READ_BYTES_MAX);
+    let begin = cancelled(1, false);
+    received.extend_from_slice(&begin[..begin.len() - frames::HEADER_BYTES - 4]);
+    frames::put(received, kind::DATA, 0, 1, &[0; 5]);
+    assert!(socket.take_events().unwrap());
+    assert_eq!(socket.incoming[&1].body.len(), 5);
+    let received = &mut socket.connection.from_client;
+    assert!(received.try_reclaim(READ_BYTES_MAX), "it is still in use");
+}
+
+/// A frame of hyper's with data for stream 3.
+fn hypers_data() -> BytesMut {
+    let mut out = BytesMut::new();
+    frames::put(&mut out, kind::DATA, 0, 3, &[0; frames::PAYLOAD_BYTES_MAX]);
+    out
+}
+
+#[tokio::test]
+async fn a_connection_is_closed_when_hyper_ends_in_the_middle_of_a_frame() {
+    let node = TestNode::new(Config::default());
+    let (socket, _client, mut hyper) = connect(node.core.clone(), 64 << 10).await;
+    hyper.write_all(&hypers_data()[..100]).await.unwrap();
+    drop(hyper);
+    let served = timeout(Duration::from_secs(10), socket.run()).await;
+    served.expect("nothing more can come").unwrap();
+}
+
+/// Pings are read, so that there is always some progress.
+#[tokio::test]
+async fn a_client_that_opens_no_window_for_hypers_data_is_cut_off() {
+    let mut config = Config::default();
+    config.limits.timeout_ms_max = 100;
+    let node = TestNode::new(config);
+    let (socket, mut client, mut hyper) = connect(node.core.clone(), 64 << 10).await;
+    let hypers = async {
+        for _ in 0..5 {
+            hyper.write_all(&hypers_data()).await.unwrap();
+        }
+        let mut ping = BytesMut::new();
+        frames::put(&mut ping, 6, 0, 0, &[0; 8]);
+        while hyper.write_all(&ping).await.is_ok() {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let mut unused = sink();
+    tokio::select! {
+        served = timeout(Duration::from_secs(10), socket.run()) => {
+            let error = served.expect("it is given up").unwrap_err().to_string();
+            assert!(error.contains("does not read"), "{error}");
+        }
+        _ = async { tokio::join!(hypers, copy(&mut client, &mut unused)) } => panic!("closed by others"),
+    }
+}
+
+/// While a client takes less than hyper has for it, what waits to be written never runs out.
+#[tokio::test]
+async fn a_large_answer_has_its_turn_beside_a_long_stream_of_hypers() {
+    let node = TestNode::new(Config::default());
+    let (mut socket, mut client, mut hyper) = connect(node.core.clone(), 4 << 10).await;
+
+    let mut block = BytesMut::from(&b"\x83\x86"[..]);
+    headers::put_field(&mut block, b":path", b"/mareedb.v1.Kv/Get");
+    headers::put_field(&mut block, b"content-type", b"application/grpc");
+    let connection = &mut socket.connection;
+    let asked = &mut connection.from_client;
+    frames::put(asked, kind::HEADERS, flag::END_HEADERS, 1, &block);
+    for stream in [0, 1] {
+        frames::put_number(asked, kind::WINDOW_UPDATE, stream, 1 << 30);
+    }
+    while connection.next_event().unwrap().is_some() {}
+    const LARGE: usize = 200_000;
+    connection.answer(1, LARGE, |out| out.put_bytes(7, LARGE));
+    assert!(connection.is_waiting(1));
+    let (mut from_here, mut for_client) = tokio::io::split(&mut hyper);
+    let hypers = async {
+        let data = hypers_data();
+        while for_client.write_all(&data).await.is_ok() {}
+    };
+    let answered = async {
+        let mut others = 0;
+        loop {
+            let mut head = [0; frames::HEADER_BYTES];
+            client.read_exact(&mut head).await.unwrap();
+            let header = frames::Header::of(&head).unwrap();
+            let mut payload = vec![0; header.len];
+            client.read_exact(&mut payload).await.unwrap();
+            if header.stream != 1 {
+                others += header.len;
+            } else if header.has(flag::END_STREAM) {
+                return others;
+            }
+            assert!(others < 100 * LARGE, "the answer waits for ever");
+        }
+    };
+    let mut unused = sink();
+    tokio::select! {
+        others = answered => assert!(others < 3 * LARGE, "{others} bytes went before it"),
+        _ = socket.run() => panic!("the connection ended"),
+        _ = async { tokio::join!(hypers, copy(&mut from_here, &mut unused)) } => panic!("hyper ended"),
+    }
+}

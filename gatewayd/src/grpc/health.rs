@@ -1,0 +1,112 @@
+//! gRPC's health service (grpc.health.v1).
+
+use crate::router::Core;
+use futures::stream::{BoxStream, StreamExt, unfold};
+use mareedb_api::v1::kv_server::KvServer;
+use std::sync::Arc;
+use tonic::server::NamedService;
+use tonic::{Request, Response, Status};
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+
+/// Answers by the state of the whole node.
+pub(super) struct Service {
+    core: Arc<Core>,
+}
+
+/// The service, to be added to the routes.
+pub(super) fn service(core: Arc<Core>) -> HealthServer<Service> {
+    HealthServer::new(Service { core })
+}
+
+/// Whether a service of this name has a status. The empty name is the whole server's.
+fn is_known(service: &str) -> bool {
+    ["", <KvServer<()> as NamedService>::NAME].contains(&service)
+}
+
+fn status(core: &Core) -> ServingStatus {
+    match core.check_ready() {
+        Ok(()) => ServingStatus::Serving,
+        Err(_) => ServingStatus::NotServing,
+    }
+}
+
+fn answer(status: ServingStatus) -> HealthCheckResponse {
+    HealthCheckResponse { status: status.into() }
+}
+
+#[tonic::async_trait]
+impl Health for Service {
+    async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
+        if !is_known(&request.get_ref().service) {
+            return Err(Status::not_found("there is no such service"));
+        }
+        Ok(Response::new(answer(status(&self.core))))
+    }
+
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
+
+    /// One answer at once, and one at each change, until the client or the node ends. An unknown service has a status of its own.
+    async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let core = self.core.clone();
+        let known = is_known(&request.get_ref().service);
+        let (view, shutdown) = (core.calls().watch_view(), core.shutdown.watch());
+        let state = (core, view, shutdown, None);
+        let changes = unfold(state, move |(core, mut view, mut shutdown, before)| async move {
+            loop {
+                view.mark_unchanged();
+                shutdown.mark_unchanged();
+                let now = if known { status(&core) } else { ServingStatus::ServiceUnknown };
+                if before != Some(now) {
+                    return Some((Ok(answer(now)), (core, view, shutdown, Some(now))));
+                }
+                if core.shutdown.is_stopping() {
+                    return None;
+                }
+                tokio::select! {
+                    Ok(()) = view.changed() => {}
+                    Ok(()) = shutdown.changed() => {}
+                    // The process ends.
+                    else => return None,
+                }
+            }
+        });
+        Ok(Response::new(changes.boxed()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::tests::TestNode;
+    use futures::FutureExt;
+    use mareedb_config::Config;
+
+    #[tokio::test]
+    async fn a_watch_gets_the_status_at_once_and_at_each_change() {
+        let mut node = TestNode::new(Config::default());
+        let service = Service { core: node.core.clone() };
+        let watch = async |name: &str| {
+            let request = HealthCheckRequest { service: name.to_owned() };
+            let stream = service.watch(Request::new(request)).await;
+            stream.unwrap().into_inner()
+        };
+        let (mut all, mut strange) = (watch("").await, watch("no.such.Service").await);
+        let next_status =
+            async |stream: &mut <Service as Health>::WatchStream| stream.next().await.unwrap().unwrap().status();
+        assert_eq!(next_status(&mut strange).await, ServingStatus::ServiceUnknown);
+        assert_eq!(next_status(&mut all).await, ServingStatus::NotServing);
+        assert!(all.next().now_or_never().is_none(), "nothing has changed");
+        node.set_leaders(1, 1);
+        assert_eq!(next_status(&mut all).await, ServingStatus::Serving);
+        node.core.shutdown.begin_drain();
+        assert_eq!(next_status(&mut all).await, ServingStatus::NotServing);
+        assert!(strange.next().now_or_never().is_none());
+        node.core.shutdown.stop();
+        assert!(all.next().await.is_none(), "the stream ends with the node");
+        let request = HealthCheckRequest { service: "no.such.Service".to_owned() };
+        let refused = service.check(Request::new(request)).await.unwrap_err();
+        assert_eq!(refused.code(), tonic::Code::NotFound);
+    }
+}

@@ -1,0 +1,9 @@
+//! Limits on the work that a node accepts: by load, memory and rate, after a pause, and during shutdown.
+
+pub mod admission;
+pub mod byte_budget;
+pub(crate) mod decoding;
+pub mod pauses;
+pub(crate) mod rate;
+pub mod responses;
+pub mod shutdown;

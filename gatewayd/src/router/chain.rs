@@ -1,0 +1,243 @@
+//! Calls about a group's chain, and the proposal of a seal: each is repeated until its answer is final, or its deadline has come.
+
+use super::errors::{chain_error, consensus_error, quarantined, refusal};
+use super::{AttemptError, BUSY_RETRY_DELAY, Core};
+use crate::peer::CallError;
+use crate::peer::frame::{Call, Reply};
+use crate::service::tamperlock::is_quarantined;
+use bytes::Bytes;
+use futures::future::join_all;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::bft::Attested;
+use mareedb_ipc::wire::lasting::command::{Command, Outcome, encode_command};
+use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainQuery, ChainReply, ChainView, ReplicaChain};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// The most requests about chains at once. They take no slots of reads and writes.
+pub(super) const CHAIN_REQUESTS_MAX: usize = 256;
+
+/// How long other nodes may take to tell their chains.
+const VIEWS_LIMIT: Duration = Duration::from_secs(1);
+
+/// What a request does. One that only reads is never uncertain.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    Reads,
+    Changes,
+}
+
+impl Core {
+    /// Asks this node's chain for a proof, a tile or a receipt. That something is not there is said only when all acknowledged writes are
+    /// applied here: a node that is behind must not look like one that has lost history.
+    pub(crate) async fn ask_chain(
+        &self,
+        group: GroupId,
+        call: ChainCall,
+        deadline: Instant,
+    ) -> Result<ChainReply, ApiError> {
+        let attempt = || async move {
+            let mut reply = self.call_chain(group, call).await;
+            if let Err(ChainError::NotReached { .. } | ChainError::NoSuchWrite) = reply {
+                let newest = |min_index| ChainCall::Query(ChainQuery::Newest { min_index });
+                self.call_by_read_index(group, newest).await?;
+                reply = self.call_chain(group, call).await;
+            }
+            reply.map_err(|error| self.chain_error(error))
+        };
+        self.repeat(attempt, Effect::Reads, deadline).await
+    }
+
+    /// Has the voters sign a head that covers all writes that were acknowledged before this call.
+    pub(crate) async fn ask_checkpoint(&self, group: GroupId, deadline: Instant) -> Result<ChainReply, ApiError> {
+        let checkpoint = |min_index| ChainCall::Checkpoint { min_index };
+        let attempt = || self.call_by_read_index(group, checkpoint);
+        self.repeat(attempt, Effect::Reads, deadline).await
+    }
+
+    /// Has validators attest what a key holds.
+    pub(crate) async fn ask_attestation(
+        &self,
+        key: &Bytes,
+        nonce: &str,
+        deadline: Instant,
+    ) -> Result<Attested, ApiError> {
+        let attempt = || async move {
+            self.leader_of(FIRST_DATA_GROUP)?;
+            let attested = self.calls.attest(key.clone(), nonce.to_owned()).await;
+            attested.map_err(|error| self.chain_error(error))
+        };
+        self.repeat(attempt, Effect::Reads, deadline).await
+    }
+
+    /// Passes a [`ChainCall::Order`] on. One that arrives twice costs a second copy at worst.
+    pub(crate) async fn give_order(
+        &self,
+        group: GroupId,
+        order: ChainCall,
+        deadline: Instant,
+    ) -> Result<ChainReply, ApiError> {
+        let connected_at = self.pauses.connection();
+        let attempt = || async move {
+            self.permit(connected_at, deadline)?;
+            match self.call_chain(group, order).await {
+                Err(ChainError::Invalid(why)) => Err(AttemptError::Final(
+                    ApiError::new(ErrorCode::PreconditionFailed, why)
+                        .with_remedy("maree-db-cli tamperlock status shows each node's copy."),
+                )),
+                reply => reply.map_err(|error| self.chain_error(error)),
+            }
+        };
+        self.repeat(attempt, Effect::Changes, deadline).await
+    }
+
+    /// Proposes a seal, and returns the size of the chain with its leaf. One that is proposed twice is two seals, which does no harm.
+    ///
+    /// Only for a group that has a chain: in any other one a node of an older release would end on this command.
+    pub(crate) async fn propose_seal(&self, group: GroupId, deadline: Instant) -> Result<u64, ApiError> {
+        let connected_at = self.pauses.connection();
+        let attempt = || async move {
+            let command = encode_command(&Command::Seal);
+            let outcome = self.propose(None, group, command, connected_at, deadline);
+            match outcome.await? {
+                Outcome::Sealed { size } => Ok(size),
+                other => Err(AttemptError::Final(refusal(other))),
+            }
+        };
+        self.repeat(attempt, Effect::Changes, deadline).await
+    }
+
+    /// Asks this node's consensusd, or that of the leader if this node has no replica.
+    async fn call_chain(&self, group: GroupId, call: ChainCall) -> Result<ChainReply, ChainError> {
+        let (false, Ok(super::Leader::At(_, addr))) = (self.is_here(group), self.leader_of(group)) else {
+            return self.calls.chain(group, call).await;
+        };
+        match self.forward(&addr, Instant::now() + super::FORWARD_LIMIT, Call::Chain { group, call }).await {
+            Ok(Reply::Chain(reply)) => reply.map(|reply| *reply),
+            _ => Err(ChainError::NotReady("the partition's leader does not answer".into())),
+        }
+    }
+
+    /// Gets a read index from the group's leader, and makes a call with it.
+    async fn call_by_read_index(
+        &self,
+        group: GroupId,
+        call: impl FnOnce(u64) -> ChainCall,
+    ) -> Result<ChainReply, AttemptError> {
+        let leader = self.leader_of(group)?;
+        if !self.can_ask(&leader) {
+            // Its release is older than chains, or this node has no connection to it.
+            if self.has_chain(group) || !self.is_here(group) {
+                return Err(CallError::NotSent.into());
+            }
+            return Err(self.chain_error(ChainError::Off));
+        }
+        let index = pin!(async { Ok(self.read_indexes.ask(group, &leader).await?) });
+        let index = self.unless_leader_changes(group, &leader, index).await?;
+        // LIN-1
+        let min_index = index.map_err(consensus_error)?;
+        match self.call_chain(group, call(min_index)).await {
+            Err(ChainError::NotReached { .. }) => Err(AttemptError::NotProposed(
+                ErrorCode::NotReady,
+                "this node has not applied all acknowledged writes yet".into(),
+            )),
+            reply => reply.map_err(|error| self.chain_error(error)),
+        }
+    }
+
+    /// The chains of all groups, in their order. A partition that is not here is shown as a node that has it sees it: its leader, if that is online.
+    pub(crate) async fn all_chains(&self) -> Vec<ChainView> {
+        let own = self.calls.chains();
+        let mut all = BTreeMap::from_iter(own.iter().map(|chain| (chain.group, chain.clone())));
+        let Some(view) = self.view() else {
+            return all.into_values().collect();
+        };
+        let mut asked: BTreeMap<&str, Vec<GroupId>> = BTreeMap::new();
+        for group in view.partitions().iter().filter(|group| !group.is_here()) {
+            let nodes = group.replicas.iter().map(|(_, node, _)| *node);
+            let mut members = group.leader.into_iter().chain(nodes).filter_map(|node| view.member(node));
+            if let Some(member) = members.find(|member| member.online && Some(member.id) != view.me.id) {
+                asked.entry(&member.addr).or_default().push(group.id);
+            }
+            let replicas = group.replicas.iter().map(|(_, node, votes)| ReplicaChain::unheard(*node, *votes));
+            all.entry(group.id).or_insert_with(|| ChainView {
+                group: group.id,
+                chain: None,
+                replicas: replicas.collect(),
+                mismatch: None,
+            });
+        }
+        let deadline = Instant::now() + VIEWS_LIMIT;
+        let asked = asked
+            .into_iter()
+            .map(|(addr, groups)| timeout_at(deadline, self.forward(addr, deadline, Call::Chains(groups))));
+        for reply in join_all(asked).await {
+            if let Ok(Ok(Reply::Chains(chains))) = reply {
+                let chains = chains.into_iter().filter(|chain| !self.is_here(chain.group));
+                all.extend(chains.map(|chain| (chain.group, chain)));
+            }
+        }
+        all.into_values().collect()
+    }
+
+    /// Whether consensusd has reported a chain of this group.
+    pub(crate) fn has_chain(&self, group: GroupId) -> bool {
+        self.calls.chains().iter().any(|chain| chain.group == group)
+    }
+
+    /// Whether a node has a copy in quarantine.
+    pub(crate) fn is_quarantined(&self, node: NodeId) -> bool {
+        let chains = self.calls.chains();
+        chains.iter().any(|chain| is_quarantined(chain, node))
+    }
+
+    /// The error for a request that needs a chain, while there is none.
+    pub(crate) fn no_chain(&self) -> ApiError {
+        self.chain_error(ChainError::Off).into_api_error()
+    }
+
+    fn chain_error(&self, error: ChainError) -> AttemptError {
+        if let (ChainError::Quarantined(cause), true) = (&error, self.is_bft()) {
+            return AttemptError::Final(quarantined(cause, true));
+        }
+        // The chain of a new cluster begins in a moment.
+        if error == ChainError::Off && !self.view().is_some_and(|view| view.ready) {
+            return self.no_group();
+        }
+        chain_error(error)
+    }
+
+    /// Makes attempts until one succeeds or fails for good.
+    async fn repeat<T, A: Future<Output = Result<T, AttemptError>>>(
+        &self,
+        attempt: impl Fn() -> A,
+        effect: Effect,
+        deadline: Instant,
+    ) -> Result<T, ApiError> {
+        let Ok(_slot) = self.chain_requests.try_acquire() else {
+            return Err(chain_error(ChainError::Overloaded).into_api_error());
+        };
+        let mut last_error = ApiError::new(ErrorCode::NotReady, "no answer within timeout_ms");
+        let mut uncertain = false;
+        while Instant::now() < deadline {
+            match timeout_at(deadline, attempt()).await {
+                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(AttemptError::Final(error))) => return Err(error),
+                Ok(Err(AttemptError::Uncertain)) | Err(_) => uncertain = true,
+                Ok(Err(why)) => last_error = why.into_api_error(),
+            }
+            // The long delay: an attempt may cost each voter a signature.
+            self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
+        }
+        if uncertain && effect == Effect::Changes {
+            let what = "no answer within timeout_ms; it may have begun";
+            return Err(ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(
+                "maree-db-cli tamperlock status shows what is under way. The same command can be repeated.",
+            ));
+        }
+        Err(last_error)
+    }
+}

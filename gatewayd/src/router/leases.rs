@@ -1,0 +1,210 @@
+//! Who may use a lease (ACCESS-8).
+//!
+//! A lease belongs to the user who granted it. Renewing it keeps its keys alive, and revoking it deletes them and makes their `on_expiry`
+//! puts, so both need the current permission to write those keys. A lease without a user belongs to everybody who has that permission.
+
+use super::{Core, Fresh, Part, lease_unknown, unexpected_answer};
+use crate::auth::audit::{Entry, Event, Subject};
+use crate::auth::{Grant, Keys, Need, Who};
+use crate::service::lease::adopted::leases_of;
+use bytes::Bytes;
+use mareedb_api::ApiError;
+use mareedb_api::keys::next_key;
+use mareedb_api::values::AuthMode;
+use mareedb_ipc::wire::lasting::command::{Item, Op, Txn};
+use mareedb_ipc::wire::lasting::expiry::Life;
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Items of a revoked lease that the audit log names.
+const AUDITED_ITEMS_MAX: usize = 1_000;
+
+/// What a request does with a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaseUse {
+    Look,
+    Attach,
+    Renew,
+    Revoke,
+}
+
+impl LeaseUse {
+    fn call(self) -> &'static str {
+        match self {
+            LeaseUse::Look => "leases",
+            LeaseUse::Attach => "put",
+            LeaseUse::Renew => "renew",
+            LeaseUse::Revoke => "revoke",
+        }
+    }
+}
+
+/// The keys that the end of an item changes.
+fn changed_by_end(item: &Item) -> impl Iterator<Item = &Bytes> {
+    let put = item.expiry.as_ref().and_then(|expiry| expiry.on_expiry.as_ref());
+    std::iter::once(&item.key).chain(put.map(|put| &put.key).filter(|key| **key != item.key))
+}
+
+/// Whether the end of an item changes a key that the caller may not write.
+pub(crate) fn is_forbidden(item: &Item, grant: &Grant, owner: &str, used: LeaseUse) -> bool {
+    // Another user, who may write all keys, has left it to the owner when the item is deleted. Its put must not get the owner's name.
+    let has_put = item.expiry.as_ref().is_some_and(|expiry| expiry.on_expiry.is_some());
+    let is_delegated =
+        !owner.is_empty() && !item.by.is_empty() && item.by != owner && (used == LeaseUse::Renew || !has_put);
+    !is_delegated && changed_by_end(item).any(|key| !grant.writes(Keys::One(key)))
+}
+
+/// The lease at whose end an operation schedules a put.
+fn lease_with_put(op: &Op) -> Option<u64> {
+    let life = match op {
+        Op::PutExpiring { life, on_expiry: Some(_), .. } => *life,
+        Op::Take(take) => take.to.as_ref().filter(|to| to.puts_back)?.life?,
+        _ => return None,
+    };
+    if let Life::Lease(lease) = life { Some(lease) } else { None }
+}
+
+pub(crate) fn writes_all(grant: &Grant) -> bool {
+    grant.writes(Keys::Prefix(b""))
+}
+
+impl Core {
+    /// Checks that the caller may use a lease. One that has ended is left to the request, whose retry gets its first outcome. The keys of
+    /// an owner who renews are left to [`Core::allow_renewal`].
+    pub(crate) async fn allow_lease(
+        &self,
+        who: &Who,
+        lease: u64,
+        used: LeaseUse,
+        deadline: Instant,
+    ) -> Result<Arc<Grant>, ApiError> {
+        let policy_version = self.access.version();
+        let grant = self.allow_keys(who, used.call(), Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        if writes_all(&grant)
+            || (self.checked_leases.is_allowed(policy_version, lease, &grant.user) && used != LeaseUse::Revoke)
+        {
+            return Ok(grant);
+        }
+        let Some(owner) = self.owner_of(lease, deadline).await? else { return Ok(grant) };
+        let is_own = !owner.is_empty() && owner == grant.user;
+        if !(is_own || (owner.is_empty() && grant.writes_any())) {
+            return Err(self.deny(
+                who,
+                &grant,
+                used.call(),
+                &format!("use the lease {lease}, which is somebody else's"),
+            ));
+        }
+        let fresh = match used {
+            LeaseUse::Look | LeaseUse::Attach | LeaseUse::Renew if is_own => return Ok(grant),
+            LeaseUse::Renew => Fresh::Local,
+            _ => Fresh::Linearizable,
+        };
+        let forbidden =
+            self.lease_items(lease, |item| is_forbidden(item, &grant, &owner, used), 1, fresh, || deadline).await?;
+        if forbidden.is_empty() { Ok(grant) } else { Err(self.deny_keys_of_lease(who, &grant, lease, used)) }
+    }
+
+    /// The error does not name a key, because the caller may not read it.
+    pub(crate) fn deny_keys_of_lease(&self, who: &Who, grant: &Grant, lease: u64, used: LeaseUse) -> ApiError {
+        let what = format!("use the lease {lease} without the permission to write all of its keys");
+        self.deny(who, grant, used.call(), &what)
+    }
+
+    /// Checks again that the caller may revoke a lease, if that is what a transaction does. The policy may have changed while it waited.
+    pub(crate) async fn allow_revoking(&self, who: &Who, txn: &Txn, deadline: Instant) -> Result<(), ApiError> {
+        match txn.success[..] {
+            [Op::Revoke { lease }] => self.allow_lease(who, lease, LeaseUse::Revoke, deadline).await.map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the caller may attach keys to the leases that a transaction names.
+    pub(crate) async fn allow_attaching(
+        &self,
+        who: &Who,
+        grant: &Grant,
+        txn: &Txn,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        if !writes_all(grant) {
+            for lease in leases_of(txn) {
+                self.allow_lease(who, lease, LeaseUse::Attach, deadline).await?;
+            }
+        } else if self.access.policy(Fresh::Local).is_some_and(|policy| policy.mode != AuthMode::Off) {
+            for lease in txn.ops().filter_map(lease_with_put) {
+                // The put would be recorded under the name of the user who revokes the lease.
+                if self.owner_of(lease, deadline).await?.is_some_and(|owner| !owner.is_empty() && owner != grant.user) {
+                    let what = format!("set on_expiry with the lease {lease}, which is somebody else's");
+                    return Err(self.deny(who, grant, LeaseUse::Attach.call(), &what));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins the audit lines for the keys that the revocation of a lease changes.
+    pub(crate) async fn audit_revocation(
+        &self,
+        who: &Who,
+        grant: &Grant,
+        lease: u64,
+        deadline: Instant,
+    ) -> Result<Option<Box<Entry<'_>>>, ApiError> {
+        if self.config.audit.prefixes.is_empty() {
+            return Ok(None);
+        }
+        let is_audited = |key: &&Bytes| self.is_audited(Keys::One(key));
+        let has_audited = |item: &Item| changed_by_end(item).any(|key| is_audited(&key));
+        let items = self.lease_items(lease, has_audited, AUDITED_ITEMS_MAX, Fresh::Linearizable, || deadline).await?;
+        let keys = items.iter().flat_map(changed_by_end).filter(is_audited).map(|key| Keys::One(key).to_string());
+        let more = (items.len() >= AUDITED_ITEMS_MAX).then(|| format!("any further keys of the lease {lease}"));
+        let subjects = keys.chain(more).map(|what| Subject { event: Event::Write, what, operation: None });
+        self.audit.begin(who, &grant.user, LeaseUse::Revoke.call(), subjects.collect())
+    }
+
+    /// Returns the user who granted a lease, which is empty if there was none; `None`: the lease has ended.
+    pub(crate) async fn owner_of(&self, lease: u64, deadline: Instant) -> Result<Option<String>, ApiError> {
+        let find = async |fresh| {
+            let first = self.leases_from(lease, 1, fresh, deadline).await?.pop();
+            Ok::<_, ApiError>(first.filter(|first| first.id == lease).map(|first| first.by))
+        };
+        // The owner never changes, so this node's copy will do once it has the lease.
+        if let Some(owner) = find(Fresh::Local).await? {
+            return Ok(Some(owner));
+        }
+        // A lease's id is the revision of its grant. A larger one may be granted to anybody before this request takes effect.
+        if lease > self.replica_status(Fresh::Linearizable, deadline).await?.revision.0 {
+            return Err(lease_unknown(lease));
+        }
+        find(Fresh::Linearizable).await
+    }
+
+    /// Returns the items of a lease that are wanted, without their values. Each partition is read until it has given `limit`.
+    /// `deadline` is asked for each page.
+    pub(crate) async fn lease_items(
+        &self,
+        lease: u64,
+        is_wanted: impl Fn(&Item) -> bool,
+        limit: usize,
+        fresh: Fresh,
+        deadline: impl Fn() -> Instant,
+    ) -> Result<Vec<Item>, ApiError> {
+        let (is_wanted, deadline) = (&is_wanted, &deadline);
+        let read = |part: Part| async move {
+            let (mut from, mut found) = (Bytes::new(), Vec::new());
+            loop {
+                let answer = self.inquire_in(&part, Question::LeaseItems { lease, from }, fresh, deadline()).await?;
+                let Answer::LeaseItems(items, more) = answer else { return Err(unexpected_answer()) };
+                let next = items.last().filter(|_| more).map(|last| next_key(&last.key));
+                found.extend(items.into_iter().filter(is_wanted));
+                match next.filter(|_| found.len() < limit) {
+                    Some(next) => from = next,
+                    None => return Ok(found),
+                }
+            }
+        };
+        Ok(self.in_each(&[Default::default()], deadline(), read).await?.concat())
+    }
+}

@@ -1,0 +1,228 @@
+//! Inquiries: what a replica is asked besides keys, this node's if it has one. And whether the cluster has the level that most of them need.
+
+use super::errors::{consensus_error, inquiry_error};
+use super::{AttemptError, BUSY_RETRY_DELAY, Core, Leader, Part, RETRY_DELAY};
+use crate::peer::CallError;
+use crate::peer::frame::{Call, Reply};
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::lasting::command::WATCH_LEVEL;
+use mareedb_ipc::wire::lasting::forwarded::ReadError;
+use mareedb_ipc::wire::lasting::hello::is_release;
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, InquiryError, Question, ReplicaStatus};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
+use std::pin::pin;
+use tokio::time::{Instant, timeout_at};
+
+/// A reader that has not answered so long after its time counts as gone.
+const ANSWER_LIMIT: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// What an answer has to show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fresh {
+    /// Every write that was acknowledged before the question.
+    Linearizable,
+    /// What this node has applied.
+    Local,
+}
+
+/// The error for the answer to another question. Both daemons are one executable.
+pub(crate) fn unexpected_answer() -> ApiError {
+    ApiError::new(ErrorCode::NotReady, "storaged has answered another question")
+}
+
+impl Core {
+    /// Waits until all members know watches, expiry and the rest of level 3: a new cluster does a moment after it has formed.
+    pub(crate) async fn await_watch_level(&self, deadline: Instant) -> Result<(), ApiError> {
+        self.await_level(WATCH_LEVEL, deadline).await
+    }
+
+    /// The same for any level.
+    pub(crate) async fn await_level(&self, level: u32, deadline: Instant) -> Result<(), ApiError> {
+        loop {
+            let view = self.view();
+            if view.as_ref().is_some_and(|view| view.level >= level) {
+                return Ok(());
+            }
+            let is_old = |version: &str| !version.is_empty() && !is_release(version, 0, 2);
+            let is_upgraded = view
+                .as_ref()
+                .is_some_and(|view| view.can_finalize || view.members.iter().any(|it| is_old(&it.version)));
+            let is_late = Instant::now() >= deadline;
+            if is_upgraded || (is_late && view.is_some_and(|view| view.ready)) {
+                let why = "this needs an upgrade that is finished, and this cluster's is not; nothing was done";
+                return Err(ApiError::new(ErrorCode::Unsupported, why)
+                    .with_remedy("When all nodes run this release and are up: maree-db-cli cluster finalize."));
+            }
+            if is_late {
+                return Err(self.not_ready());
+            }
+            self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
+        }
+    }
+
+    /// Asks the first partition, where leases live and which a restore fills.
+    pub(crate) async fn inquire(
+        &self,
+        question: Question,
+        fresh: Fresh,
+        deadline: Instant,
+    ) -> Result<Answer, ApiError> {
+        self.inquire_group((FIRST_DATA_GROUP, 0), question, fresh, deadline).await
+    }
+
+    /// Asks a partition, unless it is [`super::outdated`].
+    pub(crate) async fn inquire_in(
+        &self,
+        part: &Part,
+        question: Question,
+        fresh: Fresh,
+        deadline: Instant,
+    ) -> Result<Answer, ApiError> {
+        self.inquire_group((part.group, part.range.epoch), question, fresh, deadline).await
+    }
+
+    /// Asks again and again, until the answer is for good or `deadline` has come.
+    async fn inquire_group(
+        &self,
+        (group, epoch): (GroupId, u64),
+        question: Question,
+        fresh: Fresh,
+        deadline: Instant,
+    ) -> Result<Answer, ApiError> {
+        let mut last_error = ApiError::new(ErrorCode::NotReady, "this node's copy did not answer in time");
+        while Instant::now() < deadline {
+            let inquiry = Inquiry { group, epoch, min_index: 0, question: question.clone() };
+            match timeout_at(deadline, self.try_inquiry(inquiry, fresh, deadline)).await {
+                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(AttemptError::Final(error))) => return Err(error),
+                Ok(Err(AttemptError::Uncertain)) | Err(_) => {}
+                Ok(Err(why)) => last_error = why.into_api_error(),
+            }
+            self.wait_to_retry(RETRY_DELAY, deadline).await;
+        }
+        Err(last_error)
+    }
+
+    async fn try_inquiry(&self, mut inquiry: Inquiry, fresh: Fresh, deadline: Instant) -> Result<Answer, AttemptError> {
+        if self.lacks_data() {
+            return Err(AttemptError::Final(self.not_ready()));
+        }
+        let group = inquiry.group;
+        if fresh == Fresh::Linearizable {
+            let leader = self.leader_of(group)?;
+            if !self.can_ask(&leader) {
+                if let Leader::At(_, addr) = &leader {
+                    self.check_release(addr)?;
+                }
+                return Err(CallError::NotSent.into());
+            }
+            let index = pin!(async { Ok(self.read_indexes.ask(group, &leader).await?) });
+            // LIN-1
+            inquiry.min_index = self.unless_leader_changes(group, &leader, index).await?.map_err(consensus_error)?;
+        }
+        let node = self.replica_node(group)?;
+        self.try_node(node, inquiry, false, deadline).await?.map_err(|error| match error {
+            InquiryError::Read(ReadError::WrongEpoch { .. }) => AttemptError::Final(super::outdated()),
+            InquiryError::Read(
+                ReadError::NotApplied
+                | ReadError::NoReplica(_)
+                | ReadError::Storage(_)
+                | ReadError::FutureRevision { .. },
+            ) => AttemptError::NotProposed(ErrorCode::NotReady, error.to_string()),
+            error => AttemptError::Final(inquiry_error(error)),
+        })
+    }
+
+    /// The node whose replica of a group is asked: the leader's. `None`: this one.
+    fn replica_node(&self, group: GroupId) -> Result<Option<NodeId>, AttemptError> {
+        Ok(match (self.is_here(group), self.leader_of(group)) {
+            (true, _) | (_, Ok(Leader::Here)) => None,
+            (false, Ok(Leader::At(node, _))) => Some(node),
+            (false, Err(why)) => return Err(why),
+        })
+    }
+
+    /// [`Core::replica_node`] with this node's id in the place of `None`; `None`: no node can be asked.
+    pub(crate) fn node_for(&self, group: GroupId) -> Option<NodeId> {
+        self.replica_node(group).ok()?.or(Some(self.view().and_then(|view| view.me.id).unwrap_or(NodeId(0))))
+    }
+
+    async fn try_node(
+        &self,
+        node: Option<NodeId>,
+        inquiry: Inquiry,
+        waits: bool,
+        until: Instant,
+    ) -> Result<Result<Answer, InquiryError>, AttemptError> {
+        let view = self.view();
+        let other = node.filter(|node| view.as_ref().and_then(|view| view.me.id).is_some_and(|me| me != *node));
+        let Some(node) = other else {
+            return self.calls.inquire(inquiry, until, waits).await.map_err(consensus_error);
+        };
+        let member = view.as_ref().and_then(|view| view.member(node)).ok_or(CallError::NotSent)?;
+        let group = inquiry.group;
+        let answer = self.forward(&member.addr, until, Call::Inquire { inquiry: Box::new(inquiry), waits });
+        let answer = pin!(async {
+            match answer.await? {
+                Reply::Answer(answer) => answer.map_err(consensus_error),
+                _ => Err(AttemptError::Uncertain),
+            }
+        });
+        match self.leader_of(group) {
+            Ok(leader @ Leader::At(at, _)) if at == node => self.unless_leader_changes(group, &leader, answer).await,
+            _ => answer.await,
+        }
+    }
+
+    /// Asks a node's replica once. `waits`: for a change, until `until`. Without an answer it counts as not far enough.
+    pub(crate) async fn ask_node(
+        &self,
+        node: NodeId,
+        inquiry: Inquiry,
+        waits: bool,
+        until: Instant,
+    ) -> Result<Answer, InquiryError> {
+        match timeout_at(until + ANSWER_LIMIT, self.try_node(Some(node), inquiry, waits, until)).await {
+            Ok(Ok(answer)) => answer,
+            _ => Err(ReadError::NotApplied.into()),
+        }
+    }
+
+    /// How far the first partition is.
+    pub(crate) async fn replica_status(&self, fresh: Fresh, deadline: Instant) -> Result<ReplicaStatus, ApiError> {
+        match self.inquire(Question::Status, fresh, deadline).await? {
+            Answer::Status(status) => {
+                self.see(status.revision);
+                Ok(status)
+            }
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// [`Core::replica_status`], once the replica has logged level 3.
+    pub(crate) async fn status_at_watch_level(
+        &self,
+        fresh: Fresh,
+        deadline: Instant,
+    ) -> Result<ReplicaStatus, ApiError> {
+        self.await_watch_level(deadline).await?;
+        loop {
+            let status = self.replica_status(fresh, deadline).await?;
+            if status.level >= WATCH_LEVEL {
+                return Ok(status);
+            }
+            if self.is_bft() && status.level > 0 {
+                let why =
+                    "this cluster was formed in BFT mode by a build without watches, and its level cannot be raised";
+                let remedy = "Take a backup, and restore it into a new cluster.";
+                return Err(ApiError::new(ErrorCode::Unsupported, why).with_remedy(remedy));
+            }
+            self.wait_to_retry(RETRY_DELAY, deadline).await;
+        }
+    }
+
+    /// Whether this node leads a group. In BFT mode each one does, while there is a quorum.
+    pub(crate) fn leads(&self, group: GroupId) -> bool {
+        self.leader_of(group).is_ok_and(|leader| leader == Leader::Here)
+    }
+}

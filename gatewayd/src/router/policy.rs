@@ -1,0 +1,146 @@
+//! Keeps this node's policy as new as it can: by the view, which has this node's own rows, and by the meta group's leader.
+
+use super::errors::{consensus_error, read_error};
+use super::{AttemptError, BUSY_RETRY_DELAY, Core, Fresh, Leader, RETRY_DELAY};
+use crate::auth::Policy;
+use crate::peer::frame::{Call, Reply};
+use bytes::Bytes;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_config::TlsMode;
+use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::lasting::members::POLICY_ROW;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, decode_first};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+/// How often the leader is asked where there may be users: this node's own rows may stand still with its disk.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Core {
+    async fn try_rows(&self, query: Query, deadline: Instant) -> Result<ReadResponse, AttemptError> {
+        let (leader, read) =
+            (self.leader_of(META_GROUP)?, ReadRequest { group: META_GROUP, epoch: 0, min_index: 0, query });
+        let answer = pin!(async {
+            match &leader {
+                Leader::Here => Ok(self.read_as_leader(read, deadline).await),
+                Leader::At(_, addr) => match self.forward(addr, deadline, Call::Read(read)).await? {
+                    Reply::Read(result) => Ok(result),
+                    _ => Err(AttemptError::Uncertain),
+                },
+            }
+        });
+        let answer = self.unless_leader_changes(META_GROUP, &leader, answer).await?;
+        answer.map_err(consensus_error)?.map_err(|error| read_error(error, false))
+    }
+
+    /// Reads rows of the meta group linearizably.
+    pub(crate) async fn read_rows(&self, query: Query, deadline: Instant) -> Result<ReadResponse, ApiError> {
+        let mut why = ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time");
+        while Instant::now() < deadline {
+            match timeout_at(deadline, self.try_rows(query.clone(), deadline)).await {
+                Ok(Ok(rows)) => return Ok(rows),
+                Ok(Err(AttemptError::Final(error))) => return Err(error),
+                Ok(Err(AttemptError::Uncertain)) | Err(_) => {}
+                Ok(Err(other)) => why = other.into_api_error(),
+            }
+            self.wait_to_retry(RETRY_DELAY, deadline).await;
+        }
+        Err(why)
+    }
+
+    /// The encoded policy, with every change that was acknowledged before.
+    pub(crate) async fn newest_policy(&self, deadline: Instant) -> Result<Bytes, ApiError> {
+        if self.is_bft() {
+            return Ok(self.await_policy(Fresh::Local, deadline).await?.encoded.clone());
+        }
+        let query = Query::Get { key: POLICY_ROW.into(), revision: None };
+        let asked_at = Instant::now();
+        let row = self.read_rows(query, deadline).await?.items.pop();
+        // A row that is none gives a policy that is none.
+        let policy =
+            row.map(|row| decode_first::<(u8, Bytes)>(&row.value).map_or(row.value.clone(), |((_, policy), _)| policy));
+        let policy = policy.unwrap_or_default();
+        self.offer_policy(&policy);
+        self.access.confirm(asked_at);
+        Ok(policy)
+    }
+
+    /// Waits until the policy is known: a gatewayd that was killed is not to show.
+    pub(crate) async fn await_policy(&self, fresh: Fresh, deadline: Instant) -> Result<Arc<Policy>, ApiError> {
+        loop {
+            if let Some(policy) = self.access.policy(fresh) {
+                return Ok(policy);
+            }
+            // The error that the request itself would meet.
+            let why = match (fresh, self.leader_of(if self.is_partitioned() { META_GROUP } else { FIRST_DATA_GROUP })) {
+                (Fresh::Local, _) if self.lacks_data() || self.is_refused() => {
+                    return Err(self.not_ready());
+                }
+                (Fresh::Local, _) => self.not_ready(),
+                (_, Err(AttemptError::Final(error))) => return Err(error),
+                (_, Err(why)) => why.into_api_error(),
+                (_, Ok(_)) => ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time"),
+            };
+            if Instant::now() >= deadline {
+                return Err(why);
+            }
+            tokio::select! {
+                () = self.access.known(fresh) => {}
+                () = self.wait_to_retry(BUSY_RETRY_DELAY, deadline) => {}
+            }
+        }
+    }
+
+    async fn follow_views(&self) {
+        let mut views = self.calls.watch_view();
+        loop {
+            let view = views.borrow_and_update().clone();
+            if let Some(view) = view {
+                match &view.access {
+                    Some(policy) => self.offer_policy(policy),
+                    None if view.forming.is_some() && !self.is_bft() => self.offer_policy(&Bytes::new()),
+                    None => {}
+                }
+                // Until the rows are read, the members are those that formed the cluster.
+                let (is_read, has_others) = (view.access.is_some(), view.members.len() > 1);
+                let has_users = self.access.policy(Fresh::Local).is_some_and(|policy| policy.is_used());
+                let mode = self.config.tls.mode;
+                self.access
+                    .set_may_change_elsewhere(has_others && !self.is_bft() && (has_users || mode == TlsMode::Required));
+                // Without TLS only a node alone has users (ACCESS-3). In BFT mode each node has its own.
+                let has_none =
+                    mode == TlsMode::Off && !has_users && ((is_read && has_others) || view.forming.is_some());
+                if (if self.is_bft() { is_read } else { has_none }) && self.access.policy(Fresh::Linearizable).is_none()
+                {
+                    self.access.confirm(Instant::now());
+                }
+            }
+            if views.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// ACCESS-2
+    async fn follow_leader(&self) {
+        while !self.is_bft() {
+            let is_due = || self.access.policy(Fresh::Linearizable).is_none() || self.access.may_change_elsewhere();
+            if is_due() {
+                self.other_leader(META_GROUP, None).await;
+            }
+            let next_at = Instant::now() + ASK_INTERVAL;
+            if is_due() && self.newest_policy(next_at + ASK_INTERVAL).await.is_err() {
+                sleep(RETRY_DELAY).await;
+            } else {
+                sleep_until(next_at).await;
+            }
+        }
+    }
+
+    /// Follows the policy, for ever.
+    pub(crate) async fn follow_policy(self: Arc<Self>) {
+        tokio::join!(biased; self.follow_views(), self.follow_leader());
+    }
+}

@@ -1,0 +1,393 @@
+//! Reads: linearizable ones by the leader, or by this node once a quorum has confirmed the index; stale ones from this node's replica; those
+//! that may be a little old from that, too, if it is known to be new enough ([`Freshness`]).
+
+use super::errors::{consensus_error, read_error};
+use super::trace::Trace;
+use super::{AttemptError, Authorized, BUSY_RETRY_DELAY, Core, Fresh, Freshness, Leader, RETRY_DELAY, about_to_stop};
+use crate::auth::Who;
+use crate::limits::admission::Kind;
+use crate::peer::frame::{Call, Reply};
+use crate::telemetry::metrics::Hop;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::GroupId;
+use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, Query, ReadError, ReadRequest, ReadResponse};
+use std::pin::pin;
+use std::time::Duration;
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// Longest call that waits for a future revision, before the next one.
+const REVISION_WAIT: Duration = Duration::from_secs(1);
+/// The reader answers this much before its end, with the newest revision that it has applied.
+const ANSWER_MARGIN: Duration = Duration::from_millis(50);
+
+/// Time that this node has to apply what a leader's read index asks for. Under load it hears of that at once.
+const APPLY_WAIT: Duration = Duration::from_millis(2);
+/// Time limit of a read by an index. It is long: under load all reads take longer, the leader's too.
+const READ_LIMIT: Duration = Duration::from_millis(100);
+/// The same for a page, or for the past, which may take its time. A storaged that hangs is replaced by then.
+const LONG_READ_LIMIT: Duration = Duration::from_secs(1);
+
+/// Whether a read takes so little that a late answer shows that storaged hangs.
+fn is_quick(query: &Query) -> bool {
+    matches!(query, Query::Get { revision: None, .. })
+}
+
+fn read_limit(query: &Query) -> Duration {
+    if is_quick(query) { READ_LIMIT } else { LONG_READ_LIMIT }
+}
+
+impl Core {
+    /// Reads linearizably on this node, the group's leader: by a read index, and a reader that does not begin after `until`.
+    ///
+    /// # Errors
+    /// See [`ConsensusError`]; the reader's own errors are in the inner result.
+    pub async fn read_as_leader(
+        &self,
+        read: ReadRequest,
+        until: Instant,
+    ) -> Result<Result<ReadResponse, ReadError>, ConsensusError> {
+        self.read_as_leader_for(None, read, until).await
+    }
+
+    async fn read_as_leader_for(
+        &self,
+        trace: Option<&Trace<'_>>,
+        mut read: ReadRequest,
+        until: Instant,
+    ) -> Result<Result<ReadResponse, ReadError>, ConsensusError> {
+        let began = self.enter(trace, Hop::ReadIndex, None);
+        // LIN-1
+        read.min_index = self.calls.read_index(read.group).await?;
+        self.leave(trace, Hop::ReadIndex, began);
+        let began = self.enter(trace, Hop::Read, None);
+        let result = self.calls.read(read, until).await;
+        self.leave(trace, Hop::Read, began);
+        result
+    }
+
+    /// Reads from this node's replica, whatever others have applied.
+    ///
+    /// # Errors
+    /// The reader's error, or NOT_READY if it has not answered by `until`.
+    pub async fn read_local(&self, group: GroupId, query: Query, until: Instant) -> Result<ReadResponse, ApiError> {
+        let read = ReadRequest { group, epoch: 0, min_index: 0, query };
+        match timeout_at(until, self.calls.read(read, until)).await {
+            Ok(Ok(Ok(response))) => Ok(response),
+            Ok(Ok(Err(error))) => Err(read_error(error, true).into_api_error()),
+            Ok(Err(error)) => Err(consensus_error(error).into_api_error()),
+            Err(_) => Err(no_answer(true).into_api_error()),
+        }
+    }
+
+    /// Reads a key or a range of one group, in a slot among the requests in flight, which a read that waits for a future revision gives
+    /// back.
+    ///
+    /// # Errors
+    /// The reader's error, OVERLOADED, or, after `deadline`, NO_QUORUM or NOT_READY.
+    pub async fn read(
+        &self,
+        who: &Who,
+        kind: Kind,
+        key: &[u8],
+        query: Query,
+        freshness: Freshness,
+        deadline: Instant,
+    ) -> Result<ReadResponse, ApiError> {
+        let fresh = if freshness == Freshness::Stale { Fresh::Local } else { Fresh::Linearizable };
+        let (query, permit) = self.authorize(who, operation(&query), query, fresh, deadline).await?;
+        let found = match self.read_in_one(kind, key, &query, freshness, deadline).await {
+            // Boxed, since it is rare, and would take most of a read's memory.
+            Err(error) if super::is_outdated(&error) => Box::pin(self.scan(kind, &query, deadline)).await,
+            found => found,
+        };
+        permit.end_read(&query, found, |found| found.revision.0, deadline).await
+    }
+
+    /// Reads in the partition of `key`. A range that goes beyond it is [`super::outdated`].
+    pub(crate) async fn read_in_one(
+        &self,
+        kind: Kind,
+        key: &[u8],
+        query: &Authorized<Query>,
+        freshness: Freshness,
+        deadline: Instant,
+    ) -> Result<ReadResponse, ApiError> {
+        let trace = Trace::begin(self, operation(query), key);
+        let mut slot = Some(self.admit(kind)?);
+        let mut revision_slot = None;
+        loop {
+            // In short calls: a reader keeps each until its time is over, even if it is given up here.
+            let (until, reader_until) = match revision_slot {
+                Some(_) => {
+                    let until = deadline.min(Instant::now() + REVISION_WAIT);
+                    (until, until.checked_sub(ANSWER_MARGIN).unwrap_or(until))
+                }
+                None => (deadline, deadline),
+            };
+            let attempt =
+                self.try_read(&trace, key, Query::clone(query), freshness, revision_slot.is_some(), reader_until);
+            let why = match timeout_at(until, attempt).await {
+                Ok(Ok(mut response)) => {
+                    query.confine(&mut response.items);
+                    if let Some(slot) = slot {
+                        slot.on_served();
+                    }
+                    // PART-6: only what a replica has answered, never a revision that a client has made up.
+                    self.see(response.revision);
+                    return Ok(response);
+                }
+                Ok(Err(AttemptError::Final(error))) => return Err(error),
+                Ok(Err(not_applied @ AttemptError::NotApplied { .. })) => {
+                    if Instant::now() + ANSWER_MARGIN >= deadline {
+                        return Err(not_applied.into_api_error());
+                    }
+                    if self.shutdown.is_stopping() {
+                        return Err(about_to_stop());
+                    }
+                    if revision_slot.is_none() {
+                        trace.awaits();
+                        slot = None;
+                        revision_slot = Some(self.revision_waits.try_acquire().map_err(|_| self.overloaded())?);
+                    }
+                    continue;
+                }
+                Ok(Err(AttemptError::Uncertain)) | Err(_) => no_answer(freshness == Freshness::Stale),
+                Ok(Err(not_proposed)) => not_proposed,
+            };
+            if Instant::now() >= deadline {
+                return Err(freshness.final_error(why.into_api_error()));
+            }
+            trace.waits();
+            self.wait_to_retry(retry_delay(&why), deadline).await;
+        }
+    }
+
+    async fn try_read(
+        &self,
+        trace: &Trace<'_>,
+        key: &[u8],
+        query: Query,
+        freshness: Freshness,
+        awaits_revision: bool,
+        deadline: Instant,
+    ) -> Result<ReadResponse, AttemptError> {
+        if freshness == Freshness::Stale && self.lacks_data() {
+            return Err(AttemptError::Final(self.no_copy()));
+        }
+        let (part, is_here) = self.group_of(key)?;
+        if super::scan::bounds(&query).is_some_and(|(start, end)| !part.range.covers(start, end)) {
+            return Err(AttemptError::Final(super::outdated()));
+        }
+        let (group, epoch, revision) = (part.group, part.range.epoch, query.revision());
+        // Without a replica on this node the leader reads.
+        let freshness = if is_here { freshness } else { Freshness::Linearizable };
+        let (stale, awaits_revision) = (freshness == Freshness::Stale, awaits_revision && is_here);
+        trace.routed(group, None);
+        let read = ReadRequest { group, epoch, min_index: 0, query };
+        let result = if awaits_revision {
+            self.calls.read_when_applied(read, deadline).await
+        } else if stale {
+            trace.enter(Hop::Read, None, std::time::Instant::now());
+            self.calls.read(read, deadline).await
+        } else {
+            let max_age = freshness.max_age();
+            if let Some(max_age) = max_age
+                && !self.read_indexes.has_failed()
+                && let Some(response) = self.read_if_new_enough(trace, &read, max_age, read_limit(&read.query)).await
+            {
+                return Ok(response);
+            }
+            let asked = self.leader_of(group).ok();
+            let by_leader = async {
+                let leader = self.leader_of(group)?;
+                let asks = max_age.is_some();
+                let answer = self.read_linearizably(trace, read.clone(), &leader, asks, deadline);
+                self.unless_leader_changes(group, &leader, pin!(answer)).await
+            };
+            match (by_leader.await, max_age) {
+                // Nobody else serves it: what takes long here is worth waiting for, until another leader can be asked.
+                (Err(why), Some(max_age)) => {
+                    let left = deadline.saturating_duration_since(Instant::now());
+                    return tokio::select! {
+                        biased;
+                        response = self.read_if_new_enough(trace, &read, max_age, left) => response.ok_or(why),
+                        () = self.other_leader(group, asked.as_ref()) => Err(why),
+                    };
+                }
+                (answer, _) => answer?,
+            }
+        };
+        if let (Ok(Err(ReadError::FutureRevision { newest })), Some(revision), true) =
+            (&result, revision, self.is_partitioned())
+        {
+            // PART-6: another partition may have given it out. Boxed, since it is rare.
+            let advance = async {
+                let is_given_out = self.is_given_out(revision, deadline).await?;
+                if is_given_out {
+                    self.advance(group, revision, deadline).await?;
+                }
+                Ok(is_given_out)
+            };
+            if Box::pin(advance)
+                .await
+                .map_err(|error: ApiError| AttemptError::NotProposed(error.code, error.message))?
+            {
+                return Err(AttemptError::NotProposed(
+                    ErrorCode::NotReady,
+                    format!("the partition has applied nothing newer than revision {newest}"),
+                ));
+            }
+        }
+        match result {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(error)) => Err(read_error(error, stale)),
+            Err(error) => Err(consensus_error(error)),
+        }
+    }
+}
+
+impl Core {
+    /// The error for a stale read while this node has no copy to read from.
+    fn no_copy(&self) -> ApiError {
+        let error = self.not_ready();
+        if self.view().is_some_and(|view| view.quarantine.is_some()) {
+            return error;
+        }
+        error.with_remedy("Ask another node, or read linearizably. maree-db-cli cluster jobs shows how far it is.")
+    }
+
+    /// Reads by a read index on this node, or has the leader read. `asks`: for an index, also if few reads come and if this node leads. Its
+    /// answer is worth more than this read, then.
+    async fn read_linearizably(
+        &self,
+        trace: &Trace<'_>,
+        read: ReadRequest,
+        leader: &Leader,
+        asks: bool,
+        deadline: Instant,
+    ) -> Result<Result<Result<ReadResponse, ReadError>, ConsensusError>, AttemptError> {
+        let counted = match leader {
+            Leader::Here => None,
+            Leader::At(..) => Some(self.read_indexes.begin()),
+        };
+        let are_many = counted.as_ref().is_some_and(|(_, are_many)| *are_many);
+        if (asks || are_many)
+            && !self.read_indexes.is_paused()
+            && self.can_ask(leader)
+            && let Some(response) = self.read_by_new_index(trace, leader, &read).await?
+        {
+            return Ok(Ok(Ok(response)));
+        }
+        match leader {
+            Leader::Here => Ok(self.read_as_leader_for(Some(trace), read, deadline).await),
+            Leader::At(node, addr) => {
+                let call = Call::Read(read);
+                let reply = self.forward_for(Some(trace), Some(*node), addr, deadline, call);
+                match reply.await? {
+                    Reply::Read(result) => Ok(result),
+                    _ => Err(AttemptError::Uncertain),
+                }
+            }
+        }
+    }
+
+    /// Whether a leader's node knows the question for a read index.
+    pub(super) fn can_ask(&self, leader: &Leader) -> bool {
+        match leader {
+            Leader::Here => true,
+            Leader::At(_, addr) => self.peers.has_release(addr, 0, 2),
+        }
+    }
+
+    /// Reads linearizably on this node by an index that the leader is asked for. `None`: the leader has to serve it, since this node is not
+    /// far enough, or cannot.
+    async fn read_by_new_index(
+        &self,
+        trace: &Trace<'_>,
+        leader: &Leader,
+        read: &ReadRequest,
+    ) -> Result<Option<ReadResponse>, AttemptError> {
+        if self.lacks_data() || !self.is_here(read.group) {
+            return Ok(None);
+        }
+        let node = match leader {
+            Leader::Here => None,
+            Leader::At(node, _) => Some(*node),
+        };
+        let began = self.enter(Some(trace), Hop::ReadIndex, node);
+        let index = self.read_indexes.ask(read.group, leader).await;
+        self.leave(Some(trace), Hop::ReadIndex, began);
+        // LIN-1
+        let min_index = index?.map_err(consensus_error)?;
+        let result = self.read_applied(trace, read, min_index, APPLY_WAIT, read_limit(&read.query)).await;
+        if result == Err(ReadError::NotApplied) {
+            self.read_indexes.on_behind();
+        }
+        Ok(result.ok())
+    }
+
+    /// Reads on this node if the index is applied there within `wait`, and the answer comes within `limit`. If that is an error, the leader's
+    /// counts.
+    pub(super) async fn read_applied(
+        &self,
+        trace: &Trace<'_>,
+        read: &ReadRequest,
+        min_index: u64,
+        wait: Duration,
+        limit: Duration,
+    ) -> Result<ReadResponse, ReadError> {
+        let read = ReadRequest { min_index, ..read.clone() };
+        let began = self.enter(Some(trace), Hop::Read, None);
+        let result = self.calls.read(read.clone(), Instant::now() + wait);
+        // This node's storaged may hang, or be started anew.
+        let result = timeout(limit, result).await;
+        self.leave(Some(trace), Hop::Read, began);
+        let is_late = result.is_err();
+        let result = match result {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) | Err(_) => Err(ReadError::Storage("no answer".into())),
+        };
+        let has_failed = matches!(result, Err(ReadError::Storage(_) | ReadError::NoReplica(_)));
+        if has_failed && (!is_late || is_quick(&read.query)) {
+            self.read_indexes.on_failed();
+        }
+        result
+    }
+}
+
+/// The name of a client's read, as in metrics.
+fn operation(query: &Query) -> &'static str {
+    match query {
+        Query::Get { .. } => "get",
+        Query::Range { .. } | Query::Sorted(_) => "range",
+        Query::Elections => "elections",
+    }
+}
+
+fn retry_delay(why: &AttemptError) -> Duration {
+    match why {
+        AttemptError::NotProposed(ErrorCode::Overloaded, _) => BUSY_RETRY_DELAY,
+        _ => RETRY_DELAY,
+    }
+}
+
+/// The error when no answer came in time. A read changes nothing, and is never uncertain.
+fn no_answer(stale: bool) -> AttemptError {
+    if stale {
+        AttemptError::NotProposed(ErrorCode::NotReady, "this node's reader did not answer in time".into())
+    } else {
+        AttemptError::NotProposed(ErrorCode::NoQuorum, "the leader did not answer in time".into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_overloaded_reader_is_asked_again_later_than_others() {
+        let busy = retry_delay(&consensus_error(ConsensusError::Overloaded));
+        let not_ready = retry_delay(&consensus_error(ConsensusError::NotReady));
+        assert!(busy > not_ready && not_ready == retry_delay(&no_answer(false)));
+    }
+}

@@ -1,0 +1,373 @@
+//! Requests over real rings, with the test as consensusd.
+
+use super::*;
+use crate::auth::Who;
+use crate::daemons::Pump;
+use crate::daemons::tests::{Consensus, gateway, later};
+use crate::stats::Vitals;
+use crate::status::Boards;
+use bytes::Bytes;
+use mareedb_api::v1;
+use mareedb_ipc::testing::NodeInProcess;
+use mareedb_ipc::wire::gateway::{DiskTime, FromConsensus, ToConsensus, WriteSteps};
+use mareedb_ipc::wire::lasting::command::{Command, Op, Outcome, Txn};
+use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, Query, ReadResponse};
+use mareedb_ipc::wire::lasting::hello::NodeIdentity;
+use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::read::{ReadReply, SentReadCall};
+use mareedb_ipc::wire::view::{GroupView, MemberView};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, NodeId, RandomId, decode, encode};
+use mareedb_ipc::world::up_us;
+use mareedb_ipc::{Lane, Role};
+use std::fmt::Debug;
+use std::pin::Pin;
+
+/// Node 1 of three, with its gateway and without the others.
+pub(crate) struct TestNode {
+    pub(crate) core: Arc<Core>,
+    pump: Pump,
+    consensus: Consensus,
+    _node: NodeInProcess,
+}
+
+impl TestNode {
+    pub(crate) fn new(config: Config) -> TestNode {
+        let node = NodeInProcess::small("{}");
+        let pump = gateway(&node);
+        let (calls, peers) = (pump.calls.clone(), pump.peers.clone());
+        let core = Core::new(calls, peers, Sessions::new(), config);
+        core.offer_policy(&Bytes::new());
+        core.access.confirm(Instant::now());
+        TestNode { core, pump, consensus: Consensus::new(&node), _node: node }
+    }
+
+    /// What this node knows of itself and others, which asks nobody by itself.
+    pub(crate) fn vitals(&self) -> Arc<Vitals> {
+        let mut own = self._node.attach(Role::Gateway);
+        let boards = Boards { supervisor: own.peer_board(Role::Supervisor), storage: own.peer_board(Role::Storage) };
+        let samples = own.samples().expect("gatewayd has memory for them");
+        Vitals::new(self.core.clone(), Arc::new(boards), samples)
+    }
+
+    /// consensusd reports who leads the meta group and the data group.
+    pub(crate) fn set_leaders(&mut self, meta: u64, data: u64) {
+        let view = Box::new(view(meta, data));
+        self.consensus_sends(&FromConsensus::View(view));
+    }
+
+    pub(crate) fn consensus_sends(&mut self, message: &FromConsensus) {
+        self.consensus.send(message);
+        self.pump.turn().unwrap();
+    }
+
+    /// The next call to consensusd, while this request is polled.
+    pub(crate) async fn next_call<T: Debug>(&mut self, mut request: Pin<&mut impl Future<Output = T>>) -> ToConsensus {
+        let end = Instant::now() + Duration::from_secs(20);
+        loop {
+            if let std::task::Poll::Ready(answer) = futures::poll!(request.as_mut()) {
+                panic!("it is answered: {answer:?}");
+            }
+            self.pump.turn().unwrap();
+            if let Some(message) = self.consensus.receive() {
+                return message;
+            }
+            assert!(Instant::now() < end, "consensusd is not asked");
+            // The delay between two attempts passes.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// The next call if it is a proposal: its number and its command.
+    pub(crate) async fn next_proposal<T: Debug>(&mut self, request: Pin<&mut impl Future<Output = T>>) -> (u64, Bytes) {
+        match self.next_call(request).await {
+            ToConsensus::Propose { call, command, .. } => (call, command),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Whether there is no further call to consensusd at this moment.
+    pub(crate) fn has_no_call(&mut self) -> bool {
+        self.pump.turn().unwrap();
+        self.consensus.receive().is_none()
+    }
+
+    /// consensusd answers a proposal.
+    pub(crate) fn answer_proposal(&mut self, call: u64, result: Result<&Outcome, ConsensusError>) {
+        let result = result.map(|outcome| encode(outcome).into());
+        self.consensus_sends(&FromConsensus::Proposed { call, result, steps: None });
+    }
+
+    /// Opens the session that the first write needs, and returns the proposal that follows.
+    pub(crate) async fn first_proposal<T: Debug>(
+        &mut self,
+        mut write: Pin<&mut impl Future<Output = T>>,
+    ) -> (u64, Bytes) {
+        let (call, command) = self.next_proposal(write.as_mut()).await;
+        let command: Command = decode(&command).unwrap();
+        assert!(matches!(command, Command::OpenSession { .. }), "{command:?}");
+        self.answer_proposal(call, Ok(&Outcome::SessionOpen));
+        self.next_proposal(write).await
+    }
+}
+
+pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
+    let member = |id: u64| MemberView {
+        id: NodeId(id),
+        name: format!("node{id}"),
+        // Nobody listens there.
+        addr: format!("127.0.0.{id}:1"),
+        rest_addr: String::new(),
+        version: String::new(),
+        known_level: None,
+        voter: true,
+        joining: false,
+        leaving: false,
+        draining: false,
+        online: true,
+        disk_stalled: false,
+        clock_ahead: false,
+        slow_round_trip_ms: None,
+        last_contact_ms: None,
+        lag_ms: None,
+    };
+    let group = |id, leader| GroupView {
+        id,
+        range: KeyRange::whole(),
+        replicas: Vec::new(),
+        leader: Some(NodeId(leader)),
+        quorum_ok: true,
+        term: 1,
+        local: None,
+        partition: None,
+    };
+    ClusterView {
+        me: NodeIdentity {
+            name: "node1".into(),
+            id: Some(NodeId(1)),
+            incarnation: RandomId(1),
+            cluster: Some(RandomId(2)),
+            addr: "127.0.0.1:1".into(),
+            rest_addr: String::new(),
+            version: String::new(),
+        },
+        ready: true,
+        forming: None,
+        refused: None,
+        quarantine: None,
+        members: vec![member(1), member(2), member(3)],
+        groups: vec![group(META_GROUP, meta), group(FIRST_DATA_GROUP, data)],
+        waiting: Vec::new(),
+        moved: Vec::new(),
+        lacks_data: false,
+        can_finalize: false,
+        licence: String::new(),
+        bft: None,
+        level: mareedb_ipc::wire::lasting::command::LEVEL,
+        access: None,
+        partition_settings: Default::default(),
+        other_settings: Vec::new(),
+    }
+}
+
+fn put() -> Txn {
+    Txn { success: vec![Op::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") }], ..Txn::default() }
+}
+
+#[tokio::test]
+async fn once_1_a_refusal_says_nothing_of_an_earlier_proposal() {
+    for (before, code) in
+        [(None, ErrorCode::ValueTooLarge), (Some(ConsensusError::Uncertain), ErrorCode::OutcomeUnknown)]
+    {
+        let mut node = TestNode::new(Config::default());
+        node.set_leaders(1, 1);
+        let core = node.core.clone();
+        let write = core.write(Who::itself(), "put", put(), None, None, later());
+        tokio::pin!(write);
+        let (mut call, _) = node.first_proposal(write.as_mut()).await;
+        if let Some(before) = before {
+            node.answer_proposal(call, Err(before));
+            (call, _) = node.next_proposal(write.as_mut()).await;
+        }
+        let no_ring = ConsensusError::TooLarge("no ring carries it".into());
+        node.answer_proposal(call, Err(no_ring));
+        let error = write.await.unwrap_err();
+        assert_eq!(error.code, code, "{error}");
+        assert!(error.message.contains("no ring carries it"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn once_1_a_write_is_proposed_again_at_once_when_the_leader_changes() {
+    let mut node = TestNode::new(Config::default());
+    node.set_leaders(1, 1);
+    let core = node.core.clone();
+    let write = core.write(Who::itself(), "put", put(), None, None, later());
+    tokio::pin!(write);
+    let (first, command) = node.first_proposal(write.as_mut()).await;
+    // It is never answered: this node hands over, and leads again.
+    node.set_leaders(1, 2);
+    assert!(futures::poll!(write.as_mut()).is_pending());
+    node.set_leaders(1, 1);
+    let (second, again) = node.next_proposal(write.as_mut()).await;
+    assert_ne!(second, first);
+    assert_eq!(again, command);
+}
+
+/// The answer is lost, and the key goes to another partition meanwhile: proposed there, it would take effect twice.
+#[tokio::test]
+async fn part_4_a_write_stays_with_its_partition_until_that_has_refused_it() {
+    let mut node = TestNode::new(Config::default());
+    node.set_leaders(1, 1);
+    let core = node.core.clone();
+    let write = core.write(Who::itself(), "put", put(), None, None, later());
+    tokio::pin!(write);
+    let (call, first) = node.first_proposal(write.as_mut()).await;
+    let mut split = view(1, 1);
+    let mut child = GroupView { id: GroupId(2), ..split.groups[1].clone() };
+    (split.groups[1].range.end, child.range.start) = ("b".into(), "b".into());
+    split.groups.push(child);
+    node.consensus_sends(&FromConsensus::View(Box::new(split)));
+    node.answer_proposal(call, Err(ConsensusError::Uncertain));
+    let ToConsensus::Propose { call, group, command, .. } = node.next_call(write.as_mut()).await else {
+        panic!("no proposal")
+    };
+    assert_eq!((group, command), (FIRST_DATA_GROUP, first));
+    node.answer_proposal(call, Ok(&Outcome::WrongEpoch { epoch: 2 }));
+    let next = node.next_call(write.as_mut()).await;
+    assert!(matches!(next, ToConsensus::Propose { group: GroupId(2), .. }), "{next:?}");
+}
+
+/// A write to this node, the leader, whose steps consensusd tells. Returns its part.
+async fn traced_write(config: Config) -> v1::SlowPart {
+    let mut node = TestNode::new(config);
+    node.set_leaders(1, 1);
+    let core = node.core.clone();
+    let mut txn = put();
+    txn.success = vec![Op::Delete { key: Bytes::from_static(b"orders/17") }];
+    let write = core.write(Who::itself(), "delete", txn, None, None, later());
+    tokio::pin!(write);
+    let (call, command) = node.first_proposal(write.as_mut()).await;
+    let Ok(Command::Write { origin, .. }) = decode(&command) else {
+        panic!("{command:?}");
+    };
+    let disk = |node, took_us| DiskTime { node: NodeId(node), took_us };
+    let steps = WriteSteps { order_us: 10, quorum_us: 300, apply_us: 40, disks: vec![disk(1, 100), disk(3, 299)] };
+    // So long that those fit.
+    sleep(Duration::from_millis(1)).await;
+    node.consensus_sends(&FromConsensus::Proposed {
+        call,
+        result: Ok(encode(&Outcome::SessionOpen).into()),
+        steps: Some(steps),
+    });
+    // That it is no outcome of a write does not matter here.
+    assert!(write.await.is_err());
+    let mut parts = core.metrics.slow.parts(0);
+    let part = parts.pop().expect("it is the slowest of all");
+    assert_eq!((parts.len(), part.number), (0, origin.sequence));
+    part
+}
+
+#[tokio::test]
+async fn the_part_of_a_slow_write_has_its_steps_in_order() {
+    let part = traced_write(Config::default()).await;
+    assert_eq!((&*part.operation, &*part.key), ("delete", "orders/"));
+    let steps: Vec<(&str, u64)> = part.steps.iter().map(|step| (&*step.name, step.node)).collect();
+    assert_eq!(steps, [("admit", 0), ("order", 0), ("disk", 1), ("disk", 3), ("quorum", 3), ("apply", 0)]);
+    let [admit, order, disk, _, quorum, apply] = &part.steps[..] else {
+        panic!("{:?}", part.steps);
+    };
+    assert_eq!(admit.took_us, order.from_us);
+    assert_eq!((disk.from_us, disk.took_us), (quorum.from_us, 100));
+    let end = |step: &v1::PartStep| step.from_us + step.took_us;
+    assert!(end(quorum).abs_diff(apply.from_us) <= 1);
+    assert!(end(apply) <= part.took_us + 1);
+}
+
+#[tokio::test]
+async fn keys_are_left_out_if_they_are_not_to_be_shown() {
+    let mut config = Config::default();
+    config.server.show_keys = false;
+    assert_eq!(traced_write(config).await.key, "");
+}
+
+#[tokio::test]
+async fn a_read_is_sent_again_at_once_when_the_leader_changes() {
+    let mut node = TestNode::new(Config::default());
+    node.set_leaders(1, 1);
+    let core = node.core.clone();
+    let query = Query::Get { key: Bytes::from_static(b"k"), revision: None };
+    let read = core.read(Who::itself(), Kind::Get, b"k", query, Freshness::Linearizable, later());
+    tokio::pin!(read);
+    let index = |call| match call {
+        ToConsensus::ReadIndex { call, .. } => call,
+        other => panic!("{other:?}"),
+    };
+    let first = index(node.next_call(read.as_mut()).await);
+    node.set_leaders(1, 2);
+    assert!(futures::poll!(read.as_mut()).is_pending());
+    node.set_leaders(1, 1);
+    let second = index(node.next_call(read.as_mut()).await);
+    assert_ne!(second, first);
+}
+
+/// Asks for a page that a reader needs so long for, and that may be an hour old. Returns the index of the answer, and how often a reader was asked.
+async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiError>, usize) {
+    let mut storage = node._node.attach(Role::Storage);
+    let mut replies = storage.sender(Role::Gateway, Lane::Read(0));
+    let mut calls = storage.receiver(Role::Gateway, Lane::Read(0));
+    let core = node.core.clone();
+    let known = &core.read_indexes.known;
+    known.add(FIRST_DATA_GROUP, up_us() - 1_000_000, 5);
+    let query = Query::Range {
+        start: Bytes::new(),
+        end: Bytes::new(),
+        limit: 1000,
+        max_bytes: 1 << 20,
+        revision: None,
+        keys_only: false,
+    };
+    let freshness = Freshness::AtMost(Duration::from_secs(3600));
+    let deadline = Instant::now() + Duration::from_secs(3);
+    let read = core.read(Who::itself(), Kind::Other, b"", query, freshness, deadline);
+    tokio::pin!(read);
+    let (mut open, mut asked) = (Vec::new(), 0);
+    loop {
+        if let std::task::Poll::Ready(response) = futures::poll!(read.as_mut()) {
+            return (response.map(|response| response.applied_index), asked);
+        }
+        node.pump.turn().unwrap();
+        while let Some((SentReadCall { call, .. }, end)) = calls.try_recv().unwrap() {
+            calls.release(end);
+            open.push((Instant::now() + needed, call));
+            asked += 1;
+        }
+        for (_, call) in open.extract_if(.., |(at, _)| *at <= Instant::now()) {
+            let mareedb_ipc::wire::read::Read::Keys(read) = &call.read else { panic!("only keys are read") };
+            let response = ReadResponse {
+                items: Vec::new(),
+                elections: Vec::new(),
+                more: false,
+                revision: Revision(1),
+                applied_index: read.min_index,
+            };
+            let reply = ReadReply::Reply { call: call.call, result: Ok(response) };
+            replies.try_send(&reply).unwrap().expect("there is room");
+            replies.publish();
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// A page that takes its time is no sign of a storaged that hangs: this node goes on to serve reads, and does not begin the page again unless
+/// it takes very long.
+#[tokio::test]
+async fn a_long_read_with_a_limit_is_served_also_by_a_node_that_is_alone() {
+    // Nobody listens at node 2.
+    for (leader, ms, asked) in [(1, 150, 1), (2, 150, 1), (2, 1_150, 2)] {
+        let mut node = TestNode::new(Config::default());
+        node.set_leaders(1, leader);
+        let page = read_page(&mut node, Duration::from_millis(ms)).await;
+        assert_eq!(page, (Ok(5), asked));
+        assert!(!node.core.read_indexes.has_failed());
+    }
+}

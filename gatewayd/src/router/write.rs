@@ -1,0 +1,367 @@
+//! Writes: proposed, and proposed again, until their outcome is known.
+
+use super::errors::{consensus_error, refusal};
+use super::session::Request;
+use super::trace::Trace;
+use super::{AttemptError, Authorized, Core, FORWARD_LIMIT, Fresh, Leader, Part, RETRY_DELAY};
+use crate::auth::{Need, Who};
+use crate::limits::pauses::ConnectedAt;
+use crate::peer::frame::{Call, Reply};
+use crate::service::kv::display_key;
+use crate::telemetry::metrics::Hop;
+use bytes::Bytes;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_config::MESSAGE_EXTRA_BYTES;
+use mareedb_ipc::wire::lasting::command::{
+    ClientSignature, Command, IdempotencyKey, Op, OpResult, Outcome, SessionRef, Txn, TxnResult, encode_command,
+};
+use mareedb_ipc::wire::{GroupId, decode};
+use std::pin::pin;
+use tokio::time::{Instant, timeout_at};
+
+/// A transaction, with who asks for it.
+struct Write<'a> {
+    who: &'a Who,
+    /// The user, who is allowed to; empty: none.
+    by: &'a str,
+    /// Its name in metrics.
+    operation: &'static str,
+    txn: &'a Authorized<Txn>,
+    idempotency: Option<IdempotencyKey>,
+    signature: Option<Box<ClientSignature>>,
+    /// `None`: the partition of its first key.
+    part: Option<&'a Part>,
+}
+
+impl Core {
+    /// Applies a transaction once, however often it has to be proposed. `operation`: its name in metrics.
+    ///
+    /// # Errors
+    /// The state machine's refusal; after `deadline` NO_QUORUM or NOT_READY if it was certainly not proposed, else OUTCOME_UNKNOWN.
+    pub async fn write(
+        &self,
+        who: &Who,
+        operation: &'static str,
+        txn: Txn,
+        idempotency: Option<IdempotencyKey>,
+        signature: Option<Box<ClientSignature>>,
+        deadline: Instant,
+    ) -> Result<TxnResult, ApiError> {
+        let (txn, permit) = self.authorize(who, operation, txn, Fresh::Linearizable, deadline).await?;
+        // Boxed, because most writes have no lease.
+        if txn.needs_watch_level()
+            && let Err(error) = Box::pin(self.allow_attaching(who, &permit.grant, &txn, deadline)).await
+        {
+            permit.end_write(Err(&error));
+            return Err(error);
+        }
+        let write = Write { who, by: &permit.grant.user, operation, txn: &txn, idempotency, signature, part: None };
+        let mut may_adopt = true;
+        let done = loop {
+            match self.write_by(&write, deadline).await {
+                // Its partition may not have heard of its lease yet. Boxed, since it is rare.
+                Err(error) if error.code == ErrorCode::NotFound && std::mem::take(&mut may_adopt) => {
+                    match Box::pin(self.adopt_leases(&first_key(&txn), &txn, deadline)).await {
+                        Ok(true) => {}
+                        Ok(false) => break Err(error),
+                        Err(error) => break Err(error),
+                    }
+                }
+                done => break done,
+            }
+        };
+        permit.end_write(done.as_ref());
+        done
+    }
+
+    /// Carries out an operation about a whole partition for this node itself, unless that is [`super::outdated`].
+    pub(crate) async fn write_in(
+        &self,
+        part: &Part,
+        operation: &'static str,
+        op: Op,
+        deadline: Instant,
+    ) -> Result<Option<OpResult>, ApiError> {
+        self.write_in_for("", part, operation, op, deadline).await
+    }
+
+    /// Like [`Core::write_in`], but records the changes under the name of a user whose request was authorized already.
+    pub(crate) async fn write_in_for(
+        &self,
+        by: &str,
+        part: &Part,
+        operation: &'static str,
+        op: Op,
+        deadline: Instant,
+    ) -> Result<Option<OpResult>, ApiError> {
+        let write = Write {
+            who: Who::itself(),
+            by,
+            operation,
+            txn: &Authorized::internal(op.into()),
+            idempotency: None,
+            signature: None,
+            part: Some(part),
+        };
+        Ok(self.write_by(&write, deadline).await?.results.pop())
+    }
+
+    /// The partition that a write goes to first. One whose keys are in several is refused, unless an earlier request may have left its outcome there.
+    fn route(&self, write: &Write<'_>, key: &[u8], rejected_by: Option<GroupId>) -> Result<Part, AttemptError> {
+        let part = match write.part {
+            Some(_) if rejected_by.is_some() => return Err(AttemptError::Final(super::outdated())),
+            Some(part) => part.clone(),
+            None => self.group_of(key)?.0,
+        };
+        if (write.idempotency.is_none() || rejected_by == Some(part.group)) && !write.txn.is_within(&part.range) {
+            let why = format!(
+                "the keys of the transaction are in more than one partition: {} is in partition {}, and not all others are; nothing was done",
+                display_key(key),
+                part.group.0
+            );
+            return Err(AttemptError::Final(ApiError::new(ErrorCode::TxnSpansPartitions, why)));
+        }
+        Ok(part)
+    }
+
+    fn command(&self, write: &Write<'_>, origin: SessionRef, epoch: u64) -> Command {
+        let (txn, by) = (Txn::clone(write.txn), write.by.to_owned());
+        match (write.idempotency.clone(), write.signature.clone()) {
+            (Some(IdempotencyKey { key, .. }), Some(signature)) => {
+                Command::Signed { origin, epoch, idempotency_key: key, txn, signature }
+            }
+            (idempotency, _) if self.is_partitioned() => {
+                Command::WriteAfter { origin, epoch, idempotency, txn, by, after: self.highest_seen() }
+            }
+            (idempotency, _) if !by.is_empty() => Command::WriteBy { origin, epoch, idempotency, txn, by },
+            (idempotency, _) => Command::Write { origin, epoch, idempotency, txn },
+        }
+    }
+
+    async fn write_by(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
+        let Write { who, by, operation, txn, .. } = *write;
+        let (connected_at, policy_version) = (self.pauses.connection(), self.access.version());
+        let needs_level = txn.needs_watch_level() || !by.is_empty();
+        if needs_level {
+            // MEM-6: a node that does not know the operation would end on it.
+            self.await_watch_level(deadline).await?;
+        }
+        let key = first_key(txn);
+        self.check_disk_space(&key, txn).map_err(|mut error| {
+            if write.idempotency.is_some() {
+                error.message.push_str("; if this was a retry, an earlier attempt may have been applied");
+            }
+            error
+        })?;
+        let trace = Trace::begin(self, operation, &key);
+        let (mut uncertain, mut is_repeat, mut rejected_by) = (false, false, None);
+        let mut request: Option<(GroupId, Request, Bytes)> = None;
+        loop {
+            // ACCESS-2: its rights may have ended while it waited.
+            let allowed = match std::mem::replace(&mut is_repeat, true) {
+                true => {
+                    Box::pin(async {
+                        self.allow(who, operation, Need::Txn(txn), Fresh::Linearizable, deadline).await?;
+                        match self.access.version() == policy_version {
+                            true => Ok(()),
+                            false => self.allow_revoking(who, txn, deadline).await,
+                        }
+                    })
+                    .await
+                }
+                false => Ok(()),
+            };
+            let attempt = async {
+                allowed.map_err(AttemptError::Final)?;
+                // PART-4: it stays with its group until that has said what became of it, wherever its key is by now.
+                let (group, command) = match &request {
+                    Some((group, _, command)) => (*group, command.clone()),
+                    None => {
+                        let Part { group, range } = self.route(write, &key, rejected_by)?;
+                        self.open_session(group, connected_at).await?;
+                        let open = self.sessions.begin(group);
+                        let command = encode_command(&self.command(write, open.origin, range.epoch));
+                        self.check_command(&command)?;
+                        trace.routed(group, Some(open.origin.into()));
+                        request = Some((group, open, command.clone()));
+                        (group, command)
+                    }
+                };
+                let outcome = self.propose(Some(&trace), group, command, connected_at, deadline).await?;
+                Ok::<_, AttemptError>(outcome)
+            };
+            let result = match timeout_at(deadline, attempt).await {
+                Ok(result) => result,
+                // The deadline came in the middle of an attempt, which may have proposed it.
+                Err(_) if request.is_some() => Err(AttemptError::Uncertain),
+                // Without a session nothing was proposed.
+                Err(_) => Err(AttemptError::NotProposed(
+                    ErrorCode::NoQuorum,
+                    "the gateway's session was not opened in time".into(),
+                )),
+            };
+            let why = match result {
+                Ok(outcome) => match outcome {
+                    Outcome::Done(result) => {
+                        self.see(result.revision);
+                        if let (Some((group, ..)), None, true) = (&request, write.part, self.is_partitioned()) {
+                            self.metrics.partition_writes.count(*group);
+                        }
+                        return Ok(result);
+                    }
+                    // This attempt applied nothing. Whether an earlier one did was forgotten with the session (ONCE-1).
+                    Outcome::SessionUnknown => {
+                        if let Some((of, lost, _)) = request.take() {
+                            self.sessions.on_unknown(of, lost.origin.session);
+                        }
+                        if uncertain {
+                            return Err(ApiError::new(
+                                ErrorCode::OutcomeUnknown,
+                                "the gateway's session has expired before the outcome was known",
+                            ));
+                        }
+                        rerouted("the gateway's session had expired")
+                    }
+                    // No attempt of this number has applied anything, or ever will: routed again, with a new one.
+                    Outcome::WrongEpoch { .. } => {
+                        (rejected_by, uncertain) = (request.take().map(|(group, ..)| group), false);
+                        rerouted("the partition of the key takes no writes until its split has ended")
+                    }
+                    // All members have the level, and the group logs it in a moment.
+                    Outcome::Unsupported if needs_level => {
+                        request = None;
+                        rerouted("the group has not logged its level yet")
+                    }
+                    other => return Err(refusal(other)),
+                },
+                // This refusal says nothing about a copy that an earlier attempt proposed (ONCE-1).
+                Err(AttemptError::Final(error)) if uncertain => {
+                    return Err(ApiError::new(
+                        ErrorCode::OutcomeUnknown,
+                        format!(
+                            "an attempt had no answer, so that the write may or may not take effect; another one was refused: {}",
+                            error.message
+                        ),
+                    ));
+                }
+                Err(AttemptError::Final(error)) => return Err(error),
+                Err(AttemptError::Uncertain) => {
+                    uncertain = true;
+                    AttemptError::Uncertain
+                }
+                Err(not_proposed) => not_proposed,
+            };
+            if Instant::now() >= deadline {
+                return Err(if uncertain {
+                    ApiError::new(
+                        ErrorCode::OutcomeUnknown,
+                        "no answer within timeout_ms; the write may or may not take effect",
+                    )
+                } else {
+                    why.into_api_error()
+                });
+            }
+            trace.waits();
+            self.wait_to_retry(RETRY_DELAY, deadline).await;
+        }
+    }
+
+    async fn open_session(&self, group: GroupId, connected_at: ConnectedAt) -> Result<(), AttemptError> {
+        if self.is_bft() {
+            let me = self.view().and_then(|view| view.me.id);
+            self.sessions.set_owner(me.ok_or_else(|| self.no_group())?);
+        }
+        self.sessions.renew_after(self.pauses.last_end_us());
+        if self.sessions.session_to_open(group).is_none() {
+            return Ok(());
+        }
+        let _one = self.sessions.opening(group).lock_owned().await;
+        let Some(session) = self.sessions.session_to_open(group) else {
+            return Ok(());
+        };
+        let node = self.view().and_then(|view| view.me.id).ok_or_else(|| self.no_group())?;
+        let command = encode_command(&Command::OpenSession { session, node });
+        let limit = Instant::now() + FORWARD_LIMIT;
+        let outcome = self.propose(None, group, command, connected_at, limit).await;
+        match outcome {
+            Ok(Outcome::SessionOpen) => {
+                self.sessions.on_opened(group, session);
+                Ok(())
+            }
+            Ok(other) => Err(AttemptError::Final(refusal(other))),
+            // The write itself was not proposed.
+            Err(AttemptError::Uncertain) => {
+                Err(AttemptError::NotProposed(ErrorCode::NoQuorum, "the gateway's session could not be opened".into()))
+            }
+            Err(other) => Err(other),
+        }
+    }
+
+    /// Whether a command fits the rings: they hold the largest request, and a little more.
+    fn check_command(&self, command: &Bytes) -> Result<(), AttemptError> {
+        let max = self.config.limits.request_bytes_max;
+        if command.len() as u64 <= max + MESSAGE_EXTRA_BYTES / 2 {
+            return Ok(());
+        }
+        Err(AttemptError::Final(ApiError::new(
+            ErrorCode::ValueTooLarge,
+            format!(
+                "the request has {} bytes, comparisons and all branches included, at most {max} (limits.request_bytes_max)",
+                command.len()
+            ),
+        )))
+    }
+
+    /// Has a command applied by the leader of its group, in one attempt.
+    pub(super) async fn propose(
+        &self,
+        trace: Option<&Trace<'_>>,
+        group: GroupId,
+        command: Bytes,
+        connected_at: ConnectedAt,
+        deadline: Instant,
+    ) -> Result<Outcome, AttemptError> {
+        let leader = self.leader_of(group)?;
+        let answer = pin!(async {
+            let until = self.permit(connected_at, deadline)?;
+            match &leader {
+                Leader::Here => {
+                    let began = self.enter(trace, Hop::Propose, None);
+                    let written = self.calls.propose(group, command, until).await;
+                    self.leave(trace, Hop::Propose, began);
+                    if let Some(steps) = written.steps {
+                        self.metrics.record_steps(&steps);
+                        if let Some(trace) = trace {
+                            trace.led(steps);
+                        }
+                    }
+                    Ok(written.result)
+                }
+                Leader::At(node, addr) => {
+                    let call = Call::Propose { group, command };
+                    let reply = self.forward_for(trace, Some(*node), addr, deadline, call);
+                    match reply.await? {
+                        Reply::Proposed(result) => Ok(result),
+                        _ => Err(AttemptError::Uncertain),
+                    }
+                }
+            }
+        });
+        let result = self.unless_leader_changes(group, &leader, answer).await?;
+        match result {
+            Ok(outcome) => decode(&outcome)
+                .map_err(|error| AttemptError::Final(ApiError::new(ErrorCode::OutcomeUnknown, error.to_string()))),
+            Err(error) => Err(consensus_error(error)),
+        }
+    }
+}
+
+/// The error of an attempt that applied nothing, and whose successor is routed again.
+fn rerouted(why: &str) -> AttemptError {
+    AttemptError::NotProposed(ErrorCode::NotReady, why.into())
+}
+
+fn first_key(txn: &Txn) -> Bytes {
+    let compared = txn.compare.first().map(|compare| &compare.key);
+    compared.or_else(|| Some(txn.ops().next()?.keys()?.0)).cloned().unwrap_or_default()
+}

@@ -1,0 +1,165 @@
+//! Serves REST over HTTP/2 with the h2 library. hyper, which serves everything else, cannot send `100 Continue` there.
+
+use super::client_stream::ClientStream;
+use super::middleware::{Gate, ReceivedBody};
+use super::{LATE_FRAMES_MAX, PING_INTERVAL, RESETS_AT_ONCE_MAX, STREAMS_MAX, Served};
+use crate::limits::responses::{AnswerBody, Watchdog};
+use crate::rest::expects_continue;
+use crate::tls::Socket;
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
+use http::{Method, Request, Response, StatusCode, header};
+use http_body_util::BodyExt;
+use hyper::body::{Body, Frame, SizeHint};
+use hyper::rt::Executor;
+use hyper::service::Service;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, SystemTime};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+/// The flow control window for request bodies, of a stream and of the whole connection.
+const WINDOW_BYTES: u32 = 1 << 20;
+const HEADER_BYTES_MAX: u32 = 16 << 10;
+/// The time limit for the response to a ping, which may be queued behind a slow upload.
+const PONG_LIMIT: Duration = Duration::from_secs(60);
+
+/// Serves a connection until it ends. After `closing` is notified, the client may start no more requests.
+pub(super) async fn serve(stream: ClientStream<Socket>, gate: Gate, watchdog: &Watchdog, closing: &Notify) -> Served {
+    let mut connection = h2::server::Builder::new()
+        .initial_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(RESETS_AT_ONCE_MAX)
+        .max_local_error_reset_streams(Some(LATE_FRAMES_MAX))
+        .handshake(stream)
+        .await?;
+    let mut hangs = pin!(until_client_hangs(connection.ping_pong().expect("it is taken only here")));
+    let executor = watchdog.stream_executor();
+    loop {
+        tokio::select! {
+            biased;
+            () = closing.notified() => connection.graceful_shutdown(),
+            accepted = connection.accept() => {
+                let Some((request, sender)) = accepted.transpose()? else { return Ok(()) };
+                let (body_wanted, is_head) = (Arc::new(Notify::new()), request.method() == Method::HEAD);
+                let response = gate.call(RequestBody::wrap(request, &body_wanted));
+                executor.execute(respond(response, sender, body_wanted, is_head));
+            }
+            () = &mut hangs => return Err("the client does not respond to pings".into()),
+        }
+    }
+}
+
+async fn until_client_hangs(mut pings: PingPong) {
+    loop {
+        sleep(PING_INTERVAL).await;
+        if timeout(PONG_LIMIT, pings.ping(Ping::opaque())).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Sends the response to one request, preceded by `100 Continue` if `body_wanted` is notified first.
+async fn respond(
+    response: impl Future<Output = Result<Response<AnswerBody>, Infallible>>,
+    mut sender: SendResponse<Bytes>,
+    body_wanted: Arc<Notify>,
+    is_head: bool,
+) -> Served {
+    let mut response = pin!(response);
+    let (mut head, body) = loop {
+        tokio::select! {
+            biased;
+            Ok(response) = &mut response => break response.into_parts(),
+            () = body_wanted.notified() => {
+                sender.send_informational(Response::builder().status(StatusCode::CONTINUE).body(())?)?;
+            }
+            _ = poll_fn(|context| sender.poll_reset(context)) => return Ok(()),
+        }
+    };
+    head.headers.insert(header::DATE, httpdate::fmt_http_date(SystemTime::now()).try_into()?);
+    let is_empty = is_head || body.is_end_stream();
+    if let Some(bytes) = body.size_hint().exact().filter(|_| !is_empty) {
+        head.headers.entry(header::CONTENT_LENGTH).or_insert(bytes.into());
+    }
+    let stream = sender.send_response(Response::from_parts(head, ()), is_empty)?;
+    if is_empty { Ok(()) } else { send_body(body, stream).await }
+}
+
+/// Passes a body on no faster than the client reads it.
+async fn send_body(mut body: AnswerBody, mut stream: SendStream<Bytes>) -> Served {
+    loop {
+        let frame = tokio::select! {
+            biased;
+            _ = poll_fn(|context| stream.poll_reset(context)) => return Ok(()),
+            frame = body.frame() => frame,
+        };
+        let data = match frame.transpose().inspect_err(|_| stream.send_reset(Reason::INTERNAL_ERROR))? {
+            // REST has no trailers.
+            Some(frame) => frame.into_data().unwrap_or_default(),
+            None => return Ok(stream.send_data(Bytes::new(), true)?),
+        };
+        stream.reserve_capacity(data.len().min(1));
+        while !data.is_empty() && stream.capacity() == 0 {
+            poll_fn(|context| stream.poll_capacity(context)).await.ok_or("the stream was reset")??;
+        }
+        let is_last = body.is_end_stream();
+        stream.send_data(data, is_last)?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+struct RequestBody {
+    stream: RecvStream,
+    /// What is left of its `content-length`.
+    left_bytes: Option<u64>,
+    /// Notified at the first read, if the client waits for `100 Continue`. So a request can be rejected before that.
+    wanted: Option<Arc<Notify>>,
+}
+
+impl RequestBody {
+    fn wrap(request: Request<RecvStream>, wanted: &Arc<Notify>) -> Request<RequestBody> {
+        let left_bytes = request.headers().get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+        let wanted = expects_continue(request.headers()).then(|| wanted.clone());
+        request.map(|stream| RequestBody { stream, left_bytes, wanted })
+    }
+}
+
+impl ReceivedBody for RequestBody {}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        if let Some(wanted) = self.wanted.take() {
+            wanted.notify_one();
+        }
+        let Some(data) = ready!(self.stream.poll_data(context)).transpose()? else {
+            return self.stream.poll_trailers(context).map_ok(|it| it.map(Frame::trailers)).map(Result::transpose);
+        };
+        self.stream.flow_control().release_capacity(data.len())?;
+        self.left_bytes = self.left_bytes.map(|left| left.saturating_sub(data.len() as u64));
+        Poll::Ready(Some(Ok(Frame::data(data))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.stream.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.left_bytes.or(self.is_end_stream().then_some(0)).map(SizeHint::with_exact).unwrap_or_default()
+    }
+}

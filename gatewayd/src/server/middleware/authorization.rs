@@ -1,0 +1,99 @@
+//! Lets a request in by the [`Rule`] of its route, before its body is read. Acts of operators are logged here, whatever they are.
+
+use super::route_rules::Rule;
+use super::slow_body::CheckedAtEnd;
+use crate::auth::audit::{Entry, Event, Subject};
+use crate::auth::{Client, Credential, Need, Who};
+use crate::router::{Core, Fresh};
+use crate::server::Port;
+use axum::body::Body;
+use http::{Request, Response};
+use mareedb_api::error::ERROR_CODE;
+use mareedb_api::values::{AuthMode, Power};
+use mareedb_api::{ApiError, ErrorCode};
+use std::sync::Arc;
+
+/// A request at the gate.
+pub(crate) struct Entrance {
+    who: Who,
+    rule: Rule,
+    port: Port,
+    /// Of an act: its method and path, or its call.
+    call: String,
+}
+
+impl Entrance {
+    /// Also tells the routes who asks.
+    pub(crate) fn new<B>(request: &mut Request<B>, rule: Rule, port: Port, client: Arc<Client>) -> Entrance {
+        let mut who = Who::new(client, Credential::of(request.headers()));
+        let mut call = String::new();
+        if matches!(rule, Rule::Needs(_, Need::Power(power), _) if !matches!(power, Power::Monitor | Power::Proofs)) {
+            who.act = Some(Arc::default());
+            call = match port {
+                Port::Rest => {
+                    format!("{} {}", request.method(), request.uri().path_and_query().map_or("", |it| it.as_str()))
+                }
+                Port::Grpc => request.uri().path().trim_start_matches(crate::grpc::PATHS).into(),
+            };
+        }
+        request.extensions_mut().insert(who.clone());
+        Entrance { who, rule, port, call }
+    }
+
+    /// Returns what the audit log is to have of it.
+    pub(crate) async fn enter<'a>(&self, core: &'a Core) -> Result<Option<Box<Entry<'a>>>, ApiError> {
+        let who = &self.who;
+        let (name, need, fresh) = match self.rule {
+            // SEC-3
+            Rule::Unlisted if core.access.policy(Fresh::Local).is_some_and(|policy| policy.mode != AuthMode::Off) => {
+                return Err(match self.port {
+                    Port::Rest => ApiError::new(ErrorCode::NotFound, "there is nothing at this path")
+                        .with_remedy("See /openapi.json for what there is."),
+                    Port::Grpc => ApiError::new(ErrorCode::Unsupported, "there is no such call"),
+                });
+            }
+            // It is checked again when it is decoded, and waits there for as long as it has asked.
+            Rule::Needs(_, Need::AnyKey, fresh) if core.access.policy(fresh).is_none() => {
+                return Ok(None);
+            }
+            Rule::Needs(name, need, fresh) => (name, need, fresh),
+            Rule::Health | Rule::Open | Rule::Unlisted => return Ok(None),
+        };
+        let grant = core.allow(who, name, need, fresh, core.deadline(0)?).await?;
+        if need != Need::AnyKey {
+            core.count_anonymous(who, &grant, name);
+        }
+        let Some(act) = &who.act else { return Ok(None) };
+        act.user.get_or_init(|| grant.user.clone());
+        core.audit.begin(
+            who,
+            &grant.user,
+            &self.call,
+            vec![Subject { event: Event::Act, what: String::new(), operation: None }],
+        )
+    }
+
+    /// Makes the permission be checked again at the end of the body. Requests for keys are checked when they are decoded.
+    pub(crate) fn check_at_end(&self, core: &Arc<Core>, body: Body) -> Body {
+        let (name, need, fresh) = match self.rule {
+            Rule::Needs(name, need, fresh) if need != Need::AnyKey && !hyper::body::Body::is_end_stream(&body) => {
+                (name, need, fresh)
+            }
+            _ => return body,
+        };
+        let (core, who) = (core.clone(), self.who.clone());
+        let check = async move { core.allow(&who, name, need, fresh, core.deadline(0)?).await.map(drop) };
+        Body::new(CheckedAtEnd::new(body, Box::pin(check)))
+    }
+
+    /// Logs an act with its outcome.
+    pub(crate) fn leave<B>(entry: Option<Box<Entry<'_>>>, answer: &Response<B>) {
+        let Some(mut entry) = entry else { return };
+        let headers = answer.headers();
+        let code = answer.extensions().get::<ErrorCode>().map(|code| code.as_str());
+        let code = code.or_else(|| headers.get(ERROR_CODE)?.to_str().ok());
+        let has_failed =
+            !answer.status().is_success() || headers.get("grpc-status").is_some_and(|status| status != "0");
+        entry.end_act(code.unwrap_or(if has_failed { ErrorCode::BadRequest.as_str() } else { "OK" }));
+    }
+}

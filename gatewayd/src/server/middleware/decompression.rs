@@ -1,0 +1,253 @@
+//! Decompression of messages over gRPC, before anything else reads them.
+//!
+//! **Invariant.** A decompressed message takes capacity as bodies do, and is never longer than the largest one allowed: a few bytes can
+//! stand for gigabytes. Non-goal: answers, which are not compressed.
+
+use crate::limits::byte_budget::RequestCapacity;
+use bytes::{Buf, Bytes, BytesMut};
+use flate2::read::{GzDecoder, ZlibDecoder};
+use http::{HeaderMap, HeaderValue};
+use hyper::body::{Body, Frame, SizeHint};
+use mareedb_api::ApiError;
+use std::io::Read;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+/// The header of each message: whether it is compressed, and its length.
+const HEADER_BYTES: usize = 5;
+/// Bytes that are decompressed at a time.
+const STEP_BYTES: usize = 16 << 10;
+
+/// The compression of a request's messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// RFC 1952
+    Gzip,
+    /// RFC 1950
+    Deflate,
+}
+
+impl Encoding {
+    /// Takes the encoding out of the headers, since the messages are decompressed later on.
+    pub fn take(headers: &mut HeaderMap) -> Option<Encoding> {
+        const NAME: &str = "grpc-encoding";
+        let named = |value: &HeaderValue| match value.as_bytes() {
+            b"gzip" => Some(Encoding::Gzip),
+            b"deflate" => Some(Encoding::Deflate),
+            _ => None,
+        };
+        let encoding = headers.get(NAME).and_then(named)?;
+        headers.remove(NAME);
+        Some(encoding)
+    }
+}
+
+/// Decompresses a message; `Err`: it cannot be decompressed, or is longer than `max`.
+pub fn plain(encoding: Encoding, message: &[u8], max: usize) -> Result<Vec<u8>, ApiError> {
+    inflate(encoding, message, |bytes, _| bytes <= max)
+}
+
+fn inflate(
+    encoding: Encoding,
+    message: &[u8],
+    mut has_capacity: impl FnMut(usize, usize) -> bool,
+) -> Result<Vec<u8>, ApiError> {
+    let mut reader: Box<dyn Read + '_> = match encoding {
+        Encoding::Gzip => Box::new(GzDecoder::new(message)),
+        Encoding::Deflate => Box::new(ZlibDecoder::new(message)),
+    };
+    let mut plain = Vec::new();
+    let mut step = [0; STEP_BYTES];
+    loop {
+        let bytes = reader
+            .read(&mut step)
+            .map_err(|error| ApiError::bad_request(format!("the message cannot be decompressed: {error}")))?;
+        if bytes == 0 {
+            return Ok(plain);
+        }
+        if !has_capacity(plain.len() + bytes, bytes) {
+            return Err(ApiError::bad_request("the message is too large"));
+        }
+        plain.extend_from_slice(&step[..bytes]);
+    }
+}
+
+/// A body whose compressed messages are decompressed.
+pub struct Inflated<B> {
+    body: B,
+    encoding: Encoding,
+    capacity: Option<Arc<RequestCapacity>>,
+    /// Largest message, in bytes.
+    max: usize,
+    /// Bytes of messages that are not complete.
+    buffer: BytesMut,
+    /// Bytes that are left of a message that passes unchanged.
+    unchanged_left: usize,
+}
+
+impl<B> Inflated<B> {
+    /// Decompresses the messages of this body.
+    pub fn new(body: B, encoding: Encoding, capacity: Option<Arc<RequestCapacity>>, max: usize) -> Inflated<B> {
+        Inflated { body, encoding, capacity, max, buffer: BytesMut::new(), unchanged_left: 0 }
+    }
+
+    /// The next complete message, or what has come of one that passes unchanged.
+    fn next(&mut self) -> Result<Option<Bytes>, tonic::Status> {
+        if self.unchanged_left > 0 && !self.buffer.is_empty() {
+            let len = self.unchanged_left.min(self.buffer.len());
+            self.unchanged_left -= len;
+            return Ok(Some(self.buffer.split_to(len).freeze()));
+        }
+        let Some((header, rest)) = self.buffer.split_first_chunk::<HEADER_BYTES>() else {
+            return Ok(None);
+        };
+        let [flag, length @ ..] = *header;
+        let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
+        // Invalid ones pass unchanged, too: what reads them reports the error.
+        if flag != 1 || length > self.max {
+            self.unchanged_left = HEADER_BYTES.saturating_add(length);
+            return self.next();
+        }
+        if rest.len() < length {
+            return Ok(None);
+        }
+        let (capacity, max) = (&self.capacity, self.max);
+        let mut full = false;
+        let message = inflate(self.encoding, &rest[..length], |bytes, more| {
+            full = !capacity.as_ref().is_none_or(|capacity| capacity.grow(more));
+            !full && bytes <= max
+        });
+        let message = match message {
+            Ok(message) => message,
+            Err(_) if full => return Err(crate::limits::byte_budget::no_capacity().to_status()),
+            Err(error) => return Err(error.to_status()),
+        };
+        self.buffer.advance(HEADER_BYTES + length);
+        let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
+        let mut plain = BytesMut::with_capacity(HEADER_BYTES + message.len());
+        plain.extend_from_slice(&[0]);
+        plain.extend_from_slice(&length.to_be_bytes());
+        plain.extend_from_slice(&message);
+        Ok(Some(plain.freeze()))
+    }
+}
+
+impl<B> Body for Inflated<B>
+where
+    B: Body<Data = Bytes, Error = tonic::Status> + Unpin,
+{
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
+        loop {
+            match self.next() {
+                Ok(Some(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
+                Ok(None) => {}
+                Err(status) => return Poll::Ready(Some(Err(status))),
+            }
+            let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)) else {
+                // An incomplete message is passed on: what reads it reports the error.
+                let left = self.buffer.split().freeze();
+                return Poll::Ready((!left.is_empty()).then(|| Ok(Frame::data(left))));
+            };
+            match frame?.into_data() {
+                Ok(data) => self.buffer.extend_from_slice(&data),
+                Err(other) => return Poll::Ready(Some(Ok(other))),
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.buffer.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::byte_budget::ByteBudget;
+    use axum::body::to_bytes;
+    use flate2::Compression;
+    use flate2::write::{GzEncoder, ZlibEncoder};
+    use futures::stream;
+    use http_body_util::StreamBody;
+    use std::io::Write;
+
+    const MAX: usize = 1 << 20;
+
+    fn compressed(encoding: Encoding, message: &[u8]) -> Vec<u8> {
+        let fast = Compression::fast();
+        match encoding {
+            Encoding::Gzip => {
+                let mut writer = GzEncoder::new(Vec::new(), fast);
+                writer.write_all(message).unwrap();
+                writer.finish().unwrap()
+            }
+            Encoding::Deflate => {
+                let mut writer = ZlibEncoder::new(Vec::new(), fast);
+                writer.write_all(message).unwrap();
+                writer.finish().unwrap()
+            }
+        }
+    }
+
+    fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
+        let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+        [&[flag], &length[..], message].concat()
+    }
+
+    /// What is read of bytes that arrive in pieces of this size.
+    async fn read(
+        encoding: Encoding,
+        sent: &[u8],
+        piece: usize,
+        capacity: Option<Arc<RequestCapacity>>,
+    ) -> Result<Bytes, axum::Error> {
+        let pieces: Vec<_> = sent.chunks(piece).map(Bytes::copy_from_slice).collect();
+        let pieces = pieces.into_iter().map(|piece| Ok(Frame::data(piece)));
+        let body = StreamBody::new(stream::iter(pieces));
+        let body = Inflated::new(body, encoding, capacity, MAX);
+        to_bytes(axum::body::Body::new(body), usize::MAX).await
+    }
+
+    #[tokio::test]
+    async fn compressed_messages_are_decompressed_and_others_pass_unchanged() {
+        let message = b"one bell ".repeat(1000);
+        for encoding in [Encoding::Gzip, Encoding::Deflate] {
+            let sent = [framed(1, &compressed(encoding, &message)), framed(1, &compressed(encoding, b""))].concat();
+            let expected = [framed(0, &message), framed(0, b"")].concat();
+            for piece in [1, 7, usize::MAX] {
+                let read = read(encoding, &sent, piece, None).await.unwrap();
+                assert_eq!(read, expected, "{encoding:?} {piece}");
+            }
+        }
+        // Its payload looks like the header of a compressed message.
+        let plain = [framed(0, &[1, 0, 0, 0, 1].repeat(50)), framed(0, b"")].concat();
+        for as_is in [plain, framed(0, &message), framed(7, b"x"), b"\x01\0\0\0\x09ab".to_vec()] {
+            let read = read(Encoding::Gzip, &as_is, 3, None).await.unwrap();
+            assert_eq!(read, as_is);
+        }
+        let nonsense = framed(1, b"no gzip");
+        assert!(read(Encoding::Gzip, &nonsense, 99, None).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_few_bytes_that_stand_for_many_are_refused() {
+        let gzip = |bytes: usize| framed(1, &compressed(Encoding::Gzip, &vec![0; bytes]));
+        assert!(read(Encoding::Gzip, &gzip(MAX), 9999, None).await.is_ok());
+        assert!(read(Encoding::Gzip, &gzip(MAX + 1), 9999, None).await.is_err());
+        let budget = ByteBudget::new(MAX / 2);
+        let capacity = budget.take_request();
+        assert!(read(Encoding::Gzip, &gzip(MAX), 9999, capacity).await.is_err());
+        assert!(budget.take_request().is_some(), "its capacity is released");
+    }
+}

@@ -1,0 +1,504 @@
+//! Accepts connections, and finds out what each of them speaks.
+
+pub(crate) mod admin_socket;
+pub mod authority;
+pub mod client_stream;
+mod http2;
+pub mod middleware;
+mod peer;
+
+use crate::auth::{Client, Transport};
+use crate::grpc::fast_path::ClientSocket;
+use crate::limits::pauses::{self, AcceptQueue};
+use crate::limits::responses::Watchdog;
+use crate::peer::Peers;
+use crate::peer::frame::MAGIC;
+use crate::router::Core;
+use crate::tls::{HANDSHAKE, Renewals, Socket};
+use axum::Router;
+use client_stream::ClientStream;
+use futures::FutureExt;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use mareedb_config::TlsMode;
+use middleware::Gate;
+use nix::sys::socket::{setsockopt, sockopt};
+use socket2::SockRef;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// A connection whose first bytes do not come within this time is closed.
+const FIRST_BYTES_LIMIT: Duration = Duration::from_secs(10);
+/// Idle time after which a connection over HTTP/1 is closed. Longer than the pools of most clients and proxies keep theirs (90 s): a
+/// request on its way to a connection that is being closed is lost.
+const HTTP1_IDLE_LIMIT: Duration = Duration::from_secs(120);
+/// How clients know of that limit; less, since a request needs time to arrive.
+pub(crate) const KEEP_ALIVE: &str = "timeout=115";
+/// The first bytes of an HTTP/2 connection.
+const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Requests that one HTTP/2 connection may have open.
+const STREAMS_MAX: u32 = 256;
+/// Streams that a client may cancel before they are looked at. h2's own 20 close the connection of a client whose deadlines pass together.
+const RESETS_AT_ONCE_MAX: usize = 1_000;
+/// Frames for forgotten streams in a connection's life. Each upload that is refused under overload may leave some.
+const LATE_FRAMES_MAX: usize = 1 << 20;
+/// Time between pings over HTTP/2, by which a connection is closed whose client hangs, though its kernel answers.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+/// TCP keepalive: idle time before the first probe.
+const KEEPALIVE_IDLE_S: u32 = 30;
+/// Time between probes.
+const KEEPALIVE_INTERVAL_S: u32 = 10;
+/// Unanswered probes after which the connection is closed.
+const KEEPALIVE_PROBES: u32 = 3;
+/// Bytes between hyper and the task that has a client's socket, in each direction.
+const PIPE_BYTES: usize = 64 << 10;
+/// Most unsent bytes of answers in the kernel. By default it takes some megabytes from whichever streams are next, and then nothing from
+/// any for as long as a slow client needs for those: the others would look unread.
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
+/// Delay after an accept that failed: without descriptors the next one fails, too, until a connection has ended.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Time that requests in flight have to end at a stop.
+const STOP_LIMIT: Duration = Duration::from_secs(3);
+/// Time until a connection without a request is closed at a stop. Requests on their way need it; but new connections wait until this
+/// process has ended and the next gatewayd begins.
+const IDLE_LIMIT: Duration = Duration::from_millis(200);
+
+/// The port on which a connection came.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// REST, the dashboard and metrics.
+    Rest,
+    /// gRPC and the streams of peers.
+    Grpc,
+}
+
+/// What both ports share.
+#[derive(Clone)]
+pub struct ServerContext {
+    /// Carries out requests.
+    pub core: Arc<Core>,
+    /// Streams to other nodes.
+    pub peers: Arc<Peers>,
+    /// Turns true at a graceful stop.
+    pub stop: watch::Receiver<bool>,
+    /// Has a receiver for each connection of a client.
+    pub clients: Arc<watch::Sender<()>>,
+}
+
+impl ServerContext {
+    /// Waits until the stop, and until no client is connected whose requests may need other nodes.
+    async fn all_clients_gone(&self) {
+        // The sender lives as long as this process.
+        let _ = self.stop.clone().wait_for(|stop| *stop).await;
+        self.clients.closed().await;
+    }
+}
+
+/// Serves one port until the stop; then requests in flight end, within limits.
+pub async fn serve(context: ServerContext, listener: TcpListener, router: Router, port: Port) {
+    let slots = usize::try_from(context.core.config.limits.connections_max).unwrap_or(usize::MAX);
+    let slots = Arc::new(Semaphore::new(slots.min(Semaphore::MAX_PERMITS)));
+    let gate = Gate::new(router, port, context.core.clone());
+    let mut connections = JoinSet::new();
+    let mut stop = context.stop.clone();
+    let mut paused = context.core.pauses.watch();
+    let mut queue = AcceptQueue::default();
+    loop {
+        queue.check(&context.core.pauses, &listener);
+        let accepted = tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => break,
+            Some(_) = connections.join_next() => continue,
+            Ok(()) = paused.changed() => continue,
+            accepted = listener.accept() => accepted,
+        };
+        let stream = match accepted {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                // Too many open files, or a connection that was gone before it was accepted.
+                tracing::warn!(%error, "accept");
+                queue.on_accept_error(&listener);
+                sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            }
+        };
+        // Peers need no slot: one is taken once it is known that the connection is a client's.
+        let (context, gate, slots) = (context.clone(), gate.for_connection(queue.on_accepted()), slots.clone());
+        connections.spawn(async move {
+            if let Err(error) = serve_connection(context, stream, gate, slots, port).await {
+                tracing::debug!(%error, "connection ended");
+            }
+        });
+    }
+    drop(listener);
+    let drained = timeout(STOP_LIMIT, async { while connections.join_next().await.is_some() {} });
+    if drained.await.is_err() {
+        tracing::info!("connections that did not end in time are closed");
+    }
+}
+
+type Served = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+
+/// Finds out who has made a connection, and what it speaks. `None`: it was closed before, as by a check whether the port is open.
+async fn open(context: &ServerContext, stream: TcpStream) -> io::Result<Option<(Socket, Client, Vec<u8>)>> {
+    let (tls, from) = (&context.peers.tls, stream.peer_addr()?.ip().to_canonical());
+    let mut client = Client { address: Some(from), is_local: is_local(&stream), ..Client::local(Transport::Plain) };
+    let mut first = [0];
+    let mut socket: Socket = if tls.mode() != TlsMode::Off && stream.peek(&mut first).await? > 0 && first == [HANDSHAKE]
+    {
+        let secured = tls.accept(stream, from).await.inspect_err(|error| {
+            if let Some(why) = mareedb_tls::failure(error) {
+                context.core.audit.handshake_failed(from, &mareedb_tls::explain(why));
+            }
+        })?;
+        client.transport = if secured.is_node { Transport::Node } else { Transport::Tls };
+        client.certificate = secured.certificate;
+        secured.socket
+    } else {
+        Box::new(stream)
+    };
+    Ok(first_bytes(&mut socket).await.ok().map(|first| (socket, client, first)))
+}
+
+/// Awaits the beginning of a connection. `None`: it takes too long (SEC-6), or the node stops.
+async fn in_time<T>(context: &ServerContext, beginning: impl Future<Output = T>) -> Option<T> {
+    let mut stop = context.stop.clone();
+    let idle = async {
+        let _ = stop.wait_for(|stop| *stop).await;
+        sleep(IDLE_LIMIT).await;
+    };
+    tokio::select! {
+    begun = timeout(FIRST_BYTES_LIMIT, beginning) => begun.ok(),
+    () = idle => None,
+    }
+}
+
+/// Serves a connection of `admin.sock`, behind the gate of REST or that of gRPC. It needs no slot: an operator gets in when all are taken.
+pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [rest, grpc]: [Gate; 2]) -> Served {
+    let _client = context.clients.subscribe();
+    let Some(Ok(first)) = in_time(&context, first_bytes(&mut stream)).await else {
+        return Ok(());
+    };
+    let watchdog = Watchdog::new(Duration::from_millis(context.core.config.limits.timeout_ms_max));
+    let renewals = context.peers.tls.renewals();
+    if first == PREFACE {
+        return serve_http(&context, ClientStream::http2(first, stream, true), grpc, renewals, &watchdog, true).await;
+    }
+    let stream = ClientStream::http1(first, stream, rest.requests());
+    serve_http(&context, stream, rest, renewals, &watchdog, false).await
+}
+
+async fn serve_connection(
+    context: ServerContext,
+    stream: TcpStream,
+    gate: Gate,
+    slots: Arc<Semaphore>,
+    port: Port,
+) -> Served {
+    stream.set_nodelay(true)?;
+    keep_alive(&stream)?;
+    // Of the streams of other nodes only replies are sent here.
+    SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+    let (connected, renewals) = (context.clients.subscribe(), context.peers.tls.renewals());
+    // Boxed: a handshake takes some kilobytes, for a moment.
+    let Some((stream, client, first)) =
+        in_time(&context, Box::pin(open(&context, stream))).await.transpose()?.flatten()
+    else {
+        return Ok(());
+    };
+    if port == Port::Grpc && first == MAGIC {
+        drop(connected);
+        tokio::select! {
+        served = Box::pin(peer::serve(context.core.clone(), context.peers.clone(), stream, client, renewals)) => served?,
+        () = context.all_clients_gone() => {}
+        }
+        return Ok(());
+    }
+    // Beyond limits.connections_max a connection is closed at once: the client notices and can go elsewhere.
+    let Ok(_slot) = slots.try_acquire_owned() else {
+        return Ok(());
+    };
+    let gate = gate.of(Arc::new(client));
+    // A client may take as long to read as a request may take.
+    let limit = Duration::from_millis(context.core.config.limits.timeout_ms_max);
+    let watchdog = Watchdog::new(limit);
+    if first != PREFACE {
+        let stream = ClientStream::http1(first, stream, gate.requests());
+        return serve_http(&context, stream, gate, renewals, &watchdog, false).await;
+    }
+    // The gate refuses all of it but health checks.
+    if port == Port::Rest || gate.lacks_tls() {
+        let stream = ClientStream::http2(first, stream, port == Port::Grpc);
+        return serve_http(&context, stream, gate, renewals, &watchdog, true).await;
+    }
+    let (near, far) = tokio::io::duplex(PIPE_BYTES);
+    let socket = ClientSocket::new(context.core.clone(), gate.client().clone(), stream, near, watchdog.answers());
+    // A task of its own, which ends with this one: hyper has nothing to do for most requests.
+    let mut serving = JoinSet::new();
+    serving.spawn(pauses::serve(gate.connected_at(), socket.run()));
+    let stream = ClientStream::http2(first, Box::new(far) as Socket, true);
+    let served = serve_http(&context, stream, gate, renewals, &watchdog, true).await;
+    if served.is_err() {
+        // The client still learns why, and which calls were carried out.
+        let _ = timeout(IDLE_LIMIT, serving.join_next()).await;
+        return served;
+    }
+    // The calls that are left have their time. No more begin.
+    match timeout(2 * limit, serving.join_next()).await? {
+        Some(served) => Ok(served??),
+        None => Ok(()),
+    }
+}
+
+/// Serves HTTP/1 or gRPC until the connection ends. After `closing` is notified, the client may start no more requests.
+async fn serve_with_hyper(stream: ClientStream<Socket>, gate: Gate, watchdog: &Watchdog, closing: &Notify) -> Served {
+    let mut builder = auto::Builder::new(watchdog.stream_executor());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_LIMIT);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING_INTERVAL)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(RESETS_AT_ONCE_MAX)
+        .max_local_error_reset_streams(LATE_FRAMES_MAX);
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), gate));
+    tokio::select! {
+        biased;
+        () = closing.notified() => connection.as_mut().graceful_shutdown(),
+        served = connection.as_mut() => return served,
+    }
+    connection.await
+}
+
+/// Serves a client's connection, and closes it when the node stops or the client misbehaves.
+async fn serve_http(
+    context: &ServerContext,
+    stream: ClientStream<Socket>,
+    gate: Gate,
+    renewals: Renewals,
+    watchdog: &Watchdog,
+    is_http2: bool,
+) -> Served {
+    let client = gate.client().clone();
+    let certificate = client.certificate.as_ref();
+    let (pauses, connected_at) = (context.core.pauses.clone(), gate.connected_at());
+    let mut stop = context.stop.clone();
+    let mut shutdown = context.core.shutdown.watch();
+    shutdown.mark_unchanged();
+    let closing = Notify::new();
+    let mut serving = pin!(if is_http2 && gate.port() == Port::Rest {
+        Box::pin(http2::serve(stream, gate, watchdog, &closing)).left_future()
+    } else {
+        serve_with_hyper(stream, gate, watchdog, &closing).right_future()
+    });
+    let outdated = async || match certificate {
+        Some(_) => context.peers.tls.outdated(renewals, certificate).await,
+        None => std::future::pending().await,
+    };
+    let served = async {
+        // Before a stop HTTP/2 clients are asked at once to go elsewhere. Over HTTP/1 answers do that, and a connection without a request
+        // stays open: one may be on its way.
+        let is_draining = tokio::select! {
+            served = serving.as_mut() => return served,
+            _ = stop.wait_for(|stop| *stop) => false,
+            () = pauses.wait_to_close(connected_at, is_http2) => false,
+            () = outdated() => false,
+            Ok(()) = shutdown.changed(), if is_http2 => true,
+        };
+        closing.notify_one();
+        if is_draining {
+            // Clients that do not know it yet are served until the stop.
+            tokio::select! {
+                served = serving.as_mut() => return served,
+                _ = stop.wait_for(|stop| *stop) => {}
+            }
+        }
+        tokio::select! {
+            served = serving.as_mut() => served,
+            // Half a request, or a client of HTTP/2 that does not answer: hyper would wait for them.
+            () = watchdog.idle_for(IDLE_LIMIT) => Ok(()),
+        }
+    };
+    let unread = "the client does not read what it has asked for";
+    tokio::select! {
+        served = watchdog.serve(served) => served.unwrap_or_else(|| Err(unread.into())),
+        () = watchdog.unread_answer() => Err(unread.into()),
+        // Requests in flight have time to end, and watches are cut.
+        () = outdated().then(|()| sleep(STOP_LIMIT)) => Err("its certificate may count no more".into()),
+    }
+}
+
+/// Reads as much as shows what the connection speaks: eight bytes, less than the shortest request, or the whole preface of HTTP/2, since
+/// hyper would wait for its rest without end.
+async fn first_bytes(stream: &mut Socket) -> io::Result<Vec<u8>> {
+    let mut first = vec![0; MAGIC.len()];
+    stream.read_exact(&mut first).await?;
+    if PREFACE.starts_with(&first) {
+        let mut rest = [0; PREFACE.len() - MAGIC.len()];
+        stream.read_exact(&mut rest).await?;
+        first.extend_from_slice(&rest);
+    }
+    Ok(first)
+}
+
+/// Whether a connection comes from this machine.
+fn is_local(stream: &TcpStream) -> bool {
+    let (Ok(own), Ok(peer)) = (stream.local_addr(), stream.peer_addr()) else {
+        return false;
+    };
+    peer.ip() == own.ip() || peer.ip().to_canonical().is_loopback()
+}
+
+/// Sets TCP keepalive, so that a host that vanished does not keep its slot.
+fn keep_alive(stream: &TcpStream) -> nix::Result<()> {
+    setsockopt(stream, sockopt::KeepAlive, &true)?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_S)?;
+    setsockopt(stream, sockopt::TcpKeepInterval, &KEEPALIVE_INTERVAL_S)?;
+    setsockopt(stream, sockopt::TcpKeepCount, &KEEPALIVE_PROBES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::gateway;
+    use crate::router::session::Sessions;
+    use axum::routing::post;
+    use mareedb_config::Config;
+    use mareedb_ipc::testing::NodeInProcess;
+    use std::net::SocketAddr;
+    use tokio::io::AsyncWriteExt;
+    use tokio::task::JoinHandle;
+    use tokio::time::Instant;
+
+    /// A served port of gRPC, and the sender that stops it.
+    async fn serve_port(node: &NodeInProcess, router: Router) -> (SocketAddr, watch::Sender<bool>, JoinHandle<()>) {
+        let pump = gateway(node);
+        let (calls, peers) = (pump.calls.clone(), pump.peers.clone());
+        let (stop, stopping) = watch::channel(false);
+        let context = ServerContext {
+            core: Core::new(calls, peers.clone(), Sessions::new(), Config::default()),
+            peers,
+            stop: stopping,
+            clients: Arc::default(),
+        };
+        context.core.offer_policy(&bytes::Bytes::new());
+        context.core.access.confirm(Instant::now());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let serving = tokio::spawn(serve(context, listener, router, Port::Grpc));
+        (addr, stop, serving)
+    }
+
+    /// Without routes: what reaches them is UNIMPLEMENTED.
+    #[tokio::test]
+    async fn from_the_second_request_on_keys_are_served_without_hyper() {
+        use mareedb_api::v1::{GetRequest, kv_client::KvClient};
+        let node = NodeInProcess::small("{}");
+        let (addr, _stop, _serving) = serve_port(&node, Router::new()).await;
+        let mut client = KvClient::connect(format!("http://{addr}")).await.unwrap();
+        let mut codes = Vec::new();
+        for _ in 0..4 {
+            let get = GetRequest { key: "key".into(), timeout_ms: 1, ..GetRequest::default() };
+            codes.push(client.get(get).await.unwrap_err().code());
+        }
+        // The node knows no cluster yet.
+        assert_eq!(codes[2..], [tonic::Code::Unavailable; 2], "{codes:?}");
+    }
+
+    /// As when a node was busy for longer than the deadlines of a client's calls.
+    #[tokio::test]
+    async fn calls_that_are_cancelled_together_leave_the_connection_open() {
+        let node = NodeInProcess::small("{}");
+        let (addr, _stop, _serving) = serve_port(&node, Router::new()).await;
+        let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
+            let len = u8::try_from(payload.len()).unwrap();
+            [&[0, 0, len, kind, flags, 0, 0, 0, stream], payload].concat()
+        };
+        let mut sent = [&PREFACE[..], &frame(4, 0, 0, &[])].concat();
+        for stream in (1..100).step_by(2) {
+            // POST http /, and CANCEL.
+            sent.extend(frame(1, 4, stream, &[0x83, 0x86, 0x84]));
+            sent.extend(frame(3, 0, stream, &[0, 0, 0, 8]));
+        }
+        sent.extend(frame(6, 0, 0, b"is there"));
+        let mut connection = TcpStream::connect(addr).await.unwrap();
+        connection.write_all(&sent).await.unwrap();
+        loop {
+            let mut head = [0; 9];
+            connection.read_exact(&mut head).await.unwrap();
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
+            connection.read_exact(&mut payload).await.unwrap();
+            assert_ne!(head[3], 7, "GOAWAY: {payload:?}");
+            if payload == b"is there" {
+                break;
+            }
+        }
+    }
+
+    /// A client that sends all before it reads, as Python's does.
+    #[tokio::test]
+    async fn an_upload_that_is_refused_before_its_body_gets_the_answer() {
+        let node = NodeInProcess::small("{}");
+        let (addr, _stop, _serving) = serve_port(&node, Router::new()).await;
+        let mut connection = TcpStream::connect(addr).await.unwrap();
+        let head = b"PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 8000000\r\n\r\n";
+        connection.write_all(head).await.unwrap();
+        connection.readable().await.unwrap();
+        connection.write_all(&vec![0; 8_000_000]).await.unwrap();
+        let mut answer = String::new();
+        connection.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.1 415"), "{answer}");
+    }
+
+    #[tokio::test]
+    async fn a_stop_waits_for_requests_and_not_for_idle_connections() {
+        let node = NodeInProcess::small("{}");
+        let router = Router::new().route("/", post(async |body: String| body));
+        let (addr, stop, serving) = serve_port(&node, router).await;
+        let connect = async |bytes: &[u8]| {
+            let mut stream = TcpStream::connect(addr).await.unwrap();
+            stream.write_all(bytes).await.unwrap();
+            stream
+        };
+        let mut upload =
+            connect(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-type: application/grpc\r\ncontent-length: 5\r\n\r\nwh")
+                .await;
+        let mut peer = connect(MAGIC).await;
+        let settings = [&PREFACE[..], &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
+        // The last one sends no answer, not even to the ping by which HTTP/2 ends a connection.
+        let silent: [&[u8]; 4] = [b"", b"GET", b"GET / HTTP/1.1\r\n", &settings];
+        let mut connections = Vec::new();
+        for bytes in silent {
+            connections.push(connect(bytes).await);
+        }
+        // All of them are accepted, since the last one is.
+        let mut first = [0];
+        connections[3].read_exact(&mut first).await.unwrap();
+        let stopped = Instant::now();
+        stop.send_replace(true);
+        for (mut connection, bytes) in connections.into_iter().zip(silent) {
+            // Its end, or a reset for what was not read.
+            let _ = connection.read_to_end(&mut Vec::new()).await;
+            assert!(stopped.elapsed() < STOP_LIMIT, "{bytes:?} is waited for");
+        }
+        assert!(!serving.is_finished());
+        let mut end = [0];
+        let ended = timeout(IDLE_LIMIT, peer.read(&mut end)).await;
+        assert!(ended.is_err(), "an upload may need other nodes: {ended:?}");
+        upload.write_all(b"ole").await.unwrap();
+        let mut answer = String::new();
+        upload.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.ends_with("\r\n\r\nwhole"), "{answer}");
+        serving.await.unwrap();
+        // Its end, or a reset.
+        assert!(matches!(peer.read(&mut end).await, Ok(0) | Err(_)));
+        assert!(stopped.elapsed() < STOP_LIMIT);
+    }
+}

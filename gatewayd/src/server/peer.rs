@@ -1,0 +1,484 @@
+//! Serves a stream that another node has dialled.
+
+use crate::auth::{Client, Transport};
+use crate::daemons::Written;
+use crate::limits::pauses::ConnectedAt;
+use crate::peer::frame::{Call, Codec, Frame, Reply};
+use crate::peer::{Peers, TLS, WAITING_BYTES_MAX, approximate_bytes, clock, rejection};
+use crate::router::Core;
+use crate::router::trace::leader_steps;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::slow_log::{Part, WriteId};
+use crate::tls::{PlainKind, Renewals, Socket};
+use bytes::Bytes;
+use futures::{SinkExt, StreamExt};
+use mareedb_ipc::wire::gateway::{AdminRequest, Until, WriteSteps};
+use mareedb_ipc::wire::lasting::command::Command;
+use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PeerHello};
+use mareedb_ipc::wire::lasting::members::{MembersAction, MembersError, MembersRequest, RefusalKind};
+use mareedb_ipc::wire::peer::{PeerIn, Way};
+use mareedb_ipc::wire::tamperlock::ChainError;
+use mareedb_ipc::wire::{GroupId, NodeId, decode_record};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::codec::{Framed, FramedRead, FramedWrite};
+
+/// A connection without a hello by then is closed.
+const HELLO_LIMIT: Duration = Duration::from_secs(2);
+/// Forwarded calls that one stream may have open.
+const CALLS_MAX: usize = 4096;
+/// Capacity that a read needs: about the largest page that a configuration allows. The largest values are longer.
+const PAGE_BYTES: usize = 2 << 20;
+
+/// Serves the stream until it ends, after [`MAGIC`](crate::peer::frame::MAGIC).
+///
+/// # Errors
+/// The stream broke, or its bytes are no frames.
+pub(crate) async fn serve(
+    core: Arc<Core>,
+    peers: Arc<Peers>,
+    stream: Socket,
+    client: Client,
+    renewals: Renewals,
+) -> io::Result<()> {
+    let from = client.address.ok_or(io::ErrorKind::NotConnected)?;
+    let mut framed = Framed::new(stream, Codec::HELLOS);
+    let first = timeout(HELLO_LIMIT, framed.next()).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
+    let Some(Frame::Open(open)) = first.transpose()? else {
+        return Err(io::Error::other("a peer stream begins with a hello"));
+    };
+    let (purpose, hello) = *open;
+    let certificate = client.certificate.as_ref();
+    let tls_problem = match (client.transport, certificate) {
+        (Transport::Node, Some(certificate)) => peers.tls.why_not_of(certificate, &hello.identity.name),
+        (Transport::Plain, _) => {
+            peers.tls.why_not_plain().map(|why| format!("the node that was dialled takes no stream without: {why}"))
+        }
+        // SEC-4
+        _ => Some("a stream between nodes needs a node's certificate".into()),
+    };
+    if let Some(why) = tls_problem {
+        core.audit.peer_refused(from, &format!("{}: {TLS}{why}", hello.identity.name));
+        // Release 0.1 would take a rejection for that of another cluster.
+        return if hello.has_release(0, 2) { framed.send(Frame::Reject(format!("{TLS}{why}"))).await } else { Ok(()) };
+    }
+    let _plain = certificate.is_none().then(|| peers.tls.plain.open(PlainKind::Peer, from));
+    // The port is older than this process, and consensusd may need a moment to report this node's identity. A rejection would look like
+    // another cluster, and make the peer wait longer.
+    let _ = timeout(HELLO_LIMIT, peers.wait_for_identity()).await;
+    let mut identities = peers.identities();
+    let Some(mine) = peers.hello(hello.identity.id) else {
+        return Err(io::Error::other("consensusd has not reported this node's identity yet"));
+    };
+    let recovered = peers.recovered_without(&hello);
+    if let Some(why) = recovered.or_else(|| rejection(&mine.identity, &hello)) {
+        if peers.is_news(&hello.identity.addr, &why) {
+            core.audit.peer_refused(from, &format!("{}: {why}", hello.identity.name));
+            tracing::warn!(
+                peer = hello.identity.name,
+                addr = hello.identity.addr,
+                why,
+                "a peer is turned away; it tries again, which is not logged for an hour"
+            );
+        }
+        return framed.send(Frame::Reject(why)).await;
+    }
+    // Taken before the peer is accepted: all its calls are newer.
+    let connected_at = core.pauses.connected_now();
+    framed.send(Frame::Accept(Box::new(mine))).await?;
+    let served = async {
+        match purpose.way() {
+            Some(way) => serve_frames(&peers, hello, way, framed).await,
+            // BFT-10: what another node asks for would be signed by this one.
+            None if core.is_bft() => tokio::io::copy(framed.get_mut(), &mut tokio::io::sink()).await.map(drop),
+            None => serve_calls(core, connected_at, (&hello.identity, certificate.is_some()), framed).await,
+        }
+    };
+    tokio::select! {
+            served = served => served,
+            // FORM-2: the peer dials again, and gets the new identity, maybe of another cluster than its own.
+            _ = identities.changed() => Ok(()),
+    () = peers.tls.outdated(renewals, certificate) => Ok(()),
+        }
+}
+
+async fn serve_frames(peers: &Peers, hello: PeerHello, way: Way, mut framed: Framed<Socket, Codec>) -> io::Result<()> {
+    *framed.codec_mut() = Codec::PEER_FRAMES;
+    // Moved into each message and back, not copied.
+    let mut from = Box::new(hello);
+    while let Some(frame) = framed.next().await {
+        let Frame::Peer(frame) = frame? else {
+            return Err(io::Error::other("a stream of peer frames has another frame"));
+        };
+        let message = PeerIn::Frame { from, frame };
+        peers.send_to_consensus(&message, way);
+        let PeerIn::Frame { from: back, .. } = message else {
+            unreachable!("it was made a frame");
+        };
+        from = back;
+    }
+    Ok(())
+}
+
+/// Approximate bytes of the replies that wait for a stream.
+#[derive(Clone, Default)]
+struct ReplyBacklog(Arc<AtomicUsize>);
+
+impl ReplyBacklog {
+    /// Adds a reply. Beyond the limit that of a read becomes `Overloaded`, and is asked for again.
+    fn add(&self, number: u64, reply: Reply) -> Frame {
+        let read = matches!(reply, Reply::Read(_));
+        let mut frame = Frame::Reply(number, Box::new(reply));
+        if read && self.0.load(Ordering::Relaxed) + approximate_bytes(&frame) > WAITING_BYTES_MAX {
+            let refused = Reply::Read(Err(ConsensusError::Overloaded));
+            frame = Frame::Reply(number, Box::new(refused));
+        }
+        self.0.fetch_add(approximate_bytes(&frame), Ordering::Relaxed);
+        frame
+    }
+
+    /// Whether there is no capacity left for the page of a read.
+    fn is_full(&self) -> bool {
+        self.0.load(Ordering::Relaxed) + PAGE_BYTES > WAITING_BYTES_MAX
+    }
+
+    fn remove(&self, frame: &Frame) {
+        self.0.fetch_sub(approximate_bytes(frame), Ordering::Relaxed);
+    }
+}
+
+/// SEC-4: the reply to a call that a node may not make; `None`: it may. Only members ask, and who was removed still has its certificate.
+fn refusal(core: &Core, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -> Option<Reply> {
+    let is_member = core.view().is_some_and(|view| {
+        let member = caller.id.filter(|id| Some(*id) != view.me.id).and_then(|id| view.member(id));
+        caller.cluster == view.me.cluster && member.is_some_and(|member| member.name == caller.name)
+    });
+    // ACCESS-3
+    let sets_policy = matches!(call, Call::Members(MembersRequest { action: MembersAction::SetPolicy { .. }, .. }));
+    if is_member && (has_tls || !sets_policy) {
+        return None;
+    }
+    // As of a node that is not ready: this one may learn of the caller in a moment.
+    Some(match call {
+        Call::Clock => return None,
+        Call::Propose { .. } | Call::ProposeSoon { .. } | Call::Command(_) => {
+            Reply::Proposed(Err(ConsensusError::NotReady))
+        }
+        Call::Read(_) => Reply::Read(Err(ConsensusError::NotReady)),
+        Call::ReadIndex { .. } => Reply::Index(Err(ConsensusError::NotReady)),
+        Call::Inquire { .. } => Reply::Answer(Err(ConsensusError::NotReady)),
+        Call::Chain { .. } => Reply::Chain(Err(ChainError::NotReady("it does not take this node for a member".into()))),
+        Call::Chains(_) => Reply::Chains(Vec::new()),
+        Call::Transfer { .. } | Call::Drain(_) => Reply::Transferred(Err(ConsensusError::NotReady)),
+        Call::Members(_) => Reply::Members(Err(MembersError::new(
+            RefusalKind::NotReady,
+            "the leader does not take this node for a member",
+            "Ask another node.",
+        ))),
+    })
+}
+
+/// `caller`: with whether its stream has TLS.
+async fn serve_calls(
+    core: Arc<Core>,
+    connected_at: ConnectedAt,
+    caller: (&NodeIdentity, bool),
+    framed: Framed<Socket, Codec>,
+) -> io::Result<()> {
+    let pauses = core.pauses.clone();
+    let (read, write) = tokio::io::split(framed.into_inner());
+    let (mut source, mut sink) = (FramedRead::new(read, Codec::default()), FramedWrite::new(write, Codec::default()));
+    let (replies, mut queue) = mpsc::channel::<Frame>(CALLS_MAX);
+    let backlog = ReplyBacklog::default();
+    let writer = async {
+        let mut batch = Vec::with_capacity(64);
+        while queue.recv_many(&mut batch, 64).await > 0 {
+            for frame in batch.drain(..) {
+                backlog.remove(&frame);
+                sink.feed(frame).await?;
+            }
+            sink.flush().await?;
+        }
+        Ok(())
+    };
+    let reader = async {
+        let mut large = Bytes::new();
+        while let Some(frame) = source.next().await {
+            let Frame::Call(number, ms, call) = frame? else {
+                return Err(io::Error::other("a stream of calls has another frame"));
+            };
+            let Some(call) = complete(*call, &mut large) else {
+                continue;
+            };
+            // Reserved before the call is served, so that no more than [`CALLS_MAX`] are open.
+            let Ok(slot) = replies.clone().reserve_owned().await else {
+                return Ok(());
+            };
+            if let Some(refusal) = refusal(&core, caller, &call) {
+                slot.send(backlog.add(number, refusal));
+                continue;
+            }
+            // ONCE-2: calls that waited during a pause are lost with their stream, and sent again if somebody still waits.
+            let Some(propose_until) = core.pauses.permit(connected_at) else {
+                return Err(io::Error::other("this node has stood still"));
+            };
+            let time = Duration::from_millis(u64::from(ms));
+            let propose_until = propose_until.min(Until::after(core.pauses.check(), time));
+            let began = Instant::now();
+            let until = began + time;
+            let (core, backlog) = (core.clone(), backlog.clone());
+            let call = match proposal(call, propose_until) {
+                Ok((group, command, propose_until)) => {
+                    let answer = move |result| {
+                        slot.send(backlog.add(number, Reply::Proposed(result)));
+                    };
+                    match check(&core, group, &command) {
+                        Ok(write) => {
+                            let calls = core.clone();
+                            let then = move |written: Written| {
+                                if let Some(steps) = written.steps {
+                                    note_steps(&core.metrics, group, write, began, &steps);
+                                }
+                                answer(written.result);
+                            };
+                            calls.calls().propose_then(group, command, propose_until, until, then);
+                        }
+                        Err(refused) => answer(Err(refused)),
+                    }
+                    continue;
+                }
+                Err(call) => call,
+            };
+            tokio::spawn(async move {
+                let served = serve_call(&core, &backlog, call, until);
+                // After that nobody waits for the reply.
+                if let Ok(reply) = timeout_at(until, served).await {
+                    slot.send(backlog.add(number, reply));
+                }
+            });
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = writer => ended,
+        ended = reader => ended,
+        () = pauses.wait_for_pause(connected_at) => Ok(()),
+    }
+}
+
+/// Completes a call with the `large` command before it. `None`: the call is such a command, which is kept.
+fn complete(call: Call, large: &mut Bytes) -> Option<Call> {
+    match call {
+        Call::Command(command) => {
+            *large = command;
+            None
+        }
+        Call::ProposeSoon { group, command, clock_us_min } if command.is_empty() => {
+            Some(Call::ProposeSoon { group, command: std::mem::take(large), clock_us_min })
+        }
+        call => Some(call),
+    }
+}
+
+/// Serves a call, unless it is a read without capacity for its answer.
+async fn serve_call(core: &Core, backlog: &ReplyBacklog, call: Call, until: Instant) -> Reply {
+    if matches!(call, Call::Read(_)) && backlog.is_full() {
+        return Reply::Read(Err(ConsensusError::Overloaded));
+    }
+    if matches!(call, Call::Inquire { .. }) && backlog.is_full() {
+        return Reply::Answer(Err(ConsensusError::Overloaded));
+    }
+    carry_out(core, call, until).await
+}
+
+/// What a call proposes, and until when at the latest. `Err`: it is another call.
+fn proposal(call: Call, until: Until) -> Result<(GroupId, Bytes, Until), Call> {
+    match call {
+        Call::Propose { group, command } => Ok((group, command, until)),
+        Call::ProposeSoon { group, command, clock_us_min } => {
+            Ok((group, command, until.min(clock::propose_until(clock_us_min))))
+        }
+        call => Err(call),
+    }
+}
+
+/// Carries out a call that proposes nothing.
+async fn carry_out(core: &Core, call: Call, until: Instant) -> Reply {
+    match call {
+        Call::Clock => Reply::Clock(core.pauses.check()),
+        Call::Command(_) | Call::Propose { .. } | Call::ProposeSoon { .. } => {
+            let why = "a command without what proposes it";
+            Reply::Proposed(Err(ConsensusError::Refused(why.into())))
+        }
+        Call::Read(read) => Reply::Read(core.read_as_leader(read, until).await).cut_to_frame(),
+        Call::ReadIndex { group } => Reply::Index(core.calls().read_index(group).await),
+        Call::Inquire { inquiry, waits } => {
+            // A wait that finds nothing is answered, too, while its caller is still there.
+            let left = until.saturating_duration_since(Instant::now());
+            Reply::Answer(core.calls().inquire(*inquiry, until - left / 5, waits).await)
+        }
+        Call::Chain { group, call } => Reply::Chain(core.calls().chain(group, call).await.map(Box::new)),
+        Call::Chains(groups) => {
+            let mut chains = core.calls().chains().to_vec();
+            chains.retain(|chain| groups.contains(&chain.group));
+            Reply::Chains(chains)
+        }
+        Call::Members(request) => Reply::Members(core.calls().members(request).await),
+        Call::Drain(drains) => {
+            // It takes effect at once, and is shown by the view.
+            let _ = core.calls().admin(AdminRequest::Drain { drains }).await;
+            Reply::Drained
+        }
+        Call::Transfer { to } => {
+            let to = to.map(NodeId);
+            Reply::Transferred(core.calls().admin(AdminRequest::TransferLeadership { to }).await)
+        }
+    }
+}
+
+/// Counts the steps of a write that came from another node, and keeps them if it was among the slowest.
+fn note_steps(metrics: &Metrics, group: GroupId, write: Option<WriteId>, began: Instant, steps: &WriteSteps) {
+    metrics.record_steps(steps);
+    let ended = Instant::now();
+    let took = ended.saturating_duration_since(began);
+    metrics.slow.led(ended.into_std(), took, || Part {
+        write,
+        group: Some(group),
+        steps: leader_steps(steps, Duration::ZERO, took),
+        ..Part::default()
+    });
+}
+
+/// Checks a command that another gateway has sent. Returns which write it is.
+fn check(core: &Core, group: GroupId, command: &Bytes) -> Result<Option<WriteId>, ConsensusError> {
+    match decode_record(command) {
+        // Without a chain a node of an older release may be a replica, and would end on it. This node may learn of one in a moment.
+        Ok(Command::Seal) if !core.has_chain(group) => Err(ConsensusError::NotReady),
+        Ok(Command::Seal) => Ok(None),
+        _ if group.is_meta() => {
+            let why = "only its leader writes to the meta group";
+            Err(ConsensusError::Refused(why.into()))
+        }
+        // All replicas apply what is in the log: only commands that decode, and that gateways send, get there.
+        Ok(Command::Write { origin, .. } | Command::WriteBy { origin, .. } | Command::WriteAfter { origin, .. }) => {
+            Ok(Some(origin.into()))
+        }
+        Ok(Command::OpenSession { .. } | Command::Advance { .. }) => Ok(None),
+        Ok(_) => Err(ConsensusError::Refused("no command of a gateway".into())),
+        Err(error) => Err(ConsensusError::Refused(error.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::router::tests::TestNode;
+    use crate::service::tamperlock::tests::sound;
+    use futures::poll;
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
+    use mareedb_ipc::wire::lasting::command::{Item, encode_command};
+    use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest, ReadResponse};
+    use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, Revision};
+    use std::pin::pin;
+    use std::task::Poll;
+
+    /// A page of a megabyte.
+    fn page() -> Reply {
+        Reply::Read(Ok(Ok(ReadResponse {
+            items: vec![Item {
+                key: Bytes::from_static(b"k"),
+                value: Bytes::from(vec![0; 1 << 20]),
+                create_revision: Revision(1),
+                mod_revision: Revision(1),
+                version: 1,
+                expiry: None,
+                by: String::new(),
+            }],
+            elections: Vec::new(),
+            more: false,
+            revision: Revision(1),
+            applied_index: 1,
+        })))
+    }
+
+    fn refused() -> Reply {
+        Reply::Read(Err(ConsensusError::Overloaded))
+    }
+
+    /// Fills the backlog with pages, and returns them.
+    fn fill(backlog: &ReplyBacklog) -> Vec<Frame> {
+        let mut kept = Vec::new();
+        loop {
+            let frame = backlog.add(7, page());
+            if frame == Frame::Reply(7, Box::new(refused())) {
+                backlog.remove(&frame);
+                return kept;
+            }
+            kept.push(frame);
+            assert!(kept.len() < 1_000, "what waits has no bound");
+        }
+    }
+
+    #[test]
+    fn the_replies_that_wait_for_a_stream_are_limited_by_refusing_reads() {
+        let backlog = ReplyBacklog::default();
+        let mut kept = fill(&backlog);
+        assert!(kept.len() > 16);
+        let outcome = Reply::Proposed(Ok(Bytes::from(vec![0; 1 << 20])));
+        let written = backlog.add(7, outcome.clone());
+        assert_eq!(written, Frame::Reply(7, Box::new(outcome)));
+        kept.push(written);
+        for frame in &kept {
+            backlog.remove(frame);
+        }
+        assert_eq!(backlog.0.load(Ordering::Relaxed), 0);
+        let again = Frame::Reply(7, Box::new(page()));
+        assert_eq!(backlog.add(7, page()), again);
+    }
+
+    #[test]
+    fn live_6_a_large_command_goes_with_the_call_after_it() {
+        let soon = |command| Call::ProposeSoon { group: FIRST_DATA_GROUP, command, clock_us_min: 7 };
+        let (large, small) = (Bytes::from_static(b"large"), Bytes::from_static(b"s"));
+        let mut held = Bytes::new();
+        assert_eq!(complete(Call::Command(large.clone()), &mut held), None);
+        assert_eq!(complete(soon(small.clone()), &mut held), Some(soon(small)));
+        let call = complete(soon(Bytes::new()), &mut held);
+        assert_eq!(call, Some(soon(large)));
+        assert_eq!(held, Bytes::new());
+    }
+
+    #[test]
+    fn a_seal_of_another_node_is_taken_only_where_there_is_a_chain() {
+        let mut node = TestNode::new(Config::default());
+        node.consensus_sends(&FromConsensus::Chains(vec![sound(META_GROUP)]));
+        let taken = |group, command| check(&node.core, group, &encode_command(&command)).is_ok();
+        assert!(taken(META_GROUP, Command::Seal));
+        assert!(!taken(FIRST_DATA_GROUP, Command::Seal));
+        assert!(!taken(META_GROUP, Command::Tick));
+    }
+
+    #[tokio::test]
+    async fn no_read_is_carried_out_while_the_backlog_is_full() {
+        let mut node = TestNode::new(Config::default());
+        node.set_leaders(1, 1);
+        let core = node.core.clone();
+        let read =
+            || Call::Read(ReadRequest { group: FIRST_DATA_GROUP, epoch: 1, min_index: 0, query: Query::Elections });
+        let (full, free) = (ReplyBacklog::default(), ReplyBacklog::default());
+        fill(&full);
+        let served = poll!(pin!(serve_call(&core, &full, read(), later())));
+        assert_eq!(served, Poll::Ready(refused()));
+        assert!(node.has_no_call());
+        let mut served = pin!(serve_call(&core, &free, read(), later()));
+        let asked = node.next_call(served.as_mut()).await;
+        assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
+    }
+}

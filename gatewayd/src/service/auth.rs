@@ -1,0 +1,346 @@
+//! The calls about users, for REST and gRPC, and the policy's part in backups.
+
+use crate::auth::caller::{TOKEN_PREFIX, token_hash};
+use crate::auth::password::{PASSWORD_BYTES, random};
+use crate::auth::policy::{is_used, mode_of};
+use crate::auth::{Need, Policy, Secrets, Transport, Who, apply};
+use crate::router::{Core, Fresh};
+use crate::service::bft::hex;
+use crate::service::kv::left_ms;
+use crate::stats::{ask_others, is_newcomer_closed};
+use bytes::Bytes;
+use mareedb_api::values::{AuthMode, Power};
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_config::TlsMode;
+use mareedb_ipc::wire::decode_first;
+use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::lasting::members::{ACT_ROWS, Act, MembersAction};
+use mareedb_ipc::world::wall_ms;
+use mareedb_trust::hash::sha256;
+use prost::Message;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// How long the answer to a change waits for members that are online, and how often it asks them.
+const SPREAD: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(30));
+/// Stands for a hash that is not shown.
+const HIDDEN: &str = "hidden";
+
+/// A member's name, what protects it unless it does not say, and who came there without credentials.
+type Member = (String, Option<v1::Security>, Vec<v1::AnonymousCaller>);
+
+fn precondition(why: impl Into<String>, remedy: &str) -> ApiError {
+    ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)
+}
+
+impl Core {
+    /// Asks all members that are online.
+    async fn members_security(&self, anonymous: bool) -> Vec<Member> {
+        let me = self.view().map(|view| view.me.name.clone()).unwrap_or_default();
+        let mut all =
+            vec![(me.clone(), Some(crate::service::security::status(self)), self.access.anonymous.lately(&me))];
+        let request = v1::VitalsRequest { slow_since_unix_ms: u64::MAX, anonymous, ..v1::VitalsRequest::default() };
+        all.extend(ask_others(self, request).await.into_iter().map(|(name, told)| {
+            let told = told.unwrap_or_default();
+            (name, told.status.and_then(|status| status.security), told.anonymous)
+        }));
+        all.sort_by(|one, other| one.0.cmp(&other.0));
+        all
+    }
+
+    /// In BFT mode each node has its own users, and gets all keys. So a closed node approves only a new node that is closed, too.
+    pub(crate) async fn check_newcomer_is_closed(&self, addr: &str, deadline: Instant) -> Result<(), ApiError> {
+        if !self.is_bft() || Policy::decode(self.newest_policy(deadline).await?).mode != AuthMode::Closed {
+            return Ok(());
+        }
+        let what = match is_newcomer_closed(self, addr).await {
+            Some(true) => return Ok(()),
+            Some(false) => "would serve all keys without credentials",
+            None => "does not say whether it needs credentials",
+        };
+        Err(precondition(
+            format!("this node is closed, and the node at {addr} {what}: in BFT mode each node has its own users"),
+            "Start that node and close it first, on its machine: maree-db-cli user add, and maree-db-cli auth close. Nothing was approved.",
+        ))
+    }
+
+    /// ACCESS-3: users mean nothing while anybody can pose as a node. In BFT mode no node's word counts, and each keeps its own users.
+    async fn require_tls(&self) -> Result<(), ApiError> {
+        let is_alone = self.view().is_some_and(|view| view.members.len() == 1);
+        let mut members = self.members_security(false).await;
+        members.retain(|(_, security, _)| match security {
+            _ if self.is_bft() => self.config.tls.mode != TlsMode::Required,
+            Some(security) => security.tls_mode != TlsMode::Required.as_str(),
+            None => true,
+        });
+        if is_alone || members.is_empty() {
+            return Ok(());
+        }
+        let says = |(name, security, _): &Member| match security {
+            Some(security) => format!("{name} has {}", security.tls_mode),
+            None => format!("{name} does not say"),
+        };
+        let which = members.iter().map(says).collect::<Vec<_>>().join(", ");
+        Err(precondition(
+            format!("users need tls.mode = \"required\" on all members: {which}"),
+            "docs/tls.md has the steps. Nothing was changed.",
+        ))
+    }
+
+    /// Makes what a change needs, and returns it with the new token, if there is one.
+    async fn secrets(&self, change: &mut v1::AuthChange) -> Result<(Secrets, String), ApiError> {
+        let mut secrets = Secrets::default();
+        let user = change.add_user.as_mut().or(change.change_user.as_mut());
+        secrets.password_hash = match user.and_then(|user| user.password.take()) {
+            Some(password) if PASSWORD_BYTES.contains(&password.len()) => {
+                Some(self.access.passwords.hash(password).await?)
+            }
+            Some(password) if !password.is_empty() => {
+                return Err(ApiError::bad_request("a password has 8 to 1024 bytes"));
+            }
+            none => none,
+        };
+        let Some(v1::TokenChange { ttl_ms, .. }) = change.add_token else {
+            return Ok((secrets, String::new()));
+        };
+        let id = hex(&random::<6>());
+        let token = format!("{TOKEN_PREFIX}{id}_{}", hex(&random::<32>()));
+        let expires_unix_ms = if ttl_ms == 0 { 0 } else { wall_ms().saturating_add(ttl_ms) };
+        secrets.token = v1::Token { id, hash: token_hash(&token), expires_unix_ms };
+        Ok((secrets, token))
+    }
+
+    /// Refuses to cut off a member by its own certificate.
+    async fn check_refusals(&self, next: &v1::Policy) -> Result<(), ApiError> {
+        let members = self.members_security(false).await;
+        let is_refused = |security: &v1::Security| next.refused_certificates.contains(&security.certificate);
+        match members.iter().find(|(_, security, _)| security.as_ref().is_some_and(is_refused)) {
+            Some((name, ..)) => Err(precondition(
+                format!("{name} runs with that certificate"),
+                "Install a new one there first (maree-db-cli cert renew), or remove the node.",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Puts a change into force. Returns the policy's number.
+    async fn write_policy(
+        &self,
+        who: &Who,
+        change: &v1::AuthChange,
+        secrets: &Secrets,
+        deadline: Instant,
+    ) -> Result<u64, ApiError> {
+        if !self.is_bft() {
+            // MEM-6: a node that does not know users would ask nobody.
+            self.await_watch_level(deadline).await?;
+        }
+        loop {
+            let before = Policy::decode(self.newest_policy(deadline).await?);
+            if !matches!(who.client.transport, Transport::Socket | Transport::Itself) {
+                // SEC-10: the caller must be an admin under the very policy that the change replaces.
+                self.require(who, "admin", Need::Power(Power::Admin), self.grant_of(who, &before, true).await)?;
+            }
+            let (mut next, what) = apply(&before.document, change, secrets)?;
+            if next == before.document {
+                return Ok(next.number);
+            }
+            if !before.is_used() {
+                self.require_tls().await?;
+            }
+            if next.refused_certificates != before.document.refused_certificates && !self.is_bft() {
+                self.check_refusals(&next).await?;
+            }
+            next.number += 1;
+            let policy = next.encode_to_vec();
+            let action =
+                MembersAction::SetPolicy { replaces: sha256(&[&before.encoded]), policy: policy.clone(), what };
+            match self.change_members(who, action, deadline).await {
+                // Somebody else was quicker.
+                Err(error) if error.code == ErrorCode::PreconditionFailed && Instant::now() + SPREAD.1 < deadline => {
+                    sleep(SPREAD.1).await
+                }
+                Err(error) if error.code == ErrorCode::OutcomeUnknown => {
+                    return Err(error.with_remedy("maree-db-cli auth log shows whether it was made."));
+                }
+                Err(error) => return Err(error),
+                Ok(_) => {
+                    self.offer_policy(&policy.into());
+                    return Ok(next.number);
+                }
+            }
+        }
+    }
+
+    /// Waits until the members that are online have a policy. Returns the names of all that have not.
+    async fn await_members(&self, number: u64, deadline: Instant) -> Vec<String> {
+        let until = deadline.min(Instant::now() + SPREAD.0);
+        loop {
+            let mut members = self.members_security(false).await;
+            members.retain(|(_, security, _)| security.as_ref().is_none_or(|it| it.auth_number < number));
+            let view = self.view();
+            let is_online =
+                |name: &str| view.as_ref().and_then(|view| view.member_named(name)).is_some_and(|it| it.online);
+            if Instant::now() >= until || !members.iter().any(|(name, ..)| is_online(name)) {
+                return members.into_iter().map(|(name, ..)| name).collect();
+            }
+            sleep(SPREAD.1).await;
+        }
+    }
+
+    /// Makes one change of users or rights.
+    pub(crate) async fn change_policy(
+        &self,
+        who: &Who,
+        mut change: v1::AuthChange,
+    ) -> Result<v1::AuthChanged, ApiError> {
+        let deadline = self.deadline(change.timeout_ms)?;
+        let late =
+            |_| ApiError::new(ErrorCode::Overloaded, "too many passwords wait to be hashed; nothing was changed");
+        let (secrets, token) = timeout_at(deadline, self.secrets(&mut change)).await.map_err(late)??;
+        let number = self.write_policy(who, &change, &secrets, deadline).await?;
+        let behind = if self.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
+        Ok(v1::AuthChanged { number, token, behind, is_local: self.is_bft() })
+    }
+
+    /// The policy, and how it is followed.
+    pub(crate) async fn auth_status(&self, who: &Who, request: v1::GetAuthRequest) -> Result<v1::AuthStatus, ApiError> {
+        who.does(if request.secrets { "export the users" } else { "list the users" });
+        let mut policy = Policy::decode(self.newest_policy(self.deadline(request.timeout_ms)?).await?).document;
+        for user in policy.users.iter_mut().filter(|_| !request.secrets) {
+            let hashes = user.tokens.iter_mut().map(|token| &mut token.hash).chain([&mut user.password_hash]);
+            hashes.filter(|hash| !hash.is_empty()).for_each(|hash| *hash = HIDDEN.into());
+        }
+        let mut status = v1::AuthStatus { policy: Some(policy), ..v1::AuthStatus::default() };
+        for (node, security, callers) in self.members_security(true).await {
+            let v1::Security { tls_mode, auth_mode: mode, auth_number: number, .. } = security.unwrap_or_default();
+            status.members.push(v1::MemberAuth { node, tls_mode, mode, number });
+            status.anonymous_callers.extend(callers);
+        }
+        Ok(status)
+    }
+
+    /// Who a caller is taken for.
+    pub(crate) async fn who_am_i(&self, who: &Who) -> Result<v1::Caller, ApiError> {
+        let grant = self.allow(who, "whoami", Need::Nothing, Fresh::Local, self.deadline(0)?).await?;
+        let mode = self.access.policy(Fresh::Local).map(|policy| policy.mode.into());
+        Ok(v1::Caller {
+            user: grant.user.clone(),
+            by: who.by(),
+            rights: Some(grant.rights()),
+            mode: mode.unwrap_or_default(),
+        })
+    }
+
+    /// The last acts of operators, from this node's rows.
+    pub(crate) async fn acts(&self, request: v1::ActsRequest) -> Result<v1::Acts, ApiError> {
+        if self.is_bft() {
+            return Err(ApiError::new(
+                ErrorCode::Unsupported,
+                "in BFT mode each node has its operator's acts in its audit log",
+            )
+            .with_remedy("See docs/audit.md."));
+        }
+        let deadline = self.deadline(request.timeout_ms)?;
+        let (mut start, mut acts) = (Bytes::from(ACT_ROWS), Vec::new());
+        loop {
+            let end = mareedb_api::keys::after_prefix(ACT_ROWS.as_bytes());
+            let query =
+                Query::Range { start, end, limit: u32::MAX, max_bytes: 256 << 10, revision: None, keys_only: false };
+            let page = self.read_rows(query, deadline).await?;
+            for item in &page.items {
+                let act = decode_first::<(u8, Act)>(&item.value).ok();
+                acts.extend(act.map(|((_, act), _)| (item.mod_revision, act)));
+            }
+            match page.items.last().filter(|_| page.more) {
+                Some(last) => start = mareedb_api::keys::next_key(&last.key),
+                None => break,
+            }
+        }
+        acts.sort_by_key(|(revision, _)| std::cmp::Reverse(*revision));
+        let limit = usize::try_from(request.limit).map_or(usize::MAX, |limit| if limit == 0 { 100 } else { limit });
+        let acts = acts.into_iter().take(limit).map(|(revision, Act { by, what })| v1::Act {
+            at_unix_ms: revision.unix_ms(),
+            by,
+            what,
+        });
+        Ok(v1::Acts { acts: acts.collect() })
+    }
+
+    /// The policy for a backup. A passer-by gets no hash of a password, which could be guessed at leisure.
+    pub(crate) async fn policy_to_back_up(&self, who: &Who, deadline: Instant) -> Result<Bytes, ApiError> {
+        let policy = self.policy_for(Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        if !policy.is_used() {
+            return Ok(Bytes::new());
+        }
+        let mut document = policy.document.clone();
+        let is_user = self
+            .grant_of(who, &policy, true)
+            .await
+            .is_ok_and(|grant| grant.lacks(Need::Power(Power::Backup)).is_none() && !grant.user.is_empty());
+        if !is_user && who.client.transport != Transport::Socket && policy.mode != AuthMode::Closed {
+            document.users.iter_mut().for_each(|user| user.password_hash.clear());
+        }
+        Ok(document.encode_to_vec().into())
+    }
+
+    /// Whether a backup has users, roles or a mode that this cluster does not have. A restore that goes on has brought them already.
+    pub(crate) async fn lacks_users_of(&self, theirs: Bytes, deadline: Instant) -> Result<bool, ApiError> {
+        let (theirs, own) = (Policy::decode(theirs), Policy::decode(self.newest_policy(deadline).await?));
+        let users = |policy: &Policy| -> Vec<_> {
+            policy.document.users.iter().map(|user| (user.name.clone(), user.rights.clone())).collect()
+        };
+        Ok(theirs.is_used()
+            && (theirs.mode != own.mode
+                || theirs.document.roles != own.document.roles
+                || users(&theirs) != users(&own)))
+    }
+
+    /// ACCESS-4: the change that has to come before any key of a backup; `None`: this cluster's own policy stays.
+    pub(crate) async fn policy_to_restore(
+        &self,
+        who: &Who,
+        theirs: Bytes,
+        deadline: Instant,
+    ) -> Result<Option<v1::AuthChange>, ApiError> {
+        let theirs = v1::Policy::decode(theirs)
+            .map_err(|error| ApiError::bad_request(format!("the users of the backup: {error}")))?;
+        if !is_used(&theirs) {
+            return Ok(None);
+        }
+        if self.is_bft() && mode_of(&theirs) == AuthMode::Closed {
+            let mut open = self.members_security(false).await;
+            open.retain(|(_, security, _)| {
+                security.as_ref().is_none_or(|it| it.auth_mode != AuthMode::Closed.as_str())
+            });
+            if let Some((name, ..)) = open.first() {
+                let why = format!(
+                    "the backup is of a closed cluster, and {name} is not known to be closed: in BFT mode each node has its own users"
+                );
+                return Err(precondition(
+                    why,
+                    "On each node: maree-db-cli backup users FILE | maree-db-cli auth import -",
+                ));
+            }
+        }
+        let own = Policy::decode(self.newest_policy(deadline).await?);
+        if own.is_used() {
+            let would_open = mode_of(&theirs) == AuthMode::Closed && own.mode != AuthMode::Closed;
+            let why = "the backup is of a closed cluster, and this one has users of its own and is open";
+            return if would_open {
+                Err(precondition(why, "Close it first (maree-db-cli auth close), or restore with --without-users."))
+            } else {
+                Ok(None)
+            };
+        }
+        let allowed = self.allow(who, "restore", Need::Power(Power::Admin), Fresh::Linearizable, deadline).await;
+        allowed.map_err(|error| {
+            ApiError::new(error.code, "the backup has users, and only an admin brings those in")
+                .with_remedy("Restore it as root on a node's machine, without --endpoint. --without-users leaves its keys open to all.")
+        })?;
+        self.require_tls().await.map_err(|error| {
+            error.with_remedy("docs/tls.md has the steps. --without-users leaves the backup's keys open to all.")
+        })?;
+        Ok(Some(v1::AuthChange { import: Some(theirs), timeout_ms: left_ms(deadline), ..v1::AuthChange::default() }))
+    }
+}

@@ -1,0 +1,277 @@
+//! Backups and restores, between the messages of the public contract and the state machine's records.
+
+pub mod partitions;
+
+use crate::auth::Who;
+use crate::limits::admission::Kind;
+use crate::router::{Core, Fresh, restoring, unexpected_answer};
+use crate::service::kv::convert::to_item;
+use bytes::Bytes;
+use mareedb_api::v1::backup_record;
+use mareedb_api::v1::backup_record::Record as Message;
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult};
+use mareedb_ipc::wire::lasting::expiry::{Expiry, OnExpiry};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, BackupMoment, Question};
+use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
+use mareedb_ipc::wire::{RandomId, Revision};
+use mareedb_ipc::world::wall_ms;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// A restore shows in the status after so long at most.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+fn to_bytes(number: u128) -> Bytes {
+    Bytes::copy_from_slice(&number.to_be_bytes())
+}
+
+fn from_bytes(bytes: &[u8], what: &str) -> Result<u128, ApiError> {
+    let bytes =
+        bytes.try_into().map_err(|_| ApiError::bad_request(format!("{what} has {} bytes, not 16", bytes.len())))?;
+    Ok(u128::from_be_bytes(bytes))
+}
+
+fn to_message(record: Record) -> v1::BackupRecord {
+    let (record, left_ms) = match record {
+        Record::Item(item) => {
+            let left_ms = item.expiry.as_ref().map_or(0, |expiry| expiry.due_ms);
+            (Message::Item(to_item(item)), left_ms)
+        }
+        Record::Lease { id, ttl_ms, left_ms, by } => {
+            (Message::Lease(backup_record::Lease { lease: id, ttl_ms, by }), left_ms)
+        }
+        Record::IdempotencyKey { key, fingerprint, outcome } => (
+            Message::IdempotencyKey(backup_record::IdempotencyKey { key, fingerprint: to_bytes(fingerprint), outcome }),
+            0,
+        ),
+        Record::Retention { prefix, history_ms } => {
+            (Message::Retained(v1::RetainedPrefix { prefix, history_ms, oldest_revision: 0 }), 0)
+        }
+    };
+    v1::BackupRecord { record: Some(record), left_ms }
+}
+
+impl Core {
+    fn to_record(&self, v1::BackupRecord { record, left_ms }: v1::BackupRecord) -> Result<Record, ApiError> {
+        Ok(match record {
+            Some(Message::Item(item)) => {
+                // The rings of this cluster have to carry it.
+                self.check_key(format_args!("a key of the backup"), &item.key)?;
+                let key = crate::service::kv::display_key(&item.key);
+                self.check_value(format_args!("the value of {key} in the backup"), item.value.len() as u64)?;
+                let on_expiry = item.on_expiry.map(|v1::OnExpiry { key, value }| OnExpiry { key, value });
+                let expiry = Expiry { lease: item.lease, due_ms: left_ms, unix_ms: 0, on_expiry };
+                Record::Item(Item {
+                    key: item.key,
+                    value: item.value,
+                    create_revision: Revision(item.create_revision),
+                    mod_revision: Revision(item.mod_revision),
+                    version: item.version,
+                    by: item.by,
+                    expiry: (item.lease != 0 || item.expires_unix_ms != 0).then(|| Box::new(expiry)),
+                })
+            }
+            Some(Message::Lease(lease)) => {
+                Record::Lease { id: lease.lease, ttl_ms: lease.ttl_ms, left_ms, by: lease.by }
+            }
+            Some(Message::IdempotencyKey(used)) => Record::IdempotencyKey {
+                key: used.key,
+                fingerprint: from_bytes(&used.fingerprint, "a fingerprint")?,
+                outcome: used.outcome,
+            },
+            Some(Message::Retained(it)) => Record::Retention { prefix: it.prefix, history_ms: it.history_ms },
+            None => {
+                return Err(ApiError::bad_request("the backup has a record of a kind that this version does not know"));
+            }
+        })
+    }
+
+    /// Pins this node's state, with all writes that were acknowledged before.
+    pub(crate) async fn begin_backup(
+        &self,
+        who: &Who,
+        request: v1::BeginBackupRequest,
+    ) -> Result<v1::BackupMoment, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        let (moment, parts) = loop {
+            if self.view().is_some_and(|view| view.partitions().iter().any(|group| group.partition.is_some())) {
+                break self.pin_parts(deadline).await?;
+            }
+            match self.inquire_in(&self.part_of(b""), Question::BeginBackup, Fresh::Linearizable, deadline).await {
+                Ok(Answer::BeginBackup(moment)) => break (moment, Bytes::new()),
+                Ok(_) => return Err(unexpected_answer()),
+                Err(error) if crate::router::is_outdated(&error) && Instant::now() < deadline => {
+                    self.wait_to_retry(LOOK_INTERVAL, deadline).await
+                }
+                Err(error) => return Err(error),
+            }
+        };
+        Ok(v1::BackupMoment {
+            parts,
+            cluster_id: self.cluster_id(),
+            revision: moment.revision.0,
+            taken_unix_ms: wall_ms(),
+            data_bytes: moment.data_bytes,
+            node: self.view().map(|view| view.me.name.clone()).unwrap_or_default(),
+            id: to_bytes(moment.pin.0),
+            clock_ms: moment.clock_ms,
+            policy: self.policy_to_back_up(who, deadline).await?,
+        })
+    }
+
+    /// Reads the next page of a backup.
+    pub(crate) async fn read_backup(&self, request: v1::ReadBackupRequest) -> Result<v1::BackupPage, ApiError> {
+        let (given, deadline) = (request.moment.unwrap_or_default(), self.deadline(request.timeout_ms)?);
+        let pin = RandomId(from_bytes(&given.id, "the backup's id")?);
+        self.check_cluster(&given.cluster_id)?;
+        let _slot = self.admit(Kind::Other)?;
+        let parts = if given.parts.is_empty() { self.recent_backups.parts_of(pin) } else { Some(given.parts) };
+        if let Some(parts) = parts {
+            let (records, next) = self.read_parts(&parts, &request.cursor, deadline).await?;
+            return Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next });
+        }
+        let moment = BackupMoment {
+            pin,
+            revision: Revision(given.revision),
+            clock_ms: given.clock_ms,
+            data_bytes: given.data_bytes,
+        };
+        match self.inquire(Question::Backup { moment, cursor: request.cursor }, Fresh::Local, deadline).await? {
+            Answer::Backup(records, next) => {
+                Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next })
+            }
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Adds the next records of a backup.
+    pub(crate) async fn restore(
+        &self,
+        who: &Who,
+        request: v1::RestoreRequest,
+    ) -> Result<v1::RestoreResponse, ApiError> {
+        let (moment, deadline) = (request.moment.unwrap_or_default(), self.deadline(request.timeout_ms)?);
+        if request.first == mareedb_api::RESTORE_CHECK {
+            return self.check_restore(who, moment, request.records, deadline).await;
+        }
+        if request.first == 0 {
+            // A session that is opened before the level is logged counts as a write.
+            self.status_at_watch_level(Fresh::Linearizable, deadline).await?;
+        }
+        let policy = self.policy_to_restore(who, moment.policy.clone(), deadline).await?;
+        let since_ms = wall_ms().saturating_sub(moment.taken_unix_ms);
+        let records = request.records.into_iter().map(|record| self.to_record(record));
+        let step = RestoreStep {
+            backup: from_bytes(&moment.id, "the backup's id")?,
+            // WATCH-5: the old cluster may have gone on, with revisions that are ahead of its clock.
+            above_unix_ms: Revision(moment.revision).unix_ms().saturating_add(since_ms),
+            first: request.first,
+            records: records.collect::<Result<_, _>>()?,
+            is_last: request.last,
+        };
+        // ACCESS-4: a step without records shows that the cluster is empty, and keeps it so.
+        if let Some(policy) = policy {
+            let begin = RestoreStep { first: 0, records: Vec::new(), is_last: false, ..step };
+            let begun = self.write_restore_step(who, begin, deadline).await?;
+            // One that is whole already is not touched.
+            if matches!(begun, (_, Some(OpResult::Restore { is_whole: false, .. }))) {
+                self.change_policy(who, policy).await?;
+            }
+        }
+        match self.write_restore_step(who, step, deadline).await? {
+            (revision, Some(OpResult::Restore { records, is_whole })) => {
+                Ok(v1::RestoreResponse { records, whole: is_whole, revision, keeps_own_users: false })
+            }
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Applies a step. The state machine first removes what an abandoned restore has left, which may take many entries.
+    async fn write_restore_step(
+        &self,
+        who: &Who,
+        step: RestoreStep,
+        deadline: Instant,
+    ) -> Result<(u64, Option<OpResult>), ApiError> {
+        loop {
+            match self.write_one(who, "restore", Op::Restore(Box::new(step.clone())), "", deadline).await {
+                Ok((_, Some(OpResult::End { .. }))) => {}
+                done => return done.map_err(step_error),
+            }
+        }
+    }
+
+    /// Checks a backup against this node's settings, so that a restore which cannot end does not begin.
+    async fn check_restore(
+        &self,
+        who: &Who,
+        moment: v1::BackupMoment,
+        largest: Vec<v1::BackupRecord>,
+        deadline: Instant,
+    ) -> Result<v1::RestoreResponse, ApiError> {
+        for record in largest.into_iter().filter(|it| it.record.is_some()) {
+            // The put that follows a key's expiry may make its record larger than key and value.
+            let bytes = mareedb_ipc::wire::encode(&self.to_record(record)?).len() as u64;
+            if bytes > self.config.limits.request_bytes_max + mareedb_config::MESSAGE_EXTRA_BYTES / 4 {
+                return Err(self.too_large("largest record of the backup"));
+            }
+        }
+        let quota = self.config.storage.quota_bytes;
+        if quota > 0 && moment.data_bytes > quota {
+            let why =
+                format!("the backup has {} bytes of keys and values, and the quota is {quota}", moment.data_bytes);
+            return Err(step_error(ApiError::new(ErrorCode::QuotaExceeded, why)));
+        }
+        let keeps_own_users = self.policy_to_restore(who, moment.policy.clone(), deadline).await?.is_none()
+            && self.lacks_users_of(moment.policy, deadline).await?;
+        Ok(v1::RestoreResponse { keeps_own_users, ..v1::RestoreResponse::default() })
+    }
+
+    /// Ends a restore that is under way.
+    pub(crate) async fn abandon_restore(
+        &self,
+        who: &Who,
+        request: v1::AbandonRestoreRequest,
+    ) -> Result<v1::AbandonRestoreResponse, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        let records = match self.write_one(who, "restore", Op::AbandonRestore, "", deadline).await? {
+            (_, Some(OpResult::Restore { records, .. })) => Some(records),
+            _ => None,
+        };
+        Ok(v1::AbandonRestoreResponse { records })
+    }
+
+    /// Keeps [`Core::is_restoring`] up to date, for ever.
+    pub(crate) async fn notice_restores(self: Arc<Self>) {
+        loop {
+            let status = self.replica_status(Fresh::Local, Instant::now() + LOOK_INTERVAL);
+            let is_restoring = status.await.map(|status| status.is_restoring).ok();
+            if let Some(now) = is_restoring
+                && self.is_restoring.swap(now, Ordering::Relaxed) != now
+            {
+                match now {
+                    true => tracing::warn!("a restore is under way: nothing else is served"),
+                    false => tracing::info!("the restore is whole, or was abandoned"),
+                }
+            }
+            // Its end is to show at once.
+            sleep(LOOK_INTERVAL / if is_restoring == Some(true) { 20 } else { 1 }).await;
+        }
+    }
+}
+
+/// The error of a restore's step, with a way out that there is during a restore.
+fn step_error(error: ApiError) -> ApiError {
+    match error.code {
+        _ if error == restoring() => {
+            ApiError::new(ErrorCode::PreconditionFailed, "a restore of another backup is under way")
+                .with_remedy("Finish that one, or end it with: maree-db-cli restore --abandon")
+        }
+        _ if crate::router::is_low_disk(&error) => error.with_remedy("Grow the volumes, and run the restore again."),
+        ErrorCode::QuotaExceeded => error.with_remedy("Raise storage.quota_bytes on all nodes, and restart them."),
+        _ => error,
+    }
+}

@@ -1,0 +1,181 @@
+//! A backup of partitions: each is pinned on a node that has it, and read as of one revision. Leases and idempotency keys of all come first, then the keys.
+
+use crate::router::{Core, Fresh, Part, inquiry_error, outdated, unexpected_answer};
+use bytes::Bytes;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::lasting::forwarded::ReadError;
+use mareedb_ipc::wire::lasting::inquiry::{Answer, BackupMoment, Inquiry, InquiryError, Question};
+use mareedb_ipc::wire::lasting::restore::Record;
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode, encode};
+use mareedb_ipc::world::wall_ms;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The pins that wait for their turn are kept anew after so long.
+const KEEP_MS: u64 = 60_000;
+/// Time limit of one question to a node.
+const ASK_LIMIT: Duration = Duration::from_secs(2);
+/// More backups than storaged keeps pins for.
+const RECENT_MAX: usize = 8;
+
+/// The parts of the backups that began last at this node. Clients of release 0.2.0 do not know that field of the
+/// moment, and do not send it back. If this process restarts, their backup fails as after a lost pin, and they retry it.
+#[derive(Default)]
+pub(crate) struct RecentBackups(Mutex<VecDeque<(RandomId, Bytes)>>);
+
+impl RecentBackups {
+    fn add(&self, backup: RandomId, parts: Bytes) {
+        let mut recent = self.0.lock();
+        recent.truncate(RECENT_MAX - 1);
+        recent.push_front((backup, parts));
+    }
+
+    pub(super) fn parts_of(&self, backup: RandomId) -> Option<Bytes> {
+        self.0.lock().iter().find(|(id, _)| *id == backup).map(|(_, parts)| parts.clone())
+    }
+}
+
+/// Where a partition is pinned. Clients keep these bytes with the backup.
+#[derive(Serialize, Deserialize)]
+struct Pinned {
+    group: GroupId,
+    epoch: u64,
+    node: NodeId,
+    moment: BackupMoment,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Cursor {
+    /// Always 0. No cursor of a single partition starts with this byte, so storaged rejects this one without its parts.
+    tag: u8,
+    /// Counts through the partitions twice.
+    step: usize,
+    /// When the pins were last kept, in milliseconds since 1970.
+    kept_ms: u64,
+    /// The partition's own.
+    within: Bytes,
+}
+
+/// How far a backup of partitions has got, by what its client sends back.
+pub struct Progress {
+    parts: Vec<Pinned>,
+    cursor: Cursor,
+}
+
+impl Progress {
+    /// Decodes the parts of a moment, and a cursor. `None`: no backup has given those.
+    pub fn decode(parts: &[u8], cursor: &[u8]) -> Option<Progress> {
+        let parts: Vec<Pinned> = decode(parts).ok()?;
+        let cursor = if cursor.is_empty() { Cursor::default() } else { decode(cursor).ok()? };
+        (cursor.step < 2 * parts.len()).then_some(Progress { parts, cursor })
+    }
+
+    fn part(&self) -> &Pinned {
+        &self.parts[self.cursor.step % self.parts.len()]
+    }
+
+    /// Goes on behind a page of the present partition, which has given `next`. Returns the new cursor; `None`: the backup is whole.
+    pub fn advance(&mut self, next: Option<Bytes>) -> Option<Bytes> {
+        let (count, cursor) = (self.parts.len(), &mut self.cursor);
+        let are_keys = |step| step >= count || count == 1;
+        match next.filter(|next| are_keys(cursor.step) || !next.starts_with(b"d")) {
+            Some(next) => cursor.within = next,
+            None if cursor.step == 2 * count - 1 || count == 1 => return None,
+            None => {
+                cursor.step += 1;
+                cursor.within = Bytes::from_static(if are_keys(cursor.step) { b"d" } else { b"" });
+            }
+        }
+        Some(encode(cursor).into())
+    }
+}
+
+impl Core {
+    /// Pins all partitions. Returns the moment of the whole, and where its parts are.
+    pub(super) async fn pin_parts(&self, deadline: Instant) -> Result<(BackupMoment, Bytes), ApiError> {
+        let (backup, all) = (RandomId::draw(), [Default::default()]);
+        let revision = self.common_revision(&all, deadline).await?;
+        let pin = |part: Part| async move {
+            // The replica that is asked has the revision then.
+            self.status_of(&part, Fresh::Linearizable, deadline).await?;
+            let (group, epoch, node) = (part.group, part.range.epoch, self.node_for(part.group).ok_or_else(outdated)?);
+            let inquiry = Inquiry { group, epoch, min_index: 0, question: Question::PinBackup { backup, revision } };
+            match self.ask_node(node, inquiry, false, deadline.min(Instant::now() + ASK_LIMIT)).await {
+                Ok(Answer::BeginBackup(moment)) => Ok(Pinned { group, epoch, node, moment }),
+                Ok(_) => Err(unexpected_answer()),
+                Err(InquiryError::Read(
+                    ReadError::WrongEpoch { .. } | ReadError::NotApplied | ReadError::NoReplica(_),
+                )) => Err(outdated()),
+                Err(error) => Err(inquiry_error(error)),
+            }
+        };
+        let parts = self.in_each(&all, deadline, pin).await?;
+        let data_bytes = parts.iter().map(|part| part.moment.data_bytes).sum();
+        let parts = Bytes::from(encode(&parts));
+        self.recent_backups.add(backup, parts.clone());
+        Ok((BackupMoment { pin: backup, revision, clock_ms: 0, data_bytes }, parts))
+    }
+
+    /// The next records, and the cursor behind them unless they are the last ones.
+    pub(super) async fn read_parts(
+        &self,
+        parts: &[u8],
+        cursor: &[u8],
+        deadline: Instant,
+    ) -> Result<(Vec<Record>, Option<Bytes>), ApiError> {
+        let mut progress = Progress::decode(parts, cursor)
+            .ok_or_else(|| ApiError::bad_request("the moment or the cursor is none that this backup has given"))?;
+        if wall_ms().abs_diff(progress.cursor.kept_ms) > KEEP_MS {
+            self.keep_pins(&progress.parts).await;
+            progress.cursor.kept_ms = wall_ms();
+        }
+        let (records, next) = self.read_part(progress.part(), &progress.cursor.within, deadline).await?;
+        Ok((records, progress.advance(next)))
+    }
+
+    async fn keep_pins(&self, parts: &[Pinned]) {
+        let (nodes, until): (BTreeSet<NodeId>, _) =
+            (parts.iter().map(|part| part.node).collect(), Instant::now() + ASK_LIMIT / 4);
+        let inquiry = Inquiry {
+            group: parts[0].group,
+            epoch: 0,
+            min_index: 0,
+            question: Question::KeepBackup { backup: parts[0].moment.pin },
+        };
+        // A pin that is lost shows when it is read.
+        let asked: Vec<_> = nodes.into_iter().map(|node| self.ask_node(node, inquiry.clone(), false, until)).collect();
+        futures::future::join_all(asked).await;
+    }
+
+    /// Reads from the pin, or, if its node does not answer, from the history of another replica.
+    async fn read_part(
+        &self,
+        part: &Pinned,
+        cursor: &Bytes,
+        deadline: Instant,
+    ) -> Result<(Vec<Record>, Option<Bytes>), ApiError> {
+        let question = Question::Backup { moment: part.moment, cursor: cursor.clone() };
+        let inquiry = Inquiry { group: part.group, epoch: part.epoch, min_index: 0, question };
+        let mut error =
+            ApiError::new(ErrorCode::NotReady, format!("no replica of partition {} can be asked", part.group.0));
+        let mut may_come_back =
+            self.view().is_some_and(|view| view.members.iter().any(|it| it.id == part.node && it.online));
+        for node in [Some(part.node), self.node_for(part.group)].into_iter().flatten() {
+            match self.ask_node(node, inquiry.clone(), false, deadline.min(Instant::now() + ASK_LIMIT)).await {
+                Ok(Answer::Backup(records, next)) => return Ok((records, next)),
+                Ok(_) => return Err(unexpected_answer()),
+                // The pin's node may answer the next time, with what no other one has.
+                Err(InquiryError::PinLost | InquiryError::Read(ReadError::Compacted { .. }))
+                    if node != part.node && may_come_back => {}
+                Err(why) => {
+                    may_come_back &= matches!(why, InquiryError::Read(ReadError::NotApplied));
+                    error = inquiry_error(why);
+                }
+            }
+        }
+        Err(error)
+    }
+}

@@ -1,0 +1,158 @@
+//! BFT mode for clients (docs/bft.md): the status, guards, and attested reads. REST and gRPC both call this.
+
+use crate::auth::Who;
+use crate::diagnostics;
+use crate::router::{Core, Fresh, ReadKey};
+use crate::service::tamperlock::{self, node_name, verifier_key};
+use bytes::Bytes;
+use mareedb_api::{ApiError, SCHEMA_VERSION, v1};
+use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::wire::bft::ValidatorView;
+use mareedb_ipc::wire::lasting::members::MembersAction;
+use mareedb_ipc::wire::view::ClusterView;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// Bytes of the longest nonce.
+const NONCE_BYTES_MAX: usize = 128;
+/// How long the answer to an approval waits for the block that it may have completed.
+const BLOCK_WAIT: Duration = Duration::from_millis(700);
+
+/// The answer to `GET /v1/bft`. NOT_READY until consensusd has reported.
+pub(crate) fn status(core: &Core) -> Result<v1::BftStatus, ApiError> {
+    let view = core.view().filter(|view| view.bft.is_some() || !core.is_bft());
+    let view = view.ok_or_else(|| core.not_ready())?;
+    Ok(document(&view, &tamperlock::chains(core, &view)))
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
+}
+
+fn key_text(view: &ClusterView, node: NodeId, key: &[u8]) -> String {
+    verifier_key(view, node, key).map_or_else(String::new, |key| key.to_string())
+}
+
+/// The status by a view, and the chains in it.
+pub(crate) fn document(view: &ClusterView, chains: &[v1::Chain]) -> v1::BftStatus {
+    let v1::Feature { state, text } = diagnostics::bft::feature(view);
+    let off = v1::BftStatus {
+        schema_version: SCHEMA_VERSION,
+        state,
+        text,
+        observed_by: view.me.name.clone(),
+        cluster_id: view.me.cluster.map(|id| id.to_string()),
+        ..v1::BftStatus::default()
+    };
+    let Some(bft) = &view.bft else {
+        return off;
+    };
+    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    let guards = bft.guards.iter().map(|(prefix, keys)| v1::Guard {
+        prefix: prefix.clone(),
+        keys: keys.iter().map(|key| Bytes::copy_from_slice(key)).collect(),
+    });
+    let pending = bft.pending.iter().map(|change| v1::PendingChange {
+        text: crate::text::bounded(&change.text),
+        approved_by: change.approved_by.iter().map(|node| node_name(view, *node)).collect(),
+    });
+    let votes = &bft.votes;
+    v1::BftStatus {
+        genesis: hex(&bft.genesis),
+        quorum: count(bft.quorum),
+        tolerance: count(bft.tolerance),
+        has_quorum: bft.has_quorum,
+        is_safe: diagnostics::bft::is_safe(view, bft, chains),
+        height: votes.height,
+        block: hex(&votes.block),
+        block_unix_ms: votes.time_ms,
+        block_round: votes.last_round,
+        round: votes.round,
+        proposer: votes.proposer.map(|node| node_name(view, node)),
+        rounds_failed: votes.rounds_failed,
+        blocks: votes.blocks,
+        commands: votes.commands,
+        validators: bft.validators.iter().map(|one| validator(view, one)).collect(),
+        guards: guards.collect(),
+        pending: pending.collect(),
+        ..off
+    }
+}
+
+fn validator(view: &ClusterView, validator: &ValidatorView) -> v1::Validator {
+    let ((state, state_text), votes) = (diagnostics::bft::state(validator), &validator.votes);
+    v1::Validator {
+        name: node_name(view, validator.node),
+        key: key_text(view, validator.node, &validator.public_key),
+        state: state.into(),
+        state_text,
+        height: votes.height,
+        has_prevoted: votes.has_prevoted,
+        has_precommitted: votes.has_precommitted,
+        last_heights: votes.last_heights.clone(),
+        votes_missed: votes.missed,
+        faults: votes.faults,
+        is_passed_over: votes.is_passed_over,
+        evidence: votes.evidence.as_ref().map(|evidence| v1::Evidence {
+            height: evidence.height,
+            round: evidence.round,
+            step: evidence.step.clone(),
+            count: evidence.count,
+            votes: evidence.votes.clone(),
+        }),
+    }
+}
+
+/// Has this node approve a guard. Returns the status, which shows the guard or who approves it so far.
+pub(crate) async fn set_guard(core: &Core, who: &Who, request: v1::GuardRequest) -> Result<v1::BftStatus, ApiError> {
+    core.require_bft("guards")?;
+    let deadline = core.deadline(request.timeout_ms)?;
+    let keys = request.keys.iter().map(|key| <[u8; 32]>::try_from(&key[..]));
+    let keys =
+        keys.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("an Ed25519 public key has 32 bytes"))?;
+    let guards = |view: &Option<Arc<ClusterView>>| Some(view.as_ref()?.bft.as_ref()?.guards.clone());
+    let before = guards(&core.view());
+    core.change_members(who, MembersAction::Guard { prefix: request.prefix.into(), keys }, deadline).await?;
+    let mut views = core.calls().watch_view();
+    let _ = timeout_at(deadline.min(Instant::now() + BLOCK_WAIT), views.wait_for(|view| guards(view) != before)).await;
+    status(core)
+}
+
+/// Reads a key, with the signatures of more validators than can lie.
+pub(crate) async fn attest(core: &Core, who: &Who, request: v1::AttestRequest) -> Result<v1::Attestation, ApiError> {
+    core.require_bft("attested reads")?;
+    core.check_key(format_args!("the key"), &request.key)?;
+    if !(1..=NONCE_BYTES_MAX).contains(&request.nonce.len()) {
+        return Err(ApiError::bad_request(format!(
+            "the nonce has {} bytes: 1 to {NONCE_BYTES_MAX} random ones are wanted",
+            request.nonce.len()
+        )));
+    }
+    let deadline = core.deadline(request.timeout_ms)?;
+    let (read, permit) = core.authorize(who, "get", ReadKey(request.key), Fresh::Linearizable, deadline).await?;
+    let ReadKey(key) = &*read;
+    let attested = core.ask_attestation(key, &request.nonce, deadline).await;
+    let attested = permit.end_read(&read, attested, |_| 0, deadline).await?;
+    let view = core.view().ok_or_else(|| core.not_ready())?;
+    let validators = attested.signers.into_iter().map(|signer| v1::Attestor {
+        key: key_text(&view, signer.node, &signer.public_key),
+        signature: signer.signature.unwrap_or_default(),
+    });
+    let absent = v1::Attestation {
+        cluster_id: view.me.cluster.map(|id| id.to_string()).unwrap_or_default(),
+        validators: validators.collect(),
+        ..v1::Attestation::default()
+    };
+    let Some(item) = attested.item else {
+        return Ok(absent);
+    };
+    Ok(v1::Attestation {
+        exists: true,
+        value: item.value,
+        create_revision: item.create_revision.0,
+        mod_revision: item.mod_revision.0,
+        version: item.version,
+        ..absent
+    })
+}

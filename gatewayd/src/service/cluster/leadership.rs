@@ -1,0 +1,300 @@
+//! Transfers of leadership.
+
+use super::members::no_member;
+use crate::peer::frame::{Call, Reply};
+use crate::router::errors::{consensus_error, no_leader};
+use crate::router::{AttemptError, Core, RETRY_DELAY};
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::gateway::AdminRequest;
+use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
+use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::time::{Instant, timeout_at};
+
+impl Core {
+    /// Transfers leadership of all groups without a row to the member with this name; empty: of the groups of the meta group's leader, to a member that
+    /// it chooses. Returns the new leader's name once this node's view shows it.
+    ///
+    /// # Errors
+    /// NOT_FOUND: no member has the name. PRECONDITION_FAILED: there is no other member, or this one never takes over. NOT_READY: no member could take over by `deadline`. NO_QUORUM:
+    /// nobody leads, or the leader cannot be reached. OUTCOME_UNKNOWN: not seen by `deadline`, or one of several leaders has refused.
+    pub async fn transfer_to(&self, name: &str, deadline: Instant) -> Result<String, ApiError> {
+        if self.is_bft() {
+            let why = "in BFT mode nobody leads: the validators take turns to propose";
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, why)
+                .with_remedy("There is nothing to do. A node can be stopped after: maree-db-cli cluster drain NAME."));
+        }
+        self.permit(self.pauses.connection(), deadline).map_err(AttemptError::into_api_error)?;
+        let view = self.view().filter(|view| !view.groups.is_empty());
+        let view = view.ok_or_else(|| self.not_ready())?;
+        if !name.is_empty() {
+            let to = view.member_named(name).ok_or_else(|| no_member(name))?;
+            let all: Vec<GroupId> =
+                view.groups.iter().filter(|group| group.partition.is_none()).map(|group| group.id).collect();
+            if !led_elsewhere(&view, &all, to.id).is_empty()
+                && let Some((why, remedy)) = why_never(&view, to).or_else(|| self.in_quarantine(to))
+            {
+                return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy));
+            }
+            return self.hand_over_to(to.id, all, BTreeSet::new(), deadline).await;
+        }
+        if view.members.len() < 2 {
+            let alone = "the cluster has no other member that could lead";
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, alone)
+                .with_remedy("No other node could lead: there is nothing to do."));
+        }
+        if self.are_followers_quarantined(&view) {
+            let why = "the copies of all other voters are in quarantine, and lead nothing";
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(HEALS));
+        }
+        let (view, leader, successor) = self.hand_over_to_any(deadline).await?;
+        let led = view.groups.iter();
+        let led = led.filter(|group| group.leader == Some(leader) && group.partition.is_none());
+        let led = led.map(|group| group.id).collect();
+        let to = view.member_named(&successor).ok_or_else(|| {
+            let what = format!("leadership goes to '{successor}', whom this node does not know");
+            ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(REMEDY)
+        })?;
+        self.hand_over_to(to.id, led, BTreeSet::from([leader]), deadline).await
+    }
+
+    fn are_followers_quarantined(&self, view: &ClusterView) -> bool {
+        let leader = view.group(META_GROUP).and_then(|meta| meta.leader);
+        let members = view.members.iter();
+        let mut followers = members.filter(|it| it.voter && Some(it.id) != leader);
+        followers.clone().next().is_some() && followers.all(|it| self.is_quarantined(it.id))
+    }
+
+    /// As [`why_never`], for a member that has a copy in quarantine.
+    fn in_quarantine(&self, member: &MemberView) -> Option<(String, String)> {
+        self.is_quarantined(member.id).then(|| {
+            let why = format!("the copy on {} is in quarantine, and leads nothing", member.name);
+            (why, HEALS.to_owned())
+        })
+    }
+
+    /// Asks the meta group's leader to hand over to a member that it chooses; returns the view, that leader and the member's name. Between
+    /// two leaders there is none for a moment, or this node still names the old one.
+    async fn hand_over_to_any(&self, deadline: Instant) -> Result<(Arc<ClusterView>, NodeId, String), ApiError> {
+        loop {
+            let mut why = self.no_group();
+            let view = self.view();
+            let meta = view.as_ref().and_then(|view| view.group(META_GROUP));
+            if let (Some(view), Some(meta)) = (&view, meta) {
+                why = AttemptError::NotProposed(ErrorCode::NoQuorum, no_leader(view, meta));
+                if let Some(leader) = meta.leader {
+                    match self.ask_to_hand_over(view, leader, None, deadline).await {
+                        Ok(successor) => return Ok((view.clone(), leader, successor)),
+                        Err(error @ AttemptError::NotProposed(ErrorCode::NoQuorum | ErrorCode::NotReady, _)) => {
+                            why = error
+                        }
+                        Err(other) => return Err(other.into_api_error()),
+                    }
+                }
+            }
+            if Instant::now() >= deadline {
+                return Err(given_up(why));
+            }
+            self.wait_to_retry(RETRY_DELAY, deadline).await;
+        }
+    }
+
+    /// Waits until one node leads these groups. Leaders that are not among `asked` are asked to hand over to it.
+    async fn hand_over_to(
+        &self,
+        to: NodeId,
+        groups: Vec<GroupId>,
+        mut asked: BTreeSet<NodeId>,
+        deadline: Instant,
+    ) -> Result<String, ApiError> {
+        loop {
+            let view = self.view().ok_or_else(|| self.not_ready())?;
+            let led_elsewhere = led_elsewhere(&view, &groups, to);
+            let Some(first) = led_elsewhere.first() else {
+                return Ok(member_name(&view, to));
+            };
+            let mut why = AttemptError::NotProposed(ErrorCode::NoQuorum, no_leader(&view, first));
+            let mut leaders = led_elsewhere.iter().filter_map(|group| group.leader);
+            let leader = leaders.find(|leader| !asked.contains(leader));
+            if let Some(leader) = leader {
+                match self.ask_to_hand_over(&view, leader, Some(to), deadline).await {
+                    Err(AttemptError::Final(error)) if asked.is_empty() => return Err(error),
+                    // Others were asked before, and may have handed over.
+                    Err(AttemptError::Final(error)) => {
+                        return Err(unconfirmed(&view, first, to, &error.message));
+                    }
+                    // It cannot be reached, or leads nothing any more: the view will show who does.
+                    Err(not_asked @ (AttemptError::NotProposed(..) | AttemptError::NotApplied { .. })) => {
+                        why = not_asked;
+                    }
+                    Ok(_) | Err(AttemptError::Uncertain) => {
+                        asked.insert(leader);
+                    }
+                }
+            }
+            if Instant::now() >= deadline {
+                return Err(if asked.is_empty() {
+                    given_up(why)
+                } else {
+                    unconfirmed(&view, first, to, "timeout_ms is over")
+                });
+            }
+            self.wait_to_retry(RETRY_DELAY, deadline).await;
+        }
+    }
+
+    /// Asks a leader to hand over its groups; returns the name of the new one, if it is known.
+    async fn ask_to_hand_over(
+        &self,
+        view: &ClusterView,
+        leader: NodeId,
+        to: Option<NodeId>,
+        deadline: Instant,
+    ) -> Result<String, AttemptError> {
+        let answer = async {
+            if view.me.id == Some(leader) {
+                let request = AdminRequest::TransferLeadership { to };
+                return Ok(self.calls().admin(request).await);
+            }
+            let member = view.member(leader).ok_or_else(|| self.no_group())?;
+            let call = Call::Transfer { to: to.map(|NodeId(id)| id) };
+            match self.forward(&member.addr, deadline, call).await? {
+                Reply::Transferred(result) => Ok(result),
+                _ => Err(AttemptError::Uncertain),
+            }
+        };
+        let answer = timeout_at(deadline, answer).await;
+        answer.unwrap_or(Err(AttemptError::Uncertain))?.map_err(|error| match error {
+            ConsensusError::Refused(why) => {
+                let why = AttemptError::NotProposed(ErrorCode::NotReady, why);
+                if may_take_over(view, leader, to) { why } else { AttemptError::Final(given_up(why)) }
+            }
+            error => consensus_error(error),
+        })
+    }
+}
+
+/// Why a member does not take over however long one waits, with the way out.
+fn why_never(view: &ClusterView, member: &MemberView) -> Option<(String, String)> {
+    let name = &member.name;
+    if member.draining {
+        Some((
+            format!("{name} is drained, and leads nothing until that is taken back"),
+            format!("maree-db-cli cluster undrain {name}, or restart it."),
+        ))
+    } else if member.leaving {
+        Some((format!("{name} is being removed"), "Name another member: maree-db-cli cluster status.".to_owned()))
+    } else if !member.voter && view.members.iter().any(|member| member.voter) {
+        Some((
+            format!("{name} is a learner: only voters lead"),
+            "Name a follower: maree-db-cli cluster status.".to_owned(),
+        ))
+    } else {
+        None
+    }
+}
+
+/// Whether a member that could not take over may do so in a moment: it has just started, or lacks the last entries.
+fn may_take_over(view: &ClusterView, leader: NodeId, to: Option<NodeId>) -> bool {
+    view.members.iter().any(|member| {
+        member.id != leader
+            && to.is_none_or(|to| to == member.id)
+            && member.online
+            && !member.disk_stalled
+            && !member.clock_ahead
+    })
+}
+
+/// The error if no member takes over.
+fn given_up(why: AttemptError) -> ApiError {
+    let error = why.into_api_error();
+    if error.code == ErrorCode::NotReady {
+        return error.with_remedy(
+            "Wait until maree-db-cli cluster status shows another member online and without lag, then try again.",
+        );
+    }
+    error
+}
+
+/// Remedy of a quarantine.
+const HEALS: &str = "maree-db-cli tamperlock status shows how it heals.";
+
+/// Remedy of errors after which leadership may still move.
+const REMEDY: &str = "See who leads (maree-db-cli cluster status), and ask again if it is not who should.";
+
+/// The error for a transfer that is not seen yet: it may still come about.
+fn unconfirmed(view: &ClusterView, group: &GroupView, to: NodeId, why: &str) -> ApiError {
+    let (group, to) = (group.id, member_name(view, to));
+    let what = format!("leadership of {group} has not come to {to}: {why}");
+    ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(REMEDY)
+}
+
+/// The groups that `to` does not lead.
+fn led_elsewhere<'a>(view: &'a ClusterView, groups: &[GroupId], to: NodeId) -> Vec<&'a GroupView> {
+    let groups = view.groups.iter().filter(|group| groups.contains(&group.id));
+    groups.filter(|group| group.leader != Some(to)).collect()
+}
+
+fn member_name(view: &ClusterView, id: NodeId) -> String {
+    let member = view.member(id);
+    member.map(|member| member.name.clone()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, view};
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::FIRST_DATA_GROUP;
+    use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
+
+    #[tokio::test]
+    async fn a_refusal_says_nothing_of_leaders_that_were_asked_before() {
+        for (before, code) in
+            [(BTreeSet::new(), ErrorCode::NotReady), (BTreeSet::from([NodeId(2)]), ErrorCode::OutcomeUnknown)]
+        {
+            let mut node = TestNode::new(Config::default());
+            // Otherwise it is asked again, since it may be about to start.
+            let mut view = view(2, 1);
+            view.members[2].online = false;
+            node.consensus_sends(&FromConsensus::View(Box::new(view)));
+            let core = node.core.clone();
+            let mut groups = vec![FIRST_DATA_GROUP];
+            if !before.is_empty() {
+                groups.push(META_GROUP);
+            }
+            let transfer = core.hand_over_to(NodeId(3), groups, before, later());
+            tokio::pin!(transfer);
+            let call = match node.next_call(transfer.as_mut()).await {
+                ToConsensus::Admin { call, .. } => call,
+                other => panic!("{other:?}"),
+            };
+            let result = Err(ConsensusError::Refused("nobody is fit".into()));
+            node.consensus_sends(&FromConsensus::Admin { call, result });
+            let error = transfer.await.unwrap_err();
+            assert_eq!(error.code, code, "{error}");
+            assert!(error.message.contains("nobody is fit"), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_member_that_is_online_and_cannot_take_over_yet_is_asked_again() {
+        let mut node = TestNode::new(Config::default());
+        node.set_leaders(1, 1);
+        let core = node.core.clone();
+        let transfer = core.transfer_to("node3", later());
+        tokio::pin!(transfer);
+        for result in [Err(ConsensusError::Refused("it has just started".into())), Ok("node3".to_owned())] {
+            let call = match node.next_call(transfer.as_mut()).await {
+                ToConsensus::Admin { call, .. } => call,
+                other => panic!("{other:?}"),
+            };
+            node.consensus_sends(&FromConsensus::Admin { call, result });
+        }
+        node.set_leaders(3, 3);
+        assert_eq!(transfer.await.unwrap(), "node3");
+    }
+}

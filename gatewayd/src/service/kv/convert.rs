@@ -1,0 +1,119 @@
+//! Converts between the messages of the public contract and those of the state machine.
+
+use crate::router::Core;
+use bytes::Bytes;
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
+use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult, Order};
+use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
+use mareedb_ipc::wire::lasting::inquiry::Change;
+use std::fmt::Arguments;
+
+/// What a request says of a key's end.
+pub(crate) struct Lifetime {
+    pub(crate) ttl_ms: u64,
+    pub(crate) lease: u64,
+    pub(crate) on_expiry: Option<v1::OnExpiry>,
+}
+
+/// `at` names the request in the error.
+pub(crate) fn check_ttl(at: Arguments<'_>, ttl_ms: u64) -> Result<(), ApiError> {
+    if (TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(format!("ttl_ms of {at} is {ttl_ms}: from {TTL_MS_MIN} milliseconds to ten years")))
+}
+
+/// `None`: the key does not end. `follows`: something is to be written when it does.
+pub(super) fn life(at: Arguments<'_>, ttl_ms: u64, lease: u64, follows: bool) -> Result<Option<Life>, ApiError> {
+    match (ttl_ms, lease) {
+        (0, 0) if follows => {
+            Err(ApiError::bad_request(format!("{at} says what follows its end, and has neither ttl_ms nor lease")))
+        }
+        (0, 0) => Ok(None),
+        (0, lease) => Ok(Some(Life::Lease(lease))),
+        (ttl_ms, 0) => check_ttl(at, ttl_ms).map(|()| Some(Life::Ttl(ttl_ms))),
+        _ => Err(ApiError::bad_request(format!("{at} has both ttl_ms and lease: give one"))),
+    }
+}
+
+pub(super) fn order(number: i32) -> Result<Order, ApiError> {
+    match v1::Order::try_from(number) {
+        Ok(v1::Order::Key) => Ok(Order::Key),
+        Ok(v1::Order::KeyDescending) => Ok(Order::KeyDescending),
+        Ok(v1::Order::Newest) => Ok(Order::Newest),
+        Ok(v1::Order::Oldest) => Ok(Order::Oldest),
+        Err(_) => Err(ApiError::bad_request(format!("order is {number}, which is no order"))),
+    }
+}
+
+impl Core {
+    /// The operation for a put whose key and value are checked.
+    pub(super) fn put_op(
+        &self,
+        at: Arguments<'_>,
+        key: Bytes,
+        value: Bytes,
+        lifetime: Lifetime,
+    ) -> Result<Op, ApiError> {
+        let Some(life) = life(at, lifetime.ttl_ms, lifetime.lease, lifetime.on_expiry.is_some())? else {
+            return Ok(Op::Put { key, value });
+        };
+        let on_expiry = lifetime.on_expiry.map(|v1::OnExpiry { key, value }| Box::new(OnExpiry { key, value }));
+        if let Some(put) = &on_expiry {
+            self.check_key(format_args!("the key of on_expiry of {at}"), &put.key)?;
+            if put.bytes() > ON_EXPIRY_BYTES_MAX {
+                let what = format!("on_expiry of {at} has {} bytes, at most {ON_EXPIRY_BYTES_MAX}", put.bytes());
+                return Err(ApiError::new(ErrorCode::ValueTooLarge, what)
+                    .with_remedy("Leave its value out: it gets that of the key that ends."));
+            }
+        }
+        Ok(Op::PutExpiring { key, value, life, on_expiry })
+    }
+}
+
+pub(crate) fn to_item(item: Item) -> v1::Item {
+    let expiry = item.expiry.map(|expiry| *expiry).unwrap_or_default();
+    v1::Item {
+        key: item.key,
+        value: item.value,
+        create_revision: item.create_revision.0,
+        mod_revision: item.mod_revision.0,
+        version: item.version,
+        by: item.by,
+        expires_unix_ms: expiry.unix_ms,
+        lease: expiry.lease,
+        on_expiry: expiry.on_expiry.map(|OnExpiry { key, value }| v1::OnExpiry { key, value }),
+    }
+}
+
+pub(crate) fn to_change(change: Change) -> v1::Change {
+    v1::Change {
+        revision: change.revision.0,
+        key: change.key,
+        item: change.item.map(to_item),
+        previous: change.previous.map(to_item),
+        expired: change.kind.is_expiry,
+        by: change.by,
+    }
+}
+
+pub(super) fn to_result(result: OpResult) -> v1::OpResult {
+    use v1::op_result::{self, Result};
+    let result = match result {
+        OpResult::Put => Result::Put(op_result::Put {}),
+        OpResult::Delete { deleted } => Result::Delete(op_result::Delete { deleted }),
+        OpResult::Get { item } => Result::Get(op_result::Get { item: item.map(to_item) }),
+        OpResult::Range { items, more } => {
+            Result::Range(op_result::Range { items: items.into_iter().map(to_item).collect(), more })
+        }
+        OpResult::Count { count } => Result::Count(op_result::Count { count }),
+        OpResult::DeleteRange { deleted, .. } => Result::DeleteRange(op_result::DeleteRange { deleted }),
+        OpResult::Take { item, moved_to } => Result::Take(op_result::Take { item: item.map(to_item), moved_to }),
+        // Their operations are in no transaction of a client.
+        OpResult::Done | OpResult::Renew { .. } | OpResult::End { .. } | OpResult::Restore { .. } => {
+            return v1::OpResult::default();
+        }
+    };
+    v1::OpResult { result: Some(result) }
+}

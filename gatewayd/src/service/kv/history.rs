@@ -1,0 +1,156 @@
+//! The past: the revision of a time, the versions of a key, and how long history is kept.
+
+use super::convert::to_change;
+use crate::auth::{Keys, Need, Who};
+use crate::limits::admission::Kind;
+use crate::router::{Core, Fresh, ReadKey, unexpected_answer};
+use mareedb_api::{ApiError, time, v1};
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::command::{Op, Txn};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
+use mareedb_ipc::world::wall_ms;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Time that this node's replica has to say how far it is. After that the leader is asked.
+const LOCAL_LIMIT: Duration = Duration::from_millis(100);
+
+impl Core {
+    /// The revision that a request names, by its number or by a time; `None`: the present.
+    pub(crate) async fn revision_for(
+        &self,
+        who: &Who,
+        revision: u64,
+        at_unix_ms: u64,
+        deadline: Instant,
+    ) -> Result<Option<Revision>, ApiError> {
+        match (revision, at_unix_ms) {
+            (0, 0) => Ok(None),
+            (_, 0) => Ok(Some(Revision(revision))),
+            // Boxed, since it is rare, and would take most of a read's memory.
+            (0, _) => Box::pin(self.revision_at(who, at_unix_ms, deadline)).await.map(Some),
+            _ => Err(ApiError::bad_request("both a revision and a time are given: give one")),
+        }
+    }
+
+    /// The last revision of a millisecond, once the group's clock has passed it: then no write can change what is read there (LIN-3). The clock
+    /// of a group that nobody writes to is moved by an empty transaction.
+    async fn revision_at(&self, who: &Who, unix_ms: u64, deadline: Instant) -> Result<Revision, ApiError> {
+        let future = || {
+            ApiError::bad_request(format!(
+                "{} lies in the future: it is {} here",
+                time::show(unix_ms),
+                time::show(wall_ms())
+            ))
+        };
+        if unix_ms > wall_ms() + self.config.cluster.max_clock_offset_ms {
+            return Err(future());
+        }
+        let wanted = Revision(Revision::from_unix_ms(unix_ms + 1).0 - 1);
+        let local = self.replica_status(Fresh::Local, deadline.min(Instant::now() + LOCAL_LIMIT)).await;
+        if local.is_ok_and(|status| status.revision >= wanted) {
+            return Ok(wanted);
+        }
+        loop {
+            let reached = self.carry_out(who, "txn", Txn::default(), None, None, deadline).await;
+            let reached = reached.map_err(super::as_read_error)?.revision;
+            if reached >= wanted {
+                return Ok(wanted);
+            }
+            let behind = Duration::from_millis(unix_ms + 1 - reached.unix_ms());
+            if Instant::now() + behind >= deadline {
+                return Err(future());
+            }
+            sleep(behind).await;
+        }
+    }
+
+    /// Reads the changes of one key that are kept.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn versions(&self, who: &Who, request: v1::VersionsRequest) -> Result<v1::VersionsResponse, ApiError> {
+        self.check_key(format_args!("the key"), &request.key)?;
+        let deadline = self.deadline(request.timeout_ms)?;
+        let (read, permit) =
+            self.authorize(who, "history", ReadKey(request.key), Fresh::Linearizable, deadline).await?;
+        let ReadKey(key) = &*read;
+        let _slot = self.admit(Kind::Other)?;
+        let range = [(key.clone(), mareedb_api::keys::next_key(key))];
+        let question = Question::Versions {
+            key: key.clone(),
+            before: Revision(if request.before_revision == 0 { u64::MAX } else { request.before_revision }),
+            limit: self.page_items(request.limit),
+        };
+        let question = &question;
+        let answer = self
+            .in_each(&range, deadline, |part| async move {
+                self.inquire_in(&part, question.clone(), Fresh::Linearizable, deadline).await
+            })
+            .await;
+        match permit.end_read(&read, answer, |_| 0, deadline).await?.pop() {
+            Some(Answer::Versions(changes, more)) => {
+                Ok(v1::VersionsResponse { changes: changes.into_iter().map(to_change).collect(), more })
+            }
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Says how far back the past can be read, after it has set that for a prefix.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn retention(&self, who: &Who, request: v1::RetentionRequest) -> Result<v1::RetentionResponse, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        let grant = self.allow_keys(who, "retention", Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        if let Some(v1::RetainedPrefix { prefix, history_ms, .. }) = request.set {
+            // A child has inherited its parent's prefixes, also those of which it has no key.
+            let keys = [match history_ms {
+                0 => Default::default(),
+                _ => (prefix.clone(), mareedb_api::keys::after_prefix(&prefix)),
+            }];
+            let op = &Op::Retain { prefix, history_ms };
+            // The first partition has all prefixes, and so checks the limits.
+            self.write_one(who, "retention", op.clone(), "", deadline).await?;
+            let retain = |part: crate::router::Part| async move {
+                if part.is_first() {
+                    self.status_of(&part, Fresh::Linearizable, deadline).await.map(drop)
+                } else {
+                    self.write_in(&part, "retention", op.clone(), deadline).await.map(drop)
+                }
+            };
+            self.in_each(&keys, deadline, retain).await.map_err(|error| {
+                let why = format!("the retention is not yet set in all partitions: {}", error.message);
+                ApiError::new(mareedb_api::ErrorCode::OutcomeUnknown, why).with_remedy("Repeat the request.")
+            })?;
+        }
+        let mut status = self.replica_status(Fresh::Linearizable, deadline).await?;
+        if self.is_partitioned() {
+            // What all partitions can read.
+            let ask = |part: crate::router::Part| async move {
+                Ok((self.status_of(&part, Fresh::Linearizable, deadline).await?, part.range))
+            };
+            for (other, range) in self.in_each(&[Default::default()], deadline, ask).await? {
+                status.oldest = status.oldest.max(other.oldest);
+                for (prefix, history_ms, oldest) in &mut status.retained {
+                    if range.contains(prefix) || range.start.starts_with(prefix) {
+                        let there = other.retained.iter().find(|it| it.0 == *prefix);
+                        *history_ms = (*history_ms).min(there.map_or(0, |it| it.1));
+                        *oldest = (*oldest).max(there.map_or(other.oldest, |it| it.2));
+                    }
+                }
+            }
+        }
+        let prefixes = status.retained.into_iter().filter(|(prefix, ..)| grant.reads(Keys::Prefix(prefix)));
+        Ok(v1::RetentionResponse {
+            oldest_revision: status.oldest.0,
+            prefixes: prefixes
+                .map(|(prefix, history_ms, oldest)| v1::RetainedPrefix {
+                    prefix,
+                    history_ms,
+                    oldest_revision: oldest.0,
+                })
+                .collect(),
+        })
+    }
+}

@@ -1,0 +1,413 @@
+//! The key-value operations in the messages of the public contract, for REST and gRPC.
+
+mod condition;
+pub(crate) mod convert;
+mod history;
+mod range;
+mod signature;
+mod ttl;
+mod txn;
+
+pub use condition::{Condition, Versions};
+pub use range::Page;
+pub(crate) use range::{continue_at, key_range};
+
+use crate::auth::Who;
+use crate::limits::admission::Kind;
+use crate::router::{Core, Freshness};
+use bytes::Bytes;
+use convert::{Lifetime, to_item};
+use mareedb_api::v1::Consistency;
+use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX, v1};
+use mareedb_config::bounds::KEY_BYTES_MAX;
+use mareedb_ipc::wire::encode;
+use mareedb_ipc::wire::lasting::command::{ClientSignature, IdempotencyKey, Op, OpResult, Txn, TxnResult};
+use mareedb_ipc::wire::lasting::forwarded::Query;
+use signature::Identity;
+use std::fmt::Arguments;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The longest bound of a range: the first key after the longest one that any node may have stored.
+const BOUND_BYTES_MAX: u64 = KEY_BYTES_MAX as u64 + 1;
+/// The longest bound in a transaction: the log carries none that is longer than a key (DET-1).
+const TXN_BOUND_BYTES_MAX: u64 = KEY_BYTES_MAX as u64;
+
+const _: () = assert!(
+    IDEMPOTENCY_KEY_BYTES_MAX == mareedb_config::bounds::IDEMPOTENCY_KEY_BYTES_MAX,
+    "the contract allows what storaged takes"
+);
+
+impl Core {
+    /// The deadline for this `timeout_ms`; 0: the default.
+    ///
+    /// # Errors
+    /// BAD_REQUEST: it is more than the limit.
+    pub fn deadline(&self, timeout_ms: u64) -> Result<Instant, ApiError> {
+        let max = self.config.limits.timeout_ms_max;
+        if timeout_ms > max {
+            // The client library reads the limit from these words.
+            return Err(ApiError::bad_request(format!("timeout_ms is {timeout_ms}, at most {max}")));
+        }
+        let ms = if timeout_ms == 0 { mareedb_api::DEFAULT_TIMEOUT_MS.min(max) } else { timeout_ms };
+        Ok(Instant::now() + Duration::from_millis(ms))
+    }
+
+    /// `at` names the key in the error.
+    pub(crate) fn check_key(&self, at: Arguments<'_>, key: &[u8]) -> Result<(), ApiError> {
+        if key.is_empty() {
+            return Err(ApiError::bad_request(format!("{at} is empty")));
+        }
+        check_length(at, key, self.config.limits.key_bytes_max)
+    }
+
+    /// `at` names the value in the error.
+    pub(crate) fn check_value(&self, at: Arguments<'_>, bytes: u64) -> Result<(), ApiError> {
+        let max = self.config.limits.value_bytes_max;
+        if bytes > max {
+            return Err(ApiError::new(ErrorCode::ValueTooLarge, format!("{at} has {bytes} bytes, at most {max}")));
+        }
+        Ok(())
+    }
+
+    async fn transact(
+        &self,
+        who: &Who,
+        mut txn: Txn,
+        identity: Identity<'_>,
+        deadline: Instant,
+    ) -> Result<TxnResult, ApiError> {
+        let idempotency = new_idempotency_key(&txn, identity.idempotency_key)?;
+        let signature = self.signature(identity)?;
+        // After the fingerprint: a repeated request may come through a node with another limit.
+        for op in txn.success.iter_mut().chain(&mut txn.failure) {
+            if let Op::Range { limit, .. } | Op::Sorted { limit, .. } = op {
+                let allowed = self.txn_items(*limit);
+                if std::mem::replace(limit, allowed) != allowed && signature.is_some() {
+                    let what = format!("a range of a signed transaction needs a limit from 1 to {}", self.txn_items(0));
+                    return Err(ApiError::bad_request(what));
+                }
+            }
+        }
+        self.carry_out(who, "txn", txn, idempotency, signature, deadline).await
+    }
+
+    /// Carries out one operation that nobody has signed. Returns its revision and its result.
+    pub(crate) async fn write_one(
+        &self,
+        who: &Who,
+        operation: &'static str,
+        op: Op,
+        idempotency_key: &str,
+        deadline: Instant,
+    ) -> Result<(u64, Option<OpResult>), ApiError> {
+        let txn = Txn::from(op);
+        let idempotency = new_idempotency_key(&txn, idempotency_key)?;
+        let mut done = self.carry_out(who, operation, txn, idempotency, None, deadline).await?;
+        Ok((done.revision.0, done.results.pop()))
+    }
+
+    /// The age of a read's answer in milliseconds, if it may be stale and that is known.
+    fn age_ms(&self, freshness: Freshness, key: &[u8], applied_index: u64) -> Option<u64> {
+        if freshness == Freshness::Linearizable {
+            return None;
+        }
+        let age = self.age(self.view()?.partition_of(key)?.id, applied_index);
+        let age = match freshness {
+            Freshness::AtMost(limit) => age.map_or(limit, |age| age.min(limit)),
+            _ => age?,
+        };
+        u64::try_from(age.as_micros().div_ceil(1000)).ok()
+    }
+
+    /// Most items of a range in a transaction. In BFT mode all nodes go by the cluster's limit: the fingerprint is of what the log has (BFT-11).
+    fn txn_items(&self, limit: u32) -> u32 {
+        match self.view().and_then(|view| Some(view.bft.as_ref()?.page_items)) {
+            Some(max) => items_within(limit.into(), max),
+            None => self.page_items(limit.into()),
+        }
+    }
+
+    async fn carry_out(
+        &self,
+        who: &Who,
+        operation: &'static str,
+        txn: Txn,
+        idempotency: Option<IdempotencyKey>,
+        signature: Option<Box<ClientSignature>>,
+        deadline: Instant,
+    ) -> Result<TxnResult, ApiError> {
+        if signature.is_some() {
+            signature::check_signable(&txn)?;
+        }
+        let slot = self.admit(Kind::Write)?;
+        let (is_keyed, is_signed) = (idempotency.is_some(), signature.is_some());
+        let done = self.write(who, operation, txn, idempotency, signature, deadline).await;
+        let done = done.map_err(|error| if is_signed { signature::left_open(error) } else { error });
+        let done = done.map_err(|error| ApiError {
+            // It takes effect once, whatever has become of it.
+            retryable: error.retryable || (is_keyed && error.code == ErrorCode::OutcomeUnknown),
+            ..error
+        })?;
+        slot.on_served();
+        Ok(done)
+    }
+
+    /// Carries out one operation on a key if the condition holds.
+    async fn write_if(
+        &self,
+        who: &Who,
+        key: &Bytes,
+        condition: &Condition,
+        op: Op,
+        identity: Identity<'_>,
+        timeout_ms: u64,
+    ) -> Result<TxnResult, ApiError> {
+        condition.check(self)?;
+        let deadline = self.deadline(timeout_ms)?;
+        let operation = match op {
+            Op::Delete { .. } => "delete",
+            _ => "put",
+        };
+        let mut txn = Txn { compare: condition.compares(key), success: vec![op], failure: Vec::new() };
+        // Before that changes: a repeated request may find another revision.
+        let idempotency = new_idempotency_key(&txn, identity.idempotency_key)?;
+        let signature = self.signature(identity)?;
+        if let Some(Versions::Of(revisions)) = &condition.if_match
+            && revisions.len() != 1
+        {
+            let Some(first) = revisions.first() else {
+                return Err(condition.not_met(key));
+            };
+            if self.is_bft() && idempotency.is_some() {
+                let what = "in BFT mode a write with an idempotency key takes one revision in If-Match";
+                return Err(ApiError::new(ErrorCode::Unsupported, what)
+                    .with_remedy("Name one revision, or leave the idempotency key out."));
+            }
+            // A transaction can compare with one revision: the one that the key has. If that changes a moment later, the new one is none of
+            // these: revisions only grow, and who lists them has seen them all.
+            // Boxed, since it is rare, and would take most of this future's memory.
+            let now = Box::pin(self.revision_of(who, key, deadline)).await?;
+            let revision = revisions.iter().find(|revision| **revision == now);
+            let one = Condition {
+                if_match: Some(Versions::Of(vec![*revision.unwrap_or(first)])),
+                if_none_match: condition.if_none_match.clone(),
+            };
+            txn.compare = one.compares(key);
+        }
+        let done = self.carry_out(who, operation, txn, idempotency, signature, deadline).await?;
+        if !done.succeeded {
+            return Err(condition.not_met(key));
+        }
+        Ok(done)
+    }
+
+    /// Reads the revision of a key's last change; 0: it is absent.
+    async fn revision_of(&self, who: &Who, key: &Bytes, deadline: Instant) -> Result<u64, ApiError> {
+        let query = Query::Get { key: key.clone(), revision: None };
+        let found = self.read(who, Kind::Get, key, query, Freshness::Linearizable, deadline).await?;
+        let item = found.items.first();
+        Ok(item.map_or(0, |item| item.mod_revision.0))
+    }
+
+    /// Writes a value, if the request's own condition holds.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn put(&self, who: &Who, request: v1::PutRequest) -> Result<v1::PutResponse, ApiError> {
+        let condition = Condition::of(request.if_absent, request.if_mod_revision);
+        self.put_if(who, request, &condition).await
+    }
+
+    /// [`Core::put`] under this condition in place of the request's own.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn put_if(
+        &self,
+        who: &Who,
+        request: v1::PutRequest,
+        condition: &Condition,
+    ) -> Result<v1::PutResponse, ApiError> {
+        self.check_key(format_args!("the key"), &request.key)?;
+        self.check_value(format_args!("the value"), request.value.len() as u64)?;
+        let key = request.key;
+        let lifetime = Lifetime { ttl_ms: request.ttl_ms, lease: request.lease, on_expiry: request.on_expiry };
+        let op = self.put_op(format_args!("the put"), key.clone(), request.value, lifetime)?;
+        let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
+        let done = self.write_if(who, &key, condition, op, identity, request.timeout_ms).await?;
+        Ok(v1::PutResponse { revision: done.revision.0 })
+    }
+
+    /// Deletes a key, if the request's own condition holds.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn delete(&self, who: &Who, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, ApiError> {
+        let condition = Condition::of(false, request.if_mod_revision);
+        self.delete_if(who, request, &condition).await
+    }
+
+    /// [`Core::delete`] under this condition in place of the request's own.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn delete_if(
+        &self,
+        who: &Who,
+        request: v1::DeleteRequest,
+        condition: &Condition,
+    ) -> Result<v1::DeleteResponse, ApiError> {
+        self.check_key(format_args!("the key"), &request.key)?;
+        let key = request.key;
+        let op = Op::Delete { key: key.clone() };
+        let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
+        let done = self.write_if(who, &key, condition, op, identity, request.timeout_ms).await?;
+        let deleted = matches!(done.results.first(), Some(OpResult::Delete { deleted: true }));
+        Ok(v1::DeleteResponse { deleted, revision: deleted.then_some(done.revision.0) })
+    }
+
+    /// Reads one key.
+    ///
+    /// # Errors
+    /// See docs/errors.md; an absent key is no error here.
+    pub async fn get(&self, who: &Who, request: v1::GetRequest) -> Result<v1::GetResponse, ApiError> {
+        self.check_key(format_args!("the key"), &request.key)?;
+        let deadline = self.deadline(request.timeout_ms)?;
+        let freshness = freshness(request.consistency, request.max_staleness_ms)?;
+        let kind = match freshness {
+            Freshness::Linearizable => Kind::Get,
+            Freshness::AtMost(_) | Freshness::Stale => Kind::Other,
+        };
+        let query = Query::Get {
+            key: request.key.clone(),
+            revision: self.revision_for(who, request.revision, request.at_unix_ms, deadline).await?,
+        };
+        let response = self.read(who, kind, &request.key, query, freshness, deadline).await?;
+        Ok(v1::GetResponse {
+            age_ms: self.age_ms(freshness, &request.key, response.applied_index),
+            item: response.items.into_iter().next().map(to_item),
+        })
+    }
+
+    /// Most items of a page for this `limit`; 0: as many as allowed.
+    pub fn page_items(&self, limit: u64) -> u32 {
+        items_within(limit, self.config.limits.page_items_max)
+    }
+}
+
+/// The error of a write that changes no data, and only serves a read: nothing is uncertain to the client.
+pub(crate) fn as_read_error(error: ApiError) -> ApiError {
+    match error.code {
+        ErrorCode::OutcomeUnknown => ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time"),
+        _ => error,
+    }
+}
+
+/// The milliseconds until `deadline`, at least one: 0 would be the default.
+pub(crate) fn left_ms(deadline: Instant) -> u64 {
+    let left = deadline.saturating_duration_since(Instant::now());
+    u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1)
+}
+
+fn items_within(limit: u64, max: u64) -> u32 {
+    let items = if limit == 0 { max } else { limit.min(max) };
+    u32::try_from(items).unwrap_or(u32::MAX)
+}
+
+/// The idempotency key with a fingerprint of the transaction; `None`: there is none.
+fn new_idempotency_key(txn: &Txn, key: &str) -> Result<Option<IdempotencyKey>, ApiError> {
+    if key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
+        return Err(ApiError::bad_request(format!(
+            "the idempotency key has {} bytes, at most {IDEMPOTENCY_KEY_BYTES_MAX}",
+            key.len()
+        )));
+    }
+    Ok((!key.is_empty())
+        .then(|| IdempotencyKey { key: key.to_owned(), fingerprint: xxhash_rust::xxh3::xxh3_128(&encode(txn)) }))
+}
+
+/// A key as text for an error message, cut if it is long.
+pub(crate) fn display_key(key: &[u8]) -> String {
+    const BYTES_MAX: usize = 100;
+    match key.get(..BYTES_MAX) {
+        Some(begin) if key.len() > BYTES_MAX => {
+            format!("the key '{}'... of {} bytes", begin.escape_ascii(), key.len())
+        }
+        _ => format!("the key '{}'", key.escape_ascii()),
+    }
+}
+
+fn check_length(at: Arguments<'_>, key: &[u8], max: u64) -> Result<(), ApiError> {
+    if key.len() as u64 <= max {
+        return Ok(());
+    }
+    Err(ApiError::new(ErrorCode::KeyTooLarge, format!("{at} has {} bytes, at most {max}", key.len())))
+}
+
+/// Bounds may be longer than the keys of this node: a page that ends at such a key goes on from there.
+fn check_bounds(at: Arguments<'_>, start: &[u8], end: &[u8], max: u64) -> Result<(), ApiError> {
+    check_length(format_args!("the start of {at}"), start, max)?;
+    check_length(format_args!("the end of {at}"), end, max)
+}
+
+/// A limit loosens the strict consistency and not the stale one: nodes that do not know it then show more than is asked for, and not less.
+fn freshness(consistency: i32, max_staleness_ms: u64) -> Result<Freshness, ApiError> {
+    match (Consistency::try_from(consistency), max_staleness_ms) {
+        (Ok(Consistency::Linearizable), 0) => Ok(Freshness::Linearizable),
+        (Ok(Consistency::Linearizable), ms) => Ok(Freshness::AtMost(Duration::from_millis(ms))),
+        (Ok(Consistency::Stale), 0) => Ok(Freshness::Stale),
+        (Ok(Consistency::Stale), _) => Err(ApiError::bad_request(
+            "a stale read takes what the node has, however old, and max_staleness_ms limits that: both are given",
+        )
+        .with_remedy("Leave the consistency out: max_staleness_ms is enough.")),
+        (Err(_), _) => Err(ApiError::bad_request(format!("consistency {consistency}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::tests::TestNode;
+    use mareedb_api::keys::next_key;
+    use mareedb_config::Config;
+
+    #[test]
+    fn a_limit_loosens_linearizable_reads_and_no_others() {
+        let freshness = |consistency: Consistency, ms| freshness(consistency.into(), ms);
+        let second = Freshness::AtMost(Duration::from_secs(1));
+        assert_eq!(freshness(Consistency::Linearizable, 1_000), Ok(second));
+        assert_eq!(freshness(Consistency::Linearizable, 0), Ok(Freshness::Linearizable));
+        assert_eq!(freshness(Consistency::Stale, 0), Ok(Freshness::Stale));
+        let both = freshness(Consistency::Stale, 1_000).unwrap_err();
+        assert_eq!(both.code, ErrorCode::BadRequest, "{both}");
+    }
+
+    #[tokio::test]
+    async fn a_page_may_end_at_a_key_that_is_longer_than_this_node_writes() {
+        let mut config = Config::default();
+        config.limits.key_bytes_max = 64;
+        let core = TestNode::new(config).core;
+        let key = vec![b'k'; KEY_BYTES_MAX];
+        let next = next_key(&key);
+        let at = format_args!("the range");
+        let checked = |start: &[u8], end: &[u8]| check_bounds(at, start, end, BOUND_BYTES_MAX);
+        assert_eq!(checked(&next, &next), Ok(()));
+        let beyond = next_key(&next);
+        for result in [core.check_key(at, &key), checked(&beyond, b""), checked(b"", &beyond)] {
+            assert_eq!(result.unwrap_err().code, ErrorCode::KeyTooLarge);
+        }
+        // The range itself takes it: only no group is known yet.
+        let request = v1::RangeRequest { start: next, timeout_ms: 1, ..v1::RangeRequest::default() };
+        let page = core.page(Who::itself(), &request, 1).await;
+        assert_eq!(page.err().map(|error| error.code), Some(ErrorCode::NotReady));
+    }
+
+    #[test]
+    fn keys_are_shown_as_text_and_cut() {
+        assert_eq!(display_key(b"a\n\xff"), r"the key 'a\n\xff'");
+        let long = display_key(&[b'k'; 4096]);
+        assert!(long.len() < 150 && long.ends_with("of 4096 bytes"), "{long}");
+        assert_eq!(display_key(&[b'k'; 100]).len(), "the key ''".len() + 100);
+    }
+}

@@ -1,0 +1,249 @@
+//! Ranges: their bounds, their pages, their number of keys, and their deletion.
+
+use super::convert::{self, to_item};
+use super::{BOUND_BYTES_MAX, TXN_BOUND_BYTES_MAX, check_bounds, freshness};
+use crate::auth::Who;
+use crate::limits::admission::Kind;
+use crate::router::{Core, unexpected_answer};
+use bytes::Bytes;
+use mareedb_api::keys::{after_prefix, next_key};
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult, Order};
+use mareedb_ipc::wire::lasting::forwarded::{Query, Sorted};
+use std::fmt::Arguments;
+use tokio::time::Instant;
+
+/// Bytes of the idempotency key of a range's deletion: each part adds its number.
+const DELETION_KEY_BYTES_MAX: usize = 240;
+
+/// A page of a range.
+pub struct Page {
+    /// In the order that was asked for.
+    pub items: Vec<v1::Item>,
+    /// The revision that was read.
+    pub revision: u64,
+    /// Where the next page begins, if there is one: its first key, or in another order the revision and key that it follows.
+    pub next: Option<Bytes>,
+    /// How old a page that may be stale is at most, if that is known.
+    pub age_ms: Option<u64>,
+}
+
+/// Start and end of a range; an empty end is the end of the key space.
+pub(super) fn bounds(
+    at: Arguments<'_>,
+    start: &Bytes,
+    end: &Bytes,
+    prefix: Option<&Bytes>,
+) -> Result<(Bytes, Bytes), ApiError> {
+    match prefix {
+        None => Ok((start.clone(), end.clone())),
+        Some(_) if !start.is_empty() || !end.is_empty() => {
+            Err(ApiError::bad_request(format!("{at} has a prefix, and a start or an end: give one or the other")))
+        }
+        Some(prefix) => Ok((prefix.clone(), after_prefix(prefix))),
+    }
+}
+
+/// [`bounds`] of a message, which a log entry can carry.
+pub(crate) fn key_range(at: Arguments<'_>, range: &v1::KeyRange) -> Result<(Bytes, Bytes), ApiError> {
+    if range.key.as_ref().is_some_and(Bytes::is_empty) {
+        return Err(ApiError::bad_request(format!("the key of {at} is empty")));
+    }
+    let both =
+        || ApiError::bad_request(format!("{at} is given in two ways: give a key, a prefix, or a start and an end"));
+    let (start, end) = range.bounds().ok_or_else(both)?;
+    check_bounds(at, &start, &end, TXN_BOUND_BYTES_MAX)?;
+    Ok((start, end))
+}
+
+/// Makes a request ask for the next page, which begins at `next`: within the same bounds, and at the same revision, so that all pages show
+/// one moment.
+pub(crate) fn continue_at(request: &mut v1::RangeRequest, revision: u64, mut next: Bytes) {
+    (request.revision, request.at_unix_ms) = (revision, 0);
+    if request.order() == v1::Order::Key {
+        if let Some(prefix) = request.prefix.take() {
+            (request.end, request.start) = (after_prefix(&prefix), prefix);
+        }
+        // ACCESS-5: a page token comes from the client, and may only narrow the range.
+        (request.start, request.after) = (next.max(request.start.clone()), None);
+        return;
+    }
+    let sorted_by = next.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+    request.after = Some(v1::Item {
+        key: next.split_off(next.len().min(8)),
+        create_revision: sorted_by,
+        mod_revision: sorted_by,
+        ..v1::Item::default()
+    });
+}
+
+/// See [`Page::next`].
+fn next_after(last: &Item, order: Order) -> Bytes {
+    let sorted_by = match order {
+        Order::Key => return next_key(&last.key),
+        Order::Oldest => last.create_revision,
+        Order::KeyDescending | Order::Newest => last.mod_revision,
+    };
+    [&sorted_by.0.to_be_bytes(), &last.key[..]].concat().into()
+}
+
+impl Core {
+    /// Reads one page of a range, with at most `limit` items.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn page(&self, who: &Who, request: &v1::RangeRequest, limit: u32) -> Result<Page, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        self.page_by(who, request, limit, deadline).await
+    }
+
+    /// [`Core::page`] with a deadline that is known already.
+    pub(crate) async fn page_by(
+        &self,
+        who: &Who,
+        request: &v1::RangeRequest,
+        limit: u32,
+        deadline: Instant,
+    ) -> Result<Page, ApiError> {
+        let at = format_args!("the range");
+        let (mut start, end) = bounds(at, &request.start, &request.end, request.prefix.as_ref())?;
+        let (order, keys_only) = (convert::order(request.order)?, request.keys_only);
+        if let (Order::Key, Some(after)) = (order, &request.after) {
+            start = start.max(next_key(&after.key));
+        }
+        check_bounds(at, &start, &end, BOUND_BYTES_MAX)?;
+        let freshness = freshness(request.consistency, request.max_staleness_ms)?;
+        let max_bytes = u32::try_from(self.config.limits.page_bytes_max).unwrap_or(u32::MAX);
+        let revision = self.revision_for(who, request.revision, request.at_unix_ms, deadline).await?;
+        let query = if order == Order::Key {
+            Query::Range { start: start.clone(), end, limit, max_bytes, revision, keys_only }
+        } else {
+            // The leader may have to read it.
+            self.await_watch_level(deadline).await?;
+            let sorted_by = |item: &v1::Item| {
+                Revision(if order == Order::Oldest { item.create_revision } else { item.mod_revision })
+            };
+            let after = request.after.as_ref().map(|item| (sorted_by(item), item.key.clone()));
+            Query::Sorted(Box::new(Sorted {
+                start: start.clone(),
+                end,
+                limit,
+                max_bytes,
+                revision,
+                keys_only,
+                order,
+                after,
+            }))
+        };
+        let mut response = self.read(who, Kind::Other, &start, query, freshness, deadline).await?;
+        if request.correct_expiry {
+            self.correct_expiry(&mut response.items, deadline).await?;
+        }
+        let last = response.items.last().filter(|_| response.more);
+        Ok(Page {
+            next: last.map(|last| next_after(last, order)),
+            items: response.items.into_iter().map(to_item).collect(),
+            revision: response.revision.0,
+            age_ms: self.age_ms(freshness, &start, response.applied_index),
+        })
+    }
+
+    /// Counts the keys of a range, page by page at one revision, so that no reader is held up for long.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn count(&self, who: &Who, mut request: v1::RangeRequest) -> Result<v1::CountResponse, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        (request.keys_only, request.order, request.after) = (true, v1::Order::Key.into(), None);
+        let mut count = 0;
+        loop {
+            let page =
+                self.page_by(who, &request, self.page_items(0), deadline).await.map_err(|error| match count {
+                    1.. if Instant::now() >= deadline => ApiError::new(
+                        error.code,
+                        format!("{count} keys were counted within timeout_ms, and there are more"),
+                    )
+                    .with_remedy("Allow more time, or count a smaller range."),
+                    _ => error,
+                })?;
+            count += page.items.len() as u64;
+            match page.next {
+                Some(next) => continue_at(&mut request, page.revision, next),
+                None => {
+                    return Ok(v1::CountResponse { count, revision: page.revision });
+                }
+            }
+        }
+    }
+
+    /// Deletes a range, in as many entries as it takes.
+    ///
+    /// # Errors
+    /// See docs/errors.md; OUTCOME_UNKNOWN also if only a part is deleted.
+    pub async fn delete_range(
+        &self,
+        who: &Who,
+        request: v1::DeleteRangeRequest,
+    ) -> Result<v1::DeleteRangeResponse, ApiError> {
+        let deadline = self.deadline(request.timeout_ms)?;
+        let (mut start, end) = key_range(format_args!("the range"), &request.range.unwrap_or_default())?;
+        if start.is_empty() && end.is_empty() && !request.all {
+            return Err(ApiError::bad_request("the range has all keys; nothing was deleted")
+                .with_remedy("Give a prefix that is not empty, or confirm it with all=true (--all)."));
+        }
+        let key = request.idempotency_key;
+        if key.len() > DELETION_KEY_BYTES_MAX {
+            return Err(ApiError::bad_request(format!(
+                "the idempotency key has {} bytes, at most {DELETION_KEY_BYTES_MAX}",
+                key.len()
+            )));
+        }
+        let (mut all, mut part) = (0, 0_u32);
+        loop {
+            let key = if part == 0 || key.is_empty() { key.clone() } else { format!("{key}\0{part}") };
+            let op = Op::DeleteRange { start, end: end.clone(), in_parts: true };
+            let done = self.write_one(who, "delete", op, &key, deadline).await.map_err(|error| match part {
+                0 => error,
+                _ => ApiError {
+                    retryable: true,
+                    ..ApiError::new(
+                        ErrorCode::OutcomeUnknown,
+                        format!("the range was only partly deleted: {all} keys were deleted, and the next batch failed ({})", error.message),
+                    )
+                    .with_remedy(match crate::router::is_low_disk(&error) {
+                        true => "Retry after storage.history_ms, when the space of the deleted keys has been reclaimed.",
+                        false => "Retry the request to delete the remaining keys.",
+                    })
+                },
+            })?;
+            let (revision, Some(OpResult::DeleteRange { deleted, next })) = done else {
+                return Err(unexpected_answer());
+            };
+            (all, part) = (all + deleted, part + 1);
+            match next {
+                Some(next) => start = next,
+                None => {
+                    return Ok(v1::DeleteRangeResponse { deleted: all, revision });
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_page_keeps_the_bounds_and_the_revision() {
+        let mut request =
+            v1::RangeRequest { prefix: Some(Bytes::from_static(b"a\xff")), ..v1::RangeRequest::default() };
+        continue_at(&mut request, 7, next_key(b"a\xff1"));
+        let (start, end) = bounds(format_args!("it"), &request.start, &request.end, request.prefix.as_ref()).unwrap();
+        assert_eq!((&start[..], &end[..]), (&b"a\xff1\0"[..], &b"b"[..]));
+        assert_eq!(request.revision, 7);
+        continue_at(&mut request, 7, Bytes::new());
+        assert_eq!(request.start, start, "a token before the range does not widen it");
+    }
+}

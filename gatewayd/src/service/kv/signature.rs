@@ -1,0 +1,70 @@
+//! A client's signature of a write. The validators verify it: this node only reads it.
+
+use crate::router::Core;
+use bytes::Bytes;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::lasting::command::{ClientSignature, Op, Txn};
+use mareedb_ipc::wire::lasting::expiry::Life;
+use mareedb_trust::signed_write::WriteSignature;
+
+/// What a request says of whose write it is. Each may be empty.
+#[derive(Clone, Copy)]
+pub(super) struct Identity<'a> {
+    pub(super) idempotency_key: &'a str,
+    pub(super) signature: &'a str,
+}
+
+impl Core {
+    /// `None`: the write is not signed.
+    pub(super) fn signature(&self, identity: Identity<'_>) -> Result<Option<Box<ClientSignature>>, ApiError> {
+        if identity.signature.is_empty() {
+            return Ok(None);
+        }
+        self.require_bft("signed writes")?;
+        if identity.idempotency_key.is_empty() {
+            return Err(ApiError::bad_request(
+                "a signed write needs an idempotency key: else any node could repeat it",
+            ));
+        }
+        let signed = identity.signature.parse::<WriteSignature>();
+        let signed = signed.map_err(|why| ApiError::bad_request(format!("the signature is malformed: {why}")))?;
+        Ok(Some(Box::new(ClientSignature {
+            public_key: signed.public_key,
+            expires_unix_ms: signed.expires_unix_ms,
+            signature: Bytes::copy_from_slice(&signed.signature),
+        })))
+    }
+}
+
+/// Refuses what the signed text cannot say.
+pub(super) fn check_signable(txn: &Txn) -> Result<(), ApiError> {
+    let is_said = |op: &Op| {
+        matches!(
+            op,
+            Op::Put { .. }
+                | Op::Delete { .. }
+                | Op::Get { .. }
+                | Op::Range { .. }
+                | Op::PutExpiring { life: Life::Ttl(_), on_expiry: None, .. }
+        )
+    };
+    if txn.ops().all(is_said) && !txn.compare.iter().any(|it| it.op.admits_absent()) {
+        return Ok(());
+    }
+    let what = "a signed write has only puts, with or without a TTL, deletions, gets, ranges by key, and comparisons without or_absent";
+    Err(ApiError::new(ErrorCode::Unsupported, what).with_remedy("Leave the rest out, or the signature."))
+}
+
+/// A refusal that may not last is no certain one of a signed write: the other nodes may have seen it, and any of them can send it again.
+pub(super) fn left_open(error: ApiError) -> ApiError {
+    use ErrorCode::{NoQuorum, NotReady, OutcomeUnknown, Overloaded, QuotaExceeded};
+    if !matches!(error.code, NoQuorum | NotReady | Overloaded | QuotaExceeded) {
+        return error;
+    }
+    let what = format!(
+        "{}: {}. A signed write can still take effect until its signature expires",
+        error.code.as_str(),
+        error.message
+    );
+    ApiError::new(OutcomeUnknown, what)
+}

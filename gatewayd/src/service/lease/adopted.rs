@@ -1,0 +1,167 @@
+//! Leases live in the first partition. Another one *adopts* a lease when one of its keys gets it, and ends those keys when the lease has ended (LEASE-6).
+
+use super::PROPOSAL_LIMIT;
+use super::expiry::{end_due, expiring};
+use crate::router::{Core, Fresh, Part, lease_unknown, unexpected_answer};
+use bytes::Bytes;
+use mareedb_api::keys::next_key;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::lasting::command::{Op, OpResult, Txn};
+use mareedb_ipc::wire::lasting::expiry::Life;
+use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Leases that are compared at once.
+const PAGE: u32 = 4_096;
+
+/// What one pass over the partitions has learned from the first one.
+#[derive(Default)]
+struct Pass {
+    /// The last page of its leases that was read. Many partitions have inherited the same ones.
+    living: Vec<u64>,
+    /// Adopted leases that it does not have.
+    missing: BTreeSet<u64>,
+    /// Those of the pass before. Only these are expired, so that a revocation has time to reach all partitions.
+    missing_before: BTreeSet<u64>,
+}
+
+/// The leases that a transaction gives to keys.
+pub(crate) fn leases_of(txn: &Txn) -> BTreeSet<u64> {
+    let life = |op: &Op| match op {
+        Op::PutExpiring { life, .. } => Some(*life),
+        Op::Take(take) => take.to.as_ref()?.life,
+        _ => None,
+    };
+    txn.ops()
+        .filter_map(life)
+        .filter_map(|life| if let Life::Lease(lease) = life { Some(lease) } else { None })
+        .collect()
+}
+
+impl Core {
+    /// Has the partition of a key adopt the leases of a transaction that still live. Returns whether there was one.
+    pub(crate) async fn adopt_leases(&self, key: &Bytes, txn: &Txn, deadline: Instant) -> Result<bool, ApiError> {
+        let mut has_adopted = false;
+        for lease in leases_of(txn).into_iter().filter(|_| !self.part_of(key).is_first()) {
+            if self
+                .leases_from(lease, 1, Fresh::Linearizable, deadline)
+                .await?
+                .pop()
+                .is_some_and(|first| first.id == lease)
+            {
+                let adopt =
+                    |part: Part| async move { self.write_in(&part, "grant", Op::AdoptLease { lease }, deadline).await };
+                self.in_each(&[(key.clone(), next_key(key))], deadline, adopt).await.map_err(|error| {
+                    match error.code {
+                        ErrorCode::NotFound => lease_unknown(lease),
+                        _ => crate::service::kv::as_read_error(error),
+                    }
+                })?;
+                has_adopted = true;
+            }
+        }
+        Ok(has_adopted)
+    }
+
+    async fn leases_in(
+        &self,
+        part: &Part,
+        (from, limit): (u64, u32),
+        fresh: Fresh,
+        deadline: Instant,
+    ) -> Result<Vec<u64>, ApiError> {
+        match self.inquire_in(part, Question::Leases { from, limit }, fresh, deadline).await? {
+            Answer::Leases(leases) => Ok(leases.iter().map(|lease| lease.id).collect()),
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Ends the keys of a lease that was revoked, in the partitions that have adopted it.
+    pub(super) async fn revoke_adopted(&self, lease: u64, by: &str, deadline: Instant) -> Result<(), ApiError> {
+        let revoke = |part: Part| async move {
+            if self.leases_in(&part, (lease, 1), Fresh::Linearizable, deadline).await? == [lease] {
+                match self.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await {
+                    Ok(Some(OpResult::End { more: true })) => end_due(self, &part).await,
+                    // Its leader was quicker.
+                    Err(error) if error.code != ErrorCode::NotFound => return Err(error),
+                    _ => {}
+                }
+            }
+            Ok(())
+        };
+        self.in_each(&[Default::default()], deadline, revoke).await.map(drop)
+    }
+
+    /// The first keys of a lease in all partitions, and whether there are more.
+    pub(super) async fn keys_of_lease(
+        &self,
+        lease: u64,
+        fresh: Fresh,
+        deadline: Instant,
+    ) -> Result<(Vec<Bytes>, bool), ApiError> {
+        let limit = self.page_items(0);
+        let ask = |part: Part| async move {
+            self.inquire_in(&part, Question::LeaseKeys { lease, limit }, fresh, deadline).await
+        };
+        let mut all = Vec::new();
+        for answer in self.in_each(&[Default::default()], deadline, ask).await? {
+            let Answer::LeaseKeys(keys, more) = answer else {
+                return Err(unexpected_answer());
+            };
+            all.extend(keys);
+            if more || all.len() > limit as usize {
+                all.truncate(limit as usize);
+                return Ok((all, true));
+            }
+        }
+        Ok((all, false))
+    }
+
+    /// Ends those of a partition's leases that the first one does not have any more. A lease is adopted after its grant, and never comes back.
+    async fn expire_adopted(&self, part: &Part, pass: &mut Pass) -> Result<(), ApiError> {
+        let mut from = 0;
+        loop {
+            let deadline = Instant::now() + PROPOSAL_LIMIT;
+            let mut leases = self.leases_in(part, (from, PAGE), Fresh::Local, deadline).await?;
+            let Some(first) = leases.first() else {
+                return Ok(());
+            };
+            if leases.iter().any(|id| pass.living.binary_search(id).is_err()) {
+                let living = self.leases_from(*first, PAGE, Fresh::Linearizable, deadline).await?;
+                pass.living = living.iter().map(|lease| lease.id).collect();
+            }
+            // Either page may have been cut.
+            let last = pass.living.last().copied().unwrap_or(u64::MAX).min(leases[leases.len() - 1]);
+            leases.retain(|id| *id <= last && pass.living.binary_search(id).is_err());
+            pass.missing.extend(&leases);
+            leases.retain(|id| pass.missing_before.contains(id));
+            if !leases.is_empty() {
+                self.write_in(part, "expire", Op::ExpireLeases { leases }, deadline).await?;
+                end_due(self, part).await;
+            }
+            from = last + 1;
+        }
+    }
+}
+
+/// Looks after the adopted leases of the partitions that this node leads, for ever.
+pub(super) async fn end_with_their_leases(core: &Core, interval: Duration) {
+    let mut pass = Pass::default();
+    loop {
+        let began = Instant::now();
+        pass = Pass { missing_before: pass.missing, ..Pass::default() };
+        let all = if core.is_partitioned() { expiring(core).await } else { Vec::new() };
+        for (part, status) in all {
+            if status.leases > 0
+                && !part.is_first()
+                && let Err(error) = core.expire_adopted(&part, &mut pass).await
+            {
+                tracing::debug!(group = %part.group, why = error.message, "its leases are not looked at");
+            }
+        }
+        // Many leases leave most of the time to clients.
+        sleep(interval.max(began.elapsed().min(PROPOSAL_LIMIT) * 2)).await;
+    }
+}

@@ -1,0 +1,69 @@
+//! The licence, as it is shown. SEC-16: this is the only place where a node reads it, and nothing else depends on it: tests/system/repo/structure.rs holds the code to
+//! that.
+
+use crate::auth::Who;
+use crate::router::Core;
+use mareedb_api::values::LicenceState;
+use mareedb_api::{ApiError, v1};
+use mareedb_ipc::wire::lasting::members::MembersAction;
+use mareedb_ipc::wire::view::ClusterView;
+use mareedb_licence::{Licence, Problem, as_text};
+use std::sync::Arc;
+use std::time::SystemTime;
+use tokio::time::{Instant, timeout_at};
+
+/// What the status says; `None`: the node is alone, or waits for others.
+pub fn shown(view: &ClusterView) -> Option<v1::Licence> {
+    let nodes = view.members.len();
+    (nodes > 1).then(|| describe(&view.licence, nodes, SystemTime::now()))
+}
+
+fn describe(text: &str, there: usize, now: SystemTime) -> v1::Licence {
+    let says =
+        |state: LicenceState, summary: String| v1::Licence { state: state.into(), summary, ..v1::Licence::default() };
+    if text.is_empty() {
+        return says(LicenceState::Evaluation, "evaluation".into());
+    }
+    let licence = match Licence::read(text.as_bytes()) {
+        Ok(licence) => licence,
+        Err(problem) => return says(LicenceState::Unknown, problem.to_string()),
+    };
+    let allowed = licence.nodes.and_then(|nodes| usize::try_from(nodes).ok());
+    let (state, summary) = match (&licence.expires, allowed) {
+        (Some(day), _) if licence.has_expired(now) => (LicenceState::Expired, format!("expired on {day}")),
+        (_, Some(allowed)) if there > allowed => {
+            let summary = format!("for {allowed} nodes, there are {there}");
+            (LicenceState::Exceeded, summary)
+        }
+        (Some(day), _) => (LicenceState::Valid, format!("valid until {day}")),
+        (None, _) => (LicenceState::Valid, "valid".into()),
+    };
+    v1::Licence {
+        state: state.into(),
+        summary: format!("{}, {summary}", licence.holder),
+        id: licence.id,
+        holder: licence.holder,
+        nodes: licence.nodes,
+        features: licence.features,
+        issued: licence.issued,
+        expires: licence.expires,
+    }
+}
+
+/// Installs a file for the whole cluster. One that has expired is taken, too.
+///
+/// # Errors
+/// It is no licence, or the cluster cannot write at this moment.
+pub async fn install(core: &Core, who: &Who, file: &[u8], deadline: Instant) -> Result<v1::Licence, ApiError> {
+    let refused = |problem: Problem| ApiError::bad_request(problem.to_string()).with_remedy("Nothing was changed.");
+    Licence::read(file).map_err(refused)?;
+    let text = as_text(file).map_err(refused)?;
+    let action = MembersAction::InstallLicence { text: text.clone() };
+    core.change_members(who, action, deadline).await?;
+    // So that whoever asks this node next sees it.
+    let mut views = core.calls().watch_view();
+    let shows = |view: &Option<Arc<ClusterView>>| view.as_ref().is_some_and(|view| view.licence == text);
+    let _ = timeout_at(deadline, views.wait_for(shows)).await;
+    let there = core.view().map_or(0, |view| view.members.len());
+    Ok(describe(&text, there, SystemTime::now()))
+}

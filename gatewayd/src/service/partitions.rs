@@ -1,0 +1,123 @@
+//! Partitions for operators (docs/partitions.md): the list, splits and moves. REST and gRPC both call this.
+
+use crate::auth::Who;
+use crate::router::Core;
+use crate::service::tamperlock::node_name;
+use mareedb_api::{ApiError, SCHEMA_VERSION, v1};
+use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
+use mareedb_ipc::wire::lasting::members::MembersAction;
+use mareedb_ipc::wire::lasting::partition::{BORDER_BYTES_MAX, PartitionAction};
+use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
+use mareedb_ipc::wire::{GroupId, NodeId};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Time that this node's view has to show a change that was made.
+const SHOWN_LIMIT: Duration = Duration::from_secs(1);
+
+/// How many of a group's voters are `able`, and how many make its quorum.
+pub(crate) fn able_voters(view: &ClusterView, group: &GroupView, able: impl Fn(&MemberView) -> bool) -> (usize, usize) {
+    let voters = || group.replicas.iter().filter(|(.., votes)| *votes);
+    let quorum = view.bft.as_ref().map_or(voters().count() / 2 + 1, |bft| bft.quorum);
+    (voters().filter(|(_, node, _)| view.member(*node).is_some_and(&able)).count(), quorum)
+}
+
+fn status(view: &ClusterView, group: &GroupView) -> v1::PartitionStatus {
+    let name = |node: &NodeId| node_name(view, *node);
+    let names = |wanted: bool| {
+        group.replicas.iter().filter(|(.., votes)| *votes == wanted).map(|(_, node, _)| name(node)).collect()
+    };
+    let own = group.partition.clone().unwrap_or_default();
+    let state = match () {
+        () if group.leader.is_none() && view.bft.is_none() => "no_leader",
+        () if own.is_splitting => "splitting",
+        () if !own.arriving.is_empty() || !own.leaving.is_empty() => "moving",
+        () if own.is_sweeping => "sweeping",
+        () if own.is_asleep => "asleep",
+        () => "serving",
+    };
+    let (able, quorum) = able_voters(view, group, |member| member.online && !member.disk_stalled);
+    v1::PartitionStatus {
+        id: group.id.0.into(),
+        start: group.range.start.clone(),
+        end: group.range.end.clone(),
+        leader: group.leader.as_ref().map(name),
+        preferred_leader: own.preferred_leader.as_ref().map(name),
+        bytes: own.bytes,
+        voters: names(true),
+        learners: names(false),
+        arriving: own.arriving.iter().map(name).collect(),
+        leaving: own.leaving.iter().map(name).collect(),
+        state: state.into(),
+        failures_tolerated: u32::try_from(able.saturating_sub(quorum)).unwrap_or(u32::MAX),
+        replicas_pinned: own.are_replicas_pinned,
+        leader_pinned: own.is_leader_pinned,
+    }
+}
+
+pub(crate) fn list(core: &Core) -> Result<v1::PartitionList, ApiError> {
+    let view = core.view().filter(|view| !view.partitions().is_empty()).ok_or_else(|| core.not_ready())?;
+    let settings = view.partition_settings;
+    Ok(v1::PartitionList {
+        schema_version: SCHEMA_VERSION,
+        placement: if settings.spread.is_some() { "spread" } else { "everywhere" }.into(),
+        replication_factor: settings.spread,
+        split_bytes: settings.split_bytes,
+        differing_nodes: view.other_settings.iter().map(|(node, _)| node_name(&view, *node)).collect(),
+        partitions: view.partitions().iter().map(|group| status(&view, group)).collect(),
+    })
+}
+
+/// Has the coordinator carry out an action, and waits a moment until this node's view shows it.
+async fn change(
+    core: &Core,
+    who: &Who,
+    action: PartitionAction,
+    timeout_ms: u64,
+    is_shown: impl Fn(&v1::PartitionStatus) -> bool,
+) -> Result<v1::PartitionList, ApiError> {
+    let deadline = core.deadline(timeout_ms)?;
+    if !core.is_bft() {
+        // A leader of an earlier level would not know the request.
+        core.await_level(PARTITION_LEVEL, deadline).await?;
+    }
+    core.change_members(who, MembersAction::Partition(action), deadline).await?;
+    let until = deadline.min(Instant::now() + SHOWN_LIMIT);
+    loop {
+        let list = list(core)?;
+        if list.partitions.iter().any(&is_shown) || Instant::now() >= until {
+            return Ok(list);
+        }
+        core.wait_to_retry(SHOWN_LIMIT, until).await;
+    }
+}
+
+pub(crate) async fn split(core: &Core, who: &Who, request: v1::SplitRequest) -> Result<v1::PartitionList, ApiError> {
+    let at = request.key;
+    if !(1..=BORDER_BYTES_MAX).contains(&at.len()) {
+        let why = format!("key has {} bytes: a partition begins at a key of 1 to {BORDER_BYTES_MAX}", at.len());
+        return Err(ApiError::bad_request(why).with_remedy("The key need not exist: take its beginning."));
+    }
+    change(core, who, PartitionAction::Split { at: at.clone() }, request.timeout_ms, |it| it.start == at).await
+}
+
+pub(crate) async fn move_one(core: &Core, who: &Who, request: v1::MoveRequest) -> Result<v1::PartitionList, ApiError> {
+    let v1::MoveRequest { id, from, to, leader, unpin, timeout_ms } = request;
+    let group = GroupId(u32::try_from(id).map_err(|_| ApiError::bad_request(format!("{id} is no id of a partition")))?);
+    let action = match (from.is_empty(), to.is_empty(), leader.is_empty(), unpin) {
+        (false, false, true, false) => PartitionAction::Move { group, from, to: to.clone() },
+        (true, true, false, false) => PartitionAction::Lead { group, node: leader.clone() },
+        (true, true, true, true) => PartitionAction::Unpin { group },
+        _ => {
+            return Err(ApiError::bad_request("a move takes from and to, or leader, or unpin"));
+        }
+    };
+    let is_shown = |it: &v1::PartitionStatus| {
+        let has_replica = it.replicas_pinned && (it.arriving.contains(&to) || it.voters.contains(&to));
+        it.id == id
+            && (has_replica
+                || it.preferred_leader.as_ref() == Some(&leader)
+                || (unpin && !it.replicas_pinned && !it.leader_pinned))
+    };
+    change(core, who, action, timeout_ms, is_shown).await
+}

@@ -1,0 +1,108 @@
+//! What protects this node, as it is shown; and the task that follows what the supervisor posts of certificates and the audit log.
+
+use crate::router::{Core, Fresh};
+use crate::tls::PlainKind;
+use mareedb_api::v1;
+use mareedb_config::{TlsMode, is_loopback};
+use mareedb_ipc::posted::{AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, Posted, inherited};
+use mareedb_ipc::world::wall_ms;
+use mareedb_ipc::{DaemonError, ExitCode};
+use mareedb_tls::{Expiring, Validity};
+use std::sync::Arc;
+use std::time::Duration;
+
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// Equal lines of the audit log are summed up for so many looks.
+const SUM_LOOKS: u64 = 20;
+/// A certificate that ends soon is logged after so many: once a day.
+const WARNING_LOOKS: u64 = 2 * 86_400;
+
+fn needed_certificate((kind, validity): &(Expiring, Validity)) -> v1::NeededCertificate {
+    let kind = match kind {
+        Expiring::Node => "node",
+        Expiring::Authority => "ca",
+        Expiring::Public => "public",
+    };
+    v1::NeededCertificate {
+        kind: kind.into(),
+        begins_unix_ms: validity.from_unix_s.saturating_mul(1_000),
+        expires_unix_ms: validity.until_unix_s.saturating_mul(1_000),
+    }
+}
+
+/// All but the sandboxes, which the supervisor tells.
+pub(crate) fn status(core: &Core) -> v1::Security {
+    let (tls, policy) = (&core.peers().tls, core.access.policy(Fresh::Local));
+    let node = tls.node();
+    v1::Security {
+        tls_mode: tls.mode().as_str().into(),
+        certificate: node.as_ref().map(|node| node.certificate.fingerprint.clone()).unwrap_or_default(),
+        needed_certificates: node.iter().flat_map(|node| &node.expiring).map(needed_certificate).collect(),
+        certificate_expires_unix_ms: node.map_or(0, |node| node.expires_unix_s.saturating_mul(1_000)),
+        certificate_problem: tls.problem().unwrap_or_default(),
+        tls_problems: core.peers().tls_problems(),
+        plain_clients: tls.plain.count(PlainKind::Client).1,
+        plain_peers: tls.plain.count(PlainKind::Peer).1,
+        plain_callers: if tls.mode() == TlsMode::Permissive { tls.plain.callers() } else { Vec::new() },
+        auth_mode: policy.as_ref().map(|policy| policy.mode.into()).unwrap_or_default(),
+        auth_number: policy.as_ref().map_or(0, |policy| policy.document.number),
+        // SEC-12
+        is_open: policy.is_some_and(|policy| policy.is_open()) && !is_loopback(&core.config.server.listen_addr),
+        audit_problem: core.audit.trouble().unwrap_or_default(),
+        ..v1::Security::default()
+    }
+}
+
+/// Takes the certificates, before any connection is accepted, and spawns the task that takes new ones.
+///
+/// # Errors
+/// TLS is on, and there are none.
+pub(crate) fn start(core: Arc<Core>) -> Result<(), DaemonError> {
+    let certificates = inherited(CERTIFICATES_FD).map(Posted::<Certificates>::from);
+    let problem = inherited(AUDIT_PROBLEM_FD).map(Posted::<AuditProblem>::from);
+    if let Some(pipe) = inherited(AUDIT_FD) {
+        core.audit.pipe.get_or_init(|| pipe);
+    }
+    let own = core.clone();
+    let look = move || {
+        if let Some(problem) = problem.as_ref().and_then(Posted::read) {
+            *own.audit.problem.lock() = problem;
+        }
+        if let Some(Err(why)) = certificates.as_ref().and_then(Posted::read).map(|files| own.peers().tls.take(files)) {
+            tracing::error!("the posted certificate {why}");
+        }
+    };
+    look();
+    if core.config.tls.mode != TlsMode::Off && core.peers().tls.node().is_none() {
+        // They were being written. The next start finds them.
+        return Err(DaemonError::Failed(ExitCode::Failed, "the supervisor has posted no certificate".into()));
+    }
+    crate::auth::follow_users_marker(&core);
+    tokio::spawn(warn_if_open(core.clone()));
+    tokio::spawn(async move {
+        for looks in 0_u64.. {
+            if looks % WARNING_LOOKS == 0 {
+                for found in crate::diagnostics::expiries("this node", &status(&core), wall_ms()) {
+                    tracing::warn!("{} (docs/tls.md)", found.message);
+                }
+            }
+            if looks % SUM_LOOKS == 0 {
+                core.audit.write_sums();
+            }
+            tokio::time::sleep(LOOK_INTERVAL).await;
+            look();
+        }
+    });
+    Ok(())
+}
+
+/// SEC-12
+async fn warn_if_open(core: Arc<Core>) {
+    core.access.known(Fresh::Linearizable).await;
+    core.access.known(Fresh::Local).await;
+    if status(&core).is_open {
+        tracing::warn!(
+            "whoever reaches this node's ports may read and write all keys: docs/users.md says how to close it"
+        );
+    }
+}

@@ -1,0 +1,150 @@
+//! What an operator may order: a seal, a rebuild, the end of a quarantine.
+
+use super::{formed_view, group_of};
+use crate::router::Core;
+use crate::service::cluster::no_member;
+use futures::{StreamExt, TryStreamExt, stream};
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::lasting::tamperlock::{Order, RebuildOrder};
+use mareedb_ipc::wire::tamperlock::{ChainCall, ChainView};
+use mareedb_ipc::wire::view::ClusterView;
+use mareedb_ipc::wire::{GroupId, NodeId};
+use tokio::time::Instant;
+
+/// Seals that are proposed at once.
+const SEALS_AT_ONCE: usize = 64;
+
+/// Begins a seal in each group that has a chain.
+pub(crate) async fn seal(core: &Core, request: v1::SealRequest) -> Result<v1::SealResponse, ApiError> {
+    let deadline = core.deadline(request.timeout_ms)?;
+    let groups = groups_where(&all_chains(core).await?, |_| true);
+    let seals = groups.into_iter().map(|group| async move {
+        let size = core.propose_seal(group, deadline).await?;
+        let group = group.0.into();
+        Ok::<_, ApiError>(v1::SealBegun { group, size })
+    });
+    let seals = stream::iter(seals).buffered(SEALS_AT_ONCE).try_collect().await?;
+    Ok(v1::SealResponse { seals })
+}
+
+/// Has a node replace its copy.
+pub(crate) async fn rebuild(core: &Core, request: v1::RebuildRequest) -> Result<v1::OrderResponse, ApiError> {
+    let deadline = core.deadline(request.timeout_ms)?;
+    let view = formed_view(core)?;
+    let node = node_named(&view, &request.node)?;
+    let from = match request.from.as_str() {
+        "" => None,
+        name => Some(node_named(&view, name)?),
+    };
+    if from == Some(node) {
+        let what = format!("{} cannot get a copy from itself", request.node);
+        return Err(ApiError::bad_request(what)
+            .with_remedy("Name another node as the source. To keep its copy as it is, release it."));
+    }
+    let is_odd = |chain: &ChainView| is_quarantined(chain, node) || differs(chain, node);
+    let has_keys = |chain: &ChainView| !chain.group.is_meta() && has_copy(chain, node);
+    let chains = chains_of(core, node, request.group).await?;
+    let mut groups = groups_where(&chains, is_odd);
+    if groups.is_empty() {
+        groups = groups_where(&chains, has_keys);
+    }
+    if request.group.is_some() || groups.is_empty() {
+        groups = vec![group_of(&view, request.group)?];
+    }
+    // Before any order is given.
+    let lacks_source = |chain: &&ChainView| {
+        from.is_some_and(|from| !chain.group.is_meta() && groups.contains(&chain.group) && !has_copy(chain, from))
+    };
+    if let Some(chain) = chains.iter().find(lacks_source) {
+        let what = format!("{} has no copy of partition {}, and nothing was done", request.from, chain.group.0);
+        return Err(ApiError::new(ErrorCode::PreconditionFailed, what).with_remedy(
+            "Rebuild one group after the other, each from a node that has it: maree-db-cli partition list.",
+        ));
+    }
+    let order = Order::Rebuild(RebuildOrder { from });
+    give(core, &groups, ChainCall::Order { node, order }, deadline).await?;
+    Ok(taken(request.node, &groups))
+}
+
+/// Ends a node's quarantine, with its copy as it is.
+pub(crate) async fn release(core: &Core, request: v1::ReleaseRequest) -> Result<v1::OrderResponse, ApiError> {
+    let deadline = core.deadline(request.timeout_ms)?;
+    let view = formed_view(core)?;
+    let node = node_named(&view, &request.node)?;
+    let mut groups = groups_where(&chains_of(core, node, request.group).await?, |chain| is_quarantined(chain, node));
+    if request.group.is_some() {
+        let named = group_of(&view, request.group)?;
+        groups.retain(|group| *group == named);
+    }
+    if groups.is_empty() {
+        let what = format!("{} is not in quarantine", request.node);
+        return Err(ApiError::new(ErrorCode::PreconditionFailed, what)
+            .with_remedy("maree-db-cli tamperlock status shows each node's copy."));
+    }
+    let order = Order::Release;
+    give(core, &groups, ChainCall::Order { node, order }, deadline).await?;
+    Ok(taken(request.node, &groups))
+}
+
+fn node_named(view: &ClusterView, name: &str) -> Result<NodeId, ApiError> {
+    if name.is_empty() {
+        return Err(ApiError::bad_request("node is missing: a member's name"));
+    }
+    let member = view.member_named(name).ok_or_else(|| no_member(name))?;
+    Ok(member.id)
+}
+
+/// An error if there is no chain at all.
+async fn all_chains(core: &Core) -> Result<Vec<ChainView>, ApiError> {
+    if core.calls().chains().is_empty() {
+        return Err(core.no_chain());
+    }
+    Ok(core.all_chains().await)
+}
+
+/// [`all_chains`] for an order to a node. An error if nobody has told of a copy that it may concern: that could be the one in quarantine.
+async fn chains_of(core: &Core, node: NodeId, group: Option<u64>) -> Result<Vec<ChainView>, ApiError> {
+    let chains = all_chains(core).await?;
+    let is_unknown = |chain: &&ChainView| {
+        chain.is_unheard() && has_copy(chain, node) && group.is_none_or(|group| group == u64::from(chain.group.0))
+    };
+    if let Some(chain) = chains.iter().find(is_unknown) {
+        let what = format!("no node has told of partition {}, and nothing was done", chain.group.0);
+        return Err(ApiError::new(ErrorCode::NotReady, what)
+            .with_remedy("Ask again, ask a node that has it, or name another group."));
+    }
+    Ok(chains)
+}
+
+fn has_copy(chain: &ChainView, node: NodeId) -> bool {
+    chain.replicas.iter().any(|replica| replica.node == node)
+}
+
+fn groups_where(chains: &[ChainView], holds: impl Fn(&ChainView) -> bool) -> Vec<GroupId> {
+    let chains = chains.iter().filter(|chain| holds(chain));
+    chains.map(|chain| chain.group).collect()
+}
+
+/// Whether a node's copy is in quarantine, as it has told last.
+pub(crate) fn is_quarantined(chain: &ChainView, node: NodeId) -> bool {
+    let mut replicas = chain.replicas.iter();
+    replicas.any(|replica| replica.node == node && replica.standing.quarantine.is_some())
+}
+
+fn differs(chain: &ChainView, node: NodeId) -> bool {
+    let mismatch = chain.mismatch.as_ref();
+    mismatch.is_some_and(|mismatch| mismatch.nodes.contains(&node))
+}
+
+async fn give(core: &Core, groups: &[GroupId], order: ChainCall, deadline: Instant) -> Result<(), ApiError> {
+    for group in groups {
+        core.give_order(*group, order, deadline).await?;
+        tracing::info!(%group, ?order, "an operator's order is taken");
+    }
+    Ok(())
+}
+
+fn taken(node: String, groups: &[GroupId]) -> v1::OrderResponse {
+    let groups = groups.iter().map(|group| group.0.into()).collect();
+    v1::OrderResponse { node, groups }
+}

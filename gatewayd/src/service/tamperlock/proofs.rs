@@ -1,0 +1,218 @@
+//! What a client needs to check the history: checkpoints, receipts, proofs and tiles.
+
+use super::{formed_view, group_of, signed_notes};
+use crate::router::{Core, Fresh, Part};
+use bytes::{BufMut, Bytes};
+use mareedb_api::keys::next_key;
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
+use mareedb_ipc::wire::lasting::tamperlock::Hash;
+use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainCall, ChainQuery, ChainReply};
+use mareedb_ipc::wire::{GroupId, Revision};
+use mareedb_trust::leaf::LEAF_BYTES;
+use mareedb_trust::tiles::{HEIGHT, WIDTH};
+use tokio::time::Instant;
+
+/// A head that covers all acknowledged writes, signed by a majority of the voters.
+pub(crate) async fn checkpoint(core: &Core, request: v1::CheckpointRequest) -> Result<v1::Checkpoint, ApiError> {
+    let deadline = core.deadline(request.timeout_ms)?;
+    let view = formed_view(core)?;
+    let group = group_of(&view, request.group)?;
+    match core.ask_checkpoint(group, deadline).await? {
+        ChainReply::Checkpoint(signed) => Ok(signed_notes::cosigned(&view, group, &signed)),
+        _ => Err(unexpected()),
+    }
+}
+
+/// The leaf of a write, in the tree of a checkpoint.
+pub(crate) async fn receipt(core: &Core, request: v1::ReceiptRequest) -> Result<v1::Receipt, ApiError> {
+    if request.revision == 0 {
+        return Err(ApiError::bad_request("revision is 0; the one that a write was answered with is wanted"));
+    }
+    let deadline = core.deadline(request.timeout_ms)?;
+    let view = formed_view(core)?;
+    let revision = Revision(request.revision);
+    let group = if request.group.is_none() && view.level >= PARTITION_LEVEL && !core.is_bft() {
+        partition_of_write(core, &request.key, revision, deadline).await?
+    } else {
+        group_of(&view, request.group)?
+    };
+    let reply = core.ask_chain(group, ChainCall::Receipt { revision }, deadline);
+    let ChainReply::Receipt(inclusion, signed) = reply.await? else {
+        return Err(unexpected());
+    };
+    let signed = signed_notes::cosigned(&*formed_view(core)?, group, &signed);
+    Ok(v1::Receipt {
+        checkpoint: signed.checkpoint,
+        keys: signed.keys,
+        voters: signed.voters,
+        leaf: inclusion.leaf,
+        data: inclusion.data,
+        path: inclusion.path.iter().map(hash).collect(),
+    })
+}
+
+/// Finds the partition of a write by one of its keys, or by its revision if `key` is empty.
+///
+/// Writes to different partitions can have the same revision. A child continues its parent's chain, so both have the
+/// writes from before the split.
+async fn partition_of_write(
+    core: &Core,
+    key: &Bytes,
+    revision: Revision,
+    deadline: Instant,
+) -> Result<GroupId, ApiError> {
+    let range = [if key.is_empty() { Default::default() } else { (key.clone(), next_key(key)) }];
+    // The linearizable read fails, and is repeated, if this node has not yet heard of a split.
+    let confirm = |part: Part| async move { core.status_of(&part, Fresh::Linearizable, deadline).await.map(|_| part) };
+    let parts = core.in_each(&range, deadline, confirm).await?;
+    if let [only] = &parts[..] {
+        return Ok(only.group);
+    }
+    let mut found: Option<(GroupId, Hash)> = None;
+    for group in parts.iter().map(|part| part.group) {
+        let Some(root) = root_after_write(core, group, revision, deadline).await? else {
+            continue;
+        };
+        if found.get_or_insert((group, root)).1 != root {
+            let why = format!("writes to several partitions have the revision {revision}");
+            return Err(ApiError::bad_request(why).with_remedy("Name a key of the write, or its group."));
+        }
+    }
+    found.map(|(group, _)| group).ok_or_else(|| {
+        ApiError::new(ErrorCode::NotFound, "no write has this revision")
+            .with_remedy("Give the revision from the write's response.")
+    })
+}
+
+/// The root of the tree that ends with the write of this revision, or `None` if the group has no such write.
+async fn root_after_write(
+    core: &Core,
+    group: GroupId,
+    revision: Revision,
+    deadline: Instant,
+) -> Result<Option<Hash>, ApiError> {
+    let query = |query| core.ask_chain(group, ChainCall::Query(query), deadline);
+    let leaf = match query(ChainQuery::Find { revision }).await {
+        Ok(ChainReply::Answer(ChainAnswer::Found(leaf))) => leaf,
+        Ok(_) => return Err(unexpected()),
+        Err(error) if error.code == ErrorCode::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    match query(ChainQuery::Head { size: leaf + 1 }).await? {
+        ChainReply::Answer(ChainAnswer::Head(head)) => Ok(Some(head.root)),
+        _ => Err(unexpected()),
+    }
+}
+
+/// The proof that a leaf is in the tree of a size.
+pub(crate) async fn proof(core: &Core, request: v1::ProofRequest) -> Result<v1::InclusionProof, ApiError> {
+    let (leaf, size) = (request.index, request.size);
+    if leaf >= size {
+        return Err(ApiError::bad_request(format!(
+            "index is {leaf}, and a tree of size {size} has no such leaf: they count from 0"
+        )));
+    }
+    let query = ChainQuery::Inclusion { leaf, size };
+    match ask(core, request.group, query, request.timeout_ms).await? {
+        ChainAnswer::Inclusion(inclusion) => Ok(v1::InclusionProof {
+            leaf: inclusion.leaf,
+            data: inclusion.data,
+            size: inclusion.head.size,
+            root: hash(&inclusion.head.root),
+            path: inclusion.path.iter().map(hash).collect(),
+        }),
+        _ => Err(unexpected()),
+    }
+}
+
+/// The proof that the tree of one size begins with that of another one.
+pub(crate) async fn consistency(
+    core: &Core,
+    request: v1::ConsistencyRequest,
+) -> Result<v1::ConsistencyProof, ApiError> {
+    let (from, to) = (request.from, request.to);
+    if !(1..=to).contains(&from) {
+        return Err(ApiError::bad_request(format!(
+            "from is {from} and to is {to}: two sizes of at least 1 are wanted, the smaller one first"
+        )));
+    }
+    let query = ChainQuery::Consistency { from, to };
+    match ask(core, request.group, query, request.timeout_ms).await? {
+        ChainAnswer::Consistency { from, to, path } => Ok(v1::ConsistencyProof {
+            from: from.size,
+            from_root: hash(&from.root),
+            to: to.size,
+            to_root: hash(&to.root),
+            path: path.iter().map(hash).collect(),
+        }),
+        _ => Err(unexpected()),
+    }
+}
+
+/// A tile of hashes, or a bundle of leaves, as C2SP's tlog-tiles has them.
+pub(crate) async fn tile(core: &Core, request: v1::TileRequest) -> Result<v1::Tile, ApiError> {
+    let width = match u64::from(request.width) {
+        0 => WIDTH,
+        width @ 1..=WIDTH => width,
+        width => {
+            let what = format!("width is {width}, at most {WIDTH}");
+            return Err(ApiError::bad_request(what));
+        }
+    };
+    let tile = request.index;
+    if size_for_tile(request.level.unwrap_or(0), tile, width).is_none() {
+        let what = "no chain is long enough for this tile";
+        return Err(ApiError::new(ErrorCode::NotFound, what).with_remedy("Ask for the tiles of a checkpoint's size."));
+    }
+    let query = match request.level {
+        Some(level) => ChainQuery::Hashes { level, tile, width },
+        None => ChainQuery::Leaves { tile, width },
+    };
+    let ChainAnswer::Tile(data) = ask(core, request.group, query, request.timeout_ms).await? else {
+        return Err(unexpected());
+    };
+    let data = match request.level {
+        Some(_) => data,
+        None => bundle(&data),
+    };
+    Ok(v1::Tile { data })
+}
+
+/// The size from which on a tree has this tile; `None`: it is beyond 2^64.
+fn size_for_tile(level: u32, tile: u64, width: u64) -> Option<u64> {
+    let leaves_per_hash = 1u64.checked_shl(level.checked_mul(HEIGHT)?)?;
+    let hashes = tile.checked_mul(WIDTH)?.checked_add(width)?;
+    hashes.checked_mul(leaves_per_hash)
+}
+
+/// Leaves, each after its length.
+fn bundle(leaves: &[u8]) -> Bytes {
+    let length = u16::try_from(LEAF_BYTES).expect("a leaf is short");
+    let mut bundle = Vec::new();
+    for leaf in leaves.chunks_exact(LEAF_BYTES) {
+        bundle.put_u16(length);
+        bundle.put_slice(leaf);
+    }
+    bundle.into()
+}
+
+/// Asks this node's chain.
+async fn ask(core: &Core, group: Option<u64>, query: ChainQuery, timeout_ms: u64) -> Result<ChainAnswer, ApiError> {
+    let deadline = core.deadline(timeout_ms)?;
+    let group = group_of(&*formed_view(core)?, group)?;
+    let reply = core.ask_chain(group, ChainCall::Query(query), deadline);
+    match reply.await? {
+        ChainReply::Answer(answer) => Ok(answer),
+        _ => Err(unexpected()),
+    }
+}
+
+fn hash(hash: &Hash) -> Bytes {
+    Bytes::copy_from_slice(hash)
+}
+
+fn unexpected() -> ApiError {
+    let what = "consensusd has answered another question than it was asked";
+    ApiError::new(ErrorCode::NotReady, what).with_remedy("Ask again, or ask another node.")
+}

@@ -1,0 +1,82 @@
+//! Limits the number of a node's watches, and the memory of their ranges.
+
+use crate::router::Core;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::lasting::inquiry::Filter;
+use std::sync::Arc;
+
+/// The memory of a range in the filter and the index, besides its bounds.
+const RANGE_BYTES: u64 = 400;
+/// The ranges of all watches may take this much for each of `limits.watches_max`.
+const RANGES_BYTES_PER_WATCH: u64 = 5 << 10;
+/// They may always take this much, which holds several of the largest watches.
+const RANGES_BYTES_MIN: u64 = 4 << 20;
+
+/// What the watches of a node take.
+#[derive(Default)]
+pub(super) struct Usage {
+    pub(super) watches: u64,
+    ranges_bytes: u64,
+}
+
+/// The place of one watch within the limits, until this is dropped.
+pub(super) struct Reservation {
+    core: Arc<Core>,
+    ranges_bytes: u64,
+}
+
+impl Reservation {
+    /// # Errors
+    /// OVERLOADED: a limit is reached.
+    pub(super) fn take(core: &Arc<Core>, filter: &Filter) -> Result<Reservation, ApiError> {
+        let ranges_bytes =
+            filter.ranges().iter().map(|(start, end)| RANGE_BYTES + (start.len() + end.len()) as u64).sum();
+        let watches_max = core.config.limits.watches_max;
+        let bytes_max = watches_max.saturating_mul(RANGES_BYTES_PER_WATCH).max(RANGES_BYTES_MIN);
+        let mut usage = core.feeds.usage.lock();
+        if usage.watches >= watches_max {
+            let why = format!("this node has {watches_max} watches (limits.watches_max)");
+            return Err(ApiError::new(ErrorCode::Overloaded, why)
+                .with_remedy("Watch at another node, or put several ranges into one watch."));
+        }
+        if usage.ranges_bytes + ranges_bytes > bytes_max {
+            let why = format!(
+                "the ranges of this node's watches take the {} MiB that limits.watches_max gives them",
+                bytes_max >> 20
+            );
+            return Err(ApiError::new(ErrorCode::Overloaded, why)
+                .with_remedy("Watch at another node, or watch a prefix in place of many keys."));
+        }
+        usage.watches += 1;
+        usage.ranges_bytes += ranges_bytes;
+        Ok(Reservation { core: core.clone(), ranges_bytes })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let mut usage = self.core.feeds.usage.lock();
+        usage.watches -= 1;
+        usage.ranges_bytes -= self.ranges_bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::tests::TestNode;
+    use bytes::Bytes;
+    use mareedb_api::keys::next_key;
+    use mareedb_config::Config;
+
+    #[tokio::test]
+    async fn wide_watches_reach_the_limit_of_memory_long_before_that_of_their_number() {
+        let node = TestNode::new(Config::default());
+        let range = |number| (Bytes::from(format!("key/{number:04}")), next_key(format!("key/{number:04}").as_bytes()));
+        let wide = Filter::new((0..1_024).map(range).collect(), None);
+        let mut all: Vec<_> = std::iter::from_fn(|| Reservation::take(&node.core, &wide).ok()).take(1_000).collect();
+        assert!((200..300).contains(&all.len()), "{}", all.len());
+        all.pop();
+        assert!(Reservation::take(&node.core, &wide).is_ok());
+    }
+}

@@ -1,0 +1,240 @@
+//! Reads a page of changes. Those of several partitions are merged up to the least of their clocks, and a clock that holds a change back is moved.
+
+use crate::limits::admission::Kind;
+use crate::router::{Authorized, Core, Freshness, Part, inquiry_error};
+use futures::StreamExt;
+use futures::future::try_join_all;
+use futures::stream::FuturesUnordered;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError};
+use mareedb_ipc::wire::lasting::inquiry::{
+    Answer, Change, ChangesPage, ChangesQuestion, Inquiry, InquiryError, Position, Question,
+};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Without a change a clock is moved when it is so far behind another one: the history of that one does not wait for ever.
+const BEHIND_MS: u64 = 1_000;
+/// Bytes after which a merged page ends with the revision at hand.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// A page, and how old the replicas are at most that it is from; `None`: that is not known.
+pub(super) type Aged = (ChangesPage, Option<Duration>);
+
+fn not_yet() -> InquiryError {
+    ReadError::NotApplied.into()
+}
+
+/// Adds the page that follows.
+fn extend(page: &mut ChangesPage, mut next: ChangesPage) {
+    page.changes.append(&mut next.changes);
+    *page = ChangesPage { changes: std::mem::take(&mut page.changes), ..next };
+}
+
+/// The revision that all partitions have to reach so that the watch gets on; `None`: it waits for a change. `has_waited`: none has come.
+fn wanted_clock(pages: &[ChangesPage], until: Revision, has_waited: bool) -> Option<Revision> {
+    let last = pages.iter().filter_map(|page| page.changes.last()).map(|change| change.revision).max();
+    let (least, most) =
+        (pages.iter().map(|page| page.upto.whole()).min()?, pages.iter().map(|page| page.upto.whole()).max()?);
+    last.or(
+        (least < most && (has_waited || most == until || most.unix_ms() - least.unix_ms() > BEHIND_MS)).then_some(most)
+    )
+}
+
+/// WATCH-7: one page of the pages of all partitions. It ends where the first of them does.
+fn merge(pages: Vec<ChangesPage>) -> Option<ChangesPage> {
+    let first = pages.iter().min_by_key(|page| (page.upto.revision, page.upto.key.is_none(), page.upto.key.clone()))?;
+    let mut all = ChangesPage {
+        changes: Vec::new(),
+        upto: first.upto.clone(),
+        rebuild: pages.iter().map(|page| page.rebuild).max()?,
+        ..*first
+    };
+    let mut changes: Vec<Change> = pages
+        .into_iter()
+        .flat_map(|page| page.changes)
+        .filter(|it| !all.upto.is_before(it.revision, &it.key))
+        .collect();
+    changes.sort_by(|a, b| (a.revision, &a.key).cmp(&(b.revision, &b.key)));
+    let mut bytes = 0;
+    for change in changes {
+        if let Some(last) = all.changes.last().filter(|last| bytes >= PAGE_BYTES && last.revision < change.revision) {
+            all.upto = Position::after(last.revision);
+            break;
+        }
+        bytes += change.bytes();
+        all.changes.push(change);
+    }
+    // WATCH-1: a page that ends within a revision has no other one. A client would hold those back, too, and lose them with its connection.
+    let split = all.upto.revision;
+    if all.upto.key.is_some() && all.changes.first().is_some_and(|it| it.revision < split) {
+        all.changes.retain(|it| it.revision < split);
+        all.upto = Position::after(all.upto.whole());
+    }
+    Some(all)
+}
+
+impl Core {
+    /// Reads a page of changes, again and again until that succeeds, fails for good, or `deadline` has come.
+    pub(super) async fn changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<ChangesPage, ApiError> {
+        Ok(self.aged_changes(question, deadline).await?.0)
+    }
+
+    /// The same, with the age of the replicas that were read.
+    pub(super) async fn aged_changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<Aged, ApiError> {
+        loop {
+            if self.view().is_some_and(|view| view.lacks_data || view.quarantine.is_some()) {
+                return Err(self.not_ready());
+            }
+            match self.try_changes(&question, false, deadline).await {
+                Ok(aged) => return Ok(aged),
+                Err(InquiryError::Read(
+                    ReadError::NotApplied
+                    | ReadError::NoReplica(_)
+                    | ReadError::Storage(_)
+                    | ReadError::WrongEpoch { .. },
+                )) if Instant::now() < deadline => self.wait_to_retry(super::feed::RETRY_DELAY, deadline).await,
+                Err(error) => return Err(inquiry_error(error)),
+            }
+        }
+    }
+
+    /// One attempt. `waits`: for a change until `until`, if there is none yet.
+    pub(super) async fn try_changes(
+        &self,
+        question: &ChangesQuestion,
+        waits: bool,
+        until: Instant,
+    ) -> Result<Aged, InquiryError> {
+        let parts = self.parts_of(question.filter.ranges());
+        if let [part] = &parts[..] {
+            let page = self.page_of(part, question, question.after.clone(), waits, until).await?;
+            let age = self.age(part.group, page.applied_index);
+            return Ok((page, age));
+        }
+        let first: Vec<_> =
+            parts.iter().map(|part| self.page_of(part, question, question.after.clone(), false, until)).collect();
+        let mut pages = try_join_all(first).await?;
+        if waits && wanted_clock(&pages, question.until, false).is_none() {
+            let parts = &parts;
+            let wait =
+                |at: usize, after| async move { (at, self.page_of(&parts[at], question, after, true, until).await) };
+            let mut waiting: FuturesUnordered<_> =
+                (0..parts.len()).map(|at| wait(at, pages[at].upto.clone())).collect();
+            while let Some((at, next)) = waiting.next().await {
+                let next = next?;
+                let is_over = next.upto == pages[at].upto;
+                extend(&mut pages[at], next);
+                if is_over || wanted_clock(&pages, question.until, false).is_some() {
+                    break;
+                }
+                waiting.push(wait(at, pages[at].upto.clone()));
+            }
+        }
+        // WATCH-7: progress reaches each revision that a read may have shown.
+        if let Some(wanted) = wanted_clock(&pages, question.until, waits) {
+            // The wait may have taken all of its time.
+            let until = until.max(Instant::now() + super::feed::WAIT);
+            let mut moved = Vec::new();
+            for (part, page) in parts
+                .iter()
+                .zip(&mut pages)
+                .filter(|(_, page)| (page.newest..wanted).contains(&page.upto.whole()) && page.upto.key.is_none())
+            {
+                moved.push(async move {
+                    self.advance(part.group, wanted, until).await.map_err(|_| not_yet())?;
+                    let next = self.page_of(part, question, page.upto.clone(), true, until).await?;
+                    extend(page, next);
+                    Ok::<_, InquiryError>(())
+                });
+            }
+            try_join_all(moved).await?;
+        }
+        let ages: Vec<Option<Duration>> =
+            parts.iter().zip(&pages).map(|(part, page)| self.age(part.group, page.applied_index)).collect();
+        let age = ages.into_iter().try_fold(Duration::ZERO, |most, age| Some(most.max(age?)));
+        Ok((merge(pages).ok_or_else(not_yet)?, age))
+    }
+
+    /// The changes of one partition after a place.
+    async fn page_of(
+        &self,
+        part: &Part,
+        question: &ChangesQuestion,
+        after: Position,
+        waits: bool,
+        until: Instant,
+    ) -> Result<ChangesPage, InquiryError> {
+        let (group, node) = (part.group, self.node_for(part.group).ok_or_else(not_yet)?);
+        let own =
+            ChangesQuestion { after, filter: question.filter.within(&part.range).ok_or_else(not_yet)?, ..*question };
+        let inquiry = Inquiry { group, epoch: 0, min_index: 0, question: Question::Changes(own) };
+        let response = self.ask_node(node, inquiry, waits, until).await;
+        self.feeds.sources.lock().record((group, node), &response);
+        let Answer::Changes(mut page) = response? else {
+            return Err(not_yet());
+        };
+        self.see(page.newest);
+        page.rebuild = Some(self.feeds.sources.lock().found_wrong());
+        let lacks_previous = std::mem::take(&mut page.lacks_previous);
+        if let Some(change) = page.changes.first_mut().filter(|_| lacks_previous) {
+            let query = Query::Get { key: change.key.clone(), revision: Some(Revision(change.revision.0 - 1)) };
+            // The key has matched the watch's filter.
+            let query = Authorized::internal(query);
+            // Boxed, since it is rare.
+            let found = Box::pin(self.read_in_one(Kind::Other, &change.key, &query, Freshness::Stale, until)).await;
+            let oldest = change.revision;
+            let is_gone = |error: ApiError| {
+                if error.code == ErrorCode::RevisionCompacted {
+                    ReadError::Compacted { oldest }.into()
+                } else {
+                    not_yet()
+                }
+            };
+            change.previous = found.map_err(is_gone)?.items.pop();
+            // As in other changes: the end of a lease is not a part of the past.
+            let expiry = change.previous.as_mut().and_then(|item| item.expiry.as_mut());
+            if let Some(expiry) = expiry.filter(|expiry| expiry.lease != 0) {
+                expiry.unix_ms = 0;
+            }
+        }
+        Ok(page)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_ipc::wire::lasting::inquiry::ChangeKind;
+
+    fn page(revision: u64, key: &'static str, upto: Position) -> ChangesPage {
+        let change = Change {
+            revision: Revision(revision),
+            key: key.into(),
+            kind: ChangeKind { is_deletion: false, is_expiry: false },
+            by: String::new(),
+            item: None,
+            previous: None,
+        };
+        ChangesPage {
+            changes: vec![change],
+            upto,
+            lacks_previous: false,
+            applied_index: 1,
+            newest: Revision(9),
+            rebuild: None,
+        }
+    }
+
+    /// WATCH-1
+    #[test]
+    fn a_part_of_a_revision_does_not_come_with_earlier_ones() {
+        let within = Position { revision: Revision(7), key: Some("a".into()) };
+        let (large, small) = (page(7, "a", within.clone()), page(5, "z", Position::after(Revision(9))));
+        let merged = merge(vec![large.clone(), small.clone()]).unwrap();
+        assert_eq!((merged.changes, merged.upto), (small.changes, Position::after(Revision(6))));
+        let merged = merge(vec![large.clone(), page(8, "z", Position::after(Revision(9)))]).unwrap();
+        assert_eq!((merged.changes, merged.upto), (large.changes, within));
+    }
+}

@@ -1,0 +1,99 @@
+//! WATCH-6: tracks the replicas from which this node's watches have read, and notices when one turns out to be wrong.
+//!
+//! A node without a replica of a partition reads from its leader. That replica may be found wrong after it has stopped
+//! leading, so it is still checked for as long as this node has watches.
+
+use crate::router::Core;
+use futures::future::join_all;
+use mareedb_ipc::wire::lasting::forwarded::ReadError;
+use mareedb_ipc::wire::lasting::inquiry::{
+    Answer, ChangesQuestion, Detail, Filter, Inquiry, InquiryError, Position, Question,
+};
+use mareedb_ipc::wire::{GroupId, NodeId, Revision};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The pause between two rounds of checks, and the time limit of a check.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Replicas that are checked in one round.
+const CHECKS_AT_ONCE: usize = 64;
+
+/// A group's replica on a node.
+type Source = (GroupId, NodeId);
+
+struct Known {
+    /// Identifies its last rebuild.
+    rebuild: Option<u64>,
+    asked_at: Instant,
+}
+
+#[derive(Default)]
+pub(super) struct Sources {
+    known: HashMap<Source, Known>,
+    found_wrong: u64,
+}
+
+impl Sources {
+    /// How many replicas were quarantined or rebuilt after they were read. Watches end when this changes.
+    pub(super) fn found_wrong(&self) -> u64 {
+        self.found_wrong
+    }
+
+    /// Records a replica's response to a request for changes.
+    pub(super) fn record(&mut self, source: Source, response: &Result<Answer, InquiryError>) {
+        let is_wrong = match response {
+            Ok(Answer::Changes(page)) => {
+                let before = self.known.insert(source, Known { rebuild: page.rebuild, asked_at: Instant::now() });
+                // A new replica on the same node has had no rebuild.
+                page.rebuild.is_some() && before.is_some_and(|before| before.rebuild != page.rebuild)
+            }
+            Err(InquiryError::Quarantined(_)) => self.known.remove(&source).is_some(),
+            Err(InquiryError::Read(ReadError::NoReplica(_))) => {
+                self.known.remove(&source);
+                false
+            }
+            _ => false,
+        };
+        self.found_wrong += u64::from(is_wrong);
+    }
+
+    /// The replicas that were not asked for the longest time. They count as asked now.
+    fn take_due(&mut self) -> Vec<Source> {
+        let mut due: Vec<_> = self.known.iter_mut().filter(|(_, it)| it.asked_at.elapsed() > CHECK_INTERVAL).collect();
+        due.sort_unstable_by_key(|(_, known)| known.asked_at);
+        due.truncate(CHECKS_AT_ONCE);
+        due.iter_mut().for_each(|(_, known)| known.asked_at = Instant::now());
+        due.into_iter().map(|(source, _)| *source).collect()
+    }
+}
+
+/// Keeps checking the replicas that watches no longer read from.
+pub(crate) async fn check_former_sources(core: Arc<Core>) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let (has_watches, view) = (core.feeds.watches() > 0, core.view());
+        let is_member = |node| view.as_ref().is_none_or(|view| view.members.is_empty() || view.member(node).is_some());
+        let due = {
+            let mut sources = core.feeds.sources.lock();
+            sources.known.retain(|(_, node), _| has_watches && is_member(*node));
+            sources.take_due()
+        };
+        join_all(due.into_iter().map(|source| check(&core, source))).await;
+    }
+}
+
+/// Requests an empty page, which still names the replica's last rebuild.
+async fn check(core: &Core, (group, node): Source) {
+    let question = Question::Changes(ChangesQuestion {
+        after: Position::after(Revision(0)),
+        until: Revision(0),
+        filter: Filter::new(Vec::new(), None),
+        detail: Detail::Index,
+        enough_bytes: 0,
+    });
+    let inquiry = Inquiry { group, epoch: 0, min_index: 0, question };
+    let response = core.ask_node(node, inquiry, false, Instant::now() + CHECK_INTERVAL).await;
+    core.feeds.sources.lock().record((group, node), &response);
+}

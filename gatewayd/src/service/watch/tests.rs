@@ -1,0 +1,149 @@
+//! The watches and their buffer against a list of changes, with watches that come at any moment and read at any pace.
+
+use super::watchers::{Next, Watchers, Wish};
+use crate::router::Authorized;
+use bytes::Bytes;
+use mareedb_api::ErrorCode;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, Filter, Only, Position};
+use proptest::prelude::*;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// A transaction writes these keys, or deletes those that are `true`.
+    Write(std::collections::BTreeMap<u8, bool>),
+    /// The feed takes its next step: it matches, or it publishes and has read the items of so many revisions.
+    Feed(usize),
+    /// The feed cannot read on.
+    Skip,
+    /// A watch begins, so many revisions back.
+    Add(Vec<(u8, u8)>, Option<Only>, u64),
+    /// The watch with this number reads, if there is capacity.
+    Read(usize, bool),
+}
+
+fn key(number: u8) -> Bytes {
+    format!("{}/{}", number / 3, number % 3).into()
+}
+
+fn a_step() -> impl Strategy<Value = Step> {
+    let only = prop_oneof![3 => Just(None), 1 => Just(Some(Only::Puts)), 1 => Just(Some(Only::Deletions))];
+    prop_oneof![
+        8 => prop::collection::btree_map(0_u8..9, any::<bool>(), 0..8).prop_map(Step::Write),
+        8 => (0_usize..6).prop_map(Step::Feed),
+        1 => Just(Step::Skip),
+        2 => (prop::collection::vec((0_u8..9, 0_u8..10), 1..3), only, 0_u64..4).prop_map(|(ranges, only, back)| Step::Add(ranges, only, back)),
+        6 => (0_usize..6, prop::bool::weighted(0.8)).prop_map(|(number, fits)| Step::Read(number, fits)),
+    ]
+}
+
+struct Client {
+    id: u64,
+    wish: Arc<Wish>,
+    from: Revision,
+    got: Vec<Change>,
+    told: Revision,
+}
+
+#[derive(Default)]
+struct World {
+    watchers: Watchers,
+    log: Vec<Change>,
+    newest: Revision,
+    matched: Option<(Vec<Change>, Revision)>,
+}
+
+impl World {
+    fn wanted(&self, client: &Client, upto: Revision) -> Vec<Change> {
+        let is_wanted = |it: &&Change| {
+            client.from < it.revision && it.revision <= upto && client.wish.filter.matches(&it.key, it.kind)
+        };
+        self.log.iter().filter(is_wanted).cloned().collect()
+    }
+
+    fn feed(&mut self, revisions: usize) {
+        let Some((mut read, upto)) = self.matched.take() else {
+            let mut new: Vec<Change> =
+                self.log.iter().filter(|it| it.revision > self.watchers.published()).cloned().collect();
+            self.watchers.keep_wanted(&mut new, self.newest);
+            self.matched = Some((new, self.newest));
+            return;
+        };
+        let all: BTreeSet<Revision> = read.iter().map(|it| it.revision).collect();
+        let first_unread = all.iter().nth(revisions);
+        let unread = read.split_off(read.partition_point(|it| first_unread.is_none_or(|first| it.revision < *first)));
+        self.watchers.publish(read, &unread, upto);
+    }
+
+    fn read(&mut self, client: &mut Client, fits: bool) {
+        let (changes, cursor) = match self.watchers.next(client.id, 200, |_| fits).unwrap() {
+            Next::NoCapacity(_) => return,
+            Next::Changes(changes, cursor) => (changes, cursor),
+            Next::Behind(cursor) => {
+                let upto = Position::after(cursor.whole().next());
+                let mut page = self.wanted(client, upto.revision);
+                page.retain(|it| cursor.is_before(it.revision, &it.key));
+                self.watchers.advance(client.id, &upto, None).unwrap();
+                (page, upto)
+            }
+        };
+        assert!(cursor.key.is_none() || changes.iter().all(|it| it.revision == cursor.revision), "a part stands alone");
+        assert!(cursor.whole() >= client.told, "WATCH-4");
+        client.got.extend(changes);
+        client.told = cursor.whole();
+        let whole = client.got.iter().filter(|it| it.revision <= client.told);
+        assert_eq!(whole.cloned().collect::<Vec<_>>(), self.wanted(client, client.told), "WATCH-3");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(400))]
+    #[test]
+    fn each_watch_gets_its_changes_once_and_in_order(steps in prop::collection::vec(a_step(), 1..120)) {
+        let (mut world, mut clients) = (World::default(), Vec::new());
+        for step in steps {
+            match step {
+                Step::Write(keys) => {
+                    world.newest = world.newest.next();
+                    world.log.extend(keys.into_iter().map(|(number, is_deletion)| Change {
+                        revision: world.newest,
+                        key: key(number),
+                        kind: ChangeKind { is_deletion, is_expiry: false },
+                        item: None,
+                        previous: None, by: String::new() }));
+                }
+                Step::Feed(revisions) => world.feed(revisions),
+                Step::Skip if world.matched.is_none() => world.watchers.skip_to(world.newest),
+                Step::Skip => {}
+                Step::Add(ranges, only, back) => {
+                    let filter = Filter::new(ranges.into_iter().map(|(start, end)| (key(start), key(end))).collect(), only);
+                    let (wish, from) = (Arc::new(Wish { filter: Authorized::internal(filter), values: true, previous: true }), Revision(world.newest.0.saturating_sub(back)));
+                    let id = world.watchers.add(wish.clone(), from, Arc::default());
+                    clients.push(Client { id, wish, from, got: Vec::new(), told: from });
+                }
+                Step::Read(number, fits) => if let Some(client) = clients.get_mut(number) {
+                    world.read(client, fits);
+                },
+            }
+        }
+        (0..3).for_each(|_| world.feed(usize::MAX));
+        for client in &mut clients {
+            while { world.read(client, true); !world.watchers.is_idle(client.id) } {}
+            prop_assert_eq!(&client.got, &world.wanted(client, world.newest));
+            world.watchers.remove(client.id);
+        }
+    }
+}
+
+#[test]
+fn watch_6_a_rebuild_ends_all_watches() {
+    let mut watchers = Watchers::default();
+    let wish = Arc::new(Wish { filter: Authorized::internal(Filter::all()), values: true, previous: false });
+    let id = watchers.add(wish, Revision(0), Arc::default());
+    watchers.check_rebuild(None);
+    assert!(watchers.next(id, 1, |_| true).is_ok());
+    watchers.check_rebuild(Some(3));
+    assert_eq!(watchers.next(id, 1, |_| true).err().map(|error| error.code), Some(ErrorCode::RevisionCompacted));
+}

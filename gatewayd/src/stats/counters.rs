@@ -1,0 +1,194 @@
+//! From counters that only grow to samples: what happened between two looks at them.
+
+use crate::router::Core;
+use crate::status::Boards;
+use mareedb_api::{ErrorCode, v1};
+use mareedb_ipc::{BOUNDS_US, Cell, Counted, SAMPLE_BYTES_MAX};
+use prost::Message;
+
+/// Steps of a write with a histogram of their own: admit, forward, order, disk, apply.
+pub(crate) const STEPS: usize = 5;
+/// Index of the disk among them.
+pub(crate) const DISK: usize = 3;
+/// Operations of the metrics that read.
+const READS: [&str; 2] = ["get", "range"];
+/// Operations that write.
+const WRITES: [&str; 3] = ["put", "delete", "txn"];
+/// Codes of requests that failed by the cluster's fault, in the order of `Sample.failures`.
+pub(crate) const FAILURES: [ErrorCode; 5] = [
+    ErrorCode::NoQuorum,
+    ErrorCode::NotReady,
+    ErrorCode::OutcomeUnknown,
+    ErrorCode::Overloaded,
+    ErrorCode::QuotaExceeded,
+];
+
+/// What a node has counted until some moment.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) reads: u64,
+    pub(crate) writes: u64,
+    /// By code, in the order of [`FAILURES`].
+    pub(crate) failed: [u64; FAILURES.len()],
+    pub(crate) write_times: Counted,
+    pub(crate) read_times: Counted,
+    pub(crate) steps: [Counted; STEPS],
+}
+
+impl Counters {
+    /// What this node has counted until now.
+    pub(crate) fn now(core: &Core, boards: &Boards) -> Counters {
+        let mut counters = Counters {
+            write_times: core.metrics.writes(),
+            read_times: core.metrics.reads(),
+            steps: core.metrics.steps(core.is_bft()),
+            ..Counters::default()
+        };
+        counters.steps[DISK] = boards.storage.read(Cell::LogWrites).unwrap_or_default();
+        for ((operation, code), count) in core.metrics.requests() {
+            if let Some(at) = FAILURES.iter().position(|one| one.as_str() == code) {
+                counters.failed[at] += count;
+            } else if code == "CANCELLED" {
+                // Nobody was answered.
+            } else if READS.contains(&operation) {
+                counters.reads += count;
+            } else if WRITES.contains(&operation) {
+                counters.writes += count;
+            }
+        }
+        counters
+    }
+
+    /// What was counted since an earlier moment. A counter that is less than it was began anew: then all of it is since.
+    pub(crate) fn since(&self, before: &Counters) -> Counters {
+        let failed = std::array::from_fn(|at| grown(self.failed[at], before.failed[at]));
+        let steps = std::array::from_fn(|at| counted_since(&self.steps[at], &before.steps[at]));
+        Counters {
+            reads: grown(self.reads, before.reads),
+            writes: grown(self.writes, before.writes),
+            failed,
+            write_times: counted_since(&self.write_times, &before.write_times),
+            read_times: counted_since(&self.read_times, &before.read_times),
+            steps,
+        }
+    }
+
+    /// What 99 % of the steps did not exceed, in microseconds; 0: there was none.
+    pub(crate) fn step_us(&self) -> Vec<u64> {
+        let steps = self.steps.iter();
+        steps.map(|step| quantile_us(step, 990)).collect()
+    }
+
+    /// These counts as a sample, which lacks what is no count.
+    pub(crate) fn sample(&self) -> v1::Sample {
+        let counts = &self.write_times.buckets;
+        let first = counts.iter().position(|count| *count > 0).unwrap_or(0);
+        let last = counts.iter().rposition(|count| *count > 0);
+        let write_counts = last.map_or_else(Vec::new, |last| counts[first..=last].to_vec());
+        v1::Sample {
+            reads: self.reads,
+            writes: self.writes,
+            failed: self.failed.iter().sum(),
+            failures: if self.failed == [0; FAILURES.len()] { Vec::new() } else { self.failed.into() },
+            first_bucket: u32::try_from(first).unwrap_or(0),
+            write_counts,
+            step_us: self.step_us(),
+            disk_writes: self.steps[DISK].count(),
+            ..v1::Sample::default()
+        }
+    }
+}
+
+/// The end of the bucket that so many of a thousand durations do not exceed, in microseconds; 0: there are none.
+pub(super) fn quantile_us(counted: &Counted, of_thousand: u64) -> u64 {
+    let wanted = counted.count().saturating_mul(of_thousand).div_ceil(1_000);
+    let mut sum = 0;
+    let reached = counted.buckets.iter().position(|count| {
+        sum += count;
+        sum >= wanted
+    });
+    match reached.filter(|_| wanted > 0) {
+        // What takes longer than all bounds is told as the last one.
+        Some(at) => BOUNDS_US[at.min(BOUNDS_US.len() - 1)],
+        None => 0,
+    }
+}
+
+fn grown(now: u64, before: u64) -> u64 {
+    now.checked_sub(before).unwrap_or(now)
+}
+
+fn counted_since(now: &Counted, before: &Counted) -> Counted {
+    let is_anew = before.buckets.len() != now.buckets.len()
+        || now.buckets.iter().zip(&before.buckets).any(|(now, before)| now < before);
+    if is_anew {
+        return now.clone();
+    }
+    let buckets = now.buckets.iter().zip(&before.buckets);
+    Counted { buckets: buckets.map(|(now, before)| now - before).collect(), sum_us: grown(now.sum_us, before.sum_us) }
+}
+
+/// A sample as it is kept. One that is too long for its slot is told with one bucket a doubling.
+pub(crate) fn encode(mut sample: v1::Sample) -> Vec<u8> {
+    if sample.encoded_len() > SAMPLE_BYTES_MAX {
+        let first = usize::try_from(sample.first_bucket).unwrap_or(0);
+        let mut coarse: Vec<u64> = vec![0; sample.write_counts.len() + 4];
+        for (at, count) in sample.write_counts.iter().enumerate() {
+            let end = (first + at).next_multiple_of(4).min(first + at + 3);
+            coarse[end - first] += count;
+        }
+        while coarse.last() == Some(&0) {
+            coarse.pop();
+        }
+        sample.write_counts = coarse;
+    }
+    sample.encode_to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counted(buckets: &[u64]) -> Counted {
+        Counted { buckets: buckets.to_vec(), sum_us: 0 }
+    }
+
+    #[test]
+    fn a_quantile_is_the_end_of_its_bucket() {
+        assert_eq!(quantile_us(&counted(&[]), 990), 0);
+        assert_eq!(quantile_us(&counted(&[98, 0, 2]), 990), BOUNDS_US[2]);
+        assert_eq!(quantile_us(&counted(&[99, 0, 1]), 990), BOUNDS_US[0]);
+    }
+
+    #[test]
+    fn a_counter_that_began_anew_counts_from_there() {
+        let before = Counters { reads: 10, writes: 3, write_times: counted(&[5, 1]), ..Counters::default() };
+        let now = Counters { reads: 4, writes: 7, write_times: counted(&[1, 2]), ..Counters::default() };
+        let since = now.since(&before);
+        assert_eq!((since.reads, since.writes), (4, 4));
+        assert_eq!(since.write_times.buckets, [1, 2]);
+    }
+
+    #[test]
+    fn a_sample_begins_with_its_first_bucket() {
+        let counters = Counters { write_times: counted(&[0, 0, 3, 0, 1, 0]), ..Counters::default() };
+        let sample = counters.sample();
+        assert_eq!((sample.first_bucket, &*sample.write_counts), (2, &[3, 0, 1][..]));
+    }
+
+    #[test]
+    fn a_long_sample_fits_and_loses_no_write() {
+        let sample = v1::Sample {
+            at_unix_ms: u64::MAX >> 8,
+            first_bucket: 1,
+            write_counts: vec![3_000_000_000; 68],
+            step_us: vec![6_000_000; STEPS],
+            ..v1::Sample::default()
+        };
+        let bytes = encode(sample.clone());
+        assert!(bytes.len() <= SAMPLE_BYTES_MAX, "{}", bytes.len());
+        let kept = v1::Sample::decode(&*bytes).unwrap();
+        let sum = |sample: &v1::Sample| sample.write_counts.iter().sum::<u64>();
+        assert_eq!(sum(&kept), sum(&sample));
+    }
+}

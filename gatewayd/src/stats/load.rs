@@ -1,0 +1,102 @@
+//! How much of what a node's busiest part can do is used.
+
+use crate::router::Core;
+use crate::status::Boards;
+use mareedb_ipc::{Cell, DaemonStatus, LinkUsage, Role};
+
+/// A part that may be the busiest one. The numbers are those of `Sample.load_part`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u32)]
+pub(crate) enum Part {
+    Gateway = 1,
+    Consensus = 2,
+    Storage = 3,
+    Processors = 4,
+    Places = 5,
+    Ring = 6,
+}
+
+/// Words for the part of a sample.
+pub(crate) fn part_text(part: u32, node: &str) -> String {
+    match part {
+        1 => format!("gatewayd on {node}"),
+        2 => format!("consensusd on {node}"),
+        3 => format!("storaged on {node}"),
+        4 => format!("the processors of {node}"),
+        5 => format!("places for requests on {node}"),
+        6 => format!("a ring between daemons on {node}"),
+        _ => node.to_owned(),
+    }
+}
+
+/// Measures the processors of the machine between two looks.
+#[derive(Debug, Default)]
+pub(crate) struct Processors {
+    /// Jiffies in all, and of these idle.
+    before: Option<(u64, u64)>,
+}
+
+impl Processors {
+    /// The share that was busy since the last look, in thousandths; 0 at the first one.
+    fn busy(&mut self) -> u32 {
+        let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+        self.busy_by(&text)
+    }
+
+    fn busy_by(&mut self, stat: &str) -> u32 {
+        let line = stat.lines().next().unwrap_or_default();
+        let numbers: Vec<u64> = line
+            .split_whitespace()
+            .skip(1)
+            // What guests use is counted in user time, too.
+            .take(8)
+            .filter_map(|number| number.parse().ok())
+            .collect();
+        let now = (numbers.iter().sum(), numbers.iter().skip(3).take(2).sum::<u64>());
+        let before = self.before.replace(now);
+        let Some((all, idle)) = before else { return 0 };
+        permille((now.0 - all.min(now.0)).saturating_sub(now.1 - idle.min(now.1)), now.0 - all.min(now.0))
+    }
+}
+
+/// A share in thousandths, at most 1,000.
+fn permille(part: u64, whole: u64) -> u32 {
+    let share = part.saturating_mul(1_000).checked_div(whole).unwrap_or(0);
+    u32::try_from(share.min(1_000)).unwrap_or(1_000)
+}
+
+/// The busiest part of this node, in thousandths.
+pub(crate) fn busiest(core: &Core, boards: &Boards, processors: &mut Processors) -> (u32, Part) {
+    let daemon = |role: Role, part: Part| {
+        let status: Option<DaemonStatus> = boards.supervisor.read(Cell::Daemon(role));
+        (status.map_or(0, |status| status.busiest_thread), part)
+    };
+    let (taken, limit) = core.admission.places();
+    let links: Vec<LinkUsage> = boards.supervisor.read(Cell::Links).unwrap_or_default();
+    let rings = links.iter().map(|link| permille(link.used, link.capacity));
+    let parts = [
+        daemon(Role::Gateway, Part::Gateway),
+        daemon(Role::Consensus, Part::Consensus),
+        daemon(Role::Storage, Part::Storage),
+        (processors.busy(), Part::Processors),
+        (permille(taken as u64, limit as u64), Part::Places),
+        (rings.max().unwrap_or(0), Part::Ring),
+    ];
+    let busiest = parts.into_iter().max_by_key(|(share, _)| *share);
+    busiest.unwrap_or((0, Part::Processors))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn processors_are_busy_when_they_are_not_idle() {
+        let mut processors = Processors::default();
+        let line =
+            |user: u64, idle: u64, waiting: u64| format!("cpu  {user} 0 10 {idle} {waiting} 0 0 0 5 0\ncpu0 1 2 3\n");
+        assert_eq!(processors.busy_by(&line(100, 100, 0)), 0);
+        assert_eq!(processors.busy_by(&line(130, 160, 10)), 300);
+        assert_eq!(processors.busy_by(""), 0);
+    }
+}

@@ -1,0 +1,420 @@
+//! What nodes know of themselves and tell each other, for the page of the whole cluster: samples of what each did, its daemons, its slowest
+//! requests.
+//!
+//! A node keeps its own samples in memory that outlives gatewayd, and the last hour of all others, so that somebody can still tell what a
+//! node did before it died. Nothing here is on disk, and nothing that serves clients depends on it.
+
+mod poll;
+
+mod counters;
+pub(crate) mod load;
+mod recorder;
+
+pub(crate) use counters::{DISK, FAILURES, STEPS};
+pub(crate) use poll::{ask_others, is_newcomer_closed};
+
+use crate::router::Core;
+use crate::status::{self, Boards};
+use counters::quantile_us;
+use mareedb_api::v1;
+use mareedb_ipc::world::wall_ms;
+use mareedb_ipc::{SampleStore, Series};
+use parking_lot::Mutex;
+use poll::Asker;
+use recorder::Recorder;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+/// Time between two looks at the node.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// For how long after a look at the cluster the others are asked each second.
+const WATCHED_FOR: Duration = Duration::from_secs(5);
+/// Parts of slow requests that are kept of a node. It has 20 a minute, and tells some that are replaced later.
+const SLOW_PARTS_MAX: usize = 10_000;
+/// What is kept of all nodes.
+const HOUR_MS: u64 = 3_600_000;
+/// A node's clock may be ahead of this one's by so much, as where one was set to another time zone. Samples that are later are dropped.
+const AHEAD_MS: u64 = 2 * HOUR_MS;
+/// Restarts are counted over this time.
+const RESTARTS_MS: u64 = 600_000;
+/// What a node does is told over so many milliseconds: a single second is mostly noise.
+const LATELY_MS: u64 = 5_000;
+/// Samples of a series are asked for again after the time that one stands for, and no earlier than this: later a node would look dead.
+const FRESH_MS_MIN: u64 = 3_000;
+
+/// What a node told of itself.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Told {
+    pub(crate) vitals: v1::VitalsResponse,
+    /// When that arrived, in milliseconds since 1970 by this node's clock.
+    pub(crate) at_ms: u64,
+    pub(crate) round_trip_us: u64,
+}
+
+/// What this node knows of itself and others.
+pub struct Vitals {
+    core: Arc<Core>,
+    boards: Arc<Boards>,
+    recorder: Mutex<Recorder>,
+    others: Mutex<Others>,
+    /// Who asks the others. A lock of its own, since it is held for as long as they take.
+    asker: tokio::sync::Mutex<Asker>,
+    watched_until: Mutex<Instant>,
+}
+
+#[derive(Default)]
+struct Others {
+    told: BTreeMap<String, Told>,
+    /// When each member was last seen offline, or first seen at all.
+    missed_ms: BTreeMap<String, u64>,
+    /// Samples of ten seconds by node and time: of this one, too, and of nodes that do not answer.
+    hours: BTreeMap<String, BTreeMap<u64, v1::Sample>>,
+    /// Parts of slow requests by the node that told them.
+    slow: BTreeMap<String, BTreeMap<SlowKey, v1::SlowPart>>,
+    /// Samples of other windows.
+    series: BTreeMap<Series, Asked>,
+}
+
+/// Samples that others were asked for.
+struct Asked {
+    at_ms: u64,
+    window_ms: u64,
+    samples: SamplesByNode,
+}
+
+/// When a part of a slow request ended, how long it took, and the number of its write: a node whose clock was set back tells some again.
+type SlowKey = (u64, u64, u64);
+
+/// Samples by the name of their node.
+pub(crate) type SamplesByNode = BTreeMap<String, Vec<v1::Sample>>;
+
+impl Vitals {
+    /// Goes on with what the last run of gatewayd has left.
+    pub fn new(core: Arc<Core>, boards: Arc<Boards>, store: SampleStore) -> Arc<Vitals> {
+        core.disk_space.attach(boards.clone());
+        let recorder = Recorder::new(store, &core, &boards, wall_ms());
+        Arc::new(Vitals {
+            core,
+            boards,
+            recorder: Mutex::new(recorder),
+            others: Mutex::default(),
+            asker: tokio::sync::Mutex::default(),
+            watched_until: Mutex::new(Instant::now()),
+        })
+    }
+
+    /// Looks at this node and asks the others, until the node stops.
+    pub async fn run(self: Arc<Vitals>, mut stopping: watch::Receiver<bool>) {
+        let mut ticks = interval(LOOK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                _ = stopping.wait_for(|stopping| *stopping) => return,
+            }
+            self.look(wall_ms());
+            let is_watched = *self.watched_until.lock() > Instant::now() || self.core.disk_space.is_any_low();
+            tokio::select! {
+                () = async { self.asker.lock().await.turn(&self.core, &self, is_watched).await } => {}
+                _ = stopping.wait_for(|stopping| *stopping) => return,
+            }
+        }
+    }
+
+    /// Takes the samples that are due, and keeps them beside those of the others.
+    fn look(&self, now_ms: u64) {
+        self.core.metrics.partition_writes.turn(now_ms);
+        if let Some(view) = self.core.view() {
+            let missed_ms = &mut self.others.lock().missed_ms;
+            let members = view.members.iter().map(|member| {
+                let before = missed_ms.get(&member.name).filter(|_| member.online);
+                (member.name.clone(), before.map_or(now_ms, |before| now_ms.min(*before)))
+            });
+            *missed_ms = members.collect();
+        }
+        let me = self.name();
+        let newest = self.others.lock().newest_sample(&me, now_ms);
+        let hour_ago = now_ms.saturating_sub(HOUR_MS);
+        let samples = {
+            let mut recorder = self.recorder.lock();
+            recorder.look(&self.core, &self.boards, now_ms);
+            recorder.samples(Series::TenSeconds, newest.max(hour_ago), now_ms)
+        };
+        if !me.is_empty() && !samples.is_empty() {
+            self.others.lock().keep(&me, samples);
+        }
+    }
+
+    /// When each member was last seen offline, or first seen at all.
+    pub(crate) fn missed_ms(&self) -> BTreeMap<String, u64> {
+        self.others.lock().missed_ms.clone()
+    }
+
+    /// How often the daemons of each node were started again in the last ten minutes.
+    pub(crate) fn restarts(&self, now_ms: u64) -> BTreeMap<String, [u32; 3]> {
+        let since = now_ms.saturating_sub(RESTARTS_MS);
+        let others = self.others.lock();
+        let hours = others.hours.iter();
+        let restarts = hours.map(|(node, hour)| {
+            let count = |daemon: usize| {
+                let counts = hour.range(since..).filter_map(|(_, sample)| sample.restarts.get(daemon));
+                counts.copied().fold((0, None), |(sum, before), now| {
+                    // A count that is less began anew with the node.
+                    let grown = before.map_or(0, |before| now.checked_sub(before).unwrap_or(now));
+                    (sum + grown, Some(now))
+                })
+            };
+            (node.clone(), [0, 1, 2].map(|daemon| count(daemon).0))
+        });
+        restarts.collect()
+    }
+
+    /// Somebody looks at the cluster: for some seconds the others are asked each second.
+    pub(crate) fn watch(&self) {
+        *self.watched_until.lock() = Instant::now() + WATCHED_FOR;
+    }
+
+    /// The answer to another node.
+    pub(crate) fn tell(&self, request: &v1::VitalsRequest) -> v1::VitalsResponse {
+        let now_ms = wall_ms();
+        let mut told = self.own(now_ms);
+        let asked = Series::ALL.into_iter().find(|series| series.step_ms() == u64::from(request.step_s) * 1_000);
+        if let Some(series) = asked {
+            let recorder = self.recorder.lock();
+            told.samples = recorder.samples(series, request.since_unix_ms, now_ms);
+        }
+        let hour_ago = now_ms.saturating_sub(HOUR_MS);
+        told.slow = self.core.metrics.slow.parts(request.slow_since_unix_ms.max(hour_ago));
+        // What is later is from before the clock was set back, and was told then.
+        told.slow.retain(|part| part.at_unix_ms <= now_ms);
+        if request.anonymous {
+            told.anonymous = self.core.access.anonymous.lately(&told.node);
+        }
+        if request.others {
+            let others = self.others.lock();
+            let others = others.hours.iter().filter(|(node, _)| **node != told.node);
+            told.others = others
+                .map(|(node, hour)| v1::NodeSamples { node: node.clone(), samples: hour.values().cloned().collect() })
+                .collect();
+        }
+        told
+    }
+
+    /// This node's vitals without samples.
+    fn own(&self, now_ms: u64) -> v1::VitalsResponse {
+        let (minute, usual_us, full_in_s, lately) = {
+            let recorder = self.recorder.lock();
+            let minute = recorder.last_minute(&self.core, &self.boards);
+            let lately = recorder.samples(Series::Seconds, now_ms.saturating_sub(LATELY_MS), now_ms);
+            let usual_us = recorder.usual_us().to_vec();
+            (minute, usual_us, recorder.full_in_s(), sum(&lately))
+        };
+        let view = self.core.view();
+        let heard = view.iter().flat_map(|view| {
+            let others = view.members.iter();
+            others.filter(|member| Some(member.id) != view.me.id)
+        });
+        let others = self.others.lock();
+        let heard = heard.map(|member| v1::Heard {
+            node: member.name.clone(),
+            last_contact_ms: member.last_contact_ms,
+            round_trip_us: others.told.get(&member.name).filter(|_| member.online).map(|told| told.round_trip_us),
+        });
+        v1::VitalsResponse {
+            at_unix_ms: now_ms,
+            node: view.as_ref().map_or_else(String::new, |view| view.me.name.clone()),
+            // The supervisor's board is filled before gatewayd starts.
+            status: status::node(&self.core, &self.boards).ok(),
+            step_us: minute.step_us(),
+            disk_writes: minute.steps[DISK].count(),
+            usual_us,
+            write_us: quantile_us(&minute.write_times, 990),
+            read_us: quantile_us(&minute.read_times, 990),
+            heard: heard.collect(),
+            full_in_s,
+            lately: Some(lately),
+            partitions: self.core.metrics.partition_writes.rates(),
+            put_reserve_bytes: Some(self.core.disk_space.local().put_reserve),
+            delete_reserve_bytes: Some(self.core.disk_space.local().delete_reserve),
+            ..v1::VitalsResponse::default()
+        }
+    }
+
+    /// Keeps what another node told.
+    fn hear(&self, node: &str, mut told: Told) {
+        let samples = std::mem::take(&mut told.vitals.samples);
+        let memories = std::mem::take(&mut told.vitals.others);
+        let view = self.core.view();
+        let me = view.as_ref().map(|view| view.me.name.clone());
+        let is_member = |name: &str| {
+            let view = view.as_ref();
+            view.is_some_and(|view| view.member_named(name).is_some())
+        };
+        self.core.disk_space.report(node, &told.vitals, is_member);
+        let memories = memories.into_iter().filter(|memory| is_member(&memory.node));
+        let mut others = self.others.lock();
+        others.keep(node, samples);
+        others.keep_slow(node, std::mem::take(&mut told.vitals.slow));
+        for memory in memories {
+            if Some(&memory.node) == me.as_ref() {
+                self.recorder.lock().remember(&memory.samples);
+            }
+            others.keep(&memory.node, memory.samples);
+        }
+        others.told.insert(node.to_owned(), told);
+    }
+
+    /// Since when another node is asked for samples, and for slow requests: since the newest ones, and for an hour at most.
+    fn newest_of(&self, node: &str) -> (u64, u64) {
+        let others = self.others.lock();
+        // By its own clock. What is later than that is from before the clock was set back, and says nothing of what came since.
+        let told = others.told.get(node);
+        let now_ms = told.map_or(u64::MAX, |told| told.vitals.at_unix_ms);
+        let slow = others.slow.get(node);
+        let slow = slow.and_then(|parts| parts.range(..=(now_ms, u64::MAX, u64::MAX)).next_back());
+        let slow = slow.map_or(0, |((at, ..), _)| *at);
+        let hour_ago = wall_ms().saturating_sub(HOUR_MS);
+        (others.newest_sample(node, now_ms).max(hour_ago), slow)
+    }
+
+    /// Parts of the slow requests of the last hour, by the node that knows them.
+    pub(crate) fn slow(&self, now_ms: u64) -> BTreeMap<String, Vec<v1::SlowPart>> {
+        let others = self.others.lock();
+        let nodes = others.slow.iter();
+        let mut parts: BTreeMap<String, Vec<v1::SlowPart>> =
+            nodes.map(|(node, parts)| (node.clone(), parts.values().cloned().collect())).collect();
+        drop(others);
+        let own = self.core.metrics.slow.parts(now_ms.saturating_sub(HOUR_MS));
+        parts.insert(self.name(), own);
+        parts
+    }
+
+    /// What all nodes told last, this one included.
+    pub(crate) fn told(&self) -> BTreeMap<String, Told> {
+        let now_ms = wall_ms();
+        let own = self.own(now_ms);
+        let mut told = self.others.lock().told.clone();
+        let own = Told { vitals: own, at_ms: now_ms, round_trip_us: 0 };
+        told.insert(own.vitals.node.clone(), own);
+        told
+    }
+
+    /// The last samples of ten seconds of all nodes, as far as this one knows them.
+    pub(crate) fn hour(&self) -> SamplesByNode {
+        let others = self.others.lock();
+        let hours = others.hours.iter();
+        hours.map(|(node, hour)| (node.clone(), hour.values().cloned().collect())).collect()
+    }
+
+    /// The samples of all nodes that answer, from a window of `window_ms`.
+    pub(crate) async fn series(&self, series: Series, now_ms: u64, window_ms: u64) -> SamplesByNode {
+        let fresh_ms = series.step_ms().max(FRESH_MS_MIN);
+        let known = |others: &Others| {
+            let asked = others.series.get(&series)?;
+            // The clock may have been set back.
+            let is_fresh = now_ms.abs_diff(asked.at_ms) < fresh_ms;
+            (is_fresh && asked.window_ms >= window_ms).then(|| asked.samples.clone())
+        };
+        let mut samples = known(&self.others.lock());
+        if samples.is_none() {
+            let asker = self.asker.lock().await;
+            // Somebody else may have asked meanwhile.
+            samples = known(&self.others.lock());
+            if samples.is_none() {
+                let mut told = asker.series(series, now_ms.saturating_sub(window_ms)).await;
+                // Its own, too: to read thousands takes some milliseconds, and clients wait meanwhile.
+                told.insert(self.name(), self.own_series(series, now_ms, window_ms));
+                let asked = Asked { at_ms: now_ms, window_ms, samples: told.clone() };
+                self.others.lock().series.insert(series, asked);
+                samples = Some(told);
+            }
+        }
+        samples.unwrap_or_default()
+    }
+
+    fn own_series(&self, series: Series, now_ms: u64, window_ms: u64) -> Vec<v1::Sample> {
+        let recorder = self.recorder.lock();
+        recorder.samples(series, now_ms.saturating_sub(window_ms), now_ms)
+    }
+
+    /// The name of this node.
+    pub(crate) fn name(&self) -> String {
+        let view = self.core.view();
+        view.map_or_else(String::new, |view| view.me.name.clone())
+    }
+}
+
+/// What several samples tell together, in one.
+fn sum(samples: &[v1::Sample]) -> v1::Sample {
+    let mut sum = samples.last().cloned().unwrap_or_default();
+    let add = |of: fn(&v1::Sample) -> u64| samples.iter().map(of).sum();
+    sum.reads = add(|sample| sample.reads);
+    sum.writes = add(|sample| sample.writes);
+    sum.failed = add(|sample| sample.failed);
+    sum.disk_writes = add(|sample| sample.disk_writes);
+    sum.span_ms = samples.iter().map(|sample| sample.span_ms).sum();
+    let busiest = samples.iter().max_by_key(|sample| sample.load);
+    (sum.load, sum.load_part) = busiest.map_or((0, 0), |sample| (sample.load, sample.load_part));
+    // Buckets of several samples are added elsewhere.
+    sum.write_counts.clear();
+    sum
+}
+
+impl Others {
+    /// When the newest sample of a node ended that is no later than `now_ms`; 0: there is none.
+    fn newest_sample(&self, node: &str, now_ms: u64) -> u64 {
+        let hour = self.hours.get(node);
+        let newest = hour.and_then(|hour| hour.range(..=now_ms).next_back());
+        newest.map_or(0, |(at, _)| *at)
+    }
+
+    /// Adds samples of a node, and forgets those that are older than an hour.
+    fn keep(&mut self, node: &str, samples: Vec<v1::Sample>) {
+        let now_ms = wall_ms();
+        let oldest = now_ms.saturating_sub(HOUR_MS);
+        // One for each span of ten seconds: no node has more.
+        let is_span = |at: u64| at.is_multiple_of(Series::TenSeconds.step_ms());
+        let samples = samples.into_iter().filter(|sample| {
+            let at = sample.at_unix_ms;
+            is_span(at) && at <= now_ms + AHEAD_MS
+        });
+        let hour = self.hours.entry(node.to_owned()).or_default();
+        hour.extend(samples.map(|sample| (sample.at_unix_ms, sample)));
+        self.forget(oldest);
+    }
+
+    /// Forgets what is older, also of nodes that tell nothing any more.
+    fn forget(&mut self, oldest: u64) {
+        self.hours.retain(|_, hour| {
+            while let Some(first) = hour.first_entry().filter(|first| *first.key() < oldest) {
+                first.remove();
+            }
+            !hour.is_empty()
+        });
+        self.slow.retain(|_, parts| {
+            while let Some(first) = parts.first_entry().filter(|first| first.key().0 < oldest) {
+                first.remove();
+            }
+            !parts.is_empty()
+        });
+        self.told.retain(|_, told| told.at_ms >= oldest);
+    }
+
+    /// Adds parts of slow requests, likewise.
+    fn keep_slow(&mut self, node: &str, parts: Vec<v1::SlowPart>) {
+        let key = |part: &v1::SlowPart| (part.at_unix_ms, part.took_us, part.number);
+        let kept = self.slow.entry(node.to_owned()).or_default();
+        let parts = parts.into_iter().filter(|part| part.at_unix_ms <= wall_ms() + AHEAD_MS);
+        kept.extend(parts.map(|part| (key(&part), part)));
+        while kept.len() > SLOW_PARTS_MAX {
+            kept.pop_first();
+        }
+        self.forget(wall_ms().saturating_sub(HOUR_MS));
+    }
+}
+
+#[cfg(test)]
+mod tests;

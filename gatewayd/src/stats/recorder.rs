@@ -1,0 +1,284 @@
+//! What this node did: a sample each second, each ten seconds and each five minutes, in memory that outlives gatewayd.
+
+use super::counters::{Counters, STEPS, encode};
+use super::load::{Processors, busiest};
+use crate::router::Core;
+use crate::status::Boards;
+use mareedb_api::v1;
+use mareedb_ipc::wire::FIRST_DATA_GROUP;
+use mareedb_ipc::{Cell, DaemonStatus, Gauge, Role, SampleStore, Series};
+use prost::Message;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+const HOUR_MS: u64 = 3_600_000;
+/// Looks that make up the last minute, ten seconds apart.
+const MINUTE_LOOKS: usize = 7;
+
+/// Writes the samples of this node.
+pub(crate) struct Recorder {
+    store: SampleStore,
+    /// The counters at the beginning of the span that goes on, by series.
+    spans: [Span; Series::ALL.len()],
+    /// The counters every ten seconds, newest last.
+    minute: VecDeque<Counters>,
+    processors: Processors,
+    /// What was free on the disk at the end of each five minutes, for a week: the time and the bytes. To read it anew takes some 10 ms, for
+    /// which clients would wait.
+    free: Vec<(u64, u64)>,
+    /// What the steps of writes take usually; 0: not known.
+    usual_us: Vec<u64>,
+    /// Seconds until the disk is full, at the growth of the last days; `None`: it does not fill.
+    full_in_s: Option<u64>,
+}
+
+#[derive(Default)]
+struct Span {
+    number: u64,
+    counters: Counters,
+    /// The highest load in it, and its part.
+    load: (u32, u32),
+}
+
+impl Recorder {
+    pub(crate) fn new(store: SampleStore, core: &Core, boards: &Boards, now_ms: u64) -> Recorder {
+        let counters = Counters::now(core, boards);
+        let mut recorder = Recorder {
+            store,
+            spans: Series::ALL.map(|series| Span {
+                number: now_ms / series.step_ms(),
+                counters: counters.clone(),
+                load: (0, 0),
+            }),
+            minute: VecDeque::from([counters]),
+            processors: Processors::default(),
+            free: Vec::new(),
+            usual_us: Vec::new(),
+            full_in_s: None,
+        };
+        let days = recorder.samples(Series::FiveMinutes, 0, now_ms);
+        recorder.free = days.iter().map(free).collect();
+        recorder.summarize(now_ms);
+        recorder
+    }
+
+    /// Looks at all counters, once a second. Ends the spans that are over.
+    pub(crate) fn look(&mut self, core: &Core, boards: &Boards, now_ms: u64) {
+        let (load, part) = busiest(core, boards, &mut self.processors);
+        let load = (load, part as u32);
+        let mut counters = None;
+        let is_new_minute = now_ms / 60_000 != self.spans[0].number / 60;
+        for (series, span) in Series::ALL.into_iter().zip(&mut self.spans) {
+            span.load = span.load.max(load);
+            let number = now_ms / series.step_ms();
+            if number == span.number {
+                continue;
+            }
+            let counters = counters.get_or_insert_with(|| Counters::now(core, boards));
+            let mut sample = counters.since(&span.counters).sample();
+            // After a pause, or when the clock was set, a span is longer or shorter than its series says.
+            let spans = number.checked_sub(span.number).unwrap_or(1);
+            let span_ms = spans.saturating_mul(series.step_ms());
+            sample.span_ms = u32::try_from(span_ms).unwrap_or(u32::MAX);
+            sample.at_unix_ms = number * series.step_ms();
+            (sample.load, sample.load_part) = span.load;
+            describe(&mut sample, core, boards);
+            if series == Series::FiveMinutes {
+                let week = now_ms.saturating_sub(series.step_ms() * series.slots())..=now_ms;
+                // The clock may have been set back.
+                self.free.retain(|(at, _)| week.contains(at));
+                self.free.push(free(&sample));
+            }
+            if let Err(error) = self.store.put(series, number - 1, &encode(sample)) {
+                tracing::debug!(%error, "a sample of this node's history is lost");
+            }
+            *span = Span { number, counters: counters.clone(), load };
+            if series == Series::TenSeconds {
+                self.minute.push_back(counters.clone());
+                if self.minute.len() > MINUTE_LOOKS {
+                    self.minute.pop_front();
+                }
+            }
+        }
+        if is_new_minute {
+            self.summarize(now_ms);
+        }
+    }
+
+    /// Reads what takes long to read, once a minute.
+    fn summarize(&mut self, now_ms: u64) {
+        let hour = self.samples(Series::TenSeconds, now_ms.saturating_sub(HOUR_MS), now_ms);
+        self.usual_us = (0..STEPS).map(|step| usual(&hour, step)).collect();
+        self.full_in_s = full_in_s(&self.free);
+    }
+
+    /// What was counted in the last minute.
+    pub(crate) fn last_minute(&self, core: &Core, boards: &Boards) -> Counters {
+        let now = Counters::now(core, boards);
+        match self.minute.front() {
+            Some(before) => now.since(before),
+            None => now,
+        }
+    }
+
+    /// What the steps of writes take usually; 0: not known.
+    pub(crate) fn usual_us(&self) -> &[u64] {
+        &self.usual_us
+    }
+
+    /// Seconds until the disk is full; `None`: it does not fill.
+    pub(crate) fn full_in_s(&self) -> Option<u64> {
+        self.full_in_s
+    }
+
+    /// The samples that ended after one moment and until another, in order.
+    pub(crate) fn samples(&self, series: Series, after_ms: u64, until_ms: u64) -> Vec<v1::Sample> {
+        let step_ms = series.step_ms();
+        let spans = after_ms / step_ms..until_ms / step_ms;
+        let samples = self.store.read(series, spans).into_iter();
+        samples
+            .filter_map(|(_, sample)| v1::Sample::decode(&*sample).ok())
+            .filter(|sample| sample.at_unix_ms > after_ms)
+            .collect()
+    }
+
+    /// Keeps samples that others remember of this node, which has lost them with its memory.
+    pub(crate) fn remember(&self, samples: &[v1::Sample]) {
+        let series = Series::TenSeconds;
+        for sample in samples {
+            let span = (sample.at_unix_ms / series.step_ms()).saturating_sub(1);
+            if self.store.read(series, span..span + 1).is_empty() {
+                // What is lost again is asked for again after the next start.
+                let _ = self.store.put(series, span, &encode(sample.clone()));
+            }
+        }
+    }
+}
+
+/// What a step takes usually: the middle of the last hour. Of less than a minute nothing is usual yet.
+fn usual(hour: &[v1::Sample], step: usize) -> u64 {
+    let times = hour.iter().filter_map(|sample| sample.step_us.get(step));
+    let mut times: Vec<u64> = times.copied().filter(|us| *us > 0).collect();
+    let middle = times.len() / 2;
+    if times.len() < 6 {
+        return 0;
+    }
+    *times.select_nth_unstable(middle).1
+}
+
+/// What was free on the disk, and when.
+fn free(sample: &v1::Sample) -> (u64, u64) {
+    (sample.at_unix_ms, sample.free_bytes)
+}
+
+/// Seconds until the disk is full: a straight line through what was free. An hour of samples is the least that shows a growth.
+fn full_in_s(free: &[(u64, u64)]) -> Option<u64> {
+    let ((first_ms, _), (last_ms, last_bytes)) = (*free.first()?, *free.last()?);
+    if last_ms.saturating_sub(first_ms) < HOUR_MS {
+        return None;
+    }
+    let points: Vec<(f64, f64)> = free
+        .iter()
+        .filter(|(_, bytes)| *bytes > 0)
+        .map(|(at, bytes)| {
+            let seconds = at.saturating_sub(first_ms) as f64 / 1_000.0;
+            (seconds, *bytes as f64)
+        })
+        .collect();
+    let number = points.len() as f64;
+    let mean = |of: fn(&(f64, f64)) -> f64| points.iter().map(of).sum::<f64>() / number;
+    let (time, free) = (mean(|point| point.0), mean(|point| point.1));
+    let (mut rise, mut run) = (0.0, 0.0);
+    for (seconds, bytes) in &points {
+        rise += (seconds - time) * (bytes - free);
+        run += (seconds - time) * (seconds - time);
+    }
+    let growth = -rise / run;
+    // Less than a kilobyte a second fills no disk in years, and is mostly noise.
+    let full_in = Duration::try_from_secs_f64(last_bytes as f64 / growth.max(1_000.0)).ok()?;
+    (growth > 1_000.0).then_some(full_in.as_secs())
+}
+
+/// Adds what is no count.
+fn describe(sample: &mut v1::Sample, core: &Core, boards: &Boards) {
+    let gauge = |gauge| boards.storage.get(gauge);
+    let view = core.view();
+    // With rows each partition has a leader of its own, and the meta group's counts.
+    let data = view.as_ref().and_then(|view| {
+        view.groups
+            .iter()
+            .rfind(|group| group.partition.is_none() && (group.id == FIRST_DATA_GROUP || view.groups.len() > 1))
+    });
+    sample.leader = data.and_then(|group| group.leader).map_or(0, |id| id.0);
+    let restarts = Role::DAEMONS.map(|role| {
+        let status: Option<DaemonStatus> = boards.supervisor.read(Cell::Daemon(role));
+        status.map_or(0, |status| u32::try_from(status.restarts).unwrap_or(u32::MAX))
+    });
+    sample.restarts = restarts.into();
+    sample.free_bytes = gauge(Gauge::FreeBytes);
+    sample.data_bytes = gauge(Gauge::DataBytes);
+    sample.disk_full = gauge(Gauge::LogFull) == 1;
+    sample.disk_stalled = gauge(Gauge::DiskStalled) == 1;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::tests::TestNode;
+    use mareedb_config::Config;
+    use mareedb_ipc::world::wall_ms;
+
+    fn disk(minute: u64, free_bytes: u64) -> (u64, u64) {
+        (1_700_000_000_000 + minute * 60_000, free_bytes)
+    }
+
+    #[test]
+    fn a_disk_that_fills_has_a_day_on_which_it_is_full() {
+        let gigabyte = 1_000_000_000;
+        let day: Vec<_> = (0..289).map(|at| disk(at * 5, 100 * gigabyte - at * gigabyte / 28)).collect();
+        let hours = full_in_s(&day).unwrap() / 3_600;
+        assert!((208..212).contains(&hours), "{hours}");
+        assert_eq!(full_in_s(&day[..12]), None, "an hour is too short");
+        let steady: Vec<_> = (0..289).map(|at| disk(at * 5, gigabyte + at % 2)).collect();
+        assert_eq!(full_in_s(&steady), None);
+    }
+
+    #[test]
+    fn usual_is_the_middle_of_the_hour() {
+        let step = |us: u64| v1::Sample { step_us: vec![us], ..v1::Sample::default() };
+        let hour: Vec<_> = [900, 1_100, 0, 1_000, 70_000, 80_000, 1_200].map(step).into();
+        assert_eq!(usual(&hour, 0), 1_200);
+        assert_eq!(usual(&hour[..5], 0), 0);
+        assert_eq!(usual(&hour, 1), 0);
+    }
+
+    /// Clients wait for whoever reads a week of samples.
+    #[tokio::test]
+    async fn a_week_of_samples_is_read_once() {
+        let node = TestNode::new(Config::default());
+        let now_ms = wall_ms();
+        let series = Series::FiveMinutes;
+        let put = |free_bytes: u64| {
+            let before = node.vitals();
+            let recorder = before.recorder.lock();
+            let newest = now_ms / series.step_ms();
+            for ago in 0..100 {
+                let sample = v1::Sample {
+                    at_unix_ms: (newest - ago) * series.step_ms(),
+                    free_bytes: free_bytes * (1_000 + ago),
+                    ..v1::Sample::default()
+                };
+                let span = newest - ago - 1;
+                recorder.store.put(series, span, &encode(sample)).unwrap();
+            }
+        };
+        put(100_000_000);
+        let vitals = node.vitals();
+        let mut recorder = vitals.recorder.lock();
+        let full_in_s = recorder.full_in_s();
+        assert!(full_in_s.is_some());
+        put(0);
+        recorder.summarize(now_ms);
+        assert_eq!(recorder.full_in_s(), full_in_s);
+    }
+}

@@ -1,0 +1,63 @@
+//! The answer to `GET /v1/cluster/elections`, from what this node's replicas remember.
+
+use crate::router::Core;
+use mareedb_api::{ApiError, v1};
+use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::wire::lasting::command::{Cause, Election};
+use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::view::ClusterView;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Most elections in an answer.
+const ITEMS_MAX: usize = 1_000;
+/// Time limit of a reader, whatever time the request has.
+const READ_LIMIT: Duration = Duration::from_secs(2);
+
+/// The last elections of all groups as this node knows them, newest first.
+///
+/// # Errors
+/// `NOT_READY`: the cluster is forming, or the node's replicas are starting.
+pub async fn elections(core: &Core, deadline: Instant) -> Result<v1::ElectionsResponse, ApiError> {
+    let deadline = deadline.min(Instant::now() + READ_LIMIT);
+    let view = core.view().filter(|view| !view.groups.is_empty());
+    let view = view.ok_or_else(|| core.not_ready())?;
+    let mut items = Vec::new();
+    // In BFT mode there are none.
+    for group in view.groups.iter().filter(|group| !core.is_bft() && group.is_here()) {
+        let answer = core.read_local(group.id, Query::Elections, deadline).await?;
+        items.extend(answer.elections.into_iter().map(|(at, election)| v1::Election {
+            at_unix_ms: at.unix_ms(),
+            group: group.id.0.into(),
+            term: election.term,
+            leader: node_name(&view, election.node),
+            reason: reason(&view, &election),
+        }));
+    }
+    items.sort_by_key(|election| std::cmp::Reverse((election.at_unix_ms, election.group)));
+    items.truncate(ITEMS_MAX);
+    Ok(v1::ElectionsResponse { items })
+}
+
+/// What stands for the name of a node that was removed.
+pub(crate) fn removed_node(id: u64) -> String {
+    format!("a removed node (id {id})")
+}
+
+fn node_name(view: &ClusterView, node: NodeId) -> String {
+    match view.member(node) {
+        Some(member) => member.name.clone(),
+        None => removed_node(node.0),
+    }
+}
+
+fn reason(view: &ClusterView, election: &Election) -> String {
+    match election.cause {
+        Cause::NoLeader => "no leader was known".into(),
+        // No other node led in between: its own leadership had lapsed.
+        Cause::Silence(node) if node == election.node => "its leadership had lapsed".into(),
+        Cause::Silence(node) => format!("nothing was heard of {}", node_name(view, node)),
+        Cause::Refused(node) => format!("{} refused connections", node_name(view, node)),
+        Cause::HandOver(node) => format!("{} handed over", node_name(view, node)),
+    }
+}

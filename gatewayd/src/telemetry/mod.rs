@@ -1,0 +1,5 @@
+//! Measurements of the requests that this gateway serves.
+
+pub mod metrics;
+pub(crate) mod partition_writes;
+pub mod slow_log;

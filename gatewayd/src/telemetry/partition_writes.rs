@@ -1,0 +1,57 @@
+//! How many writes a second this gateway's clients make to each partition. The console adds those of all nodes up.
+
+use mareedb_api::v1::PartitionRate;
+use mareedb_ipc::wire::GroupId;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+
+/// Counts by partition, which begin anew with each turn.
+#[derive(Default)]
+pub struct PartitionWrites(Mutex<Counts>);
+
+#[derive(Default)]
+struct Counts {
+    since_ms: u64,
+    writes: BTreeMap<GroupId, u32>,
+    last_rates: BTreeMap<u64, f64>,
+}
+
+impl PartitionWrites {
+    pub(crate) fn count(&self, group: GroupId) {
+        *self.0.lock().writes.entry(group).or_default() += 1;
+    }
+
+    /// Ends a span of time, about once a second.
+    pub(crate) fn turn(&self, now_ms: u64) {
+        let mut counts = self.0.lock();
+        let since_ms = std::mem::replace(&mut counts.since_ms, now_ms);
+        let span_ms = u32::try_from(now_ms.abs_diff(since_ms)).unwrap_or(u32::MAX).max(1);
+        let rate = |writes| f64::from(writes) * 1_000.0 / f64::from(span_ms);
+        let writes = std::mem::take(&mut counts.writes).into_iter();
+        counts.last_rates = writes.map(|(group, writes)| (group.0.into(), rate(writes))).collect();
+    }
+
+    /// Writes a second in the last span, of the partitions that had any.
+    pub(crate) fn rates(&self) -> Vec<PartitionRate> {
+        let counts = self.0.lock();
+        let rates = counts.last_rates.iter();
+        rates.map(|(&id, &writes_per_s)| PartitionRate { id, writes_per_s }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_is_that_of_the_last_span() {
+        let writes = PartitionWrites::default();
+        writes.turn(1_000);
+        [2, 2, 2, 5].into_iter().for_each(|id| writes.count(GroupId(id)));
+        writes.turn(3_000);
+        let rates = writes.rates().into_iter().map(|it| (it.id, it.writes_per_s));
+        assert_eq!(Vec::from_iter(rates), [(2, 1.5), (5, 0.5)]);
+        writes.turn(4_000);
+        assert_eq!(writes.rates(), []);
+    }
+}

@@ -28,7 +28,7 @@ use mareedb_ipc::{
     Bell, BoardWriter, Cell, DaemonError, ExitCode, Gauge, Inheritance, Lane, Outbox, Role, Sender, Waiter,
 };
 use peer::Peers;
-use router::Core;
+use router::Router;
 use router::session::Sessions;
 use server::{Port, ServerContext, admin_socket, serve};
 use service::{lease, security};
@@ -89,13 +89,13 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     let readers: Vec<_> = lanes.readers.iter().map(|(sender, _)| outbox(sender)).collect();
     let calls = Calls::new(client.clone(), readers.clone());
     let peers = Peers::new(inheritance.start(), peer.clone(), bulk.clone());
-    let core = Core::new(calls.clone(), peers.clone(), Sessions::new(), config);
-    security::start(core.clone())?;
-    tokio::spawn(core.clone().follow_policy());
+    let router = Router::new(calls.clone(), peers.clone(), Sessions::new(), config);
+    security::start(router.clone())?;
+    tokio::spawn(router.clone().follow_policy());
     let board = inheritance.board();
-    core.pauses.count_from(board.reader().get(Gauge::AwakeUs));
+    router.pauses.count_from(board.reader().get(Gauge::AwakeUs));
     #[cfg(feature = "faults")]
-    core.pauses.ignore_by_file_in(&core.config.server.data_dir);
+    router.pauses.ignore_by_file_in(&router.config.server.data_dir);
     let boards = Arc::new(Boards {
         supervisor: inheritance.peer_board(Role::Supervisor),
         storage: inheritance.peer_board(Role::Storage),
@@ -104,35 +104,35 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         let what = "no memory for samples was inherited";
         DaemonError::Failed(ExitCode::Internal, what.into())
     })?;
-    let vitals = Vitals::new(core.clone(), boards.clone(), samples);
-    let console = Console::new(core.clone(), boards.clone(), vitals.clone(), board.clone());
+    let vitals = Vitals::new(router.clone(), boards.clone(), samples);
+    let console = Console::new(router.clone(), boards.clone(), vitals.clone(), board.clone());
     let pump = Pump { lanes, calls, peers: peers.clone(), client, peer, bulk, readers };
     let (stop, stopping) = tokio::sync::watch::channel(false);
-    let context = ServerContext { core: core.clone(), peers, stop: stopping, clients: Arc::default() };
-    let rest_router =
-        rest::router(rest::App { core: core.clone(), boards: boards.clone(), console: console.clone(), manual });
-    let grpc_router = grpc::routes(&core, &boards, &console).into_axum_router();
-    let searching = discovery::search(core.clone(), context.stop.clone());
+    let context = ServerContext { router: router.clone(), peers, stop: stopping, clients: Arc::default() };
+    let rest_routes =
+        rest::routes(rest::App { router: router.clone(), boards: boards.clone(), console: console.clone(), manual });
+    let grpc_routes = grpc::routes(&router, &boards, &console).into_axum_router();
+    let searching = discovery::search(router.clone(), context.stop.clone());
     let looking = vitals.run(context.stop.clone());
     let judging = console.run(context.stop.clone());
-    tokio::spawn(lease::end_what_is_due(core.clone()));
-    tokio::spawn(crate::service::watch::check_former_sources(core.clone()));
-    tokio::spawn(core.clone().measure_age());
-    tokio::spawn(core.clone().notice_restores());
+    tokio::spawn(lease::end_what_is_due(router.clone()));
+    tokio::spawn(crate::service::watch::check_former_sources(router.clone()));
+    tokio::spawn(router.clone().measure_age());
+    tokio::spawn(router.clone().notice_restores());
     let serving = tokio::spawn(async move {
         tokio::join!(
             looking,
             judging,
-            admin_socket::serve(context.clone(), boards, rest_router.clone(), grpc_router.clone()),
-            serve(context.clone(), rest, rest_router, Port::Rest),
-            serve(context, grpc, grpc_router, Port::Grpc),
+            admin_socket::serve(context.clone(), boards, rest_routes.clone(), grpc_routes.clone()),
+            serve(context.clone(), rest, rest_routes, Port::Rest),
+            serve(context, grpc, grpc_routes, Port::Grpc),
             searching,
         );
     });
     let bell = inheritance.bell(Waiter::Gateway);
     inheritance.ring_all_bells();
-    let ended = main_loop(pump, bell, &wake, &core, &board, stop, serving).await;
-    core.audit.write_sums();
+    let ended = main_loop(pump, bell, &wake, &router, &board, stop, serving).await;
+    router.audit.write_sums();
     ended
 }
 
@@ -141,7 +141,7 @@ async fn main_loop(
     mut pump: Pump,
     bell: Bell,
     wake: &Notify,
-    core: &Core,
+    router: &Router,
     board: &BoardWriter,
     stop: tokio::sync::watch::Sender<bool>,
     mut serving: tokio::task::JoinHandle<()>,
@@ -152,23 +152,23 @@ async fn main_loop(
     let mut terminate = signal(SignalKind::terminate()).map_err(DaemonError::with(ExitCode::Failed))?;
     let mut drain_signal = signal(SignalKind::user_defined1()).map_err(DaemonError::with(ExitCode::Failed))?;
     pump.send_hello();
-    let drain = Duration::from_millis(core.config.server.drain_ms);
+    let drain = Duration::from_millis(router.config.server.drain_ms);
     let mut drain_ends = None;
     let mut is_drained = false;
     let (mut leaders, mut last_view) = (0, None);
     let mut last_reason = None;
     let mut tidy_at_us = 0;
     loop {
-        let view = core.view();
+        let view = router.view();
         if view.as_ref().map(Arc::as_ptr) != last_view.as_ref().map(Arc::as_ptr) {
             last_view = view;
-            let leaders_now = core.leaders_hash();
+            let leaders_now = router.leaders_hash();
             if std::mem::replace(&mut leaders, leaders_now) != leaders_now {
-                core.admission.forget_latencies();
+                router.admission.forget_latencies();
             }
         }
         board.beat();
-        let awake_us = core.pauses.check();
+        let awake_us = router.pauses.check();
         if awake_us >= tidy_at_us {
             pump.calls.forget_late();
             tidy_at_us = awake_us + TIDY_INTERVAL_US;
@@ -178,8 +178,8 @@ async fn main_loop(
             board.set(Gauge::AwakeUs, awake_us);
         }
         // Ready once there is a status to serve: a node that waits for others must not look dead to systemd.
-        board.set(Gauge::Ready, u64::from(core.view().is_some() && !is_drained));
-        let not_ready_reason = core.not_ready_reason();
+        board.set(Gauge::Ready, u64::from(router.view().is_some() && !is_drained));
+        let not_ready_reason = router.not_ready_reason();
         if last_reason.as_ref() != Some(&not_ready_reason) {
             board.put(Cell::Unready, &not_ready_reason);
             last_reason = Some(not_ready_reason);
@@ -199,7 +199,7 @@ async fn main_loop(
             () = tokio::time::sleep(TICK) => {}
             // Begins the drain. SIGTERM comes once the board shows that the drain is over.
             _ = drain_signal.recv() => {
-                let drain = if core.shutdown.begin_drain() { drain } else { Duration::ZERO };
+                let drain = if router.shutdown.begin_drain() { drain } else { Duration::ZERO };
                 tracing::info!(drain_ms = drain.as_millis(), "stopping: /readyz says so");
                 drain_ends = Some(Instant::now() + drain);
             }
@@ -208,7 +208,7 @@ async fn main_loop(
             }
             _ = terminate.recv() => {
                 tracing::info!("stopping: no new connections, what is in flight ends");
-                core.shutdown.stop();
+                router.shutdown.stop();
                 stop.send_replace(true);
             }
             ended = &mut serving => {

@@ -21,7 +21,7 @@ pub(crate) use permissions::{Grant, Keys, Need, Operation};
 pub use policy::Policy;
 pub(crate) use users_marker::follow_users_marker;
 
-use crate::router::{Core, Fresh};
+use crate::router::{Fresh, Router};
 use caller::Secret;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
@@ -115,7 +115,7 @@ fn unauthenticated(why: impl Into<String>) -> ApiError {
     ApiError::new(ErrorCode::Unauthenticated, why)
 }
 
-impl Core {
+impl Router {
     /// Takes an encoded policy, unless a newer one is in force.
     pub fn offer_policy(&self, encoded: &bytes::Bytes) {
         let before = self.access.policy(Fresh::Local);
@@ -328,7 +328,7 @@ impl Core {
         error
     }
 
-    /// [`Core::allow`] for a client's request about keys or leases. It also counts callers without credentials.
+    /// [`Router::allow`] for a client's request about keys or leases. It also counts callers without credentials.
     pub(crate) async fn allow_keys(
         &self,
         who: &Who,

@@ -13,7 +13,7 @@ mod stream;
 
 use crate::diagnostics::{self, Judgement, Scene, disk_full};
 use crate::discovery::Discovery;
-use crate::router::{Core, WriteKind};
+use crate::router::{Router, WriteKind};
 use crate::service::tamperlock;
 use crate::stats::{Told, Vitals};
 use crate::status::{self, Boards, elections};
@@ -43,7 +43,7 @@ const DAY_MS: u64 = 86_400_000;
 
 /// What the console shows, and where it takes that from.
 pub struct Console {
-    core: Arc<Core>,
+    router: Arc<Router>,
     boards: Arc<Boards>,
     vitals: Arc<Vitals>,
     since: Since,
@@ -59,9 +59,9 @@ pub struct Console {
 
 impl Console {
     /// `board` is gatewayd's own: it remembers since when something is wrong.
-    pub fn new(core: Arc<Core>, boards: Arc<Boards>, vitals: Arc<Vitals>, board: BoardWriter) -> Arc<Console> {
+    pub fn new(router: Arc<Router>, boards: Arc<Boards>, vitals: Arc<Vitals>, board: BoardWriter) -> Arc<Console> {
         Arc::new(Console {
-            core,
+            router,
             boards,
             vitals,
             since: Since::new(board),
@@ -99,7 +99,7 @@ impl Console {
     }
 
     fn look(&self) {
-        let Some(view) = self.core.view() else { return };
+        let Some(view) = self.router.view() else { return };
         let now_ms = wall_ms();
         let told = self.vitals.told();
         let scene = self.scene(&view, &told, now_ms);
@@ -133,14 +133,14 @@ impl Console {
     fn scene<'a>(&self, view: &ClusterView, told: &'a BTreeMap<String, Told>, now_ms: u64) -> Scene<'a> {
         Scene {
             now_ms,
-            unreachable: self.core.peers().unreachable(),
+            unreachable: self.router.peers().unreachable(),
             told,
             restarts: self.vitals.restarts(now_ms),
             missed_ms: self.vitals.missed_ms(),
-            chains: tamperlock::chains(&self.core, view),
-            is_bft: self.core.is_bft(),
-            requires_tls: self.core.config.tls.mode == mareedb_config::TlsMode::Required,
-            is_restoring: self.core.is_restoring.load(std::sync::atomic::Ordering::Relaxed),
+            chains: tamperlock::chains(&self.router, view),
+            is_bft: self.router.is_bft(),
+            requires_tls: self.router.config.tls.mode == mareedb_config::TlsMode::Required,
+            is_restoring: self.router.is_restoring.load(std::sync::atomic::Ordering::Relaxed),
         }
     }
 
@@ -149,15 +149,15 @@ impl Console {
         let mut by_vitals: Vec<v1::Reason> = self.by_vitals.lock().iter().map(|(found, _)| found.clone()).collect();
         // Of itself it knows at once, also before it knows any member.
         if self.boards.storage.get(Gauge::LogFull) == 1 {
-            let dir = &self.core.config.server.data_dir;
+            let dir = &self.router.config.server.data_dir;
             by_vitals.push(disk_full(&view.me.name, Some(dir)));
         }
-        let mut low = self.core.low_disks(WriteKind::Put);
+        let mut low = self.router.low_disks(WriteKind::Put);
         low.retain(|name| !by_vitals.iter().any(|it| it.code == "DISK_FULL" && it.node.as_ref() == Some(name)));
         by_vitals.extend(low.iter().map(|name| diagnostics::disk_low(name)));
         let mut judgement = diagnostics::judge(scene, view, by_vitals);
-        let is_alone = self.core.peers().connected() == 0;
-        let discovery: &Discovery = &self.core.discovery;
+        let is_alone = self.router.peers().connected() == 0;
+        let discovery: &Discovery = &self.router.discovery;
         let (reason, notices) = discovery.report(view, is_alone);
         // What explains the others comes first.
         judgement.reasons.splice(0..0, reason);
@@ -168,8 +168,8 @@ impl Console {
 
     /// The answer to `GET /v1/cluster`; never fails.
     pub fn status(&self) -> v1::ClusterStatusResponse {
-        let Some(view) = self.core.view() else {
-            return status::before_view(&self.core);
+        let Some(view) = self.router.view() else {
+            return status::before_view(&self.router);
         };
         let told = self.told.lock().clone();
         let scene = self.scene(&view, &told, wall_ms());
@@ -180,11 +180,11 @@ impl Console {
     pub fn overview(&self) -> v1::Overview {
         self.vitals.watch();
         let now_ms = wall_ms();
-        let config = &self.core.config.cluster;
+        let config = &self.router.config.cluster;
         // A name that nobody has chosen tells nothing.
         let has_name = config.name != mareedb_config::Cluster::default().name;
         let title = if has_name { config.name.clone() } else { String::new() };
-        let Some(view) = self.core.view() else {
+        let Some(view) = self.router.view() else {
             let headline = diagnostics::starting();
             return v1::Overview {
                 schema_version: mareedb_api::SCHEMA_VERSION,
@@ -204,7 +204,7 @@ impl Console {
         let headline = diagnostics::headline(&scene, &view, &judgement);
         let mut overview = overview::overview(&scene, &view, &judgement, headline);
         overview.title = title;
-        if !self.core.config.server.show_keys {
+        if !self.router.config.server.show_keys {
             let items = overview.partitions.iter_mut().flat_map(|all| &mut all.items);
             for border in items.flat_map(|it| [&mut it.start, &mut it.end]).filter(|border| !border.is_empty()) {
                 *border = "…".into();
@@ -230,11 +230,11 @@ impl Console {
         let samples =
             if window == HOUR { hour.clone() } else { self.vitals.series(window.series, now_ms, window.ms).await };
         let day = self.vitals.series(Series::FiveMinutes, now_ms, DAY_MS).await;
-        let view = self.core.view();
+        let view = self.router.view();
         let members = view.iter().flat_map(|view| &view.members);
         let names: BTreeMap<u64, String> = members.map(|member| (member.id.0, member.name.clone())).collect();
         let elections = self.elections.lock().clone();
-        let mut history = history::history(window, now_ms, &samples, &hour, &elections, &names, self.core.is_bft());
+        let mut history = history::history(window, now_ms, &samples, &hour, &elections, &names, self.router.is_bft());
         history.day = Some(history::day(now_ms, &day));
         history.slow = Some(slow_requests::slowest(&self.vitals.slow(now_ms), &names));
         Ok(history)
@@ -243,20 +243,20 @@ impl Console {
     /// Reads the elections, unless this node cannot at the moment.
     async fn read_elections(&self) {
         let deadline = Instant::now() + ASK_LIMIT;
-        if let Ok(answer) = elections::elections(&self.core, deadline).await {
+        if let Ok(answer) = elections::elections(&self.router, deadline).await {
             *self.elections.lock() = answer.items;
         }
     }
 
     /// Asks how far nodes are that join or leave.
     async fn ask_jobs(&self) {
-        let moves = self.core.view().is_some_and(|view| {
+        let moves = self.router.view().is_some_and(|view| {
             let mut members = view.members.iter();
             members.any(|member| member.joining || member.leaving)
         });
         let deadline = Instant::now() + ASK_LIMIT;
         let jobs = if moves {
-            let asked = self.core.change_members(crate::auth::Who::itself(), MembersAction::Jobs, deadline);
+            let asked = self.router.change_members(crate::auth::Who::itself(), MembersAction::Jobs, deadline);
             let answer = timeout_at(deadline, asked).await;
             match answer {
                 Ok(Ok(answer)) => answer.jobs,

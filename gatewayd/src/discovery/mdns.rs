@@ -1,7 +1,7 @@
 //! Announces this node by multicast DNS, and listens for the others.
 
 use super::Found;
-use crate::router::Core;
+use crate::router::Router;
 use mareedb_ipc::interfaces::Interface;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
@@ -31,14 +31,14 @@ const GOODBYE: Duration = Duration::from_millis(300);
 const NAME_MAX: usize = 63;
 
 /// Looks for other nodes until the stop, if the configuration asks for it.
-pub async fn search(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let Some(cluster) = core.discovery.cluster.clone() else {
+pub async fn search(router: Arc<Router>, mut stop: watch::Receiver<bool>) {
+    let Some(cluster) = router.discovery.cluster.clone() else {
         return;
     };
     let mut last_problem = String::new();
     loop {
-        let problem = match own_interface(&core).await {
-            Some(interface) => match Search::begin(core.clone(), cluster.clone(), interface) {
+        let problem = match own_interface(&router).await {
+            Some(interface) => match Search::begin(router.clone(), cluster.clone(), interface) {
                 Ok(mut search) => match search.run(&mut stop).await {
                     Ok(()) => return search.end().await,
                     Err(error) => error.to_string(),
@@ -59,12 +59,12 @@ pub async fn search(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 }
 
 /// The interface by which others reach this node, which may be configured by its name.
-async fn own_interface(core: &Core) -> Option<Interface> {
-    let (server, port) = (&core.config.server, core.config.cluster.consensus_port);
+async fn own_interface(router: &Router) -> Option<Interface> {
+    let (server, port) = (&router.config.server, router.config.cluster.consensus_port);
     let host = server.advertise_addr.as_deref()?;
     let own = lookup_host((host, port)).await.ok()?;
     let own: Vec<IpAddr> = own.map(|addr| addr.ip()).collect();
-    core.discovery.find_interface(&own)
+    router.discovery.find_interface(&own)
 }
 
 /// The library's thread, which has to be told to end.
@@ -77,7 +77,7 @@ impl Drop for Daemon {
 }
 
 struct Search {
-    core: Arc<Core>,
+    router: Arc<Router>,
     cluster: String,
     interface: Interface,
     daemon: Daemon,
@@ -87,7 +87,7 @@ struct Search {
 }
 
 impl Search {
-    fn begin(core: Arc<Core>, cluster: String, interface: Interface) -> Result<Search, Error> {
+    fn begin(router: Arc<Router>, cluster: String, interface: Interface) -> Result<Search, Error> {
         let daemon = Daemon(ServiceDaemon::new()?);
         daemon.0.disable_interface(IfKind::All)?;
         daemon.0.enable_interface(interface.address)?;
@@ -96,7 +96,7 @@ impl Search {
             heard: daemon.0.browse(SERVICE)?,
             changes: daemon.0.monitor()?,
             ask_at: Instant::now() + ASK_AGAIN,
-            core,
+            router,
             cluster,
             interface,
             daemon,
@@ -105,8 +105,8 @@ impl Search {
 
     /// Announces this node and takes what others announce, until the stop.
     async fn run(&mut self, stop: &mut watch::Receiver<bool>) -> Result<(), Error> {
-        let core = self.core.clone();
-        let mut identities = core.peers().identities();
+        let router = self.router.clone();
+        let mut identities = router.peers().identities();
         self.announce()?;
         let first_list = Instant::now() + FIRST_LIST;
         let (mut is_listed, mut is_news) = (false, true);
@@ -129,8 +129,8 @@ impl Search {
                 () = sleep_until(first_list), if !is_listed => is_listed = true,
             }
             if is_listed && std::mem::take(&mut is_news) {
-                let (addrs, elsewhere) = core.discovery.addrs();
-                core.calls().set_found(addrs, elsewhere);
+                let (addrs, elsewhere) = router.discovery.addrs();
+                router.calls().set_found(addrs, elsewhere);
             }
         }
     }
@@ -143,13 +143,13 @@ impl Search {
     }
 
     fn own_addr(&self) -> SocketAddr {
-        let port = self.core.config.cluster.consensus_port;
+        let port = self.router.config.cluster.consensus_port;
         SocketAddr::new(self.interface.address, port)
     }
 
     /// Announces this node as it is now, once consensusd has said who it is.
     fn announce(&self) -> Result<(), Error> {
-        let Some(hello) = self.core.peers().hello(None) else {
+        let Some(hello) = self.router.peers().hello(None) else {
             return Ok(());
         };
         let me = hello.identity;
@@ -162,10 +162,10 @@ impl Search {
 
     /// Asks everybody anew. `true`: a node is not there any more.
     fn ask(&mut self) -> Result<bool, Error> {
-        let identity = self.core.peers().hello(None).map(|hello| hello.identity);
+        let identity = self.router.peers().hello(None).map(|hello| hello.identity);
         let has_formed = identity.is_some_and(|me| me.cluster.is_some());
         self.ask_at = Instant::now() + if has_formed { ASK_SELDOM } else { ASK_AGAIN };
-        let has_lost = self.core.discovery.forget_unheard();
+        let has_lost = self.router.discovery.forget_unheard();
         // Nodes that are there are reported again.
         self.heard = self.daemon.0.browse(SERVICE)?;
         Ok(has_lost)
@@ -173,7 +173,7 @@ impl Search {
 
     /// `true`: other nodes are known now, or in another state.
     fn take(&self, event: ServiceEvent) -> bool {
-        let discovery = &self.core.discovery;
+        let discovery = &self.router.discovery;
         match event {
             ServiceEvent::ServiceResolved(service) => {
                 match found(&service, &self.cluster, &self.interface, self.own_addr()) {

@@ -9,20 +9,20 @@ use tonic::{Request, Response};
 impl Auth for Services {
     async fn get(&self, request: Request<v1::GetAuthRequest>) -> Answer<v1::AuthStatus> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        Ok(Response::new(self.core.auth_status(&who, request).await?))
+        Ok(Response::new(self.router.auth_status(&who, request).await?))
     }
 
     async fn change(&self, request: Request<v1::AuthChange>) -> Answer<v1::AuthChanged> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        Ok(Response::new(self.core.change_policy(&who, request).await?))
+        Ok(Response::new(self.router.change_policy(&who, request).await?))
     }
 
     async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Answer<v1::Caller> {
-        Ok(Response::new(self.core.who_am_i(&who_of(&request)).await?))
+        Ok(Response::new(self.router.who_am_i(&who_of(&request)).await?))
     }
 
     async fn acts(&self, request: Request<v1::ActsRequest>) -> Answer<v1::Acts> {
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        Ok(Response::new(self.core.acts(request).await?))
+        let request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
+        Ok(Response::new(self.router.acts(request).await?))
     }
 }

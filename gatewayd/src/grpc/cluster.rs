@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 impl Cluster for Services {
     async fn status(&self, request: Request<v1::ClusterStatusRequest>) -> Answer<v1::ClusterStatusResponse> {
         let mut status = self.console.status();
-        self.core.hide_borders(&super::who_of(&request), &mut status).await;
+        self.router.hide_borders(&super::who_of(&request), &mut status).await;
         Ok(Response::new(status))
     }
 
@@ -24,8 +24,8 @@ impl Cluster for Services {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         who.does(format_args!("transfer leadership to '{}'", request.to));
         let transfer = async {
-            let deadline = self.core.deadline(request.timeout_ms)?;
-            let leader = self.core.transfer_to(&request.to, deadline).await?;
+            let deadline = self.router.deadline(request.timeout_ms)?;
+            let leader = self.router.transfer_to(&request.to, deadline).await?;
             Ok(v1::TransferLeadershipResponse { leader })
         };
         self.measure("transfer_leadership", transfer).await
@@ -63,8 +63,8 @@ impl Cluster for Services {
     async fn install_licence(&self, request: Request<v1::InstallLicenceRequest>) -> Answer<v1::Licence> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         let installed = async {
-            let deadline = self.core.deadline(request.timeout_ms)?;
-            licence::install(&self.core, &who, &request.file, deadline).await
+            let deadline = self.router.deadline(request.timeout_ms)?;
+            licence::install(&self.router, &who, &request.file, deadline).await
         };
         self.measure("install_licence", installed).await
     }
@@ -72,22 +72,22 @@ impl Cluster for Services {
     async fn drain_node(&self, request: Request<v1::DrainNodeRequest>) -> Answer<v1::DrainNodeResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         let drained = async {
-            let deadline = self.core.deadline(request.timeout_ms)?;
+            let deadline = self.router.deadline(request.timeout_ms)?;
             let (drains, dry_run) = (!request.undrain, request.dry_run);
             who.does(format_args!("drain {}: {drains}, dry run: {dry_run}", request.name));
-            self.core.drain(&request.name, drains, dry_run, deadline).await?;
+            self.router.drain(&request.name, drains, dry_run, deadline).await?;
             Ok(v1::DrainNodeResponse {})
         };
         self.measure("drain_node", drained).await
     }
 
     async fn bft(&self, _request: Request<v1::BftRequest>) -> Answer<v1::BftStatus> {
-        Ok(Response::new(crate::service::bft::status(&self.core)?))
+        Ok(Response::new(crate::service::bft::status(&self.router)?))
     }
 
     async fn set_guard(&self, request: Request<v1::GuardRequest>) -> Answer<v1::BftStatus> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("set_guard", crate::service::bft::set_guard(&self.core, &who, request)).await
+        self.measure("set_guard", crate::service::bft::set_guard(&self.router, &who, request)).await
     }
 
     async fn overview(&self, _request: Request<v1::OverviewRequest>) -> Answer<v1::Overview> {
@@ -101,8 +101,8 @@ impl Cluster for Services {
 
     async fn elections(&self, _request: Request<v1::ElectionsRequest>) -> Answer<v1::ElectionsResponse> {
         let answer = async {
-            let deadline = self.core.deadline(0)?;
-            elections::elections(&self.core, deadline).await
+            let deadline = self.router.deadline(0)?;
+            elections::elections(&self.router, deadline).await
         };
         self.measure("elections", answer).await
     }
@@ -117,8 +117,8 @@ impl Services {
         timeout_ms: u64,
     ) -> Answer<v1::JobsResponse> {
         let changed = async {
-            let deadline = self.core.deadline(timeout_ms)?;
-            self.core.change_members(who, action, deadline).await
+            let deadline = self.router.deadline(timeout_ms)?;
+            self.router.change_members(who, action, deadline).await
         };
         self.measure(what, changed).await
     }

@@ -1,6 +1,6 @@
 //! gRPC's health service (grpc.health.v1).
 
-use crate::router::Core;
+use crate::router::Router;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use mareedb_api::v1::kv_server::KvServer;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 /// Answers by the state of the whole node.
 pub(super) struct Service {
-    core: Arc<Core>,
+    router: Arc<Router>,
 }
 
 /// The service, to be added to the routes.
-pub(super) fn service(core: Arc<Core>) -> HealthServer<Service> {
-    HealthServer::new(Service { core })
+pub(super) fn service(router: Arc<Router>) -> HealthServer<Service> {
+    HealthServer::new(Service { router })
 }
 
 /// Whether a service of this name has a status. The empty name is the whole server's.
@@ -25,8 +25,8 @@ fn is_known(service: &str) -> bool {
     ["", <KvServer<()> as NamedService>::NAME].contains(&service)
 }
 
-fn status(core: &Core) -> ServingStatus {
-    match core.check_ready() {
+fn status(router: &Router) -> ServingStatus {
+    match router.check_ready() {
         Ok(()) => ServingStatus::Serving,
         Err(_) => ServingStatus::NotServing,
     }
@@ -42,26 +42,26 @@ impl Health for Service {
         if !is_known(&request.get_ref().service) {
             return Err(Status::not_found("there is no such service"));
         }
-        Ok(Response::new(answer(status(&self.core))))
+        Ok(Response::new(answer(status(&self.router))))
     }
 
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
     /// One answer at once, and one at each change, until the client or the node ends. An unknown service has a status of its own.
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let core = self.core.clone();
+        let router = self.router.clone();
         let known = is_known(&request.get_ref().service);
-        let (view, shutdown) = (core.calls().watch_view(), core.shutdown.watch());
-        let state = (core, view, shutdown, None);
-        let changes = unfold(state, move |(core, mut view, mut shutdown, before)| async move {
+        let (view, shutdown) = (router.calls().watch_view(), router.shutdown.watch());
+        let state = (router, view, shutdown, None);
+        let changes = unfold(state, move |(router, mut view, mut shutdown, before)| async move {
             loop {
                 view.mark_unchanged();
                 shutdown.mark_unchanged();
-                let now = if known { status(&core) } else { ServingStatus::ServiceUnknown };
+                let now = if known { status(&router) } else { ServingStatus::ServiceUnknown };
                 if before != Some(now) {
-                    return Some((Ok(answer(now)), (core, view, shutdown, Some(now))));
+                    return Some((Ok(answer(now)), (router, view, shutdown, Some(now))));
                 }
-                if core.shutdown.is_stopping() {
+                if router.shutdown.is_stopping() {
                     return None;
                 }
                 tokio::select! {
@@ -86,7 +86,7 @@ mod tests {
     #[tokio::test]
     async fn a_watch_gets_the_status_at_once_and_at_each_change() {
         let mut node = TestNode::new(Config::default());
-        let service = Service { core: node.core.clone() };
+        let service = Service { router: node.router.clone() };
         let watch = async |name: &str| {
             let request = HealthCheckRequest { service: name.to_owned() };
             let stream = service.watch(Request::new(request)).await;
@@ -100,10 +100,10 @@ mod tests {
         assert!(all.next().now_or_never().is_none(), "nothing has changed");
         node.set_leaders(1, 1);
         assert_eq!(next_status(&mut all).await, ServingStatus::Serving);
-        node.core.shutdown.begin_drain();
+        node.router.shutdown.begin_drain();
         assert_eq!(next_status(&mut all).await, ServingStatus::NotServing);
         assert!(strange.next().now_or_never().is_none());
-        node.core.shutdown.stop();
+        node.router.shutdown.stop();
         assert!(all.next().await.is_none(), "the stream ends with the node");
         let request = HealthCheckRequest { service: "no.such.Service".to_owned() };
         let refused = service.check(Request::new(request)).await.unwrap_err();

@@ -11,27 +11,27 @@ use tonic::Request;
 impl Leases for Services {
     async fn grant(&self, request: Request<v1::GrantRequest>) -> Answer<v1::Lease> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("grant", self.core.grant(&who, request)).await
+        self.measure("grant", self.router.grant(&who, request)).await
     }
 
     async fn renew(&self, request: Request<v1::LeaseRequest>) -> Answer<v1::Lease> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("renew", self.core.renew(&who, request)).await
+        self.measure("renew", self.router.renew(&who, request)).await
     }
 
     async fn revoke(&self, request: Request<v1::LeaseRequest>) -> Answer<v1::RevokeResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("revoke", self.core.revoke(&who, request)).await
+        self.measure("revoke", self.router.revoke(&who, request)).await
     }
 
     async fn look(&self, request: Request<v1::LeaseRequest>) -> Answer<v1::Lease> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("leases", self.core.look_at_lease(&who, request)).await
+        self.measure("leases", self.router.look_at_lease(&who, request)).await
     }
 
     async fn list(&self, request: Request<v1::ListLeasesRequest>) -> Answer<v1::ListLeasesResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("leases", self.core.list_leases(&who, request)).await
+        self.measure("leases", self.router.list_leases(&who, request)).await
     }
 }
 
@@ -39,12 +39,12 @@ impl Leases for Services {
 impl Locks for Services {
     async fn lock(&self, request: Request<v1::LockRequest>) -> Answer<v1::LockResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("lock", self.core.lock(&who, request)).await
+        self.measure("lock", self.router.lock(&who, request)).await
     }
 
     async fn holders(&self, request: Request<v1::HoldersRequest>) -> Answer<v1::HoldersResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("range", self.core.holders(&who, request)).await
+        self.measure("range", self.router.holders(&who, request)).await
     }
 }
 
@@ -52,21 +52,21 @@ impl Locks for Services {
 impl Backups for Services {
     async fn begin(&self, request: Request<v1::BeginBackupRequest>) -> Answer<v1::BackupMoment> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("backup", self.core.begin_backup(&who, request)).await
+        self.measure("backup", self.router.begin_backup(&who, request)).await
     }
 
     async fn read(&self, request: Request<v1::ReadBackupRequest>) -> Answer<v1::BackupPage> {
-        let request = with_timeout(&self.core, request, |request| &mut request.timeout_ms);
-        self.measure("backup", self.core.read_backup(request)).await
+        let request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
+        self.measure("backup", self.router.read_backup(request)).await
     }
 
     async fn restore(&self, request: Request<v1::RestoreRequest>) -> Answer<v1::RestoreResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("restore", self.core.restore(&who, request)).await
+        self.measure("restore", self.router.restore(&who, request)).await
     }
 
     async fn abandon_restore(&self, request: Request<v1::AbandonRestoreRequest>) -> Answer<v1::AbandonRestoreResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("restore", self.core.abandon_restore(&who, request)).await
+        self.measure("restore", self.router.abandon_restore(&who, request)).await
     }
 }

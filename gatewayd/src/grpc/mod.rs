@@ -13,7 +13,7 @@ use crate::auth::Who;
 use crate::console::Console;
 use crate::limits::decoding::{self, Counted};
 use crate::limits::responses;
-use crate::router::Core;
+use crate::router::Router;
 use crate::status::{self, Boards};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt};
@@ -58,15 +58,15 @@ type Answer<T> = Result<Response<T>, Status>;
 /// Implements all services.
 #[derive(Clone)]
 pub struct Services {
-    core: Arc<Core>,
+    router: Arc<Router>,
     boards: Arc<Boards>,
     console: Arc<Console>,
 }
 
 /// The services as routes.
-pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) -> Routes {
-    let services = Services { core: core.clone(), boards: boards.clone(), console: console.clone() };
-    let limit = core.body_bytes_max();
+pub fn routes(router: &Arc<Router>, boards: &Arc<Boards>, console: &Arc<Console>) -> Routes {
+    let services = Services { router: router.clone(), boards: boards.clone(), console: console.clone() };
+    let limit = router.body_bytes_max();
     let mut builder = RoutesBuilder::default();
     builder
         .add_service(KvServer::new(services.clone()).max_decoding_message_size(limit))
@@ -79,7 +79,7 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
         .add_service(NodeServer::new(services.clone()))
         .add_service(TrustServer::new(services.clone()))
         .add_service(VitalsServer::new(services.clone()))
-        .add_service(health::service(core.clone()));
+        .add_service(health::service(router.clone()));
     // Older clients know only the older version.
     let reflection = reflection().build_v1().and_then(|new| Ok((new, reflection().build_v1alpha()?)));
     match reflection {
@@ -97,7 +97,7 @@ pub fn routes(core: &Arc<Core>, boards: &Arc<Boards>, console: &Arc<Console>) ->
 /// `Kv.Txn`, whose operations are counted before they are decoded.
 async fn txn(services: Services, request: axum::extract::Request) -> http::Response<tonic::body::Body> {
     let grpc = tonic::server::Grpc::new(Counted::new(decoding::OF_REQUEST));
-    let mut grpc = grpc.max_decoding_message_size(services.core.body_bytes_max());
+    let mut grpc = grpc.max_decoding_message_size(services.router.body_bytes_max());
     grpc.unary(tower::service_fn(|request| mareedb_api::v1::kv_server::Kv::txn(&services, request)), request).await
 }
 
@@ -113,19 +113,19 @@ fn who_of<T>(request: &Request<T>) -> Who {
 }
 
 /// The message of a request, with a timeout.
-fn with_timeout<T>(core: &Core, request: Request<T>, timeout_ms: fn(&mut T) -> &mut u64) -> T {
+fn with_timeout<T>(router: &Router, request: Request<T>, timeout_ms: fn(&mut T) -> &mut u64) -> T {
     let given = request.metadata().get("grpc-timeout");
     let given = given.and_then(|text| parse_timeout_ms(text.to_str().ok()?));
     let mut request = request.into_inner();
-    fill_timeout(core, given, timeout_ms(&mut request));
+    fill_timeout(router, given, timeout_ms(&mut request));
     request
 }
 
 /// What is left of the client's deadline (`grpc-timeout`) replaces a missing `timeout_ms`, so that the answer comes before the client gives up.
-pub(crate) fn fill_timeout(core: &Core, given: Option<u64>, timeout_ms: &mut u64) {
+pub(crate) fn fill_timeout(router: &Router, given: Option<u64>, timeout_ms: &mut u64) {
     if let Some(ms) = given.filter(|_| *timeout_ms == 0) {
         let answer_ms = (ms / 10).min(ANSWER_MS_MAX);
-        *timeout_ms = (ms - answer_ms).clamp(1, core.config.limits.timeout_ms_max);
+        *timeout_ms = (ms - answer_ms).clamp(1, router.config.limits.timeout_ms_max);
     }
 }
 
@@ -147,7 +147,7 @@ pub(crate) fn parse_timeout_ms(text: &str) -> Option<u64> {
 impl Services {
     /// Who asks, and the message with the client's deadline as its timeout.
     fn open<T>(&self, request: Request<T>, timeout_ms: fn(&mut T) -> &mut u64) -> (Who, T) {
-        (who_of(&request), with_timeout(&self.core, request, timeout_ms))
+        (who_of(&request), with_timeout(&self.router, request, timeout_ms))
     }
 
     fn measure<T>(
@@ -156,7 +156,7 @@ impl Services {
         answer: impl Future<Output = Result<T, ApiError>>,
     ) -> impl Future<Output = Answer<T>> {
         let code = |error: &ApiError| error.code.as_str();
-        let answer = self.core.metrics.measure(what, answer, code);
+        let answer = self.router.metrics.measure(what, answer, code);
         answer.map_ok(Response::new).map_err(Status::from)
     }
 }
@@ -182,20 +182,20 @@ impl RangeLeft {
     }
 
     /// Reads one page, and returns what is left after it.
-    async fn next_page(self, core: &Core, who: &Who) -> Result<(v1::RangeResponse, Option<RangeLeft>), ApiError> {
+    async fn next_page(self, router: &Router, who: &Who) -> Result<(v1::RangeResponse, Option<RangeLeft>), ApiError> {
         let RangeLeft { mut request, left, last_page_bytes } = self;
-        let deadline = core.deadline(request.timeout_ms)?;
+        let deadline = router.deadline(request.timeout_ms)?;
         // A stream that has begun waits for capacity rather than to fail, and reads no page in vain. The page takes its own after this is
         // released.
         let _capacity = match last_page_bytes {
             None => None,
             Some(bytes) => {
-                let capacity = responses::wait_for_capacity(&core.answer_bytes, bytes, deadline).await;
+                let capacity = responses::wait_for_capacity(&router.answer_bytes, bytes, deadline).await;
                 Some(capacity.ok_or_else(responses::no_capacity)?)
             }
         };
-        let limit = core.page_items(left);
-        let page = core.page_by(who, &request, limit, deadline).await?;
+        let limit = router.page_items(left);
+        let page = router.page_by(who, &request, limit, deadline).await?;
         let bytes: usize = page.items.iter().map(approximate_bytes).sum();
         let left = left.saturating_sub(page.items.len() as u64);
         let range_left = page.next.filter(|_| left > 0).map(|next| {
@@ -214,13 +214,13 @@ fn approximate_bytes(item: &v1::Item) -> usize {
 }
 
 /// The contract's error for one that tonic has made before a request came to us: a message that is too large or none, or an unknown call.
-pub(crate) fn error_without_details(core: &Core, headers: &HeaderMap) -> Option<ApiError> {
+pub(crate) fn error_without_details(router: &Router, headers: &HeaderMap) -> Option<ApiError> {
     if headers.contains_key("grpc-status-details-bin") {
         return None;
     }
     let status = Status::from_header_map(headers)?;
     match status.code() {
-        Code::OutOfRange => Some(core.too_large("message")),
+        Code::OutOfRange => Some(router.too_large("message")),
         Code::Unimplemented => Some(ApiError::new(
             ErrorCode::Unsupported,
             match status.message() {
@@ -237,17 +237,17 @@ pub(crate) fn error_without_details(core: &Core, headers: &HeaderMap) -> Option<
 impl Kv for Services {
     async fn put(&self, request: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("put", self.core.put(&who, request)).await
+        self.measure("put", self.router.put(&who, request)).await
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("get", self.core.get(&who, request)).await
+        self.measure("get", self.router.get(&who, request)).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("delete", self.core.delete(&who, request)).await
+        self.measure("delete", self.router.delete(&who, request)).await
     }
 
     type RangeStream = BoxStream<'static, Result<v1::RangeResponse, Status>>;
@@ -260,7 +260,7 @@ impl Kv for Services {
         let pages = stream::unfold(Some(all), move |range_left: Option<RangeLeft>| {
             let (services, who) = (services.clone(), who.clone());
             async move {
-                let page = range_left?.next_page(&services.core, &who);
+                let page = range_left?.next_page(&services.router, &who);
                 Some(match services.measure("range", page).await {
                     Ok(page) => {
                         let (page, range_left) = page.into_inner();
@@ -275,7 +275,7 @@ impl Kv for Services {
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> Answer<v1::TxnResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("txn", self.core.txn(&who, request)).await
+        self.measure("txn", self.router.txn(&who, request)).await
     }
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
@@ -287,29 +287,29 @@ impl Kv for Services {
 
     async fn count(&self, request: Request<v1::RangeRequest>) -> Answer<v1::CountResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("range", self.core.count(&who, request)).await
+        self.measure("range", self.router.count(&who, request)).await
     }
 
     async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> Answer<v1::DeleteRangeResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("delete", self.core.delete_range(&who, request)).await
+        self.measure("delete", self.router.delete_range(&who, request)).await
     }
 
     async fn versions(&self, request: Request<v1::VersionsRequest>) -> Answer<v1::VersionsResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("range", self.core.versions(&who, request)).await
+        self.measure("range", self.router.versions(&who, request)).await
     }
 
     async fn retention(&self, request: Request<v1::RetentionRequest>) -> Answer<v1::RetentionResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("retention", self.core.retention(&who, request)).await
+        self.measure("retention", self.router.retention(&who, request)).await
     }
 }
 
 #[tonic::async_trait]
 impl Node for Services {
     async fn status(&self, _request: Request<v1::NodeStatusRequest>) -> Answer<v1::NodeStatusResponse> {
-        status::node(&self.core, &self.boards).map(Response::new).map_err(Status::from)
+        status::node(&self.router, &self.boards).map(Response::new).map_err(Status::from)
     }
 }
 
@@ -333,12 +333,12 @@ mod tests {
 
     #[test]
     fn the_clients_deadline_replaces_a_missing_timeout() {
-        let core = TestNode::new(Config::default()).core;
+        let router = TestNode::new(Config::default()).router;
         let timeout_ms = |given: &str, own| {
             let mut request = Request::new(v1::GetRequest { timeout_ms: own, ..v1::GetRequest::default() });
             let given = given.parse().unwrap();
             request.metadata_mut().insert("grpc-timeout", given);
-            with_timeout(&core, request, |request| &mut request.timeout_ms).timeout_ms
+            with_timeout(&router, request, |request| &mut request.timeout_ms).timeout_ms
         };
         for (given, ms) in [
             ("200m", 180),
@@ -360,27 +360,27 @@ mod tests {
     async fn the_next_page_of_a_stream_is_read_once_there_is_capacity_for_it() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let core = node.core.clone();
+        let router = node.router.clone();
         let range_left = |timeout_ms, last_page_bytes| RangeLeft {
             request: v1::RangeRequest { start: Bytes::from_static(b"k"), timeout_ms, ..v1::RangeRequest::default() },
             left: u64::MAX,
             last_page_bytes,
         };
-        let max = core.answer_bytes.max();
-        assert!(core.answer_bytes.take(max, max));
+        let max = router.answer_bytes.max();
+        assert!(router.answer_bytes.take(max, max));
         let last_page_bytes = Some(1 << 20);
-        let late = range_left(1, last_page_bytes).next_page(&core, Who::itself()).await;
+        let late = range_left(1, last_page_bytes).next_page(&router, Who::itself()).await;
         let code = late.err().map(|late| late.code);
         assert_eq!(code, Some(ErrorCode::Overloaded));
-        let mut page = pin!(range_left(60_000, last_page_bytes).next_page(&core, Who::itself()));
+        let mut page = pin!(range_left(60_000, last_page_bytes).next_page(&router, Who::itself()));
         assert!(poll!(page.as_mut()).is_pending());
         assert!(node.has_no_call(), "nothing is read before");
-        core.answer_bytes.release(max);
+        router.answer_bytes.release(max);
         let asked = node.next_call(page.as_mut()).await;
         assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
         // The first page does not wait: the gate has checked the capacity.
-        assert!(core.answer_bytes.take(max - (2 << 20), max));
-        let mut first = pin!(range_left(60_000, None).next_page(&core, Who::itself()));
+        assert!(router.answer_bytes.take(max - (2 << 20), max));
+        let mut first = pin!(range_left(60_000, None).next_page(&router, Who::itself()));
         let asked = node.next_call(first.as_mut()).await;
         assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
     }

@@ -9,16 +9,16 @@ use tonic::{Request, Response};
 #[tonic::async_trait]
 impl Partitioning for Services {
     async fn list(&self, _: Request<v1::ListPartitionsRequest>) -> Answer<v1::PartitionList> {
-        Ok(Response::new(partitions::list(&self.core)?))
+        Ok(Response::new(partitions::list(&self.router)?))
     }
 
     async fn split(&self, request: Request<v1::SplitRequest>) -> Answer<v1::PartitionList> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        Ok(Response::new(partitions::split(&self.core, &who, request).await?))
+        Ok(Response::new(partitions::split(&self.router, &who, request).await?))
     }
 
     async fn r#move(&self, request: Request<v1::MoveRequest>) -> Answer<v1::PartitionList> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        Ok(Response::new(partitions::move_one(&self.core, &who, request).await?))
+        Ok(Response::new(partitions::move_one(&self.router, &who, request).await?))
     }
 }

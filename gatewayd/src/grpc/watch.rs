@@ -41,13 +41,13 @@ fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
 }
 
 async fn open(services: &Services, request: Request) -> Result<Watch, Status> {
-    let (core, decoder) = (&services.core, Counted::<(), v1::WatchRequest>::new(decoding::OF_REQUEST));
+    let (router, decoder) = (&services.router, Counted::<(), v1::WatchRequest>::new(decoding::OF_REQUEST));
     let who: Who = request.extensions().get().cloned().expect("each request passes the gate");
-    let mut messages = Streaming::new_request(decoder, request.into_body(), None, Some(core.body_bytes_max()));
+    let mut messages = Streaming::new_request(decoder, request.into_body(), None, Some(router.body_bytes_max()));
     let request = messages.message().await?.ok_or_else(|| ApiError::bad_request("the request has no message"))?;
     // To its end: a body that is dropped before resets the stream.
     messages.trailers().await?;
-    Ok(services.measure("watch", Watch::open(core, &who, request)).await?.into_inner())
+    Ok(services.measure("watch", Watch::open(router, &who, request)).await?.into_inner())
 }
 
 pub(super) async fn serve(services: Services, request: Request) -> Response {

@@ -5,15 +5,15 @@ use super::body::read_body;
 use super::query::Params;
 use super::reply::{Failure, json};
 use crate::auth::Who;
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::get;
-use axum::{Extension, Router};
 use mareedb_api::{ApiError, v1};
 
-pub(super) fn routes() -> Router<App> {
-    Router::new()
+pub(super) fn routes() -> axum::Router<App> {
+    axum::Router::new()
         .route("/v1/auth", get(status).post(change))
         .route("/v1/auth/whoami", get(who_am_i))
         .route("/v1/auth/acts", get(acts))
@@ -22,7 +22,7 @@ pub(super) fn routes() -> Router<App> {
 async fn status(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
     let request = v1::GetAuthRequest { secrets: params.flag("secrets")?, timeout_ms: params.timeout_ms() };
     params.finish()?;
-    Ok(json(&app.core.auth_status(&who, request).await?))
+    Ok(json(&app.router.auth_status(&who, request).await?))
 }
 
 async fn change(
@@ -32,20 +32,20 @@ async fn change(
     body: Body,
 ) -> Result<Response, Failure> {
     params.finish()?;
-    let (body, timeout_ms) = read_body(&app.core, body, app.core.deadline(params.timeout_ms())?).await?;
+    let (body, timeout_ms) = read_body(&app.router, body, app.router.deadline(params.timeout_ms())?).await?;
     crate::limits::decoding::check_json(&body, crate::limits::decoding::OF_JSON_REQUEST)?;
     let change: v1::AuthChange = serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body))
         .map_err(|error| ApiError::bad_request(format!("the body is no change: {error}")))?;
-    Ok(json(&app.core.change_policy(&who, v1::AuthChange { timeout_ms, ..change }).await?))
+    Ok(json(&app.router.change_policy(&who, v1::AuthChange { timeout_ms, ..change }).await?))
 }
 
 async fn who_am_i(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    Ok(json(&app.core.who_am_i(&who).await?))
+    Ok(json(&app.router.who_am_i(&who).await?))
 }
 
 async fn acts(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     let request = v1::ActsRequest { limit: params.number("limit")?.unwrap_or(0), timeout_ms: params.timeout_ms() };
     params.finish()?;
-    Ok(json(&app.core.acts(request).await?))
+    Ok(json(&app.router.acts(request).await?))
 }

@@ -16,7 +16,7 @@ use mareedb_api::{ApiError, v1};
 
 pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    Ok(json(&bft::status(&app.core)?))
+    Ok(json(&bft::status(&app.router)?))
 }
 
 async fn approve(app: &App, who: &Who, params: &Params, keys: Vec<Bytes>) -> Result<Response, Failure> {
@@ -25,7 +25,7 @@ async fn approve(app: &App, who: &Who, params: &Params, keys: Vec<Bytes>) -> Res
     let prefix =
         prefix.ok_or_else(|| ApiError::bad_request("parameter prefix is missing; an empty one means all keys"))?;
     let request = v1::GuardRequest { prefix, keys, timeout_ms: params.timeout_ms() };
-    Ok(json(&bft::set_guard(&app.core, who, request).await?))
+    Ok(json(&bft::set_guard(&app.router, who, request).await?))
 }
 
 pub(super) async fn set_guard(

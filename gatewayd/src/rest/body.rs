@@ -1,6 +1,6 @@
 //! Reads the bodies of requests.
 
-use crate::router::Core;
+use crate::router::Router;
 use crate::service::kv::left_ms;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::http::{HeaderMap, header};
@@ -10,12 +10,12 @@ use std::error::Error;
 use tokio::time::{Instant, timeout_at};
 
 /// Reads a body until `deadline`. Returns it with the milliseconds that are left of the request's time.
-pub(super) async fn read_body(core: &Core, body: Body, deadline: Instant) -> Result<(Bytes, u64), ApiError> {
-    let Ok(result) = timeout_at(deadline, to_bytes(body, core.body_bytes_max())).await else {
+pub(super) async fn read_body(router: &Router, body: Body, deadline: Instant) -> Result<(Bytes, u64), ApiError> {
+    let Ok(result) = timeout_at(deadline, to_bytes(body, router.body_bytes_max())).await else {
         return Err(ApiError::bad_request("the body was not whole within timeout_ms; nothing was done")
             .with_remedy("Send the body sooner, or allow more time with timeout_ms."));
     };
-    let body = result.map_err(|error| read_error(core, &error))?;
+    let body = result.map_err(|error| read_error(router, &error))?;
     Ok((body, left_ms(deadline)))
 }
 
@@ -54,9 +54,9 @@ fn gate_error(error: &(dyn Error + 'static)) -> Option<ApiError> {
 }
 
 /// The error for a body that is too large, was refused by the gate, or broke off.
-fn read_error(core: &Core, error: &(dyn Error + 'static)) -> ApiError {
+fn read_error(router: &Router, error: &(dyn Error + 'static)) -> ApiError {
     if causes(error).any(<dyn Error>::is::<LengthLimitError>) {
-        return core.too_large("body");
+        return router.too_large("body");
     }
     gate_error(error).unwrap_or_else(|| ApiError::bad_request(format!("the body: {error}")))
 }

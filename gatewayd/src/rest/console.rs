@@ -92,9 +92,9 @@ pub(super) async fn events(
     // ACCESS-1
     let events =
         app.console.events(last).await?.take_while(move |_| {
-            let (core, who) = (app.core.clone(), who.clone());
+            let (router, who) = (app.router.clone(), who.clone());
             async move {
-                core.allow(&who, "monitor", Need::Power(Power::Monitor), Fresh::Local, Instant::now()).await.is_ok()
+                router.allow(&who, "monitor", Need::Power(Power::Monitor), Fresh::Local, Instant::now()).await.is_ok()
             }
         });
     let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];

@@ -4,7 +4,7 @@
 //! milliseconds, and some dozens of such pages at once kept it from its heartbeats.
 
 use crate::limits::responses;
-use crate::router::Core;
+use crate::router::Router;
 use mareedb_api::ApiError;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -33,7 +33,7 @@ pub(super) async fn convert<T: Send + 'static>(bytes: usize, convert: impl FnOnc
 /// # Errors
 /// OVERLOADED: there is no capacity.
 pub(super) async fn convert_answer<T: Send + 'static>(
-    core: &Core,
+    router: &Router,
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
@@ -41,7 +41,7 @@ pub(super) async fn convert_answer<T: Send + 'static>(
         return Ok(work());
     }
     let now = Instant::now();
-    let capacity = responses::wait_for_capacity(&core.answer_bytes, bytes, now).await;
+    let capacity = responses::wait_for_capacity(&router.answer_bytes, bytes, now).await;
     let _capacity = capacity.ok_or_else(responses::no_capacity)?;
     Ok(convert(bytes, work).await)
 }
@@ -64,15 +64,15 @@ mod tests {
     #[tokio::test]
     async fn pages_that_wait_for_a_thread_take_capacity() {
         let node = TestNode::new(Config::default());
-        let core = &node.core;
-        let page = core.answer_bytes.max() / 8;
-        let taken = convert_answer(core, page, {
-            let budget = core.answer_bytes.clone();
+        let router = &node.router;
+        let page = router.answer_bytes.max() / 8;
+        let taken = convert_answer(router, page, {
+            let budget = router.answer_bytes.clone();
             move || budget.is_full(budget.max() - page)
         });
         assert!(taken.await.unwrap());
-        assert!(!core.answer_bytes.is_full(core.answer_bytes.max() - page));
-        let refused = convert_answer(core, 2 * core.answer_bytes.max(), || ()).await;
+        assert!(!router.answer_bytes.is_full(router.answer_bytes.max() - page));
+        let refused = convert_answer(router, 2 * router.answer_bytes.max(), || ()).await;
         assert_eq!(refused.unwrap_err().code, ErrorCode::Overloaded);
     }
 }

@@ -71,7 +71,7 @@ pub(super) async fn put(
     body: Body,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let deadline = app.core.deadline(params.timeout_ms())?;
+        let deadline = app.router.deadline(params.timeout_ms())?;
         let (ttl_ms, lease) = (params.positive("ttl_ms")?, params.positive("lease")?);
         let on_expiry = match (params.bytes("on_expiry_key"), params.bytes("on_expiry_value")) {
             (None, None) => None,
@@ -91,10 +91,10 @@ pub(super) async fn put(
         // Checked before the write: what cannot be answered is not done.
         let key = params.encoding().write(&request.key).map_err(not_text)?;
         if let Some(bytes) = expected_bytes(&headers, &body) {
-            app.core.check_value(format_args!("the value"), bytes)?;
+            app.router.check_value(format_args!("the value"), bytes)?;
         }
-        (request.value, request.timeout_ms) = read_body(&app.core, body, deadline).await?;
-        let done = app.core.put_if(&who, request, &condition).await?;
+        (request.value, request.timeout_ms) = read_body(&app.router, body, deadline).await?;
+        let done = app.router.put_if(&who, request, &condition).await?;
         Ok(json(&PutAnswer { key, revision: Decimal(done.revision) }))
     };
     app.measure("put", answer).await
@@ -114,7 +114,7 @@ pub(super) async fn get(
         if let Some(nonce) = params.text("attest") {
             params.finish()?;
             let request = v1::AttestRequest { key, nonce, timeout_ms: params.timeout_ms() };
-            return Ok(json(&Box::pin(crate::service::bft::attest(&app.core, &who, request)).await?));
+            return Ok(json(&Box::pin(crate::service::bft::attest(&app.router, &who, request)).await?));
         }
         if let Some(limit) = params.number("history")? {
             return Box::pin(versions(&app, &who, &params, key, limit)).await;
@@ -128,7 +128,7 @@ pub(super) async fn get(
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let v1::GetResponse { item, age_ms } = app.core.get(&who, request).await?;
+        let v1::GetResponse { item, age_ms } = app.router.get(&who, request).await?;
         let item = item.ok_or_else(|| {
             let age = age_ms.map(|ms| format!(" (as of at most {ms} ms ago)")).unwrap_or_default();
             ApiError::new(ErrorCode::NotFound, format!("{} does not exist{age}", crate::service::kv::display_key(&key)))
@@ -166,8 +166,8 @@ async fn versions(app: &App, who: &Who, params: &Params, key: bytes::Bytes, limi
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    let (found, encoding) = (app.core.versions(who, request).await?, params.encoding());
-    let document = convert_answer(&app.core, found.encoded_len(), move || {
+    let (found, encoding) = (app.router.versions(who, request).await?, params.encoding());
+    let document = convert_answer(&app.router, found.encoded_len(), move || {
         Ok(Json::of(&Versions { changes: Change::all(&found.changes, encoding)?, more: found.more }))
     });
     Ok(document.await?.map_err(not_text)?.into_response())
@@ -204,7 +204,7 @@ pub(super) async fn delete_range(
                 .with_remedy("Use delete_range in a transaction.")
                 .into());
         }
-        Ok(json(&DeleteRangeAnswer::from(app.core.delete_range(&who, request).await?)))
+        Ok(json(&DeleteRangeAnswer::from(app.router.delete_range(&who, request).await?)))
     };
     app.measure("delete", answer).await
 }
@@ -228,7 +228,7 @@ pub(super) async fn retention(
         };
         params.finish()?;
         let set = set.map(|(prefix, history_ms)| v1::RetainedPrefix { prefix, history_ms, oldest_revision: 0 });
-        let kept = app.core.retention(&who, v1::RetentionRequest { set, timeout_ms: params.timeout_ms() }).await?;
+        let kept = app.router.retention(&who, v1::RetentionRequest { set, timeout_ms: params.timeout_ms() }).await?;
         Ok(json(&Retention::from_proto(&kept, params.encoding()).map_err(not_text)?))
     };
     app.measure("retention", answer).await
@@ -257,7 +257,7 @@ pub(super) async fn delete(
             timeout_ms: params.timeout_ms(),
             ..v1::DeleteRequest::default()
         };
-        let done = app.core.delete_if(&who, request, &condition).await?;
+        let done = app.router.delete_if(&who, request, &condition).await?;
         Ok(json(&DeleteAnswer::from(&done)))
     };
     app.measure("delete", answer).await
@@ -292,20 +292,20 @@ pub(super) async fn list(
         let counts = params.flag("count")?;
         params.finish()?;
         if counts {
-            let count = Box::pin(app.core.count(&who, request)).await?;
+            let count = Box::pin(app.router.count(&who, request)).await?;
             return Ok(([revision_header(count.revision)], json(&CountAnswer::from(count))).into_response());
         }
         if let Some(token) = token {
             let (revision, next) = token::read(&token)?;
             crate::service::kv::continue_at(&mut request, revision, next);
         }
-        let limit = app.core.page_items(request.limit);
-        let page = app.core.page(&who, &request, limit).await?;
+        let limit = app.router.page_items(request.limit);
+        let page = app.router.page(&who, &request, limit).await?;
         let Page { items, revision, next, age_ms } = page;
         let token = next.map(|next| token::write(revision, &next));
         let encoding = params.encoding();
         let bytes = items.iter().map(|item| item.key.len() + item.value.len()).sum();
-        let document = convert_answer(&app.core, bytes, move || {
+        let document = convert_answer(&app.router, bytes, move || {
             let document = RangeAnswer::from_proto(&items, revision, token, encoding)?;
             Ok(Json::of(&document))
         });
@@ -323,13 +323,13 @@ pub(super) async fn txn(
     body: Body,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let deadline = app.core.deadline(params.timeout_ms())?;
+        let deadline = app.router.deadline(params.timeout_ms())?;
         params.finish()?;
         let (idempotency_key, signature) = (idempotency_key(&headers)?, signature(&headers)?);
-        if expected_bytes(&headers, &body).is_some_and(|bytes| bytes > app.core.body_bytes_max() as u64) {
-            return Err(app.core.too_large("body").into());
+        if expected_bytes(&headers, &body).is_some_and(|bytes| bytes > app.router.body_bytes_max() as u64) {
+            return Err(app.router.too_large("body").into());
         }
-        let (body, _) = read_body(&app.core, body, deadline).await?;
+        let (body, _) = read_body(&app.router, body, deadline).await?;
         let encoding = params.encoding();
         let request = convert(body.len(), move || {
             crate::limits::decoding::check_json(&body, crate::limits::decoding::OF_JSON_REQUEST)?;
@@ -342,7 +342,7 @@ pub(super) async fn txn(
         (request.idempotency_key, request.signature) = (idempotency_key, signature);
         // It may have waited for a thread.
         request.timeout_ms = left_ms(deadline);
-        let done = app.core.txn(&who, request).await?;
+        let done = app.router.txn(&who, request).await?;
         let document = convert(done.encoded_len(), move || {
             let document = TxnAnswer::from_proto(&done, encoding).map_err(|error| encoding_error(&done, error))?;
             Ok::<_, ApiError>(Json::of(&document))

@@ -6,18 +6,18 @@ use super::query::Params;
 use super::reply::{Failure, json};
 use super::{App, LEASES, LOCKS};
 use crate::auth::Who;
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use axum::routing::{get, post};
-use axum::{Extension, Router};
 use bytes::Bytes;
 use mareedb_api::rest::{Decimal, Holders, Lease, Leases, LockAnswer, RevokeAnswer, decode_key};
 use mareedb_api::{ApiError, v1};
 
-pub(super) fn routes() -> Router<App> {
-    Router::new()
+pub(super) fn routes() -> axum::Router<App> {
+    axum::Router::new()
         .route(LEASES, get(list).post(grant))
         .route(&format!("{LEASES}/{{id}}"), get(look).delete(revoke))
         .route(&format!("{LEASES}/{{id}}/keep-alive"), post(renew))
@@ -25,8 +25,8 @@ pub(super) fn routes() -> Router<App> {
 }
 
 async fn add_body(app: &App, params: &mut Params, body: Body) -> Result<(), ApiError> {
-    let deadline = app.core.deadline(params.timeout_ms())?;
-    params.add_body(&read_body(&app.core, body, deadline).await?.0)
+    let deadline = app.router.deadline(params.timeout_ms())?;
+    params.add_body(&read_body(&app.router, body, deadline).await?.0)
 }
 
 fn lease_request(id: &str, params: &Params, headers: &HeaderMap) -> Result<v1::LeaseRequest, ApiError> {
@@ -58,7 +58,7 @@ async fn grant(
             idempotency_key: idempotency_key(&headers)?,
             timeout_ms: params.timeout_ms(),
         };
-        Ok(json(&document(&app.core.grant(&who, request).await?, &params)?))
+        Ok(json(&document(&app.router.grant(&who, request).await?, &params)?))
     };
     app.measure("grant", answer).await
 }
@@ -71,7 +71,7 @@ async fn renew(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let lease = app.core.renew(&who, lease_request(&id, &params, &headers)?).await?;
+        let lease = app.router.renew(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
     app.measure("renew", answer).await
@@ -85,7 +85,7 @@ async fn revoke(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let done = app.core.revoke(&who, lease_request(&id, &params, &headers)?).await?;
+        let done = app.router.revoke(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&RevokeAnswer { revision: Decimal(done.revision) }))
     };
     app.measure("revoke", answer).await
@@ -99,7 +99,7 @@ async fn look(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let lease = app.core.look_at_lease(&who, lease_request(&id, &params, &headers)?).await?;
+        let lease = app.router.look_at_lease(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
     app.measure("leases", answer).await
@@ -113,7 +113,7 @@ async fn list(State(app): State<App>, Extension(who): Extension<Who>, params: Pa
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let found = app.core.list_leases(&who, request).await?.leases;
+        let found = app.router.list_leases(&who, request).await?.leases;
         let leases = found.iter().map(|lease| document(lease, &params));
         Ok(json(&Leases { leases: leases.collect::<Result<_, _>>()? }))
     };
@@ -148,7 +148,7 @@ async fn lock(
         params.finish()?;
         // Checked before the write: what cannot be answered is not done.
         params.encoding().write(&request.name).map_err(not_text)?;
-        let held = app.core.lock(&who, request).await?;
+        let held = app.router.lock(&who, request).await?;
         let key = params.encoding().write(&held.key).map_err(not_text)?;
         Ok(json(&LockAnswer { key, lease: Decimal(held.lease), token: Decimal(held.token) }))
     };
@@ -164,7 +164,7 @@ async fn holders(
     let answer = async {
         params.finish()?;
         let found = app
-            .core
+            .router
             .holders(&who, v1::HoldersRequest { name: name_of(&uri)?, timeout_ms: params.timeout_ms() })
             .await?;
         Ok(json(&Holders::from_proto(&found, params.encoding()).map_err(not_text)?))

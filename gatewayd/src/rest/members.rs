@@ -24,7 +24,7 @@ impl FromRequest<App> for NoBody {
     async fn from_request(request: Request, app: &App) -> Result<NoBody, Failure> {
         let (mut parts, body) = request.into_parts();
         let params = Params::from_request_parts(&mut parts, app).await?;
-        let deadline = app.core.deadline(params.timeout_ms())?;
+        let deadline = app.router.deadline(params.timeout_ms())?;
         match read_short_body(body, 0, deadline).await? {
             Some(_) => Ok(NoBody(params)),
             None => Err(ApiError::bad_request(format!(
@@ -50,9 +50,9 @@ impl FromRequestParts<App> for Name {
 }
 
 async fn change(app: &App, who: &Who, params: Params, action: MembersAction) -> Result<Response, Failure> {
-    let deadline = app.core.deadline(params.timeout_ms())?;
+    let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    let jobs = app.core.change_members(who, action, deadline).await?;
+    let jobs = app.router.change_members(who, action, deadline).await?;
     Ok(json(&Jobs::from(&jobs)))
 }
 
@@ -111,19 +111,19 @@ pub(super) async fn install_licence(
     params: Params,
     body: Body,
 ) -> Result<Response, Failure> {
-    let deadline = app.core.deadline(params.timeout_ms())?;
+    let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
     let file = read_short_body(body, BYTES_MAX, deadline).await?;
     let file = file.ok_or_else(|| ApiError::bad_request(format!("a licence has at most {BYTES_MAX} bytes")))?;
-    let licence = licence::install(&app.core, &who, &file, deadline).await?;
+    let licence = licence::install(&app.router, &who, &file, deadline).await?;
     Ok(json(&Licence::from(&licence)))
 }
 
 async fn set_drained(app: &App, name: &str, params: Params, drains: bool) -> Result<Response, Failure> {
     let dry_run = params.flag("dry_run")?;
-    let deadline = app.core.deadline(params.timeout_ms())?;
+    let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    app.core.drain(name, drains, dry_run, deadline).await?;
+    app.router.drain(name, drains, dry_run, deadline).await?;
     Ok(json(&serde_json::json!({})))
 }
 

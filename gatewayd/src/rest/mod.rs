@@ -24,9 +24,8 @@ pub(crate) use origin::{add_cors_headers, allowed_origin};
 pub use pages::Manual;
 
 use crate::console::Console;
-use crate::router::Core;
+use crate::router::Router;
 use crate::status::{self, Boards};
-use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{from_fn_with_state, map_response};
@@ -42,7 +41,7 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct App {
     /// Carries out requests.
-    pub core: Arc<Core>,
+    pub router: Arc<Router>,
     /// Boards of the other processes.
     pub boards: Arc<Boards>,
     /// Shows the cluster.
@@ -58,7 +57,7 @@ impl App {
         what: &'static str,
         answer: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        self.core.metrics.measure(what, answer, Failure::code).await
+        self.router.metrics.measure(what, answer, Failure::code).await
     }
 }
 
@@ -82,8 +81,8 @@ pub(crate) fn changes_cluster(path: &str) -> bool {
 }
 
 /// All routes.
-pub fn router(app: App) -> Router {
-    Router::new()
+pub fn routes(app: App) -> axum::Router {
+    axum::Router::new()
         .route(KEYS, get(kv::list).delete(kv::delete_range))
         .route(&format!("{KEYS}/"), get(kv::list))
         .route(&format!("{KEYS}/{{*key}}"), get(kv::get).put(kv::put).delete(kv::delete))
@@ -162,7 +161,7 @@ async fn cluster(
 ) -> Result<Response, Failure> {
     params.finish()?;
     let mut status = app.console.status();
-    app.core.hide_borders(&who, &mut status).await;
+    app.router.hide_borders(&who, &mut status).await;
     let document = ClusterStatus::from_proto(&status, params.encoding())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(json(&document))
@@ -170,22 +169,22 @@ async fn cluster(
 
 async fn elections(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    let deadline = app.core.deadline(params.timeout_ms())?;
-    let answer = crate::status::elections::elections(&app.core, deadline).await?;
+    let deadline = app.router.deadline(params.timeout_ms())?;
+    let answer = crate::status::elections::elections(&app.router, deadline).await?;
     Ok(json(&Elections::from(&answer)))
 }
 
 async fn transfer(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     let to = params.text("to");
-    let deadline = app.core.deadline(params.timeout_ms())?;
+    let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    let leader = app.core.transfer_to(to.as_deref().unwrap_or_default(), deadline).await?;
+    let leader = app.router.transfer_to(to.as_deref().unwrap_or_default(), deadline).await?;
     Ok(json(&TransferAnswer { leader }))
 }
 
 async fn node(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    let status = status::node(&app.core, &app.boards)?;
+    let status = status::node(&app.router, &app.boards)?;
     Ok(json(&NodeStatus::from(&status)))
 }
 
@@ -198,14 +197,14 @@ async fn manual(State(app): State<App>, Path(page): Path<String>) -> Response {
 }
 
 async fn ready(State(app): State<App>) -> Response {
-    match app.core.check_ready() {
+    match app.router.check_ready() {
         Ok(()) => "ready\n".into_response(),
         Err(why) => failure(why),
     }
 }
 
 async fn metrics(State(app): State<App>) -> String {
-    metrics_page::text(&app.core, &app.boards)
+    metrics_page::text(&app.router, &app.boards)
 }
 
 /// An error as an answer.

@@ -5,7 +5,7 @@
 //! clients send neither, and links to a page are allowed.
 
 use super::{App, Failure};
-use crate::router::Core;
+use crate::router::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
@@ -23,9 +23,9 @@ const PREFLIGHT_CACHE_S: u32 = 600;
 /// Refuses a request if a page of a site that is not allowed makes it.
 pub(super) async fn check_origin(State(app): State<App>, request: Request, next: Next) -> Response {
     let (method, headers) = (request.method(), request.headers());
-    if allowed_origin(&app.core, headers).is_none() {
+    if allowed_origin(&app.router, headers).is_none() {
         let host = request.uri().authority().map(|host| host.as_str());
-        if is_cross_site(method, headers, host) || may_be_rebound(&app.core, method, headers) {
+        if is_cross_site(method, headers, host) || may_be_rebound(&app.router, method, headers) {
             return forbidden(headers).into_response();
         }
     } else if method == Method::OPTIONS && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD) {
@@ -35,8 +35,8 @@ pub(super) async fn check_origin(State(app): State<App>, request: Request, next:
 }
 
 /// Returns the request's `Origin` if `server.origins` allows it.
-pub(crate) fn allowed_origin<'a>(core: &Core, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
-    headers.get(header::ORIGIN).filter(|origin| is_allowed(&core.config.server.origins, origin))
+pub(crate) fn allowed_origin<'a>(router: &Router, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
+    headers.get(header::ORIGIN).filter(|origin| is_allowed(&router.config.server.origins, origin))
 }
 
 /// Lets a page of this origin read a response.
@@ -92,15 +92,15 @@ fn is_cross_site(method: &Method, headers: &HeaderMap, http2_host: Option<&str>)
 }
 
 /// SEC-11: whether a page writes whose site may only have made its name lead here (DNS rebinding). That takes a name, and no TLS.
-fn may_be_rebound(core: &Core, method: &Method, headers: &HeaderMap) -> bool {
+fn may_be_rebound(router: &Router, method: &Method, headers: &HeaderMap) -> bool {
     let origin = headers.get(header::ORIGIN).filter(|_| !method.is_safe());
     let origin = origin.and_then(|origin| Uri::try_from(origin.as_bytes()).ok());
     let Some(host) = origin.as_ref().filter(|it| it.scheme_str() != Some("https")).and_then(Uri::host) else {
         return false;
     };
     let (name, machine) =
-        (core.view().map(|view| view.me.name.clone()), nix::unistd::gethostname().unwrap_or_default());
-    let own = [Some("localhost"), name.as_deref(), core.config.server.advertise_addr.as_deref(), machine.to_str()];
+        (router.view().map(|view| view.me.name.clone()), nix::unistd::gethostname().unwrap_or_default());
+    let own = [Some("localhost"), name.as_deref(), router.config.server.advertise_addr.as_deref(), machine.to_str()];
     host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
         && !own.into_iter().flatten().any(|own| own.eq_ignore_ascii_case(host))
 }

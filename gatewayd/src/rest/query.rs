@@ -205,7 +205,7 @@ impl FromRequestParts<App> for Params {
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Params, Failure> {
         let params = Params::parse(parts.uri.query().unwrap_or_default())?;
         // Checked for every request, also if it never waits.
-        app.core.deadline(params.timeout_ms)?;
+        app.router.deadline(params.timeout_ms)?;
         Ok(params)
     }
 }

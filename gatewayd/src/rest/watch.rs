@@ -129,10 +129,10 @@ pub(super) async fn watch(
 ) -> Result<Response, Failure> {
     let opened = async {
         let params = Params::parse_with(uri.query().unwrap_or_default(), &["key", "prefix", "start", "end"])?;
-        Ok((Watch::open(&app.core, &who, request(&params, &headers)?).await?, params.encoding()))
+        Ok((Watch::open(&app.router, &who, request(&params, &headers)?).await?, params.encoding()))
     };
-    let (watch, encoding) = app.core.metrics.measure("watch", opened, Failure::code).await?;
-    let mut cluster = app.core.cluster_id();
+    let (watch, encoding) = app.router.metrics.measure("watch", opened, Failure::code).await?;
+    let mut cluster = app.router.cluster_id();
     cluster.truncate(CLUSTER_DIGITS);
     let first = (watch, cluster, format!("retry: {RETRY_MS}\n"));
     let events = futures::stream::unfold(Some(first), move |state| async move {

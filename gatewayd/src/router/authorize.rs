@@ -3,7 +3,7 @@
 //! Reads, writes and watches reach storage only as an [`Authorized`] value. Its content cannot be changed, and the methods that derive one
 //! value from another can only narrow its range.
 
-use super::{Core, Fresh};
+use super::{Fresh, Router};
 use crate::auth::audit::{Entry, Event, Subject};
 use crate::auth::{Grant, Keys, Need, Transport, Who};
 use bytes::Bytes;
@@ -124,7 +124,7 @@ impl Authorized<Query> {
 
 /// The state of a request between its permission check and its response. Its audit lines are written when it is dropped.
 pub(crate) struct Permit<'a> {
-    core: &'a Core,
+    router: &'a Router,
     who: &'a Who,
     call: &'static str,
     fresh: Fresh,
@@ -144,10 +144,10 @@ impl Permit<'_> {
         revision: impl FnOnce(&R) -> u64,
         deadline: Instant,
     ) -> Result<R, ApiError> {
-        let Permit { core, who, call, fresh, .. } = self;
-        if result.is_ok() && (core.access.version() != self.policy_version || self.checked_at.elapsed() > LONG_WAIT) {
+        let Permit { router, who, call, fresh, .. } = self;
+        if result.is_ok() && (router.access.version() != self.policy_version || self.checked_at.elapsed() > LONG_WAIT) {
             // Boxed, because it is rare and would make the future of every read larger.
-            result = Box::pin(core.allow(who, call, request.need(), fresh, deadline)).await.and(result);
+            result = Box::pin(router.allow(who, call, request.need(), fresh, deadline)).await.and(result);
         }
         if let Some(mut entry) = self.entry {
             entry.end(result.as_ref().map(revision));
@@ -163,7 +163,7 @@ impl Permit<'_> {
     }
 }
 
-impl Core {
+impl Router {
     /// Checks a client's request for keys, and begins its audit lines.
     pub(crate) async fn authorize<'a, T: KeyRequest>(
         &'a self,
@@ -186,7 +186,8 @@ impl Core {
             entry = self.audit.begin(who, &grant.user, call, subjects.collect())?;
         }
         request.apply_cursor();
-        let permit = Permit { core: self, who, call, fresh, grant, policy_version, checked_at: Instant::now(), entry };
+        let permit =
+            Permit { router: self, who, call, fresh, grant, policy_version, checked_at: Instant::now(), entry };
         Ok((Authorized(request), permit))
     }
 

@@ -1,7 +1,7 @@
 //! Calls about a group's chain, and the proposal of a seal: each is repeated until its answer is final, or its deadline has come.
 
 use super::errors::{chain_error, consensus_error, quarantined, refusal};
-use super::{AttemptError, BUSY_RETRY_DELAY, Core};
+use super::{AttemptError, BUSY_RETRY_DELAY, Router};
 use crate::peer::CallError;
 use crate::peer::frame::{Call, Reply};
 use crate::service::tamperlock::is_quarantined;
@@ -30,7 +30,7 @@ enum Effect {
     Changes,
 }
 
-impl Core {
+impl Router {
     /// Asks this node's chain for a proof, a tile or a receipt. That something is not there is said only when all acknowledged writes are
     /// applied here: a node that is behind must not look like one that has lost history.
     pub(crate) async fn ask_chain(

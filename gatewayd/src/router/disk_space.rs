@@ -3,7 +3,7 @@
 //! The check runs before a write is proposed, so applying an entry never depends on a disk. A write is accepted as long as a quorum has space
 //! for it: one full disk must not stop a cluster.
 
-use super::Core;
+use super::Router;
 use crate::status::Boards;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::Gauge;
@@ -114,7 +114,7 @@ impl DiskSpace {
     }
 }
 
-impl Core {
+impl Router {
     /// The names of the online members that have too little free space for this kind of write.
     pub(crate) fn low_disks(&self, kind: WriteKind) -> Vec<String> {
         let Some(view) = self.view() else {

@@ -3,7 +3,7 @@
 //! A lease belongs to the user who granted it. Renewing it keeps its keys alive, and revoking it deletes them and makes their `on_expiry`
 //! puts, so both need the current permission to write those keys. A lease without a user belongs to everybody who has that permission.
 
-use super::{Core, Fresh, Part, lease_unknown, unexpected_answer};
+use super::{Fresh, Part, Router, lease_unknown, unexpected_answer};
 use crate::auth::audit::{Entry, Event, Subject};
 use crate::auth::{Grant, Keys, Need, Who};
 use crate::service::lease::adopted::leases_of;
@@ -69,9 +69,9 @@ pub(crate) fn writes_all(grant: &Grant) -> bool {
     grant.writes(Keys::Prefix(b""))
 }
 
-impl Core {
+impl Router {
     /// Checks that the caller may use a lease. One that has ended is left to the request, whose retry gets its first outcome. The keys of
-    /// an owner who renews are left to [`Core::allow_renewal`].
+    /// an owner who renews are left to [`Router::allow_renewal`].
     pub(crate) async fn allow_lease(
         &self,
         who: &Who,

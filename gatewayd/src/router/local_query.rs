@@ -1,7 +1,7 @@
 //! Inquiries: what a replica is asked besides keys, this node's if it has one. And whether the cluster has the level that most of them need.
 
 use super::errors::{consensus_error, inquiry_error};
-use super::{AttemptError, BUSY_RETRY_DELAY, Core, Leader, Part, RETRY_DELAY};
+use super::{AttemptError, BUSY_RETRY_DELAY, Leader, Part, RETRY_DELAY, Router};
 use crate::peer::CallError;
 use crate::peer::frame::{Call, Reply};
 use mareedb_api::{ApiError, ErrorCode};
@@ -30,7 +30,7 @@ pub(crate) fn unexpected_answer() -> ApiError {
     ApiError::new(ErrorCode::NotReady, "storaged has answered another question")
 }
 
-impl Core {
+impl Router {
     /// Waits until all members know watches, expiry and the rest of level 3: a new cluster does a moment after it has formed.
     pub(crate) async fn await_watch_level(&self, deadline: Instant) -> Result<(), ApiError> {
         self.await_level(WATCH_LEVEL, deadline).await
@@ -142,7 +142,7 @@ impl Core {
         })
     }
 
-    /// [`Core::replica_node`] with this node's id in the place of `None`; `None`: no node can be asked.
+    /// [`Router::replica_node`] with this node's id in the place of `None`; `None`: no node can be asked.
     pub(crate) fn node_for(&self, group: GroupId) -> Option<NodeId> {
         self.replica_node(group).ok()?.or(Some(self.view().and_then(|view| view.me.id).unwrap_or(NodeId(0))))
     }
@@ -199,7 +199,7 @@ impl Core {
         }
     }
 
-    /// [`Core::replica_status`], once the replica has logged level 3.
+    /// [`Router::replica_status`], once the replica has logged level 3.
     pub(crate) async fn status_at_watch_level(
         &self,
         fresh: Fresh,

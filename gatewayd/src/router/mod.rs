@@ -75,7 +75,7 @@ fn body_bytes_max(config: &Config) -> usize {
 }
 
 /// What all requests need: calls to other daemons and nodes, limits, counters.
-pub struct Core {
+pub struct Router {
     calls: Arc<Calls>,
     peers: Arc<Peers>,
     sessions: Arc<Sessions>,
@@ -166,9 +166,9 @@ impl From<CallError> for AttemptError {
     }
 }
 
-impl Core {
+impl Router {
     /// Takes all limits from the configuration.
-    pub fn new(calls: Arc<Calls>, peers: Arc<Peers>, sessions: Arc<Sessions>, config: Config) -> Arc<Core> {
+    pub fn new(calls: Arc<Calls>, peers: Arc<Peers>, sessions: Arc<Sessions>, config: Config) -> Arc<Router> {
         peers.tls.configure(&config);
         if config.cluster.bft_mode {
             peers.forward_nothing();
@@ -176,7 +176,7 @@ impl Core {
         let slots_max = usize::try_from(config.limits.requests_in_flight_max).unwrap_or(usize::MAX);
         let target = Duration::from_millis(config.limits.queueing_target_ms);
         let largest_bytes = body_bytes_max(&config);
-        Arc::new(Core {
+        Arc::new(Router {
             read_indexes: ReadIndexes::over(peers.clone(), calls.clone()),
             calls,
             pauses: peers.pauses.clone(),
@@ -337,7 +337,7 @@ impl Core {
         self.view().is_some_and(|view| view.refused.is_some() && !view.ready)
     }
 
-    /// [`Core::not_ready`] for an attempt that found no group. Final for a node that was turned away: somebody has to act first.
+    /// [`Router::not_ready`] for an attempt that found no group. Final for a node that was turned away: somebody has to act first.
     pub(crate) fn no_group(&self) -> AttemptError {
         let why = self.not_ready();
         if self.is_refused() {
@@ -475,7 +475,7 @@ impl Core {
         self.forward_for(None, None, addr, deadline, call)
     }
 
-    /// [`Core::forward`] for a client's request, to this node.
+    /// [`Router::forward`] for a client's request, to this node.
     async fn forward_for(
         &self,
         trace: Option<&Trace<'_>>,

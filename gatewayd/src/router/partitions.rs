@@ -1,7 +1,7 @@
 //! Work in several partitions: which ones a range has, how each is asked, and how their clocks come to one revision.
 
 use super::errors::refusal;
-use super::{AttemptError, Core, Fresh, RETRY_DELAY, unexpected_answer};
+use super::{AttemptError, Fresh, RETRY_DELAY, Router, unexpected_answer};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::try_join_all;
@@ -45,7 +45,7 @@ pub(crate) fn is_outdated(error: &ApiError) -> bool {
     error.message == SPLIT_MEANWHILE
 }
 
-impl Core {
+impl Router {
     /// Whether there are several partitions.
     pub(crate) fn is_partitioned(&self) -> bool {
         self.view().is_some_and(|view| view.partitions().len() > 1)

@@ -1,7 +1,7 @@
 //! Keeps this node's policy as new as it can: by the view, which has this node's own rows, and by the meta group's leader.
 
 use super::errors::{consensus_error, read_error};
-use super::{AttemptError, BUSY_RETRY_DELAY, Core, Fresh, Leader, RETRY_DELAY};
+use super::{AttemptError, BUSY_RETRY_DELAY, Fresh, Leader, RETRY_DELAY, Router};
 use crate::auth::Policy;
 use crate::peer::frame::{Call, Reply};
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 /// How often the leader is asked where there may be users: this node's own rows may stand still with its disk.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Core {
+impl Router {
     async fn try_rows(&self, query: Query, deadline: Instant) -> Result<ReadResponse, AttemptError> {
         let (leader, read) =
             (self.leader_of(META_GROUP)?, ReadRequest { group: META_GROUP, epoch: 0, min_index: 0, query });

@@ -3,7 +3,7 @@
 
 use super::errors::{consensus_error, read_error};
 use super::trace::Trace;
-use super::{AttemptError, Authorized, BUSY_RETRY_DELAY, Core, Fresh, Freshness, Leader, RETRY_DELAY, about_to_stop};
+use super::{AttemptError, Authorized, BUSY_RETRY_DELAY, Fresh, Freshness, Leader, RETRY_DELAY, Router, about_to_stop};
 use crate::auth::Who;
 use crate::limits::admission::Kind;
 use crate::peer::frame::{Call, Reply};
@@ -36,7 +36,7 @@ fn read_limit(query: &Query) -> Duration {
     if is_quick(query) { READ_LIMIT } else { LONG_READ_LIMIT }
 }
 
-impl Core {
+impl Router {
     /// Reads linearizably on this node, the group's leader: by a read index, and a reader that does not begin after `until`.
     ///
     /// # Errors
@@ -246,7 +246,7 @@ impl Core {
     }
 }
 
-impl Core {
+impl Router {
     /// The error for a stale read while this node has no copy to read from.
     fn no_copy(&self) -> ApiError {
         let error = self.not_ready();

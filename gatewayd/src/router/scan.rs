@@ -1,7 +1,7 @@
 //! Reads a page of a range that has keys of several partitions. All are read as of one revision, so that the page and those after it show one moment.
 
 use super::partitions::is_outdated;
-use super::{Authorized, Core, Freshness, RETRY_DELAY};
+use super::{Authorized, Freshness, RETRY_DELAY, Router};
 use crate::limits::admission::Kind;
 use bytes::Bytes;
 use mareedb_api::ApiError;
@@ -45,7 +45,7 @@ fn merge(scan: &Sorted, all: &mut ReadResponse, page: ReadResponse) {
     all.items.truncate(kept);
 }
 
-impl Core {
+impl Router {
     /// Reads a range over borders. One moment of several partitions takes their leaders: so it is linearizable, whatever was allowed.
     pub(super) async fn scan(
         &self,

@@ -4,7 +4,7 @@
 //! question says how old the replica is at most, by the clock of this node alone (LIN-4). While such reads come, the node asks anew before
 //! the last answer is too old for them.
 
-use super::Core;
+use super::Router;
 use super::trace::Trace;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::forwarded::{ReadRequest, ReadResponse};
@@ -54,7 +54,7 @@ impl Freshness {
     }
 }
 
-impl Core {
+impl Router {
     /// Reads on this node, within `limit`, if what it has is known to be at most so old. `None`: somebody has to be asked.
     pub(super) async fn read_if_new_enough(
         &self,
@@ -204,10 +204,10 @@ mod tests {
     async fn the_next_index_is_asked_for_before_the_last_one_is_too_old() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let core = node.core.clone();
+        let router = node.router.clone();
         let asked_us = up_us() - 10_000_000;
-        core.read_indexes.known.add(GROUP, asked_us, 5);
-        let index = |max_age_s| core.known_index(GROUP, Duration::from_secs(max_age_s));
+        router.read_indexes.known.add(GROUP, asked_us, 5);
+        let index = |max_age_s| router.known_index(GROUP, Duration::from_secs(max_age_s));
         assert_eq!((index(5), index(60)), (None, Some(5)));
         tokio::task::yield_now().await;
         assert!(node.has_no_call(), "it is new enough for a while");

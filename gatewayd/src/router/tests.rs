@@ -24,7 +24,7 @@ use std::pin::Pin;
 
 /// Node 1 of three, with its gateway and without the others.
 pub(crate) struct TestNode {
-    pub(crate) core: Arc<Core>,
+    pub(crate) router: Arc<Router>,
     pump: Pump,
     consensus: Consensus,
     _node: NodeInProcess,
@@ -35,10 +35,10 @@ impl TestNode {
         let node = NodeInProcess::small("{}");
         let pump = gateway(&node);
         let (calls, peers) = (pump.calls.clone(), pump.peers.clone());
-        let core = Core::new(calls, peers, Sessions::new(), config);
-        core.offer_policy(&Bytes::new());
-        core.access.confirm(Instant::now());
-        TestNode { core, pump, consensus: Consensus::new(&node), _node: node }
+        let router = Router::new(calls, peers, Sessions::new(), config);
+        router.offer_policy(&Bytes::new());
+        router.access.confirm(Instant::now());
+        TestNode { router, pump, consensus: Consensus::new(&node), _node: node }
     }
 
     /// What this node knows of itself and others, which asks nobody by itself.
@@ -46,7 +46,7 @@ impl TestNode {
         let mut own = self._node.attach(Role::Gateway);
         let boards = Boards { supervisor: own.peer_board(Role::Supervisor), storage: own.peer_board(Role::Storage) };
         let samples = own.samples().expect("gatewayd has memory for them");
-        Vitals::new(self.core.clone(), Arc::new(boards), samples)
+        Vitals::new(self.router.clone(), Arc::new(boards), samples)
     }
 
     /// consensusd reports who leads the meta group and the data group.
@@ -180,8 +180,8 @@ async fn once_1_a_refusal_says_nothing_of_an_earlier_proposal() {
     {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let core = node.core.clone();
-        let write = core.write(Who::itself(), "put", put(), None, None, later());
+        let router = node.router.clone();
+        let write = router.write(Who::itself(), "put", put(), None, None, later());
         tokio::pin!(write);
         let (mut call, _) = node.first_proposal(write.as_mut()).await;
         if let Some(before) = before {
@@ -200,8 +200,8 @@ async fn once_1_a_refusal_says_nothing_of_an_earlier_proposal() {
 async fn once_1_a_write_is_proposed_again_at_once_when_the_leader_changes() {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
-    let core = node.core.clone();
-    let write = core.write(Who::itself(), "put", put(), None, None, later());
+    let router = node.router.clone();
+    let write = router.write(Who::itself(), "put", put(), None, None, later());
     tokio::pin!(write);
     let (first, command) = node.first_proposal(write.as_mut()).await;
     // It is never answered: this node hands over, and leads again.
@@ -218,8 +218,8 @@ async fn once_1_a_write_is_proposed_again_at_once_when_the_leader_changes() {
 async fn part_4_a_write_stays_with_its_partition_until_that_has_refused_it() {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
-    let core = node.core.clone();
-    let write = core.write(Who::itself(), "put", put(), None, None, later());
+    let router = node.router.clone();
+    let write = router.write(Who::itself(), "put", put(), None, None, later());
     tokio::pin!(write);
     let (call, first) = node.first_proposal(write.as_mut()).await;
     let mut split = view(1, 1);
@@ -241,10 +241,10 @@ async fn part_4_a_write_stays_with_its_partition_until_that_has_refused_it() {
 async fn traced_write(config: Config) -> v1::SlowPart {
     let mut node = TestNode::new(config);
     node.set_leaders(1, 1);
-    let core = node.core.clone();
+    let router = node.router.clone();
     let mut txn = put();
     txn.success = vec![Op::Delete { key: Bytes::from_static(b"orders/17") }];
-    let write = core.write(Who::itself(), "delete", txn, None, None, later());
+    let write = router.write(Who::itself(), "delete", txn, None, None, later());
     tokio::pin!(write);
     let (call, command) = node.first_proposal(write.as_mut()).await;
     let Ok(Command::Write { origin, .. }) = decode(&command) else {
@@ -261,7 +261,7 @@ async fn traced_write(config: Config) -> v1::SlowPart {
     });
     // That it is no outcome of a write does not matter here.
     assert!(write.await.is_err());
-    let mut parts = core.metrics.slow.parts(0);
+    let mut parts = router.metrics.slow.parts(0);
     let part = parts.pop().expect("it is the slowest of all");
     assert_eq!((parts.len(), part.number), (0, origin.sequence));
     part
@@ -294,9 +294,9 @@ async fn keys_are_left_out_if_they_are_not_to_be_shown() {
 async fn a_read_is_sent_again_at_once_when_the_leader_changes() {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
-    let core = node.core.clone();
+    let router = node.router.clone();
     let query = Query::Get { key: Bytes::from_static(b"k"), revision: None };
-    let read = core.read(Who::itself(), Kind::Get, b"k", query, Freshness::Linearizable, later());
+    let read = router.read(Who::itself(), Kind::Get, b"k", query, Freshness::Linearizable, later());
     tokio::pin!(read);
     let index = |call| match call {
         ToConsensus::ReadIndex { call, .. } => call,
@@ -315,8 +315,8 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
     let mut storage = node._node.attach(Role::Storage);
     let mut replies = storage.sender(Role::Gateway, Lane::Read(0));
     let mut calls = storage.receiver(Role::Gateway, Lane::Read(0));
-    let core = node.core.clone();
-    let known = &core.read_indexes.known;
+    let router = node.router.clone();
+    let known = &router.read_indexes.known;
     known.add(FIRST_DATA_GROUP, up_us() - 1_000_000, 5);
     let query = Query::Range {
         start: Bytes::new(),
@@ -328,7 +328,7 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
     };
     let freshness = Freshness::AtMost(Duration::from_secs(3600));
     let deadline = Instant::now() + Duration::from_secs(3);
-    let read = core.read(Who::itself(), Kind::Other, b"", query, freshness, deadline);
+    let read = router.read(Who::itself(), Kind::Other, b"", query, freshness, deadline);
     tokio::pin!(read);
     let (mut open, mut asked) = (Vec::new(), 0);
     loop {
@@ -368,6 +368,6 @@ async fn a_long_read_with_a_limit_is_served_also_by_a_node_that_is_alone() {
         node.set_leaders(1, leader);
         let page = read_page(&mut node, Duration::from_millis(ms)).await;
         assert_eq!(page, (Ok(5), asked));
-        assert!(!node.core.read_indexes.has_failed());
+        assert!(!node.router.read_indexes.has_failed());
     }
 }

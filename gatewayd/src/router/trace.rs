@@ -1,6 +1,6 @@
 //! The way of a client's request through this node, for the log of slow requests.
 
-use super::Core;
+use super::Router;
 use crate::telemetry::metrics::Hop;
 use crate::telemetry::slow_log::{Part, Step, WriteId, shown_key};
 use mareedb_ipc::wire::gateway::WriteSteps;
@@ -35,7 +35,7 @@ struct Way {
 
 /// A request on its way. When this is dropped, its part is kept if it was among the slowest, also when the client has gone before.
 pub(super) struct Trace<'a> {
-    core: &'a Core,
+    router: &'a Router,
     operation: &'static str,
     key: &'a [u8],
     began: Instant,
@@ -44,8 +44,8 @@ pub(super) struct Trace<'a> {
 
 impl<'a> Trace<'a> {
     /// A request begins that is there as a whole.
-    pub(super) fn begin(core: &'a Core, operation: &'static str, key: &'a [u8]) -> Trace<'a> {
-        Trace { core, operation, key, began: Instant::now(), way: Mutex::default() }
+    pub(super) fn begin(router: &'a Router, operation: &'static str, key: &'a [u8]) -> Trace<'a> {
+        Trace { router, operation, key, began: Instant::now(), way: Mutex::default() }
     }
 
     fn since(&self, at: Instant) -> Duration {
@@ -75,7 +75,7 @@ impl<'a> Trace<'a> {
         }
         drop(way);
         if is_first && matches!(hop, Hop::Propose | Hop::Forward) {
-            self.core.metrics.record_hop(Hop::Admit, from);
+            self.router.metrics.record_hop(Hop::Admit, from);
         }
     }
 
@@ -125,7 +125,7 @@ impl<'a> Trace<'a> {
                 _ => steps.push(Step { name: taken.hop.label(), node: taken.node, from: taken.from, took: whole }),
             }
         }
-        let key = if self.core.config.server.show_keys { shown_key(self.key) } else { Box::default() };
+        let key = if self.router.config.server.show_keys { shown_key(self.key) } else { Box::default() };
         Part { write: way.write, operation: self.operation, key, group: way.group, steps }
     }
 }
@@ -137,11 +137,11 @@ impl Drop for Trace<'_> {
         }
         let ended = Instant::now();
         let took = self.since(ended);
-        self.core.metrics.slow.asked(ended, took, || self.part(took));
+        self.router.metrics.slow.asked(ended, took, || self.part(took));
     }
 }
 
-impl Core {
+impl Router {
     /// A hop of a request begins now, and of a client's one if there is a trace.
     pub(super) fn enter(&self, trace: Option<&Trace<'_>>, hop: Hop, node: Option<NodeId>) -> Instant {
         let began = Instant::now();

@@ -3,7 +3,7 @@
 use super::errors::{consensus_error, refusal};
 use super::session::Request;
 use super::trace::Trace;
-use super::{AttemptError, Authorized, Core, FORWARD_LIMIT, Fresh, Leader, Part, RETRY_DELAY};
+use super::{AttemptError, Authorized, FORWARD_LIMIT, Fresh, Leader, Part, RETRY_DELAY, Router};
 use crate::auth::{Need, Who};
 use crate::limits::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Reply};
@@ -33,7 +33,7 @@ struct Write<'a> {
     part: Option<&'a Part>,
 }
 
-impl Core {
+impl Router {
     /// Applies a transaction once, however often it has to be proposed. `operation`: its name in metrics.
     ///
     /// # Errors
@@ -85,7 +85,7 @@ impl Core {
         self.write_in_for("", part, operation, op, deadline).await
     }
 
-    /// Like [`Core::write_in`], but records the changes under the name of a user whose request was authorized already.
+    /// Like [`Router::write_in`], but records the changes under the name of a user whose request was authorized already.
     pub(crate) async fn write_in_for(
         &self,
         by: &str,

@@ -4,7 +4,6 @@ use super::middleware::Gate;
 use super::{Port, ServerContext, serve_admin};
 use crate::auth::{Client, Transport};
 use crate::status::Boards;
-use axum::Router;
 use mareedb_ipc::posted::{ADMIN_FD, inherited};
 use mareedb_ipc::{Cell, DaemonStatus, Role};
 use nix::unistd::{Pid, getpgid};
@@ -27,12 +26,12 @@ fn is_daemon(pid: i32, boards: &Boards) -> bool {
 }
 
 /// Serves until the stop.
-pub(crate) async fn serve(context: ServerContext, boards: Arc<Boards>, rest: Router, grpc: Router) {
+pub(crate) async fn serve(context: ServerContext, boards: Arc<Boards>, rest: axum::Router, grpc: axum::Router) {
     let listener = inherited(ADMIN_FD).map(std::os::unix::net::UnixListener::from);
     let listener = listener.and_then(|it| it.set_nonblocking(true).and_then(|()| UnixListener::from_std(it)).ok());
     let Some(listener) = listener else { return };
     let gates =
-        [(rest, Port::Rest), (grpc, Port::Grpc)].map(|(routes, port)| Gate::new(routes, port, context.core.clone()));
+        [(rest, Port::Rest), (grpc, Port::Grpc)].map(|(routes, port)| Gate::new(routes, port, context.router.clone()));
     let (mut stop, mut connections) = (context.stop.clone(), JoinSet::new());
     loop {
         let accepted = tokio::select! {
@@ -50,7 +49,7 @@ pub(crate) async fn serve(context: ServerContext, boards: Arc<Boards>, rest: Rou
             continue;
         };
         let client = Arc::new(Client { uid: Some(caller.uid()), ..Client::local(Transport::Socket) });
-        let connected_at = context.core.pauses.connected_now();
+        let connected_at = context.router.pauses.connected_now();
         let gates = gates.each_ref().map(|gate| gate.for_connection(connected_at).of(client.clone()));
         connections.spawn(serve_admin(context.clone(), Box::new(stream), gates));
     }

@@ -13,9 +13,8 @@ use crate::limits::pauses::{self, AcceptQueue};
 use crate::limits::responses::Watchdog;
 use crate::peer::Peers;
 use crate::peer::frame::MAGIC;
-use crate::router::Core;
+use crate::router::Router;
 use crate::tls::{HANDSHAKE, Renewals, Socket};
-use axum::Router;
 use client_stream::ClientStream;
 use futures::FutureExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -83,7 +82,7 @@ pub enum Port {
 #[derive(Clone)]
 pub struct ServerContext {
     /// Carries out requests.
-    pub core: Arc<Core>,
+    pub router: Arc<Router>,
     /// Streams to other nodes.
     pub peers: Arc<Peers>,
     /// Turns true at a graceful stop.
@@ -102,16 +101,16 @@ impl ServerContext {
 }
 
 /// Serves one port until the stop; then requests in flight end, within limits.
-pub async fn serve(context: ServerContext, listener: TcpListener, router: Router, port: Port) {
-    let slots = usize::try_from(context.core.config.limits.connections_max).unwrap_or(usize::MAX);
+pub async fn serve(context: ServerContext, listener: TcpListener, routes: axum::Router, port: Port) {
+    let slots = usize::try_from(context.router.config.limits.connections_max).unwrap_or(usize::MAX);
     let slots = Arc::new(Semaphore::new(slots.min(Semaphore::MAX_PERMITS)));
-    let gate = Gate::new(router, port, context.core.clone());
+    let gate = Gate::new(routes, port, context.router.clone());
     let mut connections = JoinSet::new();
     let mut stop = context.stop.clone();
-    let mut paused = context.core.pauses.watch();
+    let mut paused = context.router.pauses.watch();
     let mut queue = AcceptQueue::default();
     loop {
-        queue.check(&context.core.pauses, &listener);
+        queue.check(&context.router.pauses, &listener);
         let accepted = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => break,
@@ -155,7 +154,7 @@ async fn open(context: &ServerContext, stream: TcpStream) -> io::Result<Option<(
     {
         let secured = tls.accept(stream, from).await.inspect_err(|error| {
             if let Some(why) = mareedb_tls::failure(error) {
-                context.core.audit.handshake_failed(from, &mareedb_tls::explain(why));
+                context.router.audit.handshake_failed(from, &mareedb_tls::explain(why));
             }
         })?;
         client.transport = if secured.is_node { Transport::Node } else { Transport::Tls };
@@ -186,7 +185,7 @@ pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [res
     let Some(Ok(first)) = in_time(&context, first_bytes(&mut stream)).await else {
         return Ok(());
     };
-    let watchdog = Watchdog::new(Duration::from_millis(context.core.config.limits.timeout_ms_max));
+    let watchdog = Watchdog::new(Duration::from_millis(context.router.config.limits.timeout_ms_max));
     let renewals = context.peers.tls.renewals();
     if first == PREFACE {
         return serve_http(&context, ClientStream::http2(first, stream, true), grpc, renewals, &watchdog, true).await;
@@ -216,7 +215,7 @@ async fn serve_connection(
     if port == Port::Grpc && first == MAGIC {
         drop(connected);
         tokio::select! {
-        served = Box::pin(peer::serve(context.core.clone(), context.peers.clone(), stream, client, renewals)) => served?,
+        served = Box::pin(peer::serve(context.router.clone(), context.peers.clone(), stream, client, renewals)) => served?,
         () = context.all_clients_gone() => {}
         }
         return Ok(());
@@ -227,7 +226,7 @@ async fn serve_connection(
     };
     let gate = gate.of(Arc::new(client));
     // A client may take as long to read as a request may take.
-    let limit = Duration::from_millis(context.core.config.limits.timeout_ms_max);
+    let limit = Duration::from_millis(context.router.config.limits.timeout_ms_max);
     let watchdog = Watchdog::new(limit);
     if first != PREFACE {
         let stream = ClientStream::http1(first, stream, gate.requests());
@@ -239,7 +238,7 @@ async fn serve_connection(
         return serve_http(&context, stream, gate, renewals, &watchdog, true).await;
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
-    let socket = ClientSocket::new(context.core.clone(), gate.client().clone(), stream, near, watchdog.answers());
+    let socket = ClientSocket::new(context.router.clone(), gate.client().clone(), stream, near, watchdog.answers());
     // A task of its own, which ends with this one: hyper has nothing to do for most requests.
     let mut serving = JoinSet::new();
     serving.spawn(pauses::serve(gate.connected_at(), socket.run()));
@@ -288,9 +287,9 @@ async fn serve_http(
 ) -> Served {
     let client = gate.client().clone();
     let certificate = client.certificate.as_ref();
-    let (pauses, connected_at) = (context.core.pauses.clone(), gate.connected_at());
+    let (pauses, connected_at) = (context.router.pauses.clone(), gate.connected_at());
     let mut stop = context.stop.clone();
-    let mut shutdown = context.core.shutdown.watch();
+    let mut shutdown = context.router.shutdown.watch();
     shutdown.mark_unchanged();
     let closing = Notify::new();
     let mut serving = pin!(if is_http2 && gate.port() == Port::Rest {
@@ -378,21 +377,24 @@ mod tests {
     use tokio::time::Instant;
 
     /// A served port of gRPC, and the sender that stops it.
-    async fn serve_port(node: &NodeInProcess, router: Router) -> (SocketAddr, watch::Sender<bool>, JoinHandle<()>) {
+    async fn serve_port(
+        node: &NodeInProcess,
+        routes: axum::Router,
+    ) -> (SocketAddr, watch::Sender<bool>, JoinHandle<()>) {
         let pump = gateway(node);
         let (calls, peers) = (pump.calls.clone(), pump.peers.clone());
         let (stop, stopping) = watch::channel(false);
         let context = ServerContext {
-            core: Core::new(calls, peers.clone(), Sessions::new(), Config::default()),
+            router: Router::new(calls, peers.clone(), Sessions::new(), Config::default()),
             peers,
             stop: stopping,
             clients: Arc::default(),
         };
-        context.core.offer_policy(&bytes::Bytes::new());
-        context.core.access.confirm(Instant::now());
+        context.router.offer_policy(&bytes::Bytes::new());
+        context.router.access.confirm(Instant::now());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let serving = tokio::spawn(serve(context, listener, router, Port::Grpc));
+        let serving = tokio::spawn(serve(context, listener, routes, Port::Grpc));
         (addr, stop, serving)
     }
 
@@ -401,7 +403,7 @@ mod tests {
     async fn from_the_second_request_on_keys_are_served_without_hyper() {
         use mareedb_api::v1::{GetRequest, kv_client::KvClient};
         let node = NodeInProcess::small("{}");
-        let (addr, _stop, _serving) = serve_port(&node, Router::new()).await;
+        let (addr, _stop, _serving) = serve_port(&node, axum::Router::new()).await;
         let mut client = KvClient::connect(format!("http://{addr}")).await.unwrap();
         let mut codes = Vec::new();
         for _ in 0..4 {
@@ -416,7 +418,7 @@ mod tests {
     #[tokio::test]
     async fn calls_that_are_cancelled_together_leave_the_connection_open() {
         let node = NodeInProcess::small("{}");
-        let (addr, _stop, _serving) = serve_port(&node, Router::new()).await;
+        let (addr, _stop, _serving) = serve_port(&node, axum::Router::new()).await;
         let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
             let len = u8::try_from(payload.len()).unwrap();
             [&[0, 0, len, kind, flags, 0, 0, 0, stream], payload].concat()
@@ -446,7 +448,7 @@ mod tests {
     #[tokio::test]
     async fn an_upload_that_is_refused_before_its_body_gets_the_answer() {
         let node = NodeInProcess::small("{}");
-        let (addr, _stop, _serving) = serve_port(&node, Router::new()).await;
+        let (addr, _stop, _serving) = serve_port(&node, axum::Router::new()).await;
         let mut connection = TcpStream::connect(addr).await.unwrap();
         let head = b"PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 8000000\r\n\r\n";
         connection.write_all(head).await.unwrap();
@@ -460,8 +462,8 @@ mod tests {
     #[tokio::test]
     async fn a_stop_waits_for_requests_and_not_for_idle_connections() {
         let node = NodeInProcess::small("{}");
-        let router = Router::new().route("/", post(async |body: String| body));
-        let (addr, stop, serving) = serve_port(&node, router).await;
+        let routes = axum::Router::new().route("/", post(async |body: String| body));
+        let (addr, stop, serving) = serve_port(&node, routes).await;
         let connect = async |bytes: &[u8]| {
             let mut stream = TcpStream::connect(addr).await.unwrap();
             stream.write_all(bytes).await.unwrap();

@@ -5,7 +5,7 @@ use crate::daemons::Written;
 use crate::limits::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Codec, Frame, Reply};
 use crate::peer::{Peers, TLS, WAITING_BYTES_MAX, approximate_bytes, clock, rejection};
-use crate::router::Core;
+use crate::router::Router;
 use crate::router::trace::leader_steps;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::slow_log::{Part, WriteId};
@@ -40,7 +40,7 @@ const PAGE_BYTES: usize = 2 << 20;
 /// # Errors
 /// The stream broke, or its bytes are no frames.
 pub(crate) async fn serve(
-    core: Arc<Core>,
+    router: Arc<Router>,
     peers: Arc<Peers>,
     stream: Socket,
     client: Client,
@@ -63,7 +63,7 @@ pub(crate) async fn serve(
         _ => Some("a stream between nodes needs a node's certificate".into()),
     };
     if let Some(why) = tls_problem {
-        core.audit.peer_refused(from, &format!("{}: {TLS}{why}", hello.identity.name));
+        router.audit.peer_refused(from, &format!("{}: {TLS}{why}", hello.identity.name));
         // Release 0.1 would take a rejection for that of another cluster.
         return if hello.has_release(0, 2) { framed.send(Frame::Reject(format!("{TLS}{why}"))).await } else { Ok(()) };
     }
@@ -78,7 +78,7 @@ pub(crate) async fn serve(
     let recovered = peers.recovered_without(&hello);
     if let Some(why) = recovered.or_else(|| rejection(&mine.identity, &hello)) {
         if peers.is_news(&hello.identity.addr, &why) {
-            core.audit.peer_refused(from, &format!("{}: {why}", hello.identity.name));
+            router.audit.peer_refused(from, &format!("{}: {why}", hello.identity.name));
             tracing::warn!(
                 peer = hello.identity.name,
                 addr = hello.identity.addr,
@@ -89,14 +89,14 @@ pub(crate) async fn serve(
         return framed.send(Frame::Reject(why)).await;
     }
     // Taken before the peer is accepted: all its calls are newer.
-    let connected_at = core.pauses.connected_now();
+    let connected_at = router.pauses.connected_now();
     framed.send(Frame::Accept(Box::new(mine))).await?;
     let served = async {
         match purpose.way() {
             Some(way) => serve_frames(&peers, hello, way, framed).await,
             // BFT-10: what another node asks for would be signed by this one.
-            None if core.is_bft() => tokio::io::copy(framed.get_mut(), &mut tokio::io::sink()).await.map(drop),
-            None => serve_calls(core, connected_at, (&hello.identity, certificate.is_some()), framed).await,
+            None if router.is_bft() => tokio::io::copy(framed.get_mut(), &mut tokio::io::sink()).await.map(drop),
+            None => serve_calls(router, connected_at, (&hello.identity, certificate.is_some()), framed).await,
         }
     };
     tokio::select! {
@@ -153,8 +153,8 @@ impl ReplyBacklog {
 }
 
 /// SEC-4: the reply to a call that a node may not make; `None`: it may. Only members ask, and who was removed still has its certificate.
-fn refusal(core: &Core, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -> Option<Reply> {
-    let is_member = core.view().is_some_and(|view| {
+fn refusal(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -> Option<Reply> {
+    let is_member = router.view().is_some_and(|view| {
         let member = caller.id.filter(|id| Some(*id) != view.me.id).and_then(|id| view.member(id));
         caller.cluster == view.me.cluster && member.is_some_and(|member| member.name == caller.name)
     });
@@ -185,12 +185,12 @@ fn refusal(core: &Core, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -
 
 /// `caller`: with whether its stream has TLS.
 async fn serve_calls(
-    core: Arc<Core>,
+    router: Arc<Router>,
     connected_at: ConnectedAt,
     caller: (&NodeIdentity, bool),
     framed: Framed<Socket, Codec>,
 ) -> io::Result<()> {
-    let pauses = core.pauses.clone();
+    let pauses = router.pauses.clone();
     let (read, write) = tokio::io::split(framed.into_inner());
     let (mut source, mut sink) = (FramedRead::new(read, Codec::default()), FramedWrite::new(write, Codec::default()));
     let (replies, mut queue) = mpsc::channel::<Frame>(CALLS_MAX);
@@ -219,30 +219,30 @@ async fn serve_calls(
             let Ok(slot) = replies.clone().reserve_owned().await else {
                 return Ok(());
             };
-            if let Some(refusal) = refusal(&core, caller, &call) {
+            if let Some(refusal) = refusal(&router, caller, &call) {
                 slot.send(backlog.add(number, refusal));
                 continue;
             }
             // ONCE-2: calls that waited during a pause are lost with their stream, and sent again if somebody still waits.
-            let Some(propose_until) = core.pauses.permit(connected_at) else {
+            let Some(propose_until) = router.pauses.permit(connected_at) else {
                 return Err(io::Error::other("this node has stood still"));
             };
             let time = Duration::from_millis(u64::from(ms));
-            let propose_until = propose_until.min(Until::after(core.pauses.check(), time));
+            let propose_until = propose_until.min(Until::after(router.pauses.check(), time));
             let began = Instant::now();
             let until = began + time;
-            let (core, backlog) = (core.clone(), backlog.clone());
+            let (router, backlog) = (router.clone(), backlog.clone());
             let call = match proposal(call, propose_until) {
                 Ok((group, command, propose_until)) => {
                     let answer = move |result| {
                         slot.send(backlog.add(number, Reply::Proposed(result)));
                     };
-                    match check(&core, group, &command) {
+                    match check(&router, group, &command) {
                         Ok(write) => {
-                            let calls = core.clone();
+                            let calls = router.clone();
                             let then = move |written: Written| {
                                 if let Some(steps) = written.steps {
-                                    note_steps(&core.metrics, group, write, began, &steps);
+                                    note_steps(&router.metrics, group, write, began, &steps);
                                 }
                                 answer(written.result);
                             };
@@ -255,7 +255,7 @@ async fn serve_calls(
                 Err(call) => call,
             };
             tokio::spawn(async move {
-                let served = serve_call(&core, &backlog, call, until);
+                let served = serve_call(&router, &backlog, call, until);
                 // After that nobody waits for the reply.
                 if let Ok(reply) = timeout_at(until, served).await {
                     slot.send(backlog.add(number, reply));
@@ -286,14 +286,14 @@ fn complete(call: Call, large: &mut Bytes) -> Option<Call> {
 }
 
 /// Serves a call, unless it is a read without capacity for its answer.
-async fn serve_call(core: &Core, backlog: &ReplyBacklog, call: Call, until: Instant) -> Reply {
+async fn serve_call(router: &Router, backlog: &ReplyBacklog, call: Call, until: Instant) -> Reply {
     if matches!(call, Call::Read(_)) && backlog.is_full() {
         return Reply::Read(Err(ConsensusError::Overloaded));
     }
     if matches!(call, Call::Inquire { .. }) && backlog.is_full() {
         return Reply::Answer(Err(ConsensusError::Overloaded));
     }
-    carry_out(core, call, until).await
+    carry_out(router, call, until).await
 }
 
 /// What a call proposes, and until when at the latest. `Err`: it is another call.
@@ -308,35 +308,35 @@ fn proposal(call: Call, until: Until) -> Result<(GroupId, Bytes, Until), Call> {
 }
 
 /// Carries out a call that proposes nothing.
-async fn carry_out(core: &Core, call: Call, until: Instant) -> Reply {
+async fn carry_out(router: &Router, call: Call, until: Instant) -> Reply {
     match call {
-        Call::Clock => Reply::Clock(core.pauses.check()),
+        Call::Clock => Reply::Clock(router.pauses.check()),
         Call::Command(_) | Call::Propose { .. } | Call::ProposeSoon { .. } => {
             let why = "a command without what proposes it";
             Reply::Proposed(Err(ConsensusError::Refused(why.into())))
         }
-        Call::Read(read) => Reply::Read(core.read_as_leader(read, until).await).cut_to_frame(),
-        Call::ReadIndex { group } => Reply::Index(core.calls().read_index(group).await),
+        Call::Read(read) => Reply::Read(router.read_as_leader(read, until).await).cut_to_frame(),
+        Call::ReadIndex { group } => Reply::Index(router.calls().read_index(group).await),
         Call::Inquire { inquiry, waits } => {
             // A wait that finds nothing is answered, too, while its caller is still there.
             let left = until.saturating_duration_since(Instant::now());
-            Reply::Answer(core.calls().inquire(*inquiry, until - left / 5, waits).await)
+            Reply::Answer(router.calls().inquire(*inquiry, until - left / 5, waits).await)
         }
-        Call::Chain { group, call } => Reply::Chain(core.calls().chain(group, call).await.map(Box::new)),
+        Call::Chain { group, call } => Reply::Chain(router.calls().chain(group, call).await.map(Box::new)),
         Call::Chains(groups) => {
-            let mut chains = core.calls().chains().to_vec();
+            let mut chains = router.calls().chains().to_vec();
             chains.retain(|chain| groups.contains(&chain.group));
             Reply::Chains(chains)
         }
-        Call::Members(request) => Reply::Members(core.calls().members(request).await),
+        Call::Members(request) => Reply::Members(router.calls().members(request).await),
         Call::Drain(drains) => {
             // It takes effect at once, and is shown by the view.
-            let _ = core.calls().admin(AdminRequest::Drain { drains }).await;
+            let _ = router.calls().admin(AdminRequest::Drain { drains }).await;
             Reply::Drained
         }
         Call::Transfer { to } => {
             let to = to.map(NodeId);
-            Reply::Transferred(core.calls().admin(AdminRequest::TransferLeadership { to }).await)
+            Reply::Transferred(router.calls().admin(AdminRequest::TransferLeadership { to }).await)
         }
     }
 }
@@ -355,10 +355,10 @@ fn note_steps(metrics: &Metrics, group: GroupId, write: Option<WriteId>, began: 
 }
 
 /// Checks a command that another gateway has sent. Returns which write it is.
-fn check(core: &Core, group: GroupId, command: &Bytes) -> Result<Option<WriteId>, ConsensusError> {
+fn check(router: &Router, group: GroupId, command: &Bytes) -> Result<Option<WriteId>, ConsensusError> {
     match decode_record(command) {
         // Without a chain a node of an older release may be a replica, and would end on it. This node may learn of one in a moment.
-        Ok(Command::Seal) if !core.has_chain(group) => Err(ConsensusError::NotReady),
+        Ok(Command::Seal) if !router.has_chain(group) => Err(ConsensusError::NotReady),
         Ok(Command::Seal) => Ok(None),
         _ if group.is_meta() => {
             let why = "only its leader writes to the meta group";
@@ -459,7 +459,7 @@ mod tests {
     fn a_seal_of_another_node_is_taken_only_where_there_is_a_chain() {
         let mut node = TestNode::new(Config::default());
         node.consensus_sends(&FromConsensus::Chains(vec![sound(META_GROUP)]));
-        let taken = |group, command| check(&node.core, group, &encode_command(&command)).is_ok();
+        let taken = |group, command| check(&node.router, group, &encode_command(&command)).is_ok();
         assert!(taken(META_GROUP, Command::Seal));
         assert!(!taken(FIRST_DATA_GROUP, Command::Seal));
         assert!(!taken(META_GROUP, Command::Tick));
@@ -469,15 +469,15 @@ mod tests {
     async fn no_read_is_carried_out_while_the_backlog_is_full() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let core = node.core.clone();
+        let router = node.router.clone();
         let read =
             || Call::Read(ReadRequest { group: FIRST_DATA_GROUP, epoch: 1, min_index: 0, query: Query::Elections });
         let (full, free) = (ReplyBacklog::default(), ReplyBacklog::default());
         fill(&full);
-        let served = poll!(pin!(serve_call(&core, &full, read(), later())));
+        let served = poll!(pin!(serve_call(&router, &full, read(), later())));
         assert_eq!(served, Poll::Ready(refused()));
         assert!(node.has_no_call());
-        let mut served = pin!(serve_call(&core, &free, read(), later()));
+        let mut served = pin!(serve_call(&router, &free, read(), later()));
         let asked = node.next_call(served.as_mut()).await;
         assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
     }

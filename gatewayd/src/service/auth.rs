@@ -4,7 +4,7 @@ use crate::auth::caller::{TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
 use crate::auth::policy::{is_used, mode_of};
 use crate::auth::{Need, Policy, Secrets, Transport, Who, apply};
-use crate::router::{Core, Fresh};
+use crate::router::{Fresh, Router};
 use crate::service::bft::hex;
 use crate::service::kv::left_ms;
 use crate::stats::{ask_others, is_newcomer_closed};
@@ -33,7 +33,7 @@ fn precondition(why: impl Into<String>, remedy: &str) -> ApiError {
     ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)
 }
 
-impl Core {
+impl Router {
     /// Asks all members that are online.
     async fn members_security(&self, anonymous: bool) -> Vec<Member> {
         let me = self.view().map(|view| view.me.name.clone()).unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use crate::auth::Who;
 use crate::diagnostics;
-use crate::router::{Core, Fresh, ReadKey};
+use crate::router::{Fresh, ReadKey, Router};
 use crate::service::tamperlock::{self, node_name, verifier_key};
 use bytes::Bytes;
 use mareedb_api::{ApiError, SCHEMA_VERSION, v1};
@@ -20,10 +20,10 @@ const NONCE_BYTES_MAX: usize = 128;
 const BLOCK_WAIT: Duration = Duration::from_millis(700);
 
 /// The answer to `GET /v1/bft`. NOT_READY until consensusd has reported.
-pub(crate) fn status(core: &Core) -> Result<v1::BftStatus, ApiError> {
-    let view = core.view().filter(|view| view.bft.is_some() || !core.is_bft());
-    let view = view.ok_or_else(|| core.not_ready())?;
-    Ok(document(&view, &tamperlock::chains(core, &view)))
+pub(crate) fn status(router: &Router) -> Result<v1::BftStatus, ApiError> {
+    let view = router.view().filter(|view| view.bft.is_some() || !router.is_bft());
+    let view = view.ok_or_else(|| router.not_ready())?;
+    Ok(document(&view, &tamperlock::chains(router, &view)))
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
@@ -105,36 +105,44 @@ fn validator(view: &ClusterView, validator: &ValidatorView) -> v1::Validator {
 }
 
 /// Has this node approve a guard. Returns the status, which shows the guard or who approves it so far.
-pub(crate) async fn set_guard(core: &Core, who: &Who, request: v1::GuardRequest) -> Result<v1::BftStatus, ApiError> {
-    core.require_bft("guards")?;
-    let deadline = core.deadline(request.timeout_ms)?;
+pub(crate) async fn set_guard(
+    router: &Router,
+    who: &Who,
+    request: v1::GuardRequest,
+) -> Result<v1::BftStatus, ApiError> {
+    router.require_bft("guards")?;
+    let deadline = router.deadline(request.timeout_ms)?;
     let keys = request.keys.iter().map(|key| <[u8; 32]>::try_from(&key[..]));
     let keys =
         keys.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("an Ed25519 public key has 32 bytes"))?;
     let guards = |view: &Option<Arc<ClusterView>>| Some(view.as_ref()?.bft.as_ref()?.guards.clone());
-    let before = guards(&core.view());
-    core.change_members(who, MembersAction::Guard { prefix: request.prefix.into(), keys }, deadline).await?;
-    let mut views = core.calls().watch_view();
+    let before = guards(&router.view());
+    router.change_members(who, MembersAction::Guard { prefix: request.prefix.into(), keys }, deadline).await?;
+    let mut views = router.calls().watch_view();
     let _ = timeout_at(deadline.min(Instant::now() + BLOCK_WAIT), views.wait_for(|view| guards(view) != before)).await;
-    status(core)
+    status(router)
 }
 
 /// Reads a key, with the signatures of more validators than can lie.
-pub(crate) async fn attest(core: &Core, who: &Who, request: v1::AttestRequest) -> Result<v1::Attestation, ApiError> {
-    core.require_bft("attested reads")?;
-    core.check_key(format_args!("the key"), &request.key)?;
+pub(crate) async fn attest(
+    router: &Router,
+    who: &Who,
+    request: v1::AttestRequest,
+) -> Result<v1::Attestation, ApiError> {
+    router.require_bft("attested reads")?;
+    router.check_key(format_args!("the key"), &request.key)?;
     if !(1..=NONCE_BYTES_MAX).contains(&request.nonce.len()) {
         return Err(ApiError::bad_request(format!(
             "the nonce has {} bytes: 1 to {NONCE_BYTES_MAX} random ones are wanted",
             request.nonce.len()
         )));
     }
-    let deadline = core.deadline(request.timeout_ms)?;
-    let (read, permit) = core.authorize(who, "get", ReadKey(request.key), Fresh::Linearizable, deadline).await?;
+    let deadline = router.deadline(request.timeout_ms)?;
+    let (read, permit) = router.authorize(who, "get", ReadKey(request.key), Fresh::Linearizable, deadline).await?;
     let ReadKey(key) = &*read;
-    let attested = core.ask_attestation(key, &request.nonce, deadline).await;
+    let attested = router.ask_attestation(key, &request.nonce, deadline).await;
     let attested = permit.end_read(&read, attested, |_| 0, deadline).await?;
-    let view = core.view().ok_or_else(|| core.not_ready())?;
+    let view = router.view().ok_or_else(|| router.not_ready())?;
     let validators = attested.signers.into_iter().map(|signer| v1::Attestor {
         key: key_text(&view, signer.node, &signer.public_key),
         signature: signer.signature.unwrap_or_default(),

@@ -4,7 +4,7 @@
 
 use crate::auth::{Keys, Need, Who};
 use crate::limits::pauses;
-use crate::router::{Core, Fresh, about_to_stop, unexpected_answer};
+use crate::router::{Fresh, Router, about_to_stop, unexpected_answer};
 use crate::service::kv::{continue_at, display_key, left_ms};
 use crate::service::watch::Watch;
 use bytes::Bytes;
@@ -59,7 +59,7 @@ fn grant_key(request: &v1::LockRequest) -> String {
     format!("lock-{}", crate::service::bft::hex(&sha256(&[parts.as_flattened()])))
 }
 
-impl Core {
+impl Router {
     /// LEASE-5: tokens are revisions, and only those of one partition are sure to grow from holder to holder.
     fn check_queue_in_one_partition(&self, name: &[u8]) -> Result<(), ApiError> {
         let [start, end] = queue_range(name);
@@ -132,11 +132,11 @@ impl Core {
             }
         }
         // In a task of its own, which leaves the queue also when the client has gone.
-        let (core, who, (answer, answered)) = (self.clone(), who.clone(), oneshot::channel());
+        let (router, who, (answer, answered)) = (self.clone(), who.clone(), oneshot::channel());
         tokio::spawn(pauses::serve(self.pauses.connection(), async move {
             match request.lease {
-                0 => core.lock_with_ttl(&who, request, answer).await,
-                _ => drop(answer.send(core.lock_with_lease(&who, &request).await)),
+                0 => router.lock_with_ttl(&who, request, answer).await,
+                _ => drop(answer.send(router.lock_with_lease(&who, &request).await)),
             }
         }));
         answered.await.unwrap_or_else(|_| Err(about_to_stop()))

@@ -1,7 +1,7 @@
 //! Partitions for operators (docs/partitions.md): the list, splits and moves. REST and gRPC both call this.
 
 use crate::auth::Who;
-use crate::router::Core;
+use crate::router::Router;
 use crate::service::tamperlock::node_name;
 use mareedb_api::{ApiError, SCHEMA_VERSION, v1};
 use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
@@ -55,8 +55,8 @@ fn status(view: &ClusterView, group: &GroupView) -> v1::PartitionStatus {
     }
 }
 
-pub(crate) fn list(core: &Core) -> Result<v1::PartitionList, ApiError> {
-    let view = core.view().filter(|view| !view.partitions().is_empty()).ok_or_else(|| core.not_ready())?;
+pub(crate) fn list(router: &Router) -> Result<v1::PartitionList, ApiError> {
+    let view = router.view().filter(|view| !view.partitions().is_empty()).ok_or_else(|| router.not_ready())?;
     let settings = view.partition_settings;
     Ok(v1::PartitionList {
         schema_version: SCHEMA_VERSION,
@@ -70,38 +70,46 @@ pub(crate) fn list(core: &Core) -> Result<v1::PartitionList, ApiError> {
 
 /// Has the coordinator carry out an action, and waits a moment until this node's view shows it.
 async fn change(
-    core: &Core,
+    router: &Router,
     who: &Who,
     action: PartitionAction,
     timeout_ms: u64,
     is_shown: impl Fn(&v1::PartitionStatus) -> bool,
 ) -> Result<v1::PartitionList, ApiError> {
-    let deadline = core.deadline(timeout_ms)?;
-    if !core.is_bft() {
+    let deadline = router.deadline(timeout_ms)?;
+    if !router.is_bft() {
         // A leader of an earlier level would not know the request.
-        core.await_level(PARTITION_LEVEL, deadline).await?;
+        router.await_level(PARTITION_LEVEL, deadline).await?;
     }
-    core.change_members(who, MembersAction::Partition(action), deadline).await?;
+    router.change_members(who, MembersAction::Partition(action), deadline).await?;
     let until = deadline.min(Instant::now() + SHOWN_LIMIT);
     loop {
-        let list = list(core)?;
+        let list = list(router)?;
         if list.partitions.iter().any(&is_shown) || Instant::now() >= until {
             return Ok(list);
         }
-        core.wait_to_retry(SHOWN_LIMIT, until).await;
+        router.wait_to_retry(SHOWN_LIMIT, until).await;
     }
 }
 
-pub(crate) async fn split(core: &Core, who: &Who, request: v1::SplitRequest) -> Result<v1::PartitionList, ApiError> {
+pub(crate) async fn split(
+    router: &Router,
+    who: &Who,
+    request: v1::SplitRequest,
+) -> Result<v1::PartitionList, ApiError> {
     let at = request.key;
     if !(1..=BORDER_BYTES_MAX).contains(&at.len()) {
         let why = format!("key has {} bytes: a partition begins at a key of 1 to {BORDER_BYTES_MAX}", at.len());
         return Err(ApiError::bad_request(why).with_remedy("The key need not exist: take its beginning."));
     }
-    change(core, who, PartitionAction::Split { at: at.clone() }, request.timeout_ms, |it| it.start == at).await
+    change(router, who, PartitionAction::Split { at: at.clone() }, request.timeout_ms, |it| it.start == at).await
 }
 
-pub(crate) async fn move_one(core: &Core, who: &Who, request: v1::MoveRequest) -> Result<v1::PartitionList, ApiError> {
+pub(crate) async fn move_one(
+    router: &Router,
+    who: &Who,
+    request: v1::MoveRequest,
+) -> Result<v1::PartitionList, ApiError> {
     let v1::MoveRequest { id, from, to, leader, unpin, timeout_ms } = request;
     let group = GroupId(u32::try_from(id).map_err(|_| ApiError::bad_request(format!("{id} is no id of a partition")))?);
     let action = match (from.is_empty(), to.is_empty(), leader.is_empty(), unpin) {
@@ -119,5 +127,5 @@ pub(crate) async fn move_one(core: &Core, who: &Who, request: v1::MoveRequest) -
                 || it.preferred_leader.as_ref() == Some(&leader)
                 || (unpin && !it.replicas_pinned && !it.leader_pinned))
     };
-    change(core, who, action, timeout_ms, is_shown).await
+    change(router, who, action, timeout_ms, is_shown).await
 }

@@ -1,6 +1,6 @@
 //! What protects this node, as it is shown; and the task that follows what the supervisor posts of certificates and the audit log.
 
-use crate::router::{Core, Fresh};
+use crate::router::{Fresh, Router};
 use crate::tls::PlainKind;
 use mareedb_api::v1;
 use mareedb_config::{TlsMode, is_loopback};
@@ -31,8 +31,8 @@ fn needed_certificate((kind, validity): &(Expiring, Validity)) -> v1::NeededCert
 }
 
 /// All but the sandboxes, which the supervisor tells.
-pub(crate) fn status(core: &Core) -> v1::Security {
-    let (tls, policy) = (&core.peers().tls, core.access.policy(Fresh::Local));
+pub(crate) fn status(router: &Router) -> v1::Security {
+    let (tls, policy) = (&router.peers().tls, router.access.policy(Fresh::Local));
     let node = tls.node();
     v1::Security {
         tls_mode: tls.mode().as_str().into(),
@@ -40,15 +40,15 @@ pub(crate) fn status(core: &Core) -> v1::Security {
         needed_certificates: node.iter().flat_map(|node| &node.expiring).map(needed_certificate).collect(),
         certificate_expires_unix_ms: node.map_or(0, |node| node.expires_unix_s.saturating_mul(1_000)),
         certificate_problem: tls.problem().unwrap_or_default(),
-        tls_problems: core.peers().tls_problems(),
+        tls_problems: router.peers().tls_problems(),
         plain_clients: tls.plain.count(PlainKind::Client).1,
         plain_peers: tls.plain.count(PlainKind::Peer).1,
         plain_callers: if tls.mode() == TlsMode::Permissive { tls.plain.callers() } else { Vec::new() },
         auth_mode: policy.as_ref().map(|policy| policy.mode.into()).unwrap_or_default(),
         auth_number: policy.as_ref().map_or(0, |policy| policy.document.number),
         // SEC-12
-        is_open: policy.is_some_and(|policy| policy.is_open()) && !is_loopback(&core.config.server.listen_addr),
-        audit_problem: core.audit.trouble().unwrap_or_default(),
+        is_open: policy.is_some_and(|policy| policy.is_open()) && !is_loopback(&router.config.server.listen_addr),
+        audit_problem: router.audit.trouble().unwrap_or_default(),
         ..v1::Security::default()
     }
 }
@@ -57,13 +57,13 @@ pub(crate) fn status(core: &Core) -> v1::Security {
 ///
 /// # Errors
 /// TLS is on, and there are none.
-pub(crate) fn start(core: Arc<Core>) -> Result<(), DaemonError> {
+pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
     let certificates = inherited(CERTIFICATES_FD).map(Posted::<Certificates>::from);
     let problem = inherited(AUDIT_PROBLEM_FD).map(Posted::<AuditProblem>::from);
     if let Some(pipe) = inherited(AUDIT_FD) {
-        core.audit.pipe.get_or_init(|| pipe);
+        router.audit.pipe.get_or_init(|| pipe);
     }
-    let own = core.clone();
+    let own = router.clone();
     let look = move || {
         if let Some(problem) = problem.as_ref().and_then(Posted::read) {
             *own.audit.problem.lock() = problem;
@@ -73,21 +73,21 @@ pub(crate) fn start(core: Arc<Core>) -> Result<(), DaemonError> {
         }
     };
     look();
-    if core.config.tls.mode != TlsMode::Off && core.peers().tls.node().is_none() {
+    if router.config.tls.mode != TlsMode::Off && router.peers().tls.node().is_none() {
         // They were being written. The next start finds them.
         return Err(DaemonError::Failed(ExitCode::Failed, "the supervisor has posted no certificate".into()));
     }
-    crate::auth::follow_users_marker(&core);
-    tokio::spawn(warn_if_open(core.clone()));
+    crate::auth::follow_users_marker(&router);
+    tokio::spawn(warn_if_open(router.clone()));
     tokio::spawn(async move {
         for looks in 0_u64.. {
             if looks % WARNING_LOOKS == 0 {
-                for found in crate::diagnostics::expiries("this node", &status(&core), wall_ms()) {
+                for found in crate::diagnostics::expiries("this node", &status(&router), wall_ms()) {
                     tracing::warn!("{} (docs/tls.md)", found.message);
                 }
             }
             if looks % SUM_LOOKS == 0 {
-                core.audit.write_sums();
+                router.audit.write_sums();
             }
             tokio::time::sleep(LOOK_INTERVAL).await;
             look();
@@ -97,10 +97,10 @@ pub(crate) fn start(core: Arc<Core>) -> Result<(), DaemonError> {
 }
 
 /// SEC-12
-async fn warn_if_open(core: Arc<Core>) {
-    core.access.known(Fresh::Linearizable).await;
-    core.access.known(Fresh::Local).await;
-    if status(&core).is_open {
+async fn warn_if_open(router: Arc<Router>) {
+    router.access.known(Fresh::Linearizable).await;
+    router.access.known(Fresh::Local).await;
+    if status(&router).is_open {
         tracing::warn!(
             "whoever reaches this node's ports may read and write all keys: docs/users.md says how to close it"
         );

@@ -1,6 +1,6 @@
 //! From counters that only grow to samples: what happened between two looks at them.
 
-use crate::router::Core;
+use crate::router::Router;
 use crate::status::Boards;
 use mareedb_api::{ErrorCode, v1};
 use mareedb_ipc::{BOUNDS_US, Cell, Counted, SAMPLE_BYTES_MAX};
@@ -37,15 +37,15 @@ pub(crate) struct Counters {
 
 impl Counters {
     /// What this node has counted until now.
-    pub(crate) fn now(core: &Core, boards: &Boards) -> Counters {
+    pub(crate) fn now(router: &Router, boards: &Boards) -> Counters {
         let mut counters = Counters {
-            write_times: core.metrics.writes(),
-            read_times: core.metrics.reads(),
-            steps: core.metrics.steps(core.is_bft()),
+            write_times: router.metrics.writes(),
+            read_times: router.metrics.reads(),
+            steps: router.metrics.steps(router.is_bft()),
             ..Counters::default()
         };
         counters.steps[DISK] = boards.storage.read(Cell::LogWrites).unwrap_or_default();
-        for ((operation, code), count) in core.metrics.requests() {
+        for ((operation, code), count) in router.metrics.requests() {
             if let Some(at) = FAILURES.iter().position(|one| one.as_str() == code) {
                 counters.failed[at] += count;
             } else if code == "CANCELLED" {

@@ -1,6 +1,6 @@
 //! How much of what a node's busiest part can do is used.
 
-use crate::router::Core;
+use crate::router::Router;
 use crate::status::Boards;
 use mareedb_ipc::{Cell, DaemonStatus, LinkUsage, Role};
 
@@ -66,12 +66,12 @@ fn permille(part: u64, whole: u64) -> u32 {
 }
 
 /// The busiest part of this node, in thousandths.
-pub(crate) fn busiest(core: &Core, boards: &Boards, processors: &mut Processors) -> (u32, Part) {
+pub(crate) fn busiest(router: &Router, boards: &Boards, processors: &mut Processors) -> (u32, Part) {
     let daemon = |role: Role, part: Part| {
         let status: Option<DaemonStatus> = boards.supervisor.read(Cell::Daemon(role));
         (status.map_or(0, |status| status.busiest_thread), part)
     };
-    let (taken, limit) = core.admission.places();
+    let (taken, limit) = router.admission.places();
     let links: Vec<LinkUsage> = boards.supervisor.read(Cell::Links).unwrap_or_default();
     let rings = links.iter().map(|link| permille(link.used, link.capacity));
     let parts = [

@@ -13,7 +13,7 @@ mod recorder;
 pub(crate) use counters::{DISK, FAILURES, STEPS};
 pub(crate) use poll::{ask_others, is_newcomer_closed};
 
-use crate::router::Core;
+use crate::router::Router;
 use crate::status::{self, Boards};
 use counters::quantile_us;
 use mareedb_api::v1;
@@ -56,7 +56,7 @@ pub(crate) struct Told {
 
 /// What this node knows of itself and others.
 pub struct Vitals {
-    core: Arc<Core>,
+    router: Arc<Router>,
     boards: Arc<Boards>,
     recorder: Mutex<Recorder>,
     others: Mutex<Others>,
@@ -93,11 +93,11 @@ pub(crate) type SamplesByNode = BTreeMap<String, Vec<v1::Sample>>;
 
 impl Vitals {
     /// Goes on with what the last run of gatewayd has left.
-    pub fn new(core: Arc<Core>, boards: Arc<Boards>, store: SampleStore) -> Arc<Vitals> {
-        core.disk_space.attach(boards.clone());
-        let recorder = Recorder::new(store, &core, &boards, wall_ms());
+    pub fn new(router: Arc<Router>, boards: Arc<Boards>, store: SampleStore) -> Arc<Vitals> {
+        router.disk_space.attach(boards.clone());
+        let recorder = Recorder::new(store, &router, &boards, wall_ms());
         Arc::new(Vitals {
-            core,
+            router,
             boards,
             recorder: Mutex::new(recorder),
             others: Mutex::default(),
@@ -116,9 +116,9 @@ impl Vitals {
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             }
             self.look(wall_ms());
-            let is_watched = *self.watched_until.lock() > Instant::now() || self.core.disk_space.is_any_low();
+            let is_watched = *self.watched_until.lock() > Instant::now() || self.router.disk_space.is_any_low();
             tokio::select! {
-                () = async { self.asker.lock().await.turn(&self.core, &self, is_watched).await } => {}
+                () = async { self.asker.lock().await.turn(&self.router, &self, is_watched).await } => {}
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             }
         }
@@ -126,8 +126,8 @@ impl Vitals {
 
     /// Takes the samples that are due, and keeps them beside those of the others.
     fn look(&self, now_ms: u64) {
-        self.core.metrics.partition_writes.turn(now_ms);
-        if let Some(view) = self.core.view() {
+        self.router.metrics.partition_writes.turn(now_ms);
+        if let Some(view) = self.router.view() {
             let missed_ms = &mut self.others.lock().missed_ms;
             let members = view.members.iter().map(|member| {
                 let before = missed_ms.get(&member.name).filter(|_| member.online);
@@ -140,7 +140,7 @@ impl Vitals {
         let hour_ago = now_ms.saturating_sub(HOUR_MS);
         let samples = {
             let mut recorder = self.recorder.lock();
-            recorder.look(&self.core, &self.boards, now_ms);
+            recorder.look(&self.router, &self.boards, now_ms);
             recorder.samples(Series::TenSeconds, newest.max(hour_ago), now_ms)
         };
         if !me.is_empty() && !samples.is_empty() {
@@ -187,11 +187,11 @@ impl Vitals {
             told.samples = recorder.samples(series, request.since_unix_ms, now_ms);
         }
         let hour_ago = now_ms.saturating_sub(HOUR_MS);
-        told.slow = self.core.metrics.slow.parts(request.slow_since_unix_ms.max(hour_ago));
+        told.slow = self.router.metrics.slow.parts(request.slow_since_unix_ms.max(hour_ago));
         // What is later is from before the clock was set back, and was told then.
         told.slow.retain(|part| part.at_unix_ms <= now_ms);
         if request.anonymous {
-            told.anonymous = self.core.access.anonymous.lately(&told.node);
+            told.anonymous = self.router.access.anonymous.lately(&told.node);
         }
         if request.others {
             let others = self.others.lock();
@@ -207,12 +207,12 @@ impl Vitals {
     fn own(&self, now_ms: u64) -> v1::VitalsResponse {
         let (minute, usual_us, full_in_s, lately) = {
             let recorder = self.recorder.lock();
-            let minute = recorder.last_minute(&self.core, &self.boards);
+            let minute = recorder.last_minute(&self.router, &self.boards);
             let lately = recorder.samples(Series::Seconds, now_ms.saturating_sub(LATELY_MS), now_ms);
             let usual_us = recorder.usual_us().to_vec();
             (minute, usual_us, recorder.full_in_s(), sum(&lately))
         };
-        let view = self.core.view();
+        let view = self.router.view();
         let heard = view.iter().flat_map(|view| {
             let others = view.members.iter();
             others.filter(|member| Some(member.id) != view.me.id)
@@ -227,7 +227,7 @@ impl Vitals {
             at_unix_ms: now_ms,
             node: view.as_ref().map_or_else(String::new, |view| view.me.name.clone()),
             // The supervisor's board is filled before gatewayd starts.
-            status: status::node(&self.core, &self.boards).ok(),
+            status: status::node(&self.router, &self.boards).ok(),
             step_us: minute.step_us(),
             disk_writes: minute.steps[DISK].count(),
             usual_us,
@@ -236,9 +236,9 @@ impl Vitals {
             heard: heard.collect(),
             full_in_s,
             lately: Some(lately),
-            partitions: self.core.metrics.partition_writes.rates(),
-            put_reserve_bytes: Some(self.core.disk_space.local().put_reserve),
-            delete_reserve_bytes: Some(self.core.disk_space.local().delete_reserve),
+            partitions: self.router.metrics.partition_writes.rates(),
+            put_reserve_bytes: Some(self.router.disk_space.local().put_reserve),
+            delete_reserve_bytes: Some(self.router.disk_space.local().delete_reserve),
             ..v1::VitalsResponse::default()
         }
     }
@@ -247,13 +247,13 @@ impl Vitals {
     fn hear(&self, node: &str, mut told: Told) {
         let samples = std::mem::take(&mut told.vitals.samples);
         let memories = std::mem::take(&mut told.vitals.others);
-        let view = self.core.view();
+        let view = self.router.view();
         let me = view.as_ref().map(|view| view.me.name.clone());
         let is_member = |name: &str| {
             let view = view.as_ref();
             view.is_some_and(|view| view.member_named(name).is_some())
         };
-        self.core.disk_space.report(node, &told.vitals, is_member);
+        self.router.disk_space.report(node, &told.vitals, is_member);
         let memories = memories.into_iter().filter(|memory| is_member(&memory.node));
         let mut others = self.others.lock();
         others.keep(node, samples);
@@ -287,7 +287,7 @@ impl Vitals {
         let mut parts: BTreeMap<String, Vec<v1::SlowPart>> =
             nodes.map(|(node, parts)| (node.clone(), parts.values().cloned().collect())).collect();
         drop(others);
-        let own = self.core.metrics.slow.parts(now_ms.saturating_sub(HOUR_MS));
+        let own = self.router.metrics.slow.parts(now_ms.saturating_sub(HOUR_MS));
         parts.insert(self.name(), own);
         parts
     }
@@ -342,7 +342,7 @@ impl Vitals {
 
     /// The name of this node.
     pub(crate) fn name(&self) -> String {
-        let view = self.core.view();
+        let view = self.router.view();
         view.map_or_else(String::new, |view| view.me.name.clone())
     }
 }

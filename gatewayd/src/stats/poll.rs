@@ -2,7 +2,7 @@
 
 use super::{Told, Vitals};
 use crate::limits::decoding::{Counted, Parts};
-use crate::router::Core;
+use crate::router::Router;
 use crate::tls::Socket;
 use hyper_util::rt::TokioIo;
 use mareedb_api::v1;
@@ -65,9 +65,9 @@ struct Asked {
 
 impl Asker {
     /// Asks whom it is time to ask: all of them when somebody `is_watching`.
-    pub(super) async fn turn(&mut self, core: &Core, vitals: &Vitals, is_watching: bool) {
-        self.follow(core);
-        let me = core.view().map(|view| view.me.name.clone());
+    pub(super) async fn turn(&mut self, router: &Router, vitals: &Vitals, is_watching: bool) {
+        self.follow(router);
+        let me = router.view().map(|view| view.me.name.clone());
         let now = Instant::now();
         let due = self.members.iter_mut().filter(|(_, asked)| {
             // Slightly early, since turns do not come to the millisecond.
@@ -80,7 +80,7 @@ impl Asker {
                 from: me.clone().unwrap_or_default(),
                 since_unix_ms,
                 step_s: 10,
-                others: !asked.has_told_others && !core.is_bft(),
+                others: !asked.has_told_others && !router.is_bft(),
                 anonymous: false,
                 slow_since_unix_ms,
             };
@@ -124,22 +124,22 @@ impl Asker {
     }
 
     /// Keeps a connection to each other member, and to no one else.
-    fn follow(&mut self, core: &Core) {
-        let Some(view) = core.view() else { return };
+    fn follow(&mut self, router: &Router) {
+        let Some(view) = router.view() else { return };
         let others = || {
             let members = view.members.iter();
             members.filter(|member| Some(member.id) != view.me.id && !member.addr.is_empty())
         };
         self.members.retain(|name, asked| {
             others().any(|member| member.name == *name && member.addr == asked.addr)
-                && asked.is_plain == core.peers().is_plain(&asked.addr)
+                && asked.is_plain == router.peers().is_plain(&asked.addr)
         });
         for member in others() {
             if self.members.contains_key(&member.name) {
                 continue;
             }
-            let is_plain = core.peers().is_plain(&member.addr);
-            let Some(client) = client(core, &member.addr, Some(&member.name), is_plain) else {
+            let is_plain = router.peers().is_plain(&member.addr);
+            let Some(client) = client(router, &member.addr, Some(&member.name), is_plain) else {
                 continue;
             };
             let asked =
@@ -150,9 +150,9 @@ impl Asker {
 }
 
 /// Asks a node that is no member yet whether it is closed; `None`: it does not say.
-pub(crate) async fn is_newcomer_closed(core: &Core, addr: &str) -> Option<bool> {
+pub(crate) async fn is_newcomer_closed(router: &Router, addr: &str) -> Option<bool> {
     let request = v1::VitalsRequest { slow_since_unix_ms: u64::MAX, ..v1::VitalsRequest::default() };
-    match ask(&mut client(core, addr, None, false)?, request).await {
+    match ask(&mut client(router, addr, None, false)?, request).await {
         Ok(told) => Some(told.vitals.status?.security?.auth_mode == AuthMode::Closed.as_str()),
         // To that node this one is a stranger.
         Err(Silence::Denied) => Some(true),
@@ -161,8 +161,8 @@ pub(crate) async fn is_newcomer_closed(core: &Core, addr: &str) -> Option<bool> 
 }
 
 /// A client of a node. It connects when it is used, with this node's certificate unless `is_plain`. Without a name any node of the cluster will do.
-fn client(core: &Core, addr: &str, name: Option<&str>, is_plain: bool) -> Option<Client> {
-    let (peers, node) = (core.shared_peers(), Arc::new((addr.to_owned(), name.map(str::to_owned))));
+fn client(router: &Router, addr: &str, name: Option<&str>, is_plain: bool) -> Option<Client> {
+    let (peers, node) = (router.shared_peers(), Arc::new((addr.to_owned(), name.map(str::to_owned))));
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
     let connect = tower::service_fn(move |_| {
         let (peers, node) = (peers.clone(), node.clone());
@@ -181,7 +181,7 @@ fn client(core: &Core, addr: &str, name: Option<&str>, is_plain: bool) -> Option
     });
     let channel = endpoint.connect_timeout(ANSWER_LIMIT).connect_with_connector_lazy(connect);
     let (bytes_max, parts_max) =
-        if core.is_bft() { (BFT_ANSWER_BYTES_MAX, BFT_PARTS_MAX) } else { (ANSWER_BYTES_MAX, usize::MAX) };
+        if router.is_bft() { (BFT_ANSWER_BYTES_MAX, BFT_PARTS_MAX) } else { (ANSWER_BYTES_MAX, usize::MAX) };
     Some(Client {
         grpc: Grpc::new(channel).max_decoding_message_size(bytes_max),
         parts: Parts { max: parts_max, depth: DEPTH },
@@ -189,13 +189,16 @@ fn client(core: &Core, addr: &str, name: Option<&str>, is_plain: bool) -> Option
 }
 
 /// Asks all other members now. Returns their names, each with its answer if it gave one.
-pub(crate) async fn ask_others(core: &Core, request: v1::VitalsRequest) -> Vec<(String, Option<v1::VitalsResponse>)> {
-    let Some(view) = core.view() else {
+pub(crate) async fn ask_others(
+    router: &Router,
+    request: v1::VitalsRequest,
+) -> Vec<(String, Option<v1::VitalsResponse>)> {
+    let Some(view) = router.view() else {
         return Vec::new();
     };
     let others = view.members.iter().filter(|member| Some(member.id) != view.me.id);
     let answers = others.map(|member| {
-        let client = client(core, &member.addr, Some(&member.name), core.peers().is_plain(&member.addr))
+        let client = client(router, &member.addr, Some(&member.name), router.peers().is_plain(&member.addr))
             .filter(|_| member.online);
         let (name, request) = (member.name.clone(), request.clone());
         async move {

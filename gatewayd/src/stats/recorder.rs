@@ -2,7 +2,7 @@
 
 use super::counters::{Counters, STEPS, encode};
 use super::load::{Processors, busiest};
-use crate::router::Core;
+use crate::router::Router;
 use crate::status::Boards;
 use mareedb_api::v1;
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
@@ -41,8 +41,8 @@ struct Span {
 }
 
 impl Recorder {
-    pub(crate) fn new(store: SampleStore, core: &Core, boards: &Boards, now_ms: u64) -> Recorder {
-        let counters = Counters::now(core, boards);
+    pub(crate) fn new(store: SampleStore, router: &Router, boards: &Boards, now_ms: u64) -> Recorder {
+        let counters = Counters::now(router, boards);
         let mut recorder = Recorder {
             store,
             spans: Series::ALL.map(|series| Span {
@@ -63,8 +63,8 @@ impl Recorder {
     }
 
     /// Looks at all counters, once a second. Ends the spans that are over.
-    pub(crate) fn look(&mut self, core: &Core, boards: &Boards, now_ms: u64) {
-        let (load, part) = busiest(core, boards, &mut self.processors);
+    pub(crate) fn look(&mut self, router: &Router, boards: &Boards, now_ms: u64) {
+        let (load, part) = busiest(router, boards, &mut self.processors);
         let load = (load, part as u32);
         let mut counters = None;
         let is_new_minute = now_ms / 60_000 != self.spans[0].number / 60;
@@ -74,7 +74,7 @@ impl Recorder {
             if number == span.number {
                 continue;
             }
-            let counters = counters.get_or_insert_with(|| Counters::now(core, boards));
+            let counters = counters.get_or_insert_with(|| Counters::now(router, boards));
             let mut sample = counters.since(&span.counters).sample();
             // After a pause, or when the clock was set, a span is longer or shorter than its series says.
             let spans = number.checked_sub(span.number).unwrap_or(1);
@@ -82,7 +82,7 @@ impl Recorder {
             sample.span_ms = u32::try_from(span_ms).unwrap_or(u32::MAX);
             sample.at_unix_ms = number * series.step_ms();
             (sample.load, sample.load_part) = span.load;
-            describe(&mut sample, core, boards);
+            describe(&mut sample, router, boards);
             if series == Series::FiveMinutes {
                 let week = now_ms.saturating_sub(series.step_ms() * series.slots())..=now_ms;
                 // The clock may have been set back.
@@ -113,8 +113,8 @@ impl Recorder {
     }
 
     /// What was counted in the last minute.
-    pub(crate) fn last_minute(&self, core: &Core, boards: &Boards) -> Counters {
-        let now = Counters::now(core, boards);
+    pub(crate) fn last_minute(&self, router: &Router, boards: &Boards) -> Counters {
+        let now = Counters::now(router, boards);
         match self.minute.front() {
             Some(before) => now.since(before),
             None => now,
@@ -200,9 +200,9 @@ fn full_in_s(free: &[(u64, u64)]) -> Option<u64> {
 }
 
 /// Adds what is no count.
-fn describe(sample: &mut v1::Sample, core: &Core, boards: &Boards) {
+fn describe(sample: &mut v1::Sample, router: &Router, boards: &Boards) {
     let gauge = |gauge| boards.storage.get(gauge);
-    let view = core.view();
+    let view = router.view();
     // With rows each partition has a leader of its own, and the meta group's counts.
     let data = view.as_ref().and_then(|view| {
         view.groups

@@ -72,7 +72,7 @@ async fn beside(
 
 async fn ask(node: &TestNode, vitals: &Vitals) {
     let mut asker = vitals.asker.lock().await;
-    asker.turn(&node.core, vitals, true).await;
+    asker.turn(&node.router, vitals, true).await;
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! The answer to `GET /v1/cluster/elections`, from what this node's replicas remember.
 
-use crate::router::Core;
+use crate::router::Router;
 use mareedb_api::{ApiError, v1};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::command::{Cause, Election};
@@ -18,14 +18,14 @@ const READ_LIMIT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// `NOT_READY`: the cluster is forming, or the node's replicas are starting.
-pub async fn elections(core: &Core, deadline: Instant) -> Result<v1::ElectionsResponse, ApiError> {
+pub async fn elections(router: &Router, deadline: Instant) -> Result<v1::ElectionsResponse, ApiError> {
     let deadline = deadline.min(Instant::now() + READ_LIMIT);
-    let view = core.view().filter(|view| !view.groups.is_empty());
-    let view = view.ok_or_else(|| core.not_ready())?;
+    let view = router.view().filter(|view| !view.groups.is_empty());
+    let view = view.ok_or_else(|| router.not_ready())?;
     let mut items = Vec::new();
     // In BFT mode there are none.
-    for group in view.groups.iter().filter(|group| !core.is_bft() && group.is_here()) {
-        let answer = core.read_local(group.id, Query::Elections, deadline).await?;
+    for group in view.groups.iter().filter(|group| !router.is_bft() && group.is_here()) {
+        let answer = router.read_local(group.id, Query::Elections, deadline).await?;
         items.extend(answer.elections.into_iter().map(|(at, election)| v1::Election {
             at_unix_ms: at.unix_ms(),
             group: group.id.0.into(),

@@ -3,7 +3,7 @@
 pub mod elections;
 
 use crate::diagnostics::{Explain, Judgement, finding, level, member_status, votes};
-use crate::router::Core;
+use crate::router::Router;
 use crate::text::sentence;
 use mareedb_api::values::{DaemonState, GroupKind, MemberRole, MemberStatus, NodeState, ReplicaKind, Verdict};
 use mareedb_api::{ApiError, ErrorCode, SCHEMA_VERSION, v1};
@@ -24,14 +24,14 @@ pub struct Boards {
 }
 
 /// The answer to `GET /v1/cluster` before consensusd has reported anything.
-pub(crate) fn before_view(core: &Core) -> v1::ClusterStatusResponse {
-    let why = core.not_ready().message;
+pub(crate) fn before_view(router: &Router) -> v1::ClusterStatusResponse {
+    let why = router.not_ready().message;
     let starting = finding("CONSENSUS_STARTING", &why).level(level::BAD).says("This node is starting", sentence(&why));
     v1::ClusterStatusResponse {
         schema_version: SCHEMA_VERSION,
         verdict: Verdict::NoQuorum.into(),
         reasons: vec![starting],
-        observed_by: core.config.cluster.node_id.clone().unwrap_or_default(),
+        observed_by: router.config.cluster.node_id.clone().unwrap_or_default(),
         ..v1::ClusterStatusResponse::default()
     }
 }
@@ -121,13 +121,13 @@ fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
 ///
 /// # Errors
 /// NOT_READY: the supervisor's board is still empty.
-pub fn node(core: &Core, boards: &Boards) -> Result<v1::NodeStatusResponse, ApiError> {
+pub fn node(router: &Router, boards: &Boards) -> Result<v1::NodeStatusResponse, ApiError> {
     let node: NodeStatus = boards
         .supervisor
         .read(Cell::Node)
         .ok_or_else(|| ApiError::new(ErrorCode::NotReady, "the supervisor's board shows nothing yet"))?;
     let now_ms = wall_ms();
-    let view = core.view();
+    let view = router.view();
     let view = view.as_deref();
     let daemons: Vec<DaemonStatus> =
         Role::DAEMONS.iter().filter_map(|role| boards.supervisor.read(Cell::Daemon(*role))).collect();
@@ -135,7 +135,8 @@ pub fn node(core: &Core, boards: &Boards) -> Result<v1::NodeStatusResponse, ApiE
     let gauge = |gauge| boards.storage.get(gauge);
     Ok(v1::NodeStatusResponse {
         schema_version: SCHEMA_VERSION,
-        name: view.map_or_else(|| core.config.cluster.node_id.clone().unwrap_or_default(), |view| view.me.name.clone()),
+        name: view
+            .map_or_else(|| router.config.cluster.node_id.clone().unwrap_or_default(), |view| view.me.name.clone()),
         id: view.and_then(|view| view.me.id).map(|id| id.0),
         incarnation: view.map(|view| view.me.incarnation.to_string()).unwrap_or_default(),
         cluster_id: view.and_then(|view| view.me.cluster).map(|id| id.to_string()),
@@ -170,7 +171,7 @@ pub fn node(core: &Core, boards: &Boards) -> Result<v1::NodeStatusResponse, ApiE
             landlock: node.sandbox.landlock,
             seccomp: node.sandbox.has_seccomp,
             sandbox_gap: node.sandbox.gap().unwrap_or_default().into(),
-            ..crate::service::security::status(core)
+            ..crate::service::security::status(router)
         }),
     })
 }

@@ -7,7 +7,7 @@ mod security;
 mod tests;
 mod text;
 
-use crate::router::Core;
+use crate::router::Router;
 use crate::service::tamperlock;
 use crate::status::{self, Boards};
 use crate::telemetry::metrics::Metrics;
@@ -21,26 +21,26 @@ use std::collections::BTreeMap;
 use text::Text;
 
 /// The page: own counters, the boards of other processes, and the view.
-pub(super) fn text(core: &Core, boards: &Boards) -> String {
+pub(super) fn text(router: &Router, boards: &Boards) -> String {
     let mut out = Text::default();
     node_info(&mut out, boards);
-    requests(&mut out, &core.metrics);
+    requests(&mut out, &router.metrics);
     let name = "mareedb_answers_refused_total";
     out.family(name, "counter", "Answers that found no room.");
-    out.sample(name, &[], core.answer_bytes.refusals() as f64);
-    out.gauge("mareedb_watches", "Open watches, waits for locks included.", core.feeds.watches());
-    out.gauge("mareedb_peers_connected", "Peers with a live stream.", core.peers().connected() as u64);
-    let view = core.view();
+    out.sample(name, &[], router.answer_bytes.refusals() as f64);
+    out.gauge("mareedb_watches", "Open watches, waits for locks included.", router.feeds.watches());
+    out.gauge("mareedb_peers_connected", "Peers with a live stream.", router.peers().connected() as u64);
+    let view = router.view();
     let view = view.as_deref();
     out.gauge(
         "mareedb_clock_ahead",
         "1: this node's wall clock is ahead of a majority's by more than cluster.max_clock_offset_ms.",
         u64::from(view.is_some_and(clock_ahead)),
     );
-    appends(&mut out, &core.calls().appends(), view);
+    appends(&mut out, &router.calls().appends(), view);
     storage(&mut out, boards);
-    security::security(&mut out, core);
-    let known = view.map_or_else(Vec::new, |view| tamperlock::chains(core, view));
+    security::security(&mut out, router);
+    let known = view.map_or_else(Vec::new, |view| tamperlock::chains(router, view));
     let me = view.map_or("", |view| &view.me.name);
     chains::chains(&mut out, &known, me, wall_ms());
     if let Some(view) = view
@@ -48,7 +48,7 @@ pub(super) fn text(core: &Core, boards: &Boards) -> String {
     {
         bft::votes(&mut out, bft, |node| crate::service::tamperlock::node_name(view, node));
     }
-    if let Ok(node) = status::node(core, boards) {
+    if let Ok(node) = status::node(router, boards) {
         daemons(&mut out, &node);
         rings(&mut out, &node);
         groups(&mut out, &node, view);

@@ -1,14 +1,14 @@
 //! Metrics of TLS, users and the audit log.
 
 use super::text::Text;
-use crate::router::Core;
+use crate::router::Router;
 use crate::tls::PlainKind;
 use mareedb_api::ErrorCode;
 use mareedb_ipc::world::wall_ms;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub(super) fn security(out: &mut Text, core: &Core) {
-    let (tls, count) = (&core.peers().tls, |count: &AtomicU64| count.load(Ordering::Relaxed) as f64);
+pub(super) fn security(out: &mut Text, router: &Router) {
+    let (tls, count) = (&router.peers().tls, |count: &AtomicU64| count.load(Ordering::Relaxed) as f64);
     let name = "mareedb_certificate_expiry_seconds";
     out.family(name, "gauge", "Time until this node's certificate ends; negative: it has. Absent without TLS.");
     if let Some(node) = tls.node() {
@@ -37,12 +37,13 @@ pub(super) fn security(out: &mut Text, core: &Core) {
     out.sample(name, &[], count(&tls.failed_handshakes));
     let name = "mareedb_auth_refusals_total";
     out.family(name, "counter", "Requests that were refused for their credentials or their rights.");
-    for (code, refusals) in [ErrorCode::Unauthenticated, ErrorCode::PermissionDenied].iter().zip(&core.access.refusals)
+    for (code, refusals) in
+        [ErrorCode::Unauthenticated, ErrorCode::PermissionDenied].iter().zip(&router.access.refusals)
     {
         out.sample(name, &[("code", code.as_str())], count(refusals));
     }
-    out.gauge("mareedb_audit_failing", "1: the audit log cannot be written.", core.audit.trouble().is_some().into());
+    out.gauge("mareedb_audit_failing", "1: the audit log cannot be written.", router.audit.trouble().is_some().into());
     let name = "mareedb_audit_lost_total";
     out.family(name, "counter", "Lines that the audit log lacks.");
-    out.sample(name, &[], count(&core.audit.lost));
+    out.sample(name, &[], count(&router.audit.lost));
 }

@@ -177,10 +177,10 @@ fn page_of_a_new_node() -> String {
     let outbox = Outbox::before(&sender, || {});
     let calls = Calls::new(outbox.clone(), vec![outbox.clone()]);
     let peers = Peers::new(own.start(), outbox.clone(), outbox);
-    let core = Core::new(calls, peers, Sessions::new(), Config::default());
-    core.answer_bytes.count_refusal();
+    let router = Router::new(calls, peers, Sessions::new(), Config::default());
+    router.answer_bytes.count_refusal();
     let boards = Boards { supervisor: own.peer_board(Role::Supervisor), storage: own.peer_board(Role::Storage) };
-    text(&core, &boards)
+    text(&router, &boards)
 }
 
 #[test]

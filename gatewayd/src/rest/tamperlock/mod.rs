@@ -7,7 +7,6 @@ use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
 use crate::service::tamperlock;
-use axum::Router;
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
@@ -23,8 +22,8 @@ const RELEASE: &str = "/v1/tamperlock/release";
 /// The paths that change something.
 pub(super) const ORDERS: [&str; 3] = [SEAL, REBUILD, RELEASE];
 
-pub(super) fn routes() -> Router<App> {
-    Router::new()
+pub(super) fn routes() -> axum::Router<App> {
+    axum::Router::new()
         .route("/v1/tamperlock", get(status))
         .route("/v1/tamperlock/receipt", get(receipt_by_key))
         .route("/v1/tamperlock/{group}/checkpoint", get(checkpoint))
@@ -67,7 +66,7 @@ fn required(params: &Params, name: &'static str) -> Result<u64, ApiError> {
 
 async fn status(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    Ok(json(&tamperlock::status(&app.core).await?))
+    Ok(json(&tamperlock::status(&app.router).await?))
 }
 
 /// Whether a checkpoint is wanted as a document with the keys, and not as a bare note.
@@ -94,7 +93,7 @@ async fn checkpoint(
     let wants_json = wants_json(&params, &headers)?;
     params.finish()?;
     let request = v1::CheckpointRequest { group: Some(named.group), timeout_ms: params.timeout_ms() };
-    let signed = tamperlock::checkpoint(&app.core, request).await?;
+    let signed = tamperlock::checkpoint(&app.router, request).await?;
     if wants_json {
         return Ok(json(&signed));
     }
@@ -116,7 +115,7 @@ async fn answer_receipt(app: &App, mut request: v1::ReceiptRequest, params: Para
     request.revision = required(&params, "revision")?;
     request.timeout_ms = params.timeout_ms();
     params.finish()?;
-    Ok(json(&tamperlock::receipt(&app.core, request).await?))
+    Ok(json(&tamperlock::receipt(&app.router, request).await?))
 }
 
 async fn proof(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
@@ -127,7 +126,7 @@ async fn proof(State(app): State<App>, named: Named, params: Params) -> Result<R
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    Ok(json(&tamperlock::proof(&app.core, request).await?))
+    Ok(json(&tamperlock::proof(&app.router, request).await?))
 }
 
 async fn consistency(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
@@ -138,7 +137,7 @@ async fn consistency(State(app): State<App>, named: Named, params: Params) -> Re
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    Ok(json(&tamperlock::consistency(&app.core, request).await?))
+    Ok(json(&tamperlock::consistency(&app.router, request).await?))
 }
 
 async fn tile(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
@@ -154,14 +153,14 @@ async fn tile(State(app): State<App>, named: Named, params: Params) -> Result<Re
         width: path.width.map_or(0, u32::from),
         timeout_ms: params.timeout_ms(),
     };
-    let tile = tamperlock::tile(&app.core, request).await?;
+    let tile = tamperlock::tile(&app.router, request).await?;
     Ok(tile.data.into_response())
 }
 
 async fn seal(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
     params.finish()?;
     let timeout_ms = params.timeout_ms();
-    let begun = tamperlock::seal(&app.core, v1::SealRequest { timeout_ms });
+    let begun = tamperlock::seal(&app.router, v1::SealRequest { timeout_ms });
     Ok(json(&begun.await?))
 }
 
@@ -173,7 +172,7 @@ async fn rebuild(State(app): State<App>, NoBody(params): NoBody) -> Result<Respo
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    Ok(json(&tamperlock::rebuild(&app.core, request).await?))
+    Ok(json(&tamperlock::rebuild(&app.router, request).await?))
 }
 
 async fn release(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
@@ -183,5 +182,5 @@ async fn release(State(app): State<App>, NoBody(params): NoBody) -> Result<Respo
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    Ok(json(&tamperlock::release(&app.core, request).await?))
+    Ok(json(&tamperlock::release(&app.router, request).await?))
 }

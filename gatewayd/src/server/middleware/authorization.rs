@@ -4,7 +4,7 @@ use super::route_rules::Rule;
 use super::slow_body::CheckedAtEnd;
 use crate::auth::audit::{Entry, Event, Subject};
 use crate::auth::{Client, Credential, Need, Who};
-use crate::router::{Core, Fresh};
+use crate::router::{Fresh, Router};
 use crate::server::Port;
 use axum::body::Body;
 use http::{Request, Response};
@@ -41,11 +41,11 @@ impl Entrance {
     }
 
     /// Returns what the audit log is to have of it.
-    pub(crate) async fn enter<'a>(&self, core: &'a Core) -> Result<Option<Box<Entry<'a>>>, ApiError> {
+    pub(crate) async fn enter<'a>(&self, router: &'a Router) -> Result<Option<Box<Entry<'a>>>, ApiError> {
         let who = &self.who;
         let (name, need, fresh) = match self.rule {
             // SEC-3
-            Rule::Unlisted if core.access.policy(Fresh::Local).is_some_and(|policy| policy.mode != AuthMode::Off) => {
+            Rule::Unlisted if router.access.policy(Fresh::Local).is_some_and(|policy| policy.mode != AuthMode::Off) => {
                 return Err(match self.port {
                     Port::Rest => ApiError::new(ErrorCode::NotFound, "there is nothing at this path")
                         .with_remedy("See /openapi.json for what there is."),
@@ -53,19 +53,19 @@ impl Entrance {
                 });
             }
             // It is checked again when it is decoded, and waits there for as long as it has asked.
-            Rule::Needs(_, Need::AnyKey, fresh) if core.access.policy(fresh).is_none() => {
+            Rule::Needs(_, Need::AnyKey, fresh) if router.access.policy(fresh).is_none() => {
                 return Ok(None);
             }
             Rule::Needs(name, need, fresh) => (name, need, fresh),
             Rule::Health | Rule::Open | Rule::Unlisted => return Ok(None),
         };
-        let grant = core.allow(who, name, need, fresh, core.deadline(0)?).await?;
+        let grant = router.allow(who, name, need, fresh, router.deadline(0)?).await?;
         if need != Need::AnyKey {
-            core.count_anonymous(who, &grant, name);
+            router.count_anonymous(who, &grant, name);
         }
         let Some(act) = &who.act else { return Ok(None) };
         act.user.get_or_init(|| grant.user.clone());
-        core.audit.begin(
+        router.audit.begin(
             who,
             &grant.user,
             &self.call,
@@ -74,15 +74,15 @@ impl Entrance {
     }
 
     /// Makes the permission be checked again at the end of the body. Requests for keys are checked when they are decoded.
-    pub(crate) fn check_at_end(&self, core: &Arc<Core>, body: Body) -> Body {
+    pub(crate) fn check_at_end(&self, router: &Arc<Router>, body: Body) -> Body {
         let (name, need, fresh) = match self.rule {
             Rule::Needs(name, need, fresh) if need != Need::AnyKey && !hyper::body::Body::is_end_stream(&body) => {
                 (name, need, fresh)
             }
             _ => return body,
         };
-        let (core, who) = (core.clone(), self.who.clone());
-        let check = async move { core.allow(&who, name, need, fresh, core.deadline(0)?).await.map(drop) };
+        let (router, who) = (router.clone(), self.who.clone());
+        let check = async move { router.allow(&who, name, need, fresh, router.deadline(0)?).await.map(drop) };
         Body::new(CheckedAtEnd::new(body, Box::pin(check)))
     }
 

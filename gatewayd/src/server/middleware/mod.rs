@@ -19,9 +19,8 @@ use crate::limits::byte_budget::{self, Metered, RequestCapacity};
 use crate::limits::pauses::{self, ConnectedAt};
 use crate::limits::responses::{self, AnswerBody, AnswerKind, OpenRequest};
 use crate::rest;
-use crate::router::Core;
+use crate::router::Router;
 use authorization::Entrance;
-use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
 use decompression::{Encoding, Inflated};
@@ -64,9 +63,9 @@ struct Asked {
 /// The routes of a port behind these checks, for one connection.
 #[derive(Clone)]
 pub struct Gate {
-    core: Arc<Core>,
+    router: Arc<Router>,
     port: Port,
-    routes: TowerToHyperService<Router>,
+    routes: TowerToHyperService<axum::Router>,
     /// The headers of `OVERLOADED` over gRPC, made once.
     refused: Arc<HeaderMap>,
     /// Time limit for the body of a request.
@@ -80,12 +79,12 @@ pub struct Gate {
 
 impl Gate {
     /// For the routes of a port; each connection gets a gate of its own.
-    pub fn new(routes: Router, port: Port, core: Arc<Core>) -> Gate {
-        let refused = core.overloaded().to_status().into_http::<Body>();
-        let body_limit = Duration::from_millis(core.config.limits.timeout_ms_max);
-        let connected_at = core.pauses.connected_now();
+    pub fn new(routes: axum::Router, port: Port, router: Arc<Router>) -> Gate {
+        let refused = router.overloaded().to_status().into_http::<Body>();
+        let body_limit = Duration::from_millis(router.config.limits.timeout_ms_max);
+        let connected_at = router.pauses.connected_now();
         Gate {
-            core,
+            router,
             port,
             routes: TowerToHyperService::new(routes),
             refused: Arc::new(refused.headers().clone()),
@@ -119,7 +118,7 @@ impl Gate {
 
     /// Whether the connection lacks TLS, which this node requires.
     pub fn lacks_tls(&self) -> bool {
-        self.client.transport == Transport::Plain && self.core.config.tls.mode == TlsMode::Required
+        self.client.transport == Transport::Plain && self.router.config.tls.mode == TlsMode::Required
     }
 
     /// Counts the connection's requests.
@@ -135,7 +134,7 @@ impl Gate {
     /// The answer to anything but gRPC on the port of gRPC.
     fn not_grpc(&self) -> Response<AnswerBody> {
         let what = "this port speaks gRPC (HTTP/2, application/grpc)";
-        let way_out = format!("REST and the console are on port {}.", self.core.config.server.rest_port);
+        let way_out = format!("REST and the console are on port {}.", self.router.config.server.rest_port);
         let error = ApiError::bad_request(what).with_remedy(way_out);
         let mut response = error_answer(error, Api::Rest);
         *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
@@ -161,7 +160,7 @@ impl Gate {
         if version < Version::HTTP_2 {
             self.requests.answered(response.status());
             let headers = response.headers_mut();
-            if self.core.shutdown.has_begun() {
+            if self.router.shutdown.has_begun() {
                 headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
             } else {
                 headers.insert("keep-alive", HeaderValue::from_static(KEEP_ALIVE));
@@ -173,7 +172,7 @@ impl Gate {
     /// The answer when all slots are taken, with headers that are made once over gRPC.
     fn overloaded(&self, api: Api) -> Response<AnswerBody> {
         match api {
-            Api::Rest => error_answer(self.core.overloaded(), api),
+            Api::Rest => error_answer(self.router.overloaded(), api),
             Api::Grpc => {
                 let mut response = Response::new(AnswerBody::small(Body::empty()));
                 *response.headers_mut() = (*self.refused).clone();
@@ -216,7 +215,7 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
 
     fn call(&self, mut request: Request<B>) -> Self::Future {
         let open = self.requests.open();
-        let origin = rest::allowed_origin(&self.core, request.headers()).filter(|_| self.port == Port::Rest);
+        let origin = rest::allowed_origin(&self.router, request.headers()).filter(|_| self.port == Port::Rest);
         let asked = Asked { version: request.version(), origin: origin.cloned() };
         if self.port == Port::Grpc && !is_grpc(request.headers()) {
             return Either::Left(ready(Ok(self.with_headers(self.not_grpc(), asked))));
@@ -233,10 +232,10 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
             if self.lacks_tls() {
                 return Either::Left(ready(Ok(self.with_headers(error_answer(needs_tls(), self.port.into()), asked))));
             }
-            self.client.count_if_plain(&self.core.peers().tls.plain);
+            self.client.count_if_plain(&self.router.peers().tls.plain);
         }
         // BFT-20: else a node could give the approvals of all others, as their client.
-        if self.core.is_bft() && !self.client.is_local && changes_cluster(path) {
+        if self.router.is_bft() && !self.client.is_local && changes_cluster(path) {
             let error = ApiError::new(
                 ErrorCode::Forbidden,
                 "in BFT mode a node takes orders only from its own machine; nothing was done",
@@ -245,20 +244,20 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
             return Either::Left(ready(Ok(self.with_headers(error_answer(error, api), asked))));
         }
         // In this order: looking whether it is full counts a refusal.
-        if operation.is_some() && self.core.admission.is_full() {
-            count_refusal(&self.core, operation);
+        if operation.is_some() && self.router.admission.is_full() {
+            count_refusal(&self.router, operation);
             return Either::Left(ready(Ok(self.with_headers(self.overloaded(api), asked))));
         }
-        if operation.is_some_and(has_unbounded_answer) && self.core.answer_bytes_are_full() {
-            count_refusal(&self.core, operation);
+        if operation.is_some_and(has_unbounded_answer) && self.router.answer_bytes_are_full() {
+            count_refusal(&self.router, operation);
             let full = error_answer(responses::no_capacity(), api);
             return Either::Left(ready(Ok(self.with_headers(full, asked))));
         }
         let mut capacity = None;
         if !request.body().is_end_stream() {
-            capacity = self.core.request_bytes.take_request();
+            capacity = self.router.request_bytes.take_request();
             if capacity.is_none() {
-                count_refusal(&self.core, operation);
+                count_refusal(&self.router, operation);
                 let full = error_answer(byte_budget::no_capacity(), api);
                 return Either::Left(ready(Ok(self.with_headers(full, asked))));
             }
@@ -273,10 +272,10 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
 }
 
 /// Counts a refused request, if it has an operation.
-fn count_refusal(core: &Core, operation: Option<&'static str>) {
+fn count_refusal(router: &Router, operation: Option<&'static str>) {
     let code = ErrorCode::Overloaded.as_str();
     if let Some(what) = operation {
-        core.metrics.count_request(what, code, Duration::ZERO);
+        router.metrics.count_request(what, code, Duration::ZERO);
     }
 }
 
@@ -311,11 +310,11 @@ fn answer_kind(method: &Method, path: &str) -> AnswerKind {
 }
 
 /// The answer with its capacity, or an error. The request was counted when it was carried out.
-fn with_capacity(core: &Core, answer: Response<Body>, api: Api, kind: AnswerKind) -> Response<AnswerBody> {
+fn with_capacity(router: &Router, answer: Response<Body>, api: Api, kind: AnswerKind) -> Response<AnswerBody> {
     let (head, body) = answer.into_parts();
     let body = match kind {
-        AnswerKind::Watch => AnswerBody::of_watch(body, &core.watch_bytes),
-        _ => AnswerBody::with_capacity(body, &core.answer_bytes, kind),
+        AnswerKind::Watch => AnswerBody::of_watch(body, &router.watch_bytes),
+        _ => AnswerBody::with_capacity(body, &router.answer_bytes, kind),
     };
     match body {
         Some(body) => Response::from_parts(head, body),
@@ -344,17 +343,17 @@ impl Gate {
         let request = match encoding {
             None => metered.map(Body::new),
             Some(encoding) => {
-                let (capacity, max) = (capacity.clone(), self.core.body_bytes_max());
+                let (capacity, max) = (capacity.clone(), self.router.body_bytes_max());
                 metered.map(|body| Body::new(Inflated::new(body, encoding, capacity, max)))
             }
         };
-        let answer = self.routes.call(request.map(|body| entrance.check_at_end(&self.core, body)));
+        let answer = self.routes.call(request.map(|body| entrance.check_at_end(&self.router, body)));
         let answer = pauses::serve(self.connected_at, answer);
         let gate = self.clone();
         let open_request = OpenRequest::begin();
         async move {
             // The routes do nothing before `answer` is awaited.
-            let entry = match entrance.enter(&gate.core).await {
+            let entry = match entrance.enter(&gate.router).await {
                 Ok(entry) => entry,
                 Err(error) => {
                     return Ok(gate.with_headers(error_answer(error, gate.port.into()), asked));
@@ -364,11 +363,12 @@ impl Gate {
             drop(capacity);
             Entrance::leave(entry, &response);
             if api == Api::Grpc
-                && let Some(error) = grpc::error_without_details(&gate.core, response.headers())
+                && let Some(error) = grpc::error_without_details(&gate.router, response.headers())
             {
                 response = ApiError::to_status(&error).into_http();
             }
-            let answer = with_capacity(&gate.core, response, api, kind).map(|answer| answer.for_request(open_request));
+            let answer =
+                with_capacity(&gate.router, response, api, kind).map(|answer| answer.for_request(open_request));
             Ok(gate.with_headers(answer, asked))
         }
     }
@@ -481,21 +481,21 @@ mod tests {
 
     #[test]
     fn a_key_is_read_without_capacity_for_the_largest_answer() {
-        let core = TestNode::new(Config::default()).core;
-        let max = core.answer_bytes.max();
-        assert!(!core.answer_bytes_are_full());
-        assert!(core.answer_bytes.take(max - core.body_bytes_max(), max));
-        assert!(core.answer_bytes_are_full());
+        let router = TestNode::new(Config::default()).router;
+        let max = router.answer_bytes.max();
+        assert!(!router.answer_bytes_are_full());
+        assert!(router.answer_bytes.take(max - router.body_bytes_max(), max));
+        assert!(router.answer_bytes_are_full());
         for (what, refused) in [("get", false), ("range", true), ("txn", true), ("put", false)] {
             assert_eq!(has_unbounded_answer(what), refused, "{what}");
         }
         let answer = || Response::new(Body::from("v"));
-        assert!(core.answer_bytes.take(core.body_bytes_max(), max));
-        let status = |kind| with_capacity(&core, answer(), Api::Rest, kind).status();
+        assert!(router.answer_bytes.take(router.body_bytes_max(), max));
+        let status = |kind| with_capacity(&router, answer(), Api::Rest, kind).status();
         assert_eq!(status(AnswerKind::Read), StatusCode::OK);
-        assert!(core.answer_bytes.take(max, max.saturating_mul(2)));
+        assert!(router.answer_bytes.take(max, max.saturating_mul(2)));
         assert_eq!(status(AnswerKind::Read), StatusCode::TOO_MANY_REQUESTS);
         assert_eq!(status(AnswerKind::Written), StatusCode::OK);
-        assert_eq!(core.answer_bytes.refusals(), 1);
+        assert_eq!(router.answer_bytes.refusals(), 1);
     }
 }

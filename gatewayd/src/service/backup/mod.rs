@@ -4,7 +4,7 @@ pub mod partitions;
 
 use crate::auth::Who;
 use crate::limits::admission::Kind;
-use crate::router::{Core, Fresh, restoring, unexpected_answer};
+use crate::router::{Fresh, Router, restoring, unexpected_answer};
 use crate::service::kv::convert::to_item;
 use bytes::Bytes;
 use mareedb_api::v1::backup_record;
@@ -54,7 +54,7 @@ fn to_message(record: Record) -> v1::BackupRecord {
     v1::BackupRecord { record: Some(record), left_ms }
 }
 
-impl Core {
+impl Router {
     fn to_record(&self, v1::BackupRecord { record, left_ms }: v1::BackupRecord) -> Result<Record, ApiError> {
         Ok(match record {
             Some(Message::Item(item)) => {
@@ -244,7 +244,7 @@ impl Core {
         Ok(v1::AbandonRestoreResponse { records })
     }
 
-    /// Keeps [`Core::is_restoring`] up to date, for ever.
+    /// Keeps [`Router::is_restoring`] up to date, for ever.
     pub(crate) async fn notice_restores(self: Arc<Self>) {
         loop {
             let status = self.replica_status(Fresh::Local, Instant::now() + LOOK_INTERVAL);

@@ -1,6 +1,6 @@
 //! A backup of partitions: each is pinned on a node that has it, and read as of one revision. Leases and idempotency keys of all come first, then the keys.
 
-use crate::router::{Core, Fresh, Part, inquiry_error, outdated, unexpected_answer};
+use crate::router::{Fresh, Part, Router, inquiry_error, outdated, unexpected_answer};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
@@ -93,7 +93,7 @@ impl Progress {
     }
 }
 
-impl Core {
+impl Router {
     /// Pins all partitions. Returns the moment of the whole, and where its parts are.
     pub(super) async fn pin_parts(&self, deadline: Instant) -> Result<(BackupMoment, Bytes), ApiError> {
         let (backup, all) = (RandomId::draw(), [Default::default()]);

@@ -3,7 +3,7 @@
 use super::members::no_member;
 use crate::peer::frame::{Call, Reply};
 use crate::router::errors::{consensus_error, no_leader};
-use crate::router::{AttemptError, Core, RETRY_DELAY};
+use crate::router::{AttemptError, RETRY_DELAY, Router};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::gateway::AdminRequest;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
-impl Core {
+impl Router {
     /// Transfers leadership of all groups without a row to the member with this name; empty: of the groups of the meta group's leader, to a member that
     /// it chooses. Returns the new leader's name once this node's view shows it.
     ///
@@ -261,12 +261,12 @@ mod tests {
             let mut view = view(2, 1);
             view.members[2].online = false;
             node.consensus_sends(&FromConsensus::View(Box::new(view)));
-            let core = node.core.clone();
+            let router = node.router.clone();
             let mut groups = vec![FIRST_DATA_GROUP];
             if !before.is_empty() {
                 groups.push(META_GROUP);
             }
-            let transfer = core.hand_over_to(NodeId(3), groups, before, later());
+            let transfer = router.hand_over_to(NodeId(3), groups, before, later());
             tokio::pin!(transfer);
             let call = match node.next_call(transfer.as_mut()).await {
                 ToConsensus::Admin { call, .. } => call,
@@ -284,8 +284,8 @@ mod tests {
     async fn a_member_that_is_online_and_cannot_take_over_yet_is_asked_again() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let core = node.core.clone();
-        let transfer = core.transfer_to("node3", later());
+        let router = node.router.clone();
+        let transfer = router.transfer_to("node3", later());
         tokio::pin!(transfer);
         for result in [Err(ConsensusError::Refused("it has just started".into())), Ok("node3".to_owned())] {
             let call = match node.next_call(transfer.as_mut()).await {

@@ -3,7 +3,7 @@
 use crate::auth::{Need, Who};
 use crate::diagnostics::LAGGING_MS;
 use crate::peer::frame::{Call, Reply};
-use crate::router::{AttemptError, Core, FORWARD_LIMIT, Fresh, Leader, RETRY_DELAY};
+use crate::router::{AttemptError, FORWARD_LIMIT, Fresh, Leader, RETRY_DELAY, Router};
 use crate::service::partitions::able_voters;
 use http::uri::Authority;
 use mareedb_api::values::{JobKind, Power};
@@ -113,7 +113,7 @@ fn refusal_when_done(action: &MembersAction, view: Option<&ClusterView>) -> Opti
     }
 }
 
-impl Core {
+impl Router {
     /// Asks the node that leads the cluster, again until it gives a final answer. Asked twice, the same is begun once.
     ///
     /// # Errors

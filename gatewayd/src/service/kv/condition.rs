@@ -1,6 +1,6 @@
 //! Conditions for writes of one key (If-Match, If-None-Match): revisions that its last change must have, or must not have.
 
-use super::{Core, display_key};
+use super::{Router, display_key};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget};
@@ -43,7 +43,7 @@ impl Condition {
     }
 
     /// Refuses what can never hold, or is too long.
-    pub(super) fn check(&self, core: &Core) -> Result<(), ApiError> {
+    pub(super) fn check(&self, router: &Router) -> Result<(), ApiError> {
         if self.if_match.is_some() && self.if_none_match == Some(Versions::Any) {
             return Err(ApiError::bad_request("a key cannot be absent and have a revision: give one condition"));
         }
@@ -55,7 +55,7 @@ impl Condition {
             let what = "0, an absent key, is a condition of its own: not among revisions";
             return Err(ApiError::bad_request(what));
         }
-        let max = core.config.limits.txn_operations_max;
+        let max = router.config.limits.txn_operations_max;
         for versions in [&self.if_match, &self.if_none_match] {
             if let Some(Versions::Of(revisions)) = versions
                 && revisions.len() as u64 > max

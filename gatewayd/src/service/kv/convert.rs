@@ -1,6 +1,6 @@
 //! Converts between the messages of the public contract and those of the state machine.
 
-use crate::router::Core;
+use crate::router::Router;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
@@ -47,7 +47,7 @@ pub(super) fn order(number: i32) -> Result<Order, ApiError> {
     }
 }
 
-impl Core {
+impl Router {
     /// The operation for a put whose key and value are checked.
     pub(super) fn put_op(
         &self,

@@ -3,7 +3,7 @@
 use super::convert::to_change;
 use crate::auth::{Keys, Need, Who};
 use crate::limits::admission::Kind;
-use crate::router::{Core, Fresh, ReadKey, unexpected_answer};
+use crate::router::{Fresh, ReadKey, Router, unexpected_answer};
 use mareedb_api::{ApiError, time, v1};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::{Op, Txn};
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 /// Time that this node's replica has to say how far it is. After that the leader is asked.
 const LOCAL_LIMIT: Duration = Duration::from_millis(100);
 
-impl Core {
+impl Router {
     /// The revision that a request names, by its number or by a time; `None`: the present.
     pub(crate) async fn revision_for(
         &self,

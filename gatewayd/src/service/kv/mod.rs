@@ -14,7 +14,7 @@ pub(crate) use range::{continue_at, key_range};
 
 use crate::auth::Who;
 use crate::limits::admission::Kind;
-use crate::router::{Core, Freshness};
+use crate::router::{Freshness, Router};
 use bytes::Bytes;
 use convert::{Lifetime, to_item};
 use mareedb_api::v1::Consistency;
@@ -38,7 +38,7 @@ const _: () = assert!(
     "the contract allows what storaged takes"
 );
 
-impl Core {
+impl Router {
     /// The deadline for this `timeout_ms`; 0: the default.
     ///
     /// # Errors
@@ -219,7 +219,7 @@ impl Core {
         self.put_if(who, request, &condition).await
     }
 
-    /// [`Core::put`] under this condition in place of the request's own.
+    /// [`Router::put`] under this condition in place of the request's own.
     ///
     /// # Errors
     /// See docs/errors.md.
@@ -248,7 +248,7 @@ impl Core {
         self.delete_if(who, request, &condition).await
     }
 
-    /// [`Core::delete`] under this condition in place of the request's own.
+    /// [`Router::delete`] under this condition in place of the request's own.
     ///
     /// # Errors
     /// See docs/errors.md.
@@ -387,19 +387,19 @@ mod tests {
     async fn a_page_may_end_at_a_key_that_is_longer_than_this_node_writes() {
         let mut config = Config::default();
         config.limits.key_bytes_max = 64;
-        let core = TestNode::new(config).core;
+        let router = TestNode::new(config).router;
         let key = vec![b'k'; KEY_BYTES_MAX];
         let next = next_key(&key);
         let at = format_args!("the range");
         let checked = |start: &[u8], end: &[u8]| check_bounds(at, start, end, BOUND_BYTES_MAX);
         assert_eq!(checked(&next, &next), Ok(()));
         let beyond = next_key(&next);
-        for result in [core.check_key(at, &key), checked(&beyond, b""), checked(b"", &beyond)] {
+        for result in [router.check_key(at, &key), checked(&beyond, b""), checked(b"", &beyond)] {
             assert_eq!(result.unwrap_err().code, ErrorCode::KeyTooLarge);
         }
         // The range itself takes it: only no group is known yet.
         let request = v1::RangeRequest { start: next, timeout_ms: 1, ..v1::RangeRequest::default() };
-        let page = core.page(Who::itself(), &request, 1).await;
+        let page = router.page(Who::itself(), &request, 1).await;
         assert_eq!(page.err().map(|error| error.code), Some(ErrorCode::NotReady));
     }
 

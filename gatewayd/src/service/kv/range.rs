@@ -4,7 +4,7 @@ use super::convert::{self, to_item};
 use super::{BOUND_BYTES_MAX, TXN_BOUND_BYTES_MAX, check_bounds, freshness};
 use crate::auth::Who;
 use crate::limits::admission::Kind;
-use crate::router::{Core, unexpected_answer};
+use crate::router::{Router, unexpected_answer};
 use bytes::Bytes;
 use mareedb_api::keys::{after_prefix, next_key};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -88,7 +88,7 @@ fn next_after(last: &Item, order: Order) -> Bytes {
     [&sorted_by.0.to_be_bytes(), &last.key[..]].concat().into()
 }
 
-impl Core {
+impl Router {
     /// Reads one page of a range, with at most `limit` items.
     ///
     /// # Errors
@@ -98,7 +98,7 @@ impl Core {
         self.page_by(who, request, limit, deadline).await
     }
 
-    /// [`Core::page`] with a deadline that is known already.
+    /// [`Router::page`] with a deadline that is known already.
     pub(crate) async fn page_by(
         &self,
         who: &Who,

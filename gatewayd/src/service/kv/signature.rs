@@ -1,6 +1,6 @@
 //! A client's signature of a write. The validators verify it: this node only reads it.
 
-use crate::router::Core;
+use crate::router::Router;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::{ClientSignature, Op, Txn};
@@ -14,7 +14,7 @@ pub(super) struct Identity<'a> {
     pub(super) signature: &'a str,
 }
 
-impl Core {
+impl Router {
     /// `None`: the write is not signed.
     pub(super) fn signature(&self, identity: Identity<'_>) -> Result<Option<Box<ClientSignature>>, ApiError> {
         if identity.signature.is_empty() {

@@ -1,6 +1,6 @@
 //! When a key with a TTL really ends. The time that it stores is that of its write, and a TTL stands still without a leader (ADR 20).
 
-use crate::router::{Core, Fresh, unexpected_answer};
+use crate::router::{Fresh, Router, unexpected_answer};
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::lasting::command::Item;
 use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// A smaller difference is the grace period of the state machine.
 const TOLERANCE_MS: u64 = 1_000;
 
-impl Core {
+impl Router {
     /// Moves the end of each item with a TTL by the time for which its partition's expiry clock stood still.
     pub(crate) async fn correct_expiry(&self, items: &mut [Item], deadline: Instant) -> Result<(), ApiError> {
         // Of each partition: a time since 1970, and what its expiry clock showed then.

@@ -4,7 +4,7 @@ use super::convert::{self, Lifetime, to_result};
 use super::range::{bounds, key_range};
 use super::{Identity, TXN_BOUND_BYTES_MAX, check_bounds};
 use crate::auth::Who;
-use crate::router::Core;
+use crate::router::Router;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn};
@@ -27,7 +27,7 @@ fn past_reads(ops: &[v1::Op]) -> Vec<(usize, v1::Op)> {
     past.map(|(at, op)| (at, op.clone())).collect()
 }
 
-impl Core {
+impl Router {
     /// Carries out a transaction.
     ///
     /// # Errors
@@ -287,8 +287,8 @@ mod tests {
         config.limits.page_items_max = page_items_max;
         let mut node = TestNode::new(config);
         node.set_leaders(1, 1);
-        let core = node.core.clone();
-        let txn = core.txn(Who::itself(), request);
+        let router = node.router.clone();
+        let txn = router.txn(Who::itself(), request);
         tokio::pin!(txn);
         let (_, command) = node.first_proposal(txn.as_mut()).await;
         let command: Command = decode(&command).unwrap();
@@ -302,7 +302,7 @@ mod tests {
     async fn a_bound_that_is_too_long_for_the_log_is_not_proposed() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let core = node.core.clone();
+        let router = node.router.clone();
         let range = |start_bytes: usize, end_bytes: usize| v1::TxnRequest {
             success: vec![v1::Op {
                 op: Some(v1::op::Op::Range(v1::op::Range {
@@ -315,14 +315,14 @@ mod tests {
         };
         let beyond = KEY_BYTES_MAX + 1;
         for request in [range(beyond, 0), range(0, beyond)] {
-            let result = poll!(pin!(core.txn(Who::itself(), request)));
+            let result = poll!(pin!(router.txn(Who::itself(), request)));
             let Poll::Ready(Err(error)) = result else {
                 panic!("{result:?}");
             };
             assert_eq!(error.code, ErrorCode::KeyTooLarge);
             assert!(node.has_no_call());
         }
-        let longest = core.txn(Who::itself(), range(KEY_BYTES_MAX, KEY_BYTES_MAX));
+        let longest = router.txn(Who::itself(), range(KEY_BYTES_MAX, KEY_BYTES_MAX));
         node.first_proposal(pin!(longest)).await;
     }
 

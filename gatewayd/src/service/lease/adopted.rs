@@ -2,7 +2,7 @@
 
 use super::PROPOSAL_LIMIT;
 use super::expiry::{end_due, expiring};
-use crate::router::{Core, Fresh, Part, lease_unknown, unexpected_answer};
+use crate::router::{Fresh, Part, Router, lease_unknown, unexpected_answer};
 use bytes::Bytes;
 use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, ErrorCode};
@@ -40,7 +40,7 @@ pub(crate) fn leases_of(txn: &Txn) -> BTreeSet<u64> {
         .collect()
 }
 
-impl Core {
+impl Router {
     /// Has the partition of a key adopt the leases of a transaction that still live. Returns whether there was one.
     pub(crate) async fn adopt_leases(&self, key: &Bytes, txn: &Txn, deadline: Instant) -> Result<bool, ApiError> {
         let mut has_adopted = false;
@@ -147,16 +147,16 @@ impl Core {
 }
 
 /// Looks after the adopted leases of the partitions that this node leads, for ever.
-pub(super) async fn end_with_their_leases(core: &Core, interval: Duration) {
+pub(super) async fn end_with_their_leases(router: &Router, interval: Duration) {
     let mut pass = Pass::default();
     loop {
         let began = Instant::now();
         pass = Pass { missing_before: pass.missing, ..Pass::default() };
-        let all = if core.is_partitioned() { expiring(core).await } else { Vec::new() };
+        let all = if router.is_partitioned() { expiring(router).await } else { Vec::new() };
         for (part, status) in all {
             if status.leases > 0
                 && !part.is_first()
-                && let Err(error) = core.expire_adopted(&part, &mut pass).await
+                && let Err(error) = router.expire_adopted(&part, &mut pass).await
             {
                 tracing::debug!(group = %part.group, why = error.message, "its leases are not looked at");
             }

@@ -1,7 +1,7 @@
 //! Proposes the end of what is due, in the partitions that this node leads.
 
 use super::{PROPOSAL_LIMIT, adopted};
-use crate::router::{Core, Part};
+use crate::router::{Part, Router};
 use futures::future::join_all;
 use mareedb_ipc::wire::lasting::command::{Op, OpResult, WATCH_LEVEL};
 use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, Question, ReplicaStatus};
@@ -22,42 +22,43 @@ const END_GAP: Duration = Duration::from_millis(25);
 const TURN: Duration = Duration::from_millis(150);
 
 /// The partitions that this node leads, and in which something can end.
-pub(super) async fn expiring(core: &Core) -> Vec<(Part, ReplicaStatus)> {
+pub(super) async fn expiring(router: &Router) -> Vec<(Part, ReplicaStatus)> {
     let leads_some = |view: &Arc<mareedb_ipc::wire::view::ClusterView>| {
         view.bft.is_some() || view.partitions().iter().any(|group| group.leader == view.me.id)
     };
-    let Some(view) = core.view().filter(|view| view.level >= WATCH_LEVEL && leads_some(view)) else {
+    let Some(view) = router.view().filter(|view| view.level >= WATCH_LEVEL && leads_some(view)) else {
         return Vec::new();
     };
     let (inquiry, until) = (
         Inquiry { group: FIRST_DATA_GROUP, epoch: 0, min_index: 0, question: Question::Expiring },
         Instant::now() + PROPOSAL_LIMIT,
     );
-    let Ok(Ok(Ok(Answer::Expiring(all)))) = timeout_at(until, core.calls().inquire(inquiry, until, false)).await else {
+    let Ok(Ok(Ok(Answer::Expiring(all)))) = timeout_at(until, router.calls().inquire(inquiry, until, false)).await
+    else {
         return Vec::new();
     };
-    let led = all.into_iter().filter(|(group, status)| core.leads(*group) && !status.is_restoring);
+    let led = all.into_iter().filter(|(group, status)| router.leads(*group) && !status.is_restoring);
     led.filter_map(|(group, status)| Some((Part::of(view.group(group)?), status))).collect()
 }
 
 /// How much longer this node waits than the first one that may end what is due.
-fn turn(core: &Core) -> Duration {
-    let view = core.view().filter(|view| view.bft.is_some());
+fn turn(router: &Router) -> Duration {
+    let view = router.view().filter(|view| view.bft.is_some());
     let before = view.map_or(0, |view| view.members.iter().filter(|it| Some(it.id) < view.me.id).count());
     TURN * u32::try_from(before).unwrap_or(0)
 }
 
 /// Ends all that is due in a partition. If that fails, the next look finds it.
-pub(super) async fn end_due(core: &Core, part: &Part) {
+pub(super) async fn end_due(router: &Router, part: &Part) {
     while let Ok(Some(OpResult::End { more: true })) =
-        core.write_in(part, "expire", Op::EndDue, Instant::now() + PROPOSAL_LIMIT).await
+        router.write_in(part, "expire", Op::EndDue, Instant::now() + PROPOSAL_LIMIT).await
     {}
 }
 
 /// Proposes `EndDue` when it is time, for ever. This only says when to look: the state machine decides what ends, so a leader that hangs or was
 /// replaced ends nothing early (LEASE-1).
-pub(crate) async fn end_what_is_due(core: Arc<Core>) {
-    tokio::join!(biased; look_for_ever(&core), adopted::end_with_their_leases(&core, LOOK_INTERVAL));
+pub(crate) async fn end_what_is_due(router: Arc<Router>) {
+    tokio::join!(biased; look_for_ever(&router), adopted::end_with_their_leases(&router, LOOK_INTERVAL));
 }
 
 /// When the last entry of a partition was written, which this node may have noticed only at its next look.
@@ -67,11 +68,11 @@ fn last_entry_at(status: &ReplicaStatus) -> Instant {
     now.checked_sub(age.min(LOOK_INTERVAL)).unwrap_or(now)
 }
 
-async fn look_for_ever(core: &Core) {
+async fn look_for_ever(router: &Router) {
     // The expiry clock of each partition, and since when it shows so much.
     let mut clocks: BTreeMap<GroupId, (u64, Instant)> = BTreeMap::new();
     loop {
-        let (all, turn) = (expiring(core).await, turn(core));
+        let (all, turn) = (expiring(router).await, turn(router));
         let (mut next_look, mut ends) = (Instant::now() + LOOK_INTERVAL, Vec::new());
         for (part, status) in all {
             let Some(due_ms) = status.due_ms else {
@@ -90,7 +91,7 @@ async fn look_for_ever(core: &Core) {
             ends.push(async move {
                 // Other entries move the clock all the time, and end nothing.
                 sleep(if left.is_zero() { turn } else { Duration::ZERO }).await;
-                end_due(core, &part).await;
+                end_due(router, &part).await;
             });
         }
         if !ends.is_empty() {

@@ -10,7 +10,7 @@ pub(crate) use renewal_check::CheckedLeases;
 use crate::auth::{Keys, Need, Who};
 use crate::limits::admission::Kind;
 use crate::router::leases::LeaseUse;
-use crate::router::{Core, Fresh, lease_unknown, unexpected_answer};
+use crate::router::{Fresh, Router, lease_unknown, unexpected_answer};
 use crate::service::kv::convert::check_ttl;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::lasting::command::{Op, OpResult, Txn};
@@ -39,11 +39,11 @@ type Renewal = (u64, oneshot::Sender<Result<u64, ApiError>>);
 pub(crate) struct Renewals(Mutex<Option<VecDeque<Renewal>>>);
 
 /// Proposes renewals until none waits.
-async fn propose_renewals(core: Arc<Core>) {
+async fn propose_renewals(router: Arc<Router>) {
     loop {
         let began = Instant::now();
         let (leases, clients): (Vec<_>, Vec<_>) = {
-            let mut waiting = core.renewals.0.lock();
+            let mut waiting = router.renewals.0.lock();
             let queue = waiting.get_or_insert_default();
             queue.retain(|(_, client)| !client.is_closed());
             if queue.is_empty() {
@@ -53,7 +53,7 @@ async fn propose_renewals(core: Arc<Core>) {
             queue.drain(..queue.len().min(RENEW_AT_ONCE)).unzip()
         };
         // LEASE-3: the answer is the outcome of an entry that is younger than the request.
-        let done = core
+        let done = router
             .write(Who::itself(), "renew", Txn::from(Op::Renew { leases }), None, None, began + PROPOSAL_LIMIT)
             .await;
         let ttls_ms = done.and_then(|mut done| match done.results.pop() {
@@ -72,7 +72,7 @@ fn to_lease(lease: &LeaseStatus) -> v1::Lease {
     v1::Lease { lease: lease.id, ttl_ms: lease.ttl_ms, expires_unix_ms: lease.unix_ms, ..v1::Lease::default() }
 }
 
-impl Core {
+impl Router {
     /// Makes a lease.
     pub(crate) async fn grant(&self, who: &Who, request: v1::GrantRequest) -> Result<v1::Lease, ApiError> {
         let (ttl_ms, deadline) = (request.ttl_ms, self.deadline(request.timeout_ms)?);

@@ -5,7 +5,7 @@
 
 use crate::auth::{Grant, Who};
 use crate::router::leases::{LeaseUse, is_forbidden, writes_all};
-use crate::router::{Core, Fresh};
+use crate::router::{Fresh, Router};
 use mareedb_api::ApiError;
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
@@ -84,7 +84,7 @@ impl CheckedLeases {
     }
 }
 
-impl Core {
+impl Router {
     /// Checks that the caller may renew a lease.
     ///
     /// An owner whose first check has no result yet may renew it: a partition that is unavailable must not end the leases of all others.

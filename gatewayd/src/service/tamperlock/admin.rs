@@ -1,7 +1,7 @@
 //! What an operator may order: a seal, a rebuild, the end of a quarantine.
 
 use super::{formed_view, group_of};
-use crate::router::Core;
+use crate::router::Router;
 use crate::service::cluster::no_member;
 use futures::{StreamExt, TryStreamExt, stream};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -15,11 +15,11 @@ use tokio::time::Instant;
 const SEALS_AT_ONCE: usize = 64;
 
 /// Begins a seal in each group that has a chain.
-pub(crate) async fn seal(core: &Core, request: v1::SealRequest) -> Result<v1::SealResponse, ApiError> {
-    let deadline = core.deadline(request.timeout_ms)?;
-    let groups = groups_where(&all_chains(core).await?, |_| true);
+pub(crate) async fn seal(router: &Router, request: v1::SealRequest) -> Result<v1::SealResponse, ApiError> {
+    let deadline = router.deadline(request.timeout_ms)?;
+    let groups = groups_where(&all_chains(router).await?, |_| true);
     let seals = groups.into_iter().map(|group| async move {
-        let size = core.propose_seal(group, deadline).await?;
+        let size = router.propose_seal(group, deadline).await?;
         let group = group.0.into();
         Ok::<_, ApiError>(v1::SealBegun { group, size })
     });
@@ -28,9 +28,9 @@ pub(crate) async fn seal(core: &Core, request: v1::SealRequest) -> Result<v1::Se
 }
 
 /// Has a node replace its copy.
-pub(crate) async fn rebuild(core: &Core, request: v1::RebuildRequest) -> Result<v1::OrderResponse, ApiError> {
-    let deadline = core.deadline(request.timeout_ms)?;
-    let view = formed_view(core)?;
+pub(crate) async fn rebuild(router: &Router, request: v1::RebuildRequest) -> Result<v1::OrderResponse, ApiError> {
+    let deadline = router.deadline(request.timeout_ms)?;
+    let view = formed_view(router)?;
     let node = node_named(&view, &request.node)?;
     let from = match request.from.as_str() {
         "" => None,
@@ -43,7 +43,7 @@ pub(crate) async fn rebuild(core: &Core, request: v1::RebuildRequest) -> Result<
     }
     let is_odd = |chain: &ChainView| is_quarantined(chain, node) || differs(chain, node);
     let has_keys = |chain: &ChainView| !chain.group.is_meta() && has_copy(chain, node);
-    let chains = chains_of(core, node, request.group).await?;
+    let chains = chains_of(router, node, request.group).await?;
     let mut groups = groups_where(&chains, is_odd);
     if groups.is_empty() {
         groups = groups_where(&chains, has_keys);
@@ -62,16 +62,16 @@ pub(crate) async fn rebuild(core: &Core, request: v1::RebuildRequest) -> Result<
         ));
     }
     let order = Order::Rebuild(RebuildOrder { from });
-    give(core, &groups, ChainCall::Order { node, order }, deadline).await?;
+    give(router, &groups, ChainCall::Order { node, order }, deadline).await?;
     Ok(taken(request.node, &groups))
 }
 
 /// Ends a node's quarantine, with its copy as it is.
-pub(crate) async fn release(core: &Core, request: v1::ReleaseRequest) -> Result<v1::OrderResponse, ApiError> {
-    let deadline = core.deadline(request.timeout_ms)?;
-    let view = formed_view(core)?;
+pub(crate) async fn release(router: &Router, request: v1::ReleaseRequest) -> Result<v1::OrderResponse, ApiError> {
+    let deadline = router.deadline(request.timeout_ms)?;
+    let view = formed_view(router)?;
     let node = node_named(&view, &request.node)?;
-    let mut groups = groups_where(&chains_of(core, node, request.group).await?, |chain| is_quarantined(chain, node));
+    let mut groups = groups_where(&chains_of(router, node, request.group).await?, |chain| is_quarantined(chain, node));
     if request.group.is_some() {
         let named = group_of(&view, request.group)?;
         groups.retain(|group| *group == named);
@@ -82,7 +82,7 @@ pub(crate) async fn release(core: &Core, request: v1::ReleaseRequest) -> Result<
             .with_remedy("maree-db-cli tamperlock status shows each node's copy."));
     }
     let order = Order::Release;
-    give(core, &groups, ChainCall::Order { node, order }, deadline).await?;
+    give(router, &groups, ChainCall::Order { node, order }, deadline).await?;
     Ok(taken(request.node, &groups))
 }
 
@@ -95,16 +95,16 @@ fn node_named(view: &ClusterView, name: &str) -> Result<NodeId, ApiError> {
 }
 
 /// An error if there is no chain at all.
-async fn all_chains(core: &Core) -> Result<Vec<ChainView>, ApiError> {
-    if core.calls().chains().is_empty() {
-        return Err(core.no_chain());
+async fn all_chains(router: &Router) -> Result<Vec<ChainView>, ApiError> {
+    if router.calls().chains().is_empty() {
+        return Err(router.no_chain());
     }
-    Ok(core.all_chains().await)
+    Ok(router.all_chains().await)
 }
 
 /// [`all_chains`] for an order to a node. An error if nobody has told of a copy that it may concern: that could be the one in quarantine.
-async fn chains_of(core: &Core, node: NodeId, group: Option<u64>) -> Result<Vec<ChainView>, ApiError> {
-    let chains = all_chains(core).await?;
+async fn chains_of(router: &Router, node: NodeId, group: Option<u64>) -> Result<Vec<ChainView>, ApiError> {
+    let chains = all_chains(router).await?;
     let is_unknown = |chain: &&ChainView| {
         chain.is_unheard() && has_copy(chain, node) && group.is_none_or(|group| group == u64::from(chain.group.0))
     };
@@ -136,9 +136,9 @@ fn differs(chain: &ChainView, node: NodeId) -> bool {
     mismatch.is_some_and(|mismatch| mismatch.nodes.contains(&node))
 }
 
-async fn give(core: &Core, groups: &[GroupId], order: ChainCall, deadline: Instant) -> Result<(), ApiError> {
+async fn give(router: &Router, groups: &[GroupId], order: ChainCall, deadline: Instant) -> Result<(), ApiError> {
     for group in groups {
-        core.give_order(*group, order, deadline).await?;
+        router.give_order(*group, order, deadline).await?;
         tracing::info!(%group, ?order, "an operator's order is taken");
     }
     Ok(())

@@ -12,7 +12,7 @@ pub(crate) use proofs::{checkpoint, consistency, proof, receipt, tile};
 pub(crate) use signed_notes::verifier_key;
 pub(crate) use status::{chains, status};
 
-use crate::router::Core;
+use crate::router::Router;
 use crate::text::bounded;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::view::ClusterView;
@@ -20,10 +20,10 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
 use std::sync::Arc;
 
 /// The view of a node that knows its cluster.
-fn formed_view(core: &Core) -> Result<Arc<ClusterView>, ApiError> {
-    let view = core.view();
+fn formed_view(router: &Router) -> Result<Arc<ClusterView>, ApiError> {
+    let view = router.view();
     let view = view.filter(|view| view.me.cluster.is_some() && !view.groups.is_empty());
-    view.ok_or_else(|| core.not_ready())
+    view.ok_or_else(|| router.not_ready())
 }
 
 /// The group that a request names; the data group if it names none.

@@ -1,7 +1,7 @@
 //! What a client needs to check the history: checkpoints, receipts, proofs and tiles.
 
 use super::{formed_view, group_of, signed_notes};
-use crate::router::{Core, Fresh, Part};
+use crate::router::{Fresh, Part, Router};
 use bytes::{BufMut, Bytes};
 use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -14,34 +14,34 @@ use mareedb_trust::tiles::{HEIGHT, WIDTH};
 use tokio::time::Instant;
 
 /// A head that covers all acknowledged writes, signed by a majority of the voters.
-pub(crate) async fn checkpoint(core: &Core, request: v1::CheckpointRequest) -> Result<v1::Checkpoint, ApiError> {
-    let deadline = core.deadline(request.timeout_ms)?;
-    let view = formed_view(core)?;
+pub(crate) async fn checkpoint(router: &Router, request: v1::CheckpointRequest) -> Result<v1::Checkpoint, ApiError> {
+    let deadline = router.deadline(request.timeout_ms)?;
+    let view = formed_view(router)?;
     let group = group_of(&view, request.group)?;
-    match core.ask_checkpoint(group, deadline).await? {
+    match router.ask_checkpoint(group, deadline).await? {
         ChainReply::Checkpoint(signed) => Ok(signed_notes::cosigned(&view, group, &signed)),
         _ => Err(unexpected()),
     }
 }
 
 /// The leaf of a write, in the tree of a checkpoint.
-pub(crate) async fn receipt(core: &Core, request: v1::ReceiptRequest) -> Result<v1::Receipt, ApiError> {
+pub(crate) async fn receipt(router: &Router, request: v1::ReceiptRequest) -> Result<v1::Receipt, ApiError> {
     if request.revision == 0 {
         return Err(ApiError::bad_request("revision is 0; the one that a write was answered with is wanted"));
     }
-    let deadline = core.deadline(request.timeout_ms)?;
-    let view = formed_view(core)?;
+    let deadline = router.deadline(request.timeout_ms)?;
+    let view = formed_view(router)?;
     let revision = Revision(request.revision);
-    let group = if request.group.is_none() && view.level >= PARTITION_LEVEL && !core.is_bft() {
-        partition_of_write(core, &request.key, revision, deadline).await?
+    let group = if request.group.is_none() && view.level >= PARTITION_LEVEL && !router.is_bft() {
+        partition_of_write(router, &request.key, revision, deadline).await?
     } else {
         group_of(&view, request.group)?
     };
-    let reply = core.ask_chain(group, ChainCall::Receipt { revision }, deadline);
+    let reply = router.ask_chain(group, ChainCall::Receipt { revision }, deadline);
     let ChainReply::Receipt(inclusion, signed) = reply.await? else {
         return Err(unexpected());
     };
-    let signed = signed_notes::cosigned(&*formed_view(core)?, group, &signed);
+    let signed = signed_notes::cosigned(&*formed_view(router)?, group, &signed);
     Ok(v1::Receipt {
         checkpoint: signed.checkpoint,
         keys: signed.keys,
@@ -57,21 +57,22 @@ pub(crate) async fn receipt(core: &Core, request: v1::ReceiptRequest) -> Result<
 /// Writes to different partitions can have the same revision. A child continues its parent's chain, so both have the
 /// writes from before the split.
 async fn partition_of_write(
-    core: &Core,
+    router: &Router,
     key: &Bytes,
     revision: Revision,
     deadline: Instant,
 ) -> Result<GroupId, ApiError> {
     let range = [if key.is_empty() { Default::default() } else { (key.clone(), next_key(key)) }];
     // The linearizable read fails, and is repeated, if this node has not yet heard of a split.
-    let confirm = |part: Part| async move { core.status_of(&part, Fresh::Linearizable, deadline).await.map(|_| part) };
-    let parts = core.in_each(&range, deadline, confirm).await?;
+    let confirm =
+        |part: Part| async move { router.status_of(&part, Fresh::Linearizable, deadline).await.map(|_| part) };
+    let parts = router.in_each(&range, deadline, confirm).await?;
     if let [only] = &parts[..] {
         return Ok(only.group);
     }
     let mut found: Option<(GroupId, Hash)> = None;
     for group in parts.iter().map(|part| part.group) {
-        let Some(root) = root_after_write(core, group, revision, deadline).await? else {
+        let Some(root) = root_after_write(router, group, revision, deadline).await? else {
             continue;
         };
         if found.get_or_insert((group, root)).1 != root {
@@ -87,12 +88,12 @@ async fn partition_of_write(
 
 /// The root of the tree that ends with the write of this revision, or `None` if the group has no such write.
 async fn root_after_write(
-    core: &Core,
+    router: &Router,
     group: GroupId,
     revision: Revision,
     deadline: Instant,
 ) -> Result<Option<Hash>, ApiError> {
-    let query = |query| core.ask_chain(group, ChainCall::Query(query), deadline);
+    let query = |query| router.ask_chain(group, ChainCall::Query(query), deadline);
     let leaf = match query(ChainQuery::Find { revision }).await {
         Ok(ChainReply::Answer(ChainAnswer::Found(leaf))) => leaf,
         Ok(_) => return Err(unexpected()),
@@ -106,7 +107,7 @@ async fn root_after_write(
 }
 
 /// The proof that a leaf is in the tree of a size.
-pub(crate) async fn proof(core: &Core, request: v1::ProofRequest) -> Result<v1::InclusionProof, ApiError> {
+pub(crate) async fn proof(router: &Router, request: v1::ProofRequest) -> Result<v1::InclusionProof, ApiError> {
     let (leaf, size) = (request.index, request.size);
     if leaf >= size {
         return Err(ApiError::bad_request(format!(
@@ -114,7 +115,7 @@ pub(crate) async fn proof(core: &Core, request: v1::ProofRequest) -> Result<v1::
         )));
     }
     let query = ChainQuery::Inclusion { leaf, size };
-    match ask(core, request.group, query, request.timeout_ms).await? {
+    match ask(router, request.group, query, request.timeout_ms).await? {
         ChainAnswer::Inclusion(inclusion) => Ok(v1::InclusionProof {
             leaf: inclusion.leaf,
             data: inclusion.data,
@@ -128,7 +129,7 @@ pub(crate) async fn proof(core: &Core, request: v1::ProofRequest) -> Result<v1::
 
 /// The proof that the tree of one size begins with that of another one.
 pub(crate) async fn consistency(
-    core: &Core,
+    router: &Router,
     request: v1::ConsistencyRequest,
 ) -> Result<v1::ConsistencyProof, ApiError> {
     let (from, to) = (request.from, request.to);
@@ -138,7 +139,7 @@ pub(crate) async fn consistency(
         )));
     }
     let query = ChainQuery::Consistency { from, to };
-    match ask(core, request.group, query, request.timeout_ms).await? {
+    match ask(router, request.group, query, request.timeout_ms).await? {
         ChainAnswer::Consistency { from, to, path } => Ok(v1::ConsistencyProof {
             from: from.size,
             from_root: hash(&from.root),
@@ -151,7 +152,7 @@ pub(crate) async fn consistency(
 }
 
 /// A tile of hashes, or a bundle of leaves, as C2SP's tlog-tiles has them.
-pub(crate) async fn tile(core: &Core, request: v1::TileRequest) -> Result<v1::Tile, ApiError> {
+pub(crate) async fn tile(router: &Router, request: v1::TileRequest) -> Result<v1::Tile, ApiError> {
     let width = match u64::from(request.width) {
         0 => WIDTH,
         width @ 1..=WIDTH => width,
@@ -169,7 +170,7 @@ pub(crate) async fn tile(core: &Core, request: v1::TileRequest) -> Result<v1::Ti
         Some(level) => ChainQuery::Hashes { level, tile, width },
         None => ChainQuery::Leaves { tile, width },
     };
-    let ChainAnswer::Tile(data) = ask(core, request.group, query, request.timeout_ms).await? else {
+    let ChainAnswer::Tile(data) = ask(router, request.group, query, request.timeout_ms).await? else {
         return Err(unexpected());
     };
     let data = match request.level {
@@ -198,10 +199,10 @@ fn bundle(leaves: &[u8]) -> Bytes {
 }
 
 /// Asks this node's chain.
-async fn ask(core: &Core, group: Option<u64>, query: ChainQuery, timeout_ms: u64) -> Result<ChainAnswer, ApiError> {
-    let deadline = core.deadline(timeout_ms)?;
-    let group = group_of(&*formed_view(core)?, group)?;
-    let reply = core.ask_chain(group, ChainCall::Query(query), deadline);
+async fn ask(router: &Router, group: Option<u64>, query: ChainQuery, timeout_ms: u64) -> Result<ChainAnswer, ApiError> {
+    let deadline = router.deadline(timeout_ms)?;
+    let group = group_of(&*formed_view(router)?, group)?;
+    let reply = router.ask_chain(group, ChainCall::Query(query), deadline);
     match reply.await? {
         ChainReply::Answer(answer) => Ok(answer),
         _ => Err(unexpected()),

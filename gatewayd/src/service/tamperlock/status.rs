@@ -3,7 +3,7 @@
 use super::node_name;
 use super::signed_notes::{Origins, signed_by_one, verifier_key};
 use crate::diagnostics;
-use crate::router::Core;
+use crate::router::Router;
 use crate::text::{bounded, bytes};
 use bytes::Bytes;
 use mareedb_api::values::{DifferenceKind, GroupKind};
@@ -16,9 +16,9 @@ use mareedb_ipc::wire::view::ClusterView;
 use std::collections::BTreeMap;
 
 /// The answer to `GET /v1/tamperlock`. NOT_READY until consensusd has reported.
-pub(crate) async fn status(core: &Core) -> Result<v1::TrustStatus, ApiError> {
-    let view = core.view().ok_or_else(|| core.not_ready())?;
-    let all = core.all_chains().await;
+pub(crate) async fn status(router: &Router) -> Result<v1::TrustStatus, ApiError> {
+    let view = router.view().ok_or_else(|| router.not_ready())?;
+    let all = router.all_chains().await;
     let groups = Vec::from_iter(all.iter().map(|one| chain(&view, one)));
     let v1::Feature { state, text } = diagnostics::tamperlock(&view, &groups);
     Ok(v1::TrustStatus {
@@ -32,8 +32,8 @@ pub(crate) async fn status(core: &Core) -> Result<v1::TrustStatus, ApiError> {
 }
 
 /// The chains that this node has.
-pub(crate) fn chains(core: &Core, view: &ClusterView) -> Vec<v1::Chain> {
-    let chains = core.calls().chains();
+pub(crate) fn chains(router: &Router, view: &ClusterView) -> Vec<v1::Chain> {
+    let chains = router.calls().chains();
     chains.iter().map(|one| chain(view, one)).collect()
 }
 

@@ -65,15 +65,15 @@ pub(crate) fn document(view: &ClusterView, chain: &ChainView) -> v1::Chain {
 }
 
 /// A node that leads all, and knows these chains.
-fn node_with(chains: Vec<ChainView>) -> (TestNode, Arc<Core>) {
+fn node_with(chains: Vec<ChainView>) -> (TestNode, Arc<Router>) {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
     node.consensus_sends(&FromConsensus::Chains(chains));
-    let core = node.core.clone();
-    (node, core)
+    let router = node.router.clone();
+    (node, router)
 }
 
-fn sound_node() -> (TestNode, Arc<Core>) {
+fn sound_node() -> (TestNode, Arc<Router>) {
     node_with(vec![sound(META_GROUP), sound(FIRST_DATA_GROUP)])
 }
 
@@ -109,8 +109,8 @@ fn proof_request(index: u64, size: u64) -> v1::ProofRequest {
 
 #[tokio::test]
 async fn lin_1_a_checkpoint_covers_a_read_index_and_has_the_keys_of_all_voters() {
-    let (mut node, core) = sound_node();
-    let mut asked = pin!(checkpoint(&core, v1::CheckpointRequest::default()));
+    let (mut node, router) = sound_node();
+    let mut asked = pin!(checkpoint(&router, v1::CheckpointRequest::default()));
     answer_read_index(&mut node, asked.as_mut(), 77).await;
     let signer = |id: u8, key_bytes: usize, has_signed: bool| Signer {
         node: NodeId(id.into()),
@@ -132,9 +132,9 @@ async fn lin_1_a_checkpoint_covers_a_read_index_and_has_the_keys_of_all_voters()
 
 #[tokio::test]
 async fn a_size_is_not_found_only_when_all_acknowledged_writes_are_applied() {
-    let (mut node, core) = sound_node();
+    let (mut node, router) = sound_node();
     let not_reached = || Err(ChainError::NotReached { size: 300 });
-    let mut asked = pin!(proof(&core, proof_request(0, 301)));
+    let mut asked = pin!(proof(&router, proof_request(0, 301)));
     for newest in [not_reached(), Ok(ChainReply::Answer(ChainAnswer::Head(HEAD)))] {
         answer(&mut node, asked.as_mut(), not_reached()).await;
         answer_read_index(&mut node, asked.as_mut(), 77).await;
@@ -147,7 +147,7 @@ async fn a_size_is_not_found_only_when_all_acknowledged_writes_are_applied() {
 
 #[tokio::test]
 async fn final_errors_have_a_code_and_a_way_out() {
-    let (mut node, core) = sound_node();
+    let (mut node, router) = sound_node();
     let since = Revision(5);
     for (error, code, way_out) in [
         (ChainError::Off, ErrorCode::PreconditionFailed, "cluster finalize"),
@@ -156,7 +156,7 @@ async fn final_errors_have_a_code_and_a_way_out() {
         (ChainError::BeforeChain { since }, ErrorCode::RevisionCompacted, "again"),
         (ChainError::Overloaded, ErrorCode::Overloaded, "pause"),
     ] {
-        let mut asked = pin!(proof(&core, proof_request(0, 300)));
+        let mut asked = pin!(proof(&router, proof_request(0, 300)));
         answer(&mut node, asked.as_mut(), Err(error.clone())).await;
         let got = asked.await.unwrap_err();
         assert_eq!((got.code, got.message), (code, error.to_string()));
@@ -166,9 +166,9 @@ async fn final_errors_have_a_code_and_a_way_out() {
 
 #[tokio::test]
 async fn a_call_is_sent_again_to_a_restarted_consensusd_and_until_that_is_ready() {
-    let (mut node, core) = sound_node();
+    let (mut node, router) = sound_node();
     let request = v1::TileRequest { index: 1, width: 2, timeout_ms: 60_000, ..v1::TileRequest::default() };
-    let mut asked = pin!(tile(&core, request));
+    let mut asked = pin!(tile(&router, request));
     let lost = node.next_call(asked.as_mut()).await;
     assert!(matches!(lost, ToConsensus::Chain { .. }), "{lost:?}");
     node.consensus_sends(&FromConsensus::Hello { attachment: 2 });
@@ -184,27 +184,27 @@ async fn a_call_is_sent_again_to_a_restarted_consensusd_and_until_that_is_ready(
 
 #[tokio::test]
 async fn what_makes_no_sense_does_not_reach_consensusd() {
-    let (mut node, core) = sound_node();
+    let (mut node, router) = sound_node();
     let of_tile = async |group, level, index, width| {
         let request = v1::TileRequest { group, level, index, width, timeout_ms: 0 };
-        tile(&core, request).await.unwrap_err().code
+        tile(&router, request).await.unwrap_err().code
     };
     assert_eq!(of_tile(None, None, 0, 257).await, ErrorCode::BadRequest);
     assert_eq!(of_tile(None, None, u64::MAX, 1).await, ErrorCode::NotFound);
     assert_eq!(of_tile(None, Some(7), 0, 0).await, ErrorCode::NotFound);
     assert_eq!(of_tile(None, Some(u32::MAX), 0, 1).await, ErrorCode::NotFound);
     assert_eq!(of_tile(Some((1 << 32) + 1), None, 0, 1).await, ErrorCode::NotFound);
-    let beyond = proof(&core, proof_request(5, 5)).await;
+    let beyond = proof(&router, proof_request(5, 5)).await;
     assert_eq!(beyond.unwrap_err().code, ErrorCode::BadRequest);
     assert!(node.has_no_call());
 }
 
 #[tokio::test]
 async fn requests_are_bounded_in_number_and_in_time() {
-    let (_node, core) = sound_node();
+    let (_node, router) = sound_node();
     let mut open = Vec::new();
     let refused = loop {
-        let mut asked = Box::pin(proof(&core, proof_request(0, 1)));
+        let mut asked = Box::pin(proof(&router, proof_request(0, 1)));
         match poll!(asked.as_mut()) {
             std::task::Poll::Ready(answer) => break answer.unwrap_err(),
             std::task::Poll::Pending => open.push(asked),
@@ -213,19 +213,19 @@ async fn requests_are_bounded_in_number_and_in_time() {
     assert_eq!((open.len(), refused.code), (256, ErrorCode::Overloaded));
     open.clear();
     let hurried = v1::ProofRequest { timeout_ms: 1, ..proof_request(0, 1) };
-    let late = proof(&core, hurried).await.unwrap_err();
+    let late = proof(&router, hurried).await.unwrap_err();
     assert_eq!(late.code, ErrorCode::NotReady);
 }
 
 #[tokio::test]
 async fn a_seal_is_proposed_only_where_there_is_a_chain() {
-    let (mut node, core) = node_with(Vec::new());
-    let off = seal(&core, v1::SealRequest::default()).await.unwrap_err();
+    let (mut node, router) = node_with(Vec::new());
+    let off = seal(&router, v1::SealRequest::default()).await.unwrap_err();
     assert_eq!(off.code, ErrorCode::PreconditionFailed);
     assert!(node.has_no_call());
 
     node.consensus_sends(&FromConsensus::Chains(vec![sound(META_GROUP)]));
-    let mut asked = pin!(seal(&core, v1::SealRequest { timeout_ms: 60_000 }));
+    let mut asked = pin!(seal(&router, v1::SealRequest { timeout_ms: 60_000 }));
     for result in [Err(ConsensusError::Uncertain), Ok(&Outcome::Sealed { size: 9 })] {
         let ToConsensus::Propose { call, group, command, .. } = node.next_call(asked.as_mut()).await else {
             panic!("no proposal");
@@ -242,45 +242,45 @@ async fn an_order_goes_to_the_groups_where_the_node_is_odd() {
     let mut meta = sound(META_GROUP);
     let waits = Healing::NeedsOperator("it was rebuilt today".into());
     quarantine(&mut meta, 3, QuarantineCause::Ordered, waits);
-    let (mut node, core) = node_with(vec![meta, sound(FIRST_DATA_GROUP)]);
+    let (mut node, router) = node_with(vec![meta, sound(FIRST_DATA_GROUP)]);
     for (id, group) in [(3, META_GROUP), (2, FIRST_DATA_GROUP)] {
         let request =
             v1::RebuildRequest { node: format!("node{id}"), from: "node1".into(), ..v1::RebuildRequest::default() };
-        let mut asked = pin!(rebuild(&core, request));
+        let mut asked = pin!(rebuild(&router, request));
         let given = answer(&mut node, asked.as_mut(), Ok(ChainReply::Done)).await;
         let order = Order::Rebuild(RebuildOrder { from: Some(NodeId(1)) });
         assert_eq!(given, (group, ChainCall::Order { node: NodeId(id), order }));
         assert_eq!(asked.await.unwrap().groups, [u64::from(group.0)]);
     }
     let release_of = |name: &str| v1::ReleaseRequest { node: name.into(), ..v1::ReleaseRequest::default() };
-    let serves = release(&core, release_of("node2")).await.unwrap_err();
+    let serves = release(&router, release_of("node2")).await.unwrap_err();
     assert_eq!(serves.code, ErrorCode::PreconditionFailed);
-    let mut asked = pin!(release(&core, release_of("node3")));
+    let mut asked = pin!(release(&router, release_of("node3")));
     let (group, _) = answer(&mut node, asked.as_mut(), Ok(ChainReply::Done)).await;
     assert_eq!((group, asked.await.unwrap().groups), (META_GROUP, vec![0]));
 }
 
 #[tokio::test]
 async fn a_node_in_quarantine_is_not_ready_and_refuses_stale_reads_at_once() {
-    let (mut node, core) = sound_node();
+    let (mut node, router) = sound_node();
     let mut view = view(1, 1);
     (view.ready, view.quarantine) = (false, Some("its files are damaged".into()));
     node.consensus_sends(&FromConsensus::View(Box::new(view)));
     let why = "this node's copy is in quarantine: its files are damaged";
-    assert_eq!(core.check_ready().unwrap_err().message, why);
+    assert_eq!(router.check_ready().unwrap_err().message, why);
     let get = |consistency: v1::Consistency| v1::GetRequest {
         key: Bytes::from_static(b"k"),
         consistency: consistency.into(),
         ..v1::GetRequest::default()
     };
-    let stale = poll!(pin!(core.get(Who::itself(), get(v1::Consistency::Stale))));
+    let stale = poll!(pin!(router.get(Who::itself(), get(v1::Consistency::Stale))));
     let std::task::Poll::Ready(Err(refused)) = stale else {
         panic!("{stale:?}");
     };
     assert_eq!((refused.code, &*refused.message), (ErrorCode::NotReady, why));
     assert!(refused.remedy.contains("tamperlock status"), "{refused:?}");
     // The leader is asked as ever.
-    let linearizable = pin!(core.get(Who::itself(), get(v1::Consistency::Linearizable)));
+    let linearizable = pin!(router.get(Who::itself(), get(v1::Consistency::Linearizable)));
     answer_read_index(&mut node, linearizable, 1).await;
 }
 
@@ -288,29 +288,29 @@ async fn a_node_in_quarantine_is_not_ready_and_refuses_stale_reads_at_once() {
 async fn leadership_is_not_handed_to_a_node_in_quarantine() {
     let mut data = sound(FIRST_DATA_GROUP);
     quarantine(&mut data, 3, QuarantineCause::Ordered, Healing::Waiting("a moment".into()));
-    let (_node, core) = node_with(vec![data]);
-    let refused = core.transfer_to("node3", later()).await.unwrap_err();
+    let (_node, router) = node_with(vec![data]);
+    let refused = router.transfer_to("node3", later()).await.unwrap_err();
     assert_eq!(refused.code, ErrorCode::PreconditionFailed);
 }
 
 #[tokio::test]
 async fn the_last_sound_copy_is_not_drained_and_hands_over_to_nobody() {
-    let (mut node, core) = sound_node();
+    let (mut node, router) = sound_node();
     let mut view = view(1, 1);
     for group in &mut view.groups {
         group.replicas = [1, 2, 3].map(|id| (ReplicaId(id), NodeId(id), true)).into();
     }
     node.consensus_sends(&FromConsensus::View(Box::new(view)));
-    core.drain("node1", true, true, later()).await.unwrap();
+    router.drain("node1", true, true, later()).await.unwrap();
     let mut data = sound(FIRST_DATA_GROUP);
     for node in [2, 3] {
         let waits = Healing::Waiting("a moment".into());
         quarantine(&mut data, node, QuarantineCause::Ordered, waits);
     }
     node.consensus_sends(&FromConsensus::Chains(vec![data]));
-    let refused = core.transfer_to("", later()).await.unwrap_err();
+    let refused = router.transfer_to("", later()).await.unwrap_err();
     assert_eq!(refused.code, ErrorCode::PreconditionFailed);
-    let refused = core.drain("node1", true, true, later()).await.unwrap_err();
+    let refused = router.drain("node1", true, true, later()).await.unwrap_err();
     assert_eq!(refused.code, ErrorCode::PreconditionFailed);
 }
 

@@ -2,7 +2,7 @@
 
 use super::watchers::Wish;
 use super::{ENOUGH_BYTES, RANGES_BYTES_MAX, RANGES_MAX};
-use crate::router::{Core, about_to_stop};
+use crate::router::{Router, about_to_stop};
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::inquiry::{ChangesPage, ChangesQuestion, Detail, Filter, Position};
@@ -86,24 +86,24 @@ fn question(all: &[&Wanted]) -> ChangesQuestion {
 
 impl Behind {
     /// The next page of a watch. Other tasks read it: the stream of a client that does not read is not polled, and would hold up the rest.
-    pub(super) async fn page(core: &Arc<Core>, wanted: Wanted) -> Result<ChangesPage, ApiError> {
+    pub(super) async fn page(router: &Arc<Router>, wanted: Wanted) -> Result<ChangesPage, ApiError> {
         // In the watch's own task: the two that read are for all watches.
         loop {
-            let deadline = core.deadline(0)?;
-            while let Err(error) = core.check_leaders(wanted.wish.filter.ranges()) {
+            let deadline = router.deadline(0)?;
+            while let Err(error) = router.check_leaders(wanted.wish.filter.ranges()) {
                 if Instant::now() >= deadline {
                     return Err(error);
                 }
                 // A new leader comes with a new view.
-                core.wait_to_retry(Duration::from_secs(1), deadline).await;
+                router.wait_to_retry(Duration::from_secs(1), deadline).await;
             }
             let (answer, answered) = oneshot::channel();
             {
-                let (waiting, tasks) = &mut *core.feeds.behind.0.lock();
+                let (waiting, tasks) = &mut *router.feeds.behind.0.lock();
                 waiting.push_back((wanted.clone(), answer));
                 if *tasks < READS_MAX {
                     *tasks += 1;
-                    tokio::spawn(serve(core.clone()));
+                    tokio::spawn(serve(router.clone()));
                 }
             }
             match answered.await.map_err(|_| about_to_stop())? {
@@ -150,9 +150,10 @@ impl Behind {
 }
 
 /// Reads pages until nobody waits.
-async fn serve(core: Arc<Core>) {
-    let read = async |question| core.changes(question, core.deadline(0)?).await;
-    let (behind, has_leaders) = (&core.feeds.behind, |it: &Wanted| core.check_leaders(it.wish.filter.ranges()).is_ok());
+async fn serve(router: Arc<Router>) {
+    let read = async |question| router.changes(question, router.deadline(0)?).await;
+    let (behind, has_leaders) =
+        (&router.feeds.behind, |it: &Wanted| router.check_leaders(it.wish.filter.ranges()).is_ok());
     while let Some(((first, answer), others)) = behind.take() {
         let all: Vec<&Wanted> = [&first].into_iter().chain(others.iter().map(|it| &it.0)).collect();
         // A partition may have lost its leader while they waited. All at once: a turn for each would keep this thread for seconds.
@@ -165,7 +166,7 @@ async fn serve(core: Arc<Core>) {
         }
         // An error may hold for some of them only. Ranges of several partitions need the leaders of all.
         let union = Some(question(&all))
-            .filter(|union| !others.is_empty() && core.check_leaders(union.filter.ranges()).is_ok());
+            .filter(|union| !others.is_empty() && router.check_leaders(union.filter.ranges()).is_ok());
         let shared = match union {
             Some(union) => read(union).await.ok().map(Arc::new),
             None => None,

@@ -16,7 +16,7 @@ pub(crate) use sources::check_former_sources;
 
 use crate::auth::Who;
 use crate::limits::responses;
-use crate::router::{Core, Fresh, KeyRequest};
+use crate::router::{Fresh, KeyRequest, Router};
 use crate::service::kv::convert::to_change;
 use crate::service::kv::key_range;
 use bytes::Bytes;
@@ -50,7 +50,7 @@ pub(crate) const CLUSTER_DIGITS: usize = 8;
 /// What a client does whose watch cannot go on.
 const READ_ANEW: &str = "List the keys again, and watch from the revision of that list.";
 
-impl Core {
+impl Router {
     /// Empty while there is none.
     pub(crate) fn cluster_id(&self) -> String {
         let id = self.view().and_then(|view| view.me.cluster);
@@ -102,7 +102,7 @@ fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
 
 /// A watch, which ends when it is dropped.
 pub(crate) struct Watch {
-    core: Arc<Core>,
+    router: Arc<Router>,
     who: Who,
     feed: Arc<feed::Feed>,
     id: u64,
@@ -134,47 +134,47 @@ fn unknown_revision(from: Revision, newest: Revision) -> ApiError {
 
 /// The revision after which a watch of these ranges begins, and one that all their partitions have reached.
 async fn beginning(
-    core: &Core,
+    router: &Router,
     who: &Who,
     request: &v1::WatchRequest,
     filter: &Filter,
     deadline: Instant,
 ) -> Result<(Revision, Revision), ApiError> {
     let (from, ranges) =
-        (core.revision_for(who, request.from_revision, request.from_unix_ms, deadline).await?, filter.ranges());
-    if !core.is_partitioned() {
-        core.status_at_watch_level(if from.is_some() { Fresh::Local } else { Fresh::Linearizable }, deadline).await?;
+        (router.revision_for(who, request.from_revision, request.from_unix_ms, deadline).await?, filter.ranges());
+    if !router.is_partitioned() {
+        router.status_at_watch_level(if from.is_some() { Fresh::Local } else { Fresh::Linearizable }, deadline).await?;
     }
     let Some(from) = from else {
-        let newest = core.common_revision(ranges, deadline).await?;
+        let newest = router.common_revision(ranges, deadline).await?;
         return Ok((newest, newest));
     };
-    let newest = core.clocks(ranges, Fresh::Local, deadline).await?.into_iter().min().unwrap_or_default();
-    core.check_cluster(&request.cluster_id)?;
+    let newest = router.clocks(ranges, Fresh::Local, deadline).await?.into_iter().min().unwrap_or_default();
+    router.check_cluster(&request.cluster_id)?;
     if from <= newest {
         return Ok((from, newest));
     }
-    if core.is_partitioned() {
-        if !core.is_given_out(from, deadline).await? {
-            return Err(unknown_revision(from, core.highest_seen()));
+    if router.is_partitioned() {
+        if !router.is_given_out(from, deadline).await? {
+            return Err(unknown_revision(from, router.highest_seen()));
         }
         // WATCH-7: else a later write could get an earlier revision.
-        core.reach_all(ranges, from, deadline).await?;
+        router.reach_all(ranges, from, deadline).await?;
         return Ok((from, from));
     }
     // Only a quorum can tell a revision that does not exist from one that this node lacks.
-    match core.replica_status(Fresh::Linearizable, deadline).await? {
+    match router.replica_status(Fresh::Linearizable, deadline).await? {
         status if from > status.revision => Err(unknown_revision(from, status.revision)),
         _ => Ok((from, newest)),
     }
 }
 
 /// Returns how old this node's data of some ranges is at most. `known`: what was known without asking a quorum.
-async fn confirmed_age(core: &Core, filter: &Filter, known: Option<Duration>, deadline: Instant) -> Duration {
+async fn confirmed_age(router: &Router, filter: &Filter, known: Option<Duration>, deadline: Instant) -> Duration {
     if let Some(age) = known.filter(|age| *age <= STALE_AFTER) {
         return age;
     }
-    match core.clocks(filter.ranges(), Fresh::Linearizable, deadline.min(Instant::now() + CONFIRMATION_LIMIT)).await {
+    match router.clocks(filter.ranges(), Fresh::Linearizable, deadline.min(Instant::now() + CONFIRMATION_LIMIT)).await {
         Ok(_) => Duration::ZERO,
         Err(_) => STALE_AFTER * 2,
     }
@@ -182,19 +182,19 @@ async fn confirmed_age(core: &Core, filter: &Filter, known: Option<Duration>, de
 
 impl Watch {
     /// Begins a watch.
-    pub(crate) async fn open(core: &Arc<Core>, who: &Who, request: v1::WatchRequest) -> Result<Watch, ApiError> {
-        let (filter, deadline) = (filter(&request)?, core.deadline(request.timeout_ms)?);
+    pub(crate) async fn open(router: &Arc<Router>, who: &Who, request: v1::WatchRequest) -> Result<Watch, ApiError> {
+        let (filter, deadline) = (filter(&request)?, router.deadline(request.timeout_ms)?);
         let progress_ms = if request.progress_ms == 0 { PROGRESS_MS } else { request.progress_ms };
         if !PROGRESS_MS_RANGE.contains(&progress_ms) {
             return Err(ApiError::bad_request(format!("progress_ms is {progress_ms}, from 100 to 60000")));
         }
-        let policy_version = core.access.version();
-        let (filter, permit) = core.authorize(who, "watch", filter, Fresh::Local, deadline).await?;
-        if core.is_shut_out() {
-            return Err(core.not_ready());
+        let policy_version = router.access.version();
+        let (filter, permit) = router.authorize(who, "watch", filter, Fresh::Local, deadline).await?;
+        if router.is_shut_out() {
+            return Err(router.not_ready());
         }
-        let reservation = Reservation::take(core, &filter)?;
-        let begun = beginning(core, who, &request, &filter, deadline).await;
+        let reservation = Reservation::take(router, &filter)?;
+        let begun = beginning(router, who, &request, &filter, deadline).await;
         let (from, newest) = permit.end_read(&filter, begun, |(from, _)| from.0, deadline).await?;
         let wish = Arc::new(Wish { filter, values: !request.keys_only, previous: request.previous });
         // Who is too late is told so before the first message: over REST by the status.
@@ -205,14 +205,14 @@ impl Watch {
             detail: Detail::Index,
             enough_bytes: 0,
         };
-        let (_, age) = core.aged_changes(first, deadline).await.map_err(with_remedy)?;
-        let age = confirmed_age(core, &wish.filter, age, deadline).await;
+        let (_, age) = router.aged_changes(first, deadline).await.map_err(with_remedy)?;
+        let age = confirmed_age(router, &wish.filter, age, deadline).await;
         let wake = Arc::new(Notify::new());
-        let (feed, id) = Feeds::add(core, wish.clone(), from, wake.clone(), (newest, age))?;
+        let (feed, id) = Feeds::add(router, wish.clone(), from, wake.clone(), (newest, age))?;
         Ok(Watch {
             feed,
             id,
-            core: core.clone(),
+            router: router.clone(),
             who: who.clone(),
             wish,
             wake,
@@ -230,11 +230,11 @@ impl Watch {
         if let Some(from) = self.first.take() {
             let is_stale = self.feed.watchers.lock().is_stale;
             let first = self.message(Vec::new(), &Position::after(from), is_stale);
-            return Ok(v1::WatchResponse { cluster_id: self.core.cluster_id(), ..first });
+            return Ok(v1::WatchResponse { cluster_id: self.router.cluster_id(), ..first });
         }
         let progress_at = Instant::now() + self.progress;
         loop {
-            let fits = |bytes| self.core.watch_bytes.has_room(bytes);
+            let fits = |bytes| self.router.watch_bytes.has_room(bytes);
             let (next, is_stale) = {
                 let mut watchers = self.feed.watchers.lock();
                 (watchers.next(self.id, ENOUGH_BYTES as usize, fits)?, watchers.is_stale)
@@ -257,7 +257,7 @@ impl Watch {
                 // Its feed has several partitions now, and would hold it up for each of them.
                 let age = if is_stale { STALE_AFTER * 2 } else { Duration::ZERO };
                 let (feed, id) = Feeds::add(
-                    &self.core,
+                    &self.router,
                     self.wish.clone(),
                     cursor.revision,
                     self.wake.clone(),
@@ -268,11 +268,11 @@ impl Watch {
             }
             // WATCH-3: progress is the cursor of this very watch.
             let has_message = !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at;
-            let policy_version = self.core.access.version();
+            let policy_version = self.router.access.version();
             if std::mem::replace(&mut self.policy_version, policy_version) != policy_version || has_message {
                 // ACCESS-1: after the changes were read. Boxed like the above.
                 let need = self.wish.filter.need();
-                Box::pin(self.core.allow(&self.who, "watch", need, Fresh::Local, progress_at)).await?;
+                Box::pin(self.router.allow(&self.who, "watch", need, Fresh::Local, progress_at)).await?;
             }
             if has_message {
                 return Ok(self.message(changes, &cursor, is_stale));
@@ -303,12 +303,12 @@ impl Watch {
         progress_at: Instant,
     ) -> Result<Option<(Vec<Change>, Position)>, ApiError> {
         let wish = self.wish.clone();
-        let page = Behind::page(&self.core, Wanted { wish, after: after.clone() }).await?;
+        let page = Behind::page(&self.router, Wanted { wish, after: after.clone() }).await?;
         let bytes = page.changes.iter().map(Change::bytes).sum();
-        let fits = || self.core.watch_bytes.has_room(bytes);
+        let fits = || self.router.watch_bytes.has_room(bytes);
         if !page.changes.is_empty() && !fits() {
             drop(page);
-            while !fits() && !self.core.shutdown.has_begun() && Instant::now() < progress_at {
+            while !fits() && !self.router.shutdown.has_begun() && Instant::now() < progress_at {
                 sleep(responses::POLL_INTERVAL).await;
             }
             return Ok(None);

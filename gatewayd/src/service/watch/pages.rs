@@ -1,7 +1,7 @@
 //! Reads a page of changes. Those of several partitions are merged up to the least of their clocks, and a clock that holds a change back is moved.
 
 use crate::limits::admission::Kind;
-use crate::router::{Authorized, Core, Freshness, Part, inquiry_error};
+use crate::router::{Authorized, Freshness, Part, Router, inquiry_error};
 use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
@@ -75,7 +75,7 @@ fn merge(pages: Vec<ChangesPage>) -> Option<ChangesPage> {
     Some(all)
 }
 
-impl Core {
+impl Router {
     /// Reads a page of changes, again and again until that succeeds, fails for good, or `deadline` has come.
     pub(super) async fn changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<ChangesPage, ApiError> {
         Ok(self.aged_changes(question, deadline).await?.0)
